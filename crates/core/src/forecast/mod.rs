@@ -41,8 +41,11 @@ const SURGE_LASTS: Micros = Micros::from_millis(500);
 const SILENT: Micros = Micros::from_millis(1_500);
 /// A refused request that costs this many times the usual says nothing about others.
 const HEAVY: u64 = 2;
-/// Nodes whose demand for one key is remembered.
-const PEER_DEMANDS_MAX: usize = 64;
+/// Nodes whose demand for one key is remembered: as many as may be connected. With less room, nodes would replace each
+/// other's entries, and each forecast would begin anew with every report.
+const PEER_DEMANDS_MAX: usize = 1_024;
+/// How long a demand without new reports is remembered. Otherwise the sessions of each deployment would pile up.
+const PEER_DEMAND_KEPT: Micros = Micros::from_secs(3_600);
 /// The highest believable demand of a node: this many times the quantity per second, or per window if that is shorter.
 /// That uses up the limit within a millisecond. The cap bounds false reports, which are forgotten within some ten time
 /// constants of the rates.
@@ -387,6 +390,7 @@ impl Forecast {
             None => {
                 let (session, label) = (news.session, news.label);
                 let demand = Demand::new(news.since);
+                self.told.retain(|told| news.told.since(told.demand.at()) < PEER_DEMAND_KEPT);
                 if self.told.len() == PEER_DEMANDS_MAX {
                     // There are few sessions, and ended ones are no longer reported.
                     let oldest = (0..PEER_DEMANDS_MAX).min_by_key(|at| self.told[*at].demand.at());

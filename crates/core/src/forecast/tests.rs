@@ -236,3 +236,17 @@ fn what_is_claimed_beyond_belief_is_soon_forgotten() {
         assert!(ceiling > 900, "{ceiling} of 1,000, {decided_before}");
     }
 }
+
+#[test]
+fn the_demand_of_a_hundred_nodes_is_forecast() {
+    let mut forecast = forecast();
+    let nodes = (1..=100).map(|at| Participant { session: SessionIndex(at), ..peer(ms(200)) });
+    let nodes: Vec<_> = nodes.collect();
+    for Participant { session, .. } in &nodes {
+        let report = DemandReport { session: *session, ..news(2, LABEL, false, 0, 200) };
+        forecast.handle_report(&report);
+    }
+    // Each has 10 requests a second, for 90 ms.
+    let (growth, _) = forecast.growth(&question(290, 200, 0), &sight(ms(290), &nodes));
+    assert_eq!(libm::round(growth), 90.0);
+}
