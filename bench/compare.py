@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from urllib.request import urlopen
@@ -59,6 +60,7 @@ REQUESTS = {
         JSON,
     ),
     "check": Request("POST", "/v1/check", CHECK, JSON),
+    "minimal": Request("POST", "/v1/check", CHECK, {**JSON, "Prefer": "return=minimal"}),
     "authorize": Request("GET", "/v1/authorize/api/orders", headers=KEY),
     "batch": Request("POST", "/v1/check/batch", '{"checks":[' + ",".join([CHECK] * 100) + "]}", JSON, 100),
 }
@@ -137,7 +139,7 @@ class Server:
 class Node(Server):
     """A node without peers."""
 
-    def __init__(self, tidegate, directory, policies, redis=None, settings="", store=""):
+    def __init__(self, tidegate, directory, policies, redis=None, settings="", store="", core=SERVER_CORE):
         http, self.admin = free_port(), free_port()
         config = directory / f"node-{http}.toml"
         config.write_text(
@@ -145,7 +147,7 @@ class Node(Server):
             f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\ndeadline = "10s"\n'
             + (self.store(redis, http) if redis else store)
         )
-        super().__init__(SERVER_CORE, http, tidegate, "serve", "--config", config)
+        super().__init__(core, http, tidegate, "serve", "--config", config)
         self.await_ready()
 
     @staticmethod
@@ -173,6 +175,17 @@ class Node(Server):
     def store_errors(self):
         samples = (self.get("/metrics") or "").splitlines()
         return sum(float(s.split()[-1]) for s in samples if s.startswith("tidegate_store_errors_"))
+
+
+@contextmanager
+def dev_cluster(tidegate, policies, *more):
+    """Runs three regions with a node each, on the ports from 19000. Yields the nodes' ready lines."""
+    command = [tidegate, "dev", "--regions", "eu,us,ap", "--policies", policies, "--base-port", "19000", *more]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, "RUST_LOG": "error"}) as dev:
+        try:
+            yield [json.loads(dev.stdout.readline()) for _ in range(3)]
+        finally:
+            dev.terminate()
 
 
 class Nginx(Server):
@@ -229,13 +242,14 @@ class Measurement:
 class Load:
     """wrk, pinned to the generator's core."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, connections=CONNECTIONS):
+        self.connections = connections
         self.report = directory / "report.json"
 
     def run(self, server, request, keys, seconds):
         headers = [f"{name}={value}" for name, value in request.headers.items()]
         subprocess.run(
-            ["taskset", "-c", str(GENERATOR_CORE), "wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s"]
+            ["taskset", "-c", str(GENERATOR_CORE), "wrk", "-t1", f"-c{self.connections}", f"-d{seconds}s"]
             + ["-s", str(HERE / "load.lua"), server.url, "--", str(keys)]
             + [request.method, request.path, request.body, *headers],
             check=True,
@@ -305,6 +319,7 @@ def contenders(arguments, directory, redis):
     by_redis = Node(arguments.tidegate, directory, policies, redis)
     return found + [
         Contender("Tidegate, `POST /v1/check`", memory, REQUESTS["check"]),
+        Contender("Tidegate, `Prefer: return=minimal`", memory, REQUESTS["minimal"]),
         Contender("Tidegate, `/v1/authorize`", memory, REQUESTS["authorize"]),
         Contender("Tidegate, each check of a batch of 100", memory, REQUESTS["batch"]),
         Contender("Tidegate with Redis, `POST /v1/check`", by_redis, REQUESTS["check"], redis),

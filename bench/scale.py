@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from compare import GENERATOR_CORE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, free_port
+from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, dev_cluster, free_port
 
 BATCH = 1_000
 # Single checks for the latency, in an open loop.
@@ -57,6 +57,9 @@ class RedisCluster:
         used = [line for server in self.servers for line in info(server.port).splitlines()]
         return sum(int(line.split(":")[1]) for line in used if line.startswith("used_memory:"))
 
+    def records(self):
+        return sum(int(subprocess.check_output(["redis-cli", "-p", str(s.port), "dbsize"])) for s in self.servers)
+
     def end(self):
         for server in self.servers:
             server.end()
@@ -98,9 +101,9 @@ def send_callers(node, first, last, per_second=None):
     return time.monotonic() - started, admitted
 
 
-def latency(tidegate, node, seconds):
+def latency(tidegate, node, seconds, rate):
     """p50 and p99 of single checks, in milliseconds, and how many failed or were decided without the store."""
-    command = ["taskset", "-c", str(GENERATOR_CORE), tidegate, "bench", "--url", node.url, "--rate", str(RATE)]
+    command = ["taskset", "-c", str(GENERATOR_CORE), tidegate, "bench", "--url", node.url, "--rate", str(rate)]
     command += ["--duration", f"{seconds}s", "--keys", str(CALLERS), "--attribute", "route=/api/orders", "--json"]
     found = json.loads(subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL))
     return found["latency_us"]["p50"] / 1000, found["latency_us"]["p99"] / 1000, found["errors"]
@@ -108,11 +111,14 @@ def latency(tidegate, node, seconds):
 
 def many_callers(arguments, directory):
     cluster = RedisCluster(directory) if arguments.store == "cluster" else None
+    # Counts live for two windows. So the run takes a window that has just begun.
+    seconds = arguments.window or (300 if cluster else 120)
+    window = f"{min(range(seconds, seconds + 30), key=lambda length: time.time() % length)}s"
     settings = f"counts_max = {2 * arguments.callers}\n"
     store = f"[store]\nrecords_max = {2 * arguments.callers}\n"
     if cluster:
         store = f'[store]\nkind = "redis"\nurl = "{cluster.url}"\ntimeout = "1s"\n'
-    node = Node(arguments.tidegate, directory, policies(directory, 1, arguments.window), settings=settings, store=store)
+    node = Node(arguments.tidegate, directory, policies(directory, 1, window), settings=settings, store=store)
     try:
         empty = resident(node), cluster.memory() if cluster else 0
         took, admitted = send_callers(node, 0, arguments.callers)
@@ -120,20 +126,22 @@ def many_callers(arguments, directory):
         print(f"{admitted:,} of {arguments.callers:,} callers admitted in {took:.0f} s; the node has {keys:,.0f} counts")
         print(f"node: {(resident(node) - empty[0]) / arguments.callers:.0f} bytes a caller")
         if cluster:
-            print(f"Redis: {(cluster.memory() - empty[1]) / arguments.callers:.0f} bytes a caller")
+            records = cluster.records()
+            print(f"Redis: {records:,} records of {(cluster.memory() - empty[1]) / records:.0f} bytes")
         expired_for = 0
         print("| counts | p50 ms | p99 ms | errors |\n|--:|--:|--:|--:|")
         while expired_for < 3:
-            p50, p99, errors = latency(arguments.tidegate, node, 10)
-            keys = metric(node, "tidegate_keys")
+            p50, p99, errors = latency(arguments.tidegate, node, 10, arguments.rate)
+            before, keys = keys, metric(node, "tidegate_keys")
             print(f"| {keys:,.0f} | {p50:.2f} | {p99:.2f} | {errors} |", flush=True)
-            expired_for += keys < arguments.callers / 2
+            expired_for += before <= keys < 0.9 * arguments.callers
         burst = subprocess.Popen(
             ["python3", __file__, "--tidegate", arguments.tidegate, "burst", str(node.port)], stdout=subprocess.PIPE
         )
-        p50, p99, errors = latency(arguments.tidegate, node, BURST_SECONDS)
-        burst.communicate()
-        print(f"{BURST:,} new callers in {BURST_SECONDS} s: p50 {p50:.2f} ms, p99 {p99:.2f} ms, {errors} errors")
+        p50, p99, errors = latency(arguments.tidegate, node, BURST_SECONDS, arguments.rate)
+        took = float(burst.communicate()[0])
+        print(f"{BURST:,} new callers in {took:.0f} s: p50 {p50:.2f} ms, p99 {p99:.2f} ms, {errors} errors")
+        print(f"{node.store_errors():,.0f} calls to the store failed or were shed")
     finally:
         node.end()
         if cluster:
@@ -155,6 +163,39 @@ def many_policies(arguments, directory):
         nodes[number].end()
 
 
+def latency_under_load(arguments, directory):
+    node = Node(arguments.tidegate, directory, HERE / "one-limit.toml")
+    generator, rows = Path(arguments.tidegate).parent / "examples/paced_checks", {0.1: [], 0.25: [], 0.5: []}
+    try:
+        for _ in range(5):
+            highest = Load(directory).run(node, REQUESTS["check"], CALLERS, 2)
+            for part, rounds in rows.items():
+                rate = int(part * highest["requests"] / highest["seconds"])
+                found = subprocess.check_output([generator, f"127.0.0.1:{node.port}", str(rate), "2"])
+                rounds.append((rate, *map(float, found.split())))
+    finally:
+        node.end()
+    print("| of the highest rate | checks/s | p50 ms | p99 ms |\n|--:|--:|--:|--:|")
+    for part, rounds in rows.items():
+        print("| {} | {:,} | {:.2f} | {:.2f} |".format(part, *map(statistics.median, zip(*rounds))))
+
+
+def idle_nodes(arguments):
+    def used(nodes):
+        """Nanoseconds on a processor, nanoseconds in its queue, and how often threads have run."""
+        threads = [path for node in nodes for path in Path(f"/proc/{node['pid']}/task").glob("*/schedstat")]
+        return [sum(column) for column in zip(*(map(int, path.read_text().split()) for path in threads))]
+
+    seconds = 20
+    with dev_cluster(arguments.tidegate, HERE / "one-limit.toml") as nodes:
+        # Threads of the start have ended by then.
+        time.sleep(12)
+        before = used(nodes)
+        time.sleep(seconds)
+        running, _, wakes = ((after - at) / len(nodes) / seconds for after, at in zip(used(nodes), before))
+    print(f"an idle node takes {running / 1e9:.2%} of a core, and wakes {wakes:.0f} times a second")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--tidegate", required=True)
@@ -162,8 +203,11 @@ def main():
     callers = commands.add_parser("callers", help="bytes a caller, latency while they expire, and a burst of new ones")
     callers.add_argument("store", choices=["memory", "cluster"])
     callers.add_argument("--callers", type=int, default=10_000_000)
-    callers.add_argument("--window", default="2m")
+    callers.add_argument("--rate", type=int, default=RATE, help="other checks per second, for the latency")
+    callers.add_argument("--window", type=int, help="seconds, over half the time to send all callers: 120, or 300")
     commands.add_parser("policies", help="checks per second with 1 to 1,000 policies")
+    commands.add_parser("latency", help="latency at parts of the highest rate")
+    commands.add_parser("idle", help="processor time of idle nodes")
     commands.add_parser("burst").add_argument("port", type=int)
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {GENERATOR_CORE})
@@ -171,9 +215,13 @@ def main():
         directory = Path(name)
         if arguments.command == "burst":
             target = argparse.Namespace(port=arguments.port)
-            send_callers(target, 10**8, 10**8 + BURST, BURST / BURST_SECONDS)
+            print(send_callers(target, 10**8, 10**8 + BURST, BURST / BURST_SECONDS)[0])
         elif arguments.command == "policies":
             many_policies(arguments, directory)
+        elif arguments.command == "latency":
+            latency_under_load(arguments, directory)
+        elif arguments.command == "idle":
+            idle_nodes(arguments)
         else:
             many_callers(arguments, directory)
 

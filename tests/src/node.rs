@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use hyper::Method;
 use serde_json::{Value, json};
-use tidegate_client::Check;
+use tidegate_client::{Check, CircuitBreaker, Client};
 use tokio::net::TcpStream;
 
 use crate::{
@@ -26,6 +26,16 @@ pub struct NodeClient {
     /// The address for peers: host and port, UDP.
     pub cluster: String,
     client: HttpClient,
+}
+
+/// A client that sends every check at once, also to a node that fails.
+///
+/// # Panics
+///
+/// If `address` is not `host:port`.
+pub fn direct_client(address: &str, timeout: Duration) -> Client {
+    let client = Client::builder().node(format!("http://{address}")).timeout(timeout);
+    client.breaker(CircuitBreaker::OFF).connections_max(65_536).build().expect("a URL")
 }
 
 /// Waits until this address accepts connections. A node that starts refuses them until it can decide checks.

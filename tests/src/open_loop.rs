@@ -192,8 +192,7 @@ impl OpenLoopLoad {
         let mut load =
             Self { results: Arc::default(), stop: Arc::default(), clients: JoinSet::new() };
         for (n, (node, part)) in nodes.into_iter().enumerate() {
-            let client = Client::new(&format!("http://{}", node.http)).expect("a URL");
-            let client = client.with_deadline(TIMEOUT);
+            let client = crate::node::direct_client(&node.http, TIMEOUT);
             for (f, flow) in flows.iter().enumerate() {
                 let per_second = flow.per_second * part;
                 let flow = Arc::new(Flow { per_second, ..flow.clone() });

@@ -7,6 +7,7 @@ mod bad_peers;
 mod bad_store;
 mod calendar;
 mod certificates;
+mod clients;
 mod drain;
 mod gateways;
 mod global;

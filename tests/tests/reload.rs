@@ -35,8 +35,8 @@ async fn node(file: &Path) -> (Server, Client, String) {
     let config = NodeConfig::parse(&text, Path::new("")).expect("right");
     let server = Server::bind(config, Options::default()).await.expect("listening");
     let address = server.http_address().expect("bound").to_string();
-    let client = Client::new(&format!("http://{address}"));
-    (server, client.expect("a URL"), address)
+    let client = tidegate_tests::node::direct_client(&address, Duration::from_secs(10));
+    (server, client, address)
 }
 
 #[tokio::test]

@@ -415,11 +415,8 @@ fn random_command(
             let hold = HoldTerms {
                 id: HoldId(random.random_range(1..20)),
                 lasts: Micros::from_secs(3_600),
-                on_expiry: if random.random_bool(0.5) {
-                    OnExpiry::Refund
-                } else {
-                    OnExpiry::Rollback
-                },
+                on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
+                    [random.random_range(0..3)],
             };
             Operation {
                 work: match random.random_range(0..14) {

@@ -1,7 +1,27 @@
 //! The answers of a node.
 
 use bytes::Bytes;
-use serde::Deserialize;
+use hyper::{
+    HeaderMap, Response,
+    header::{HeaderName, RETRY_AFTER},
+};
+use serde::{Deserialize, de::DeserializeOwned};
+
+use crate::error::{Error, Problem};
+
+pub(crate) const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
+pub(crate) const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
+/// The headers that a service passes on to its customers.
+static RATE_LIMIT_HEADERS: [HeaderName; 6] = [
+    HeaderName::from_static("ratelimit-policy"),
+    RATELIMIT,
+    HeaderName::from_static("x-ratelimit-limit"),
+    REMAINING,
+    HeaderName::from_static("x-ratelimit-reset"),
+    RETRY_AFTER,
+];
+/// How much of an answer in another format an error contains, in characters.
+const EXCERPT_CHARS: usize = 120;
 
 /// The answer to a check or a reservation.
 #[derive(Debug, Clone)]
@@ -10,6 +30,8 @@ pub struct Answer {
     pub status: u16,
     /// Whether the request is admitted.
     pub allowed: bool,
+    /// Its rate-limit headers.
+    pub headers: HeaderMap,
     /// The body of the answer.
     pub check: Check,
     /// The body as it was received: JSON on one line.
@@ -43,7 +65,7 @@ pub struct Check {
     pub retry_after_ms: Option<u64>,
     /// Why the request was refused, or decided without the store. Otherwise `None`.
     ///
-    /// One of `limit`, `cost_exceeds_limit`, `store_closed`, `store_unavailable` and `overload`.
+    /// One of `limit`, `cost_exceeds_limit`, `blocked`, `store_closed`, `store_unavailable` and `overload`.
     pub reason: Option<String>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
     pub shadow: bool,
@@ -120,4 +142,55 @@ pub struct Verdict {
     /// `None` if the request is refused, or if the limit has no `shaper = true`.
     #[serde(default)]
     pub delay_ms: Option<u64>,
+}
+
+/// The answer to a batch.
+#[derive(Deserialize)]
+pub(crate) struct BatchAnswer {
+    pub(crate) results: Vec<Check>,
+}
+
+/// The answer that a call expects.
+pub(crate) trait ReadAnswer: Sized + Send + 'static {
+    /// `None` if the response is something else.
+    fn read(response: &Response<Bytes>) -> Option<Self>;
+
+    fn read_or_error(node: &str, response: Response<Bytes>) -> Result<Self, Error> {
+        let status = response.status().as_u16();
+        Self::read(&response).ok_or_else(|| {
+            match serde_json::from_slice::<Problem>(response.body()) {
+                Ok(problem) if status >= 400 => Error::Refused(problem),
+                _ => {
+                    let excerpt = String::from_utf8_lossy(response.body())
+                        .chars()
+                        .take(EXCERPT_CHARS)
+                        .collect();
+                    Error::NotUnderstood { url: node.to_owned(), status, excerpt }
+                }
+            }
+        })
+    }
+}
+
+impl<T: DeserializeOwned + Send + 'static> ReadAnswer for T {
+    fn read(response: &Response<Bytes>) -> Option<Self> {
+        serde_json::from_slice(response.body()).ok().filter(|_| response.status() == 200)
+    }
+}
+
+impl ReadAnswer for Answer {
+    fn read(response: &Response<Bytes>) -> Option<Self> {
+        let (status, raw) = (response.status().as_u16(), response.body().clone());
+        let check: Check = serde_json::from_str(str::from_utf8(&raw).ok()?).ok()?;
+        let header =
+            |name: &HeaderName| Some((name.clone(), response.headers().get(name)?.clone()));
+        let headers = RATE_LIMIT_HEADERS.iter().filter_map(header).collect();
+        matches!(status, 200 | 429).then_some(Self {
+            status,
+            allowed: check.allowed,
+            headers,
+            check,
+            raw,
+        })
+    }
 }

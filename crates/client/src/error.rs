@@ -4,14 +4,38 @@ use std::{fmt, time::Duration};
 
 use serde::Deserialize;
 
-/// [`Client::new`](crate::Client::new) cannot use this URL.
+/// Why a client cannot be built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{url}` is not the URL of a node: {reason}; try `http://127.0.0.1:8080`")]
-pub struct BadUrl {
-    /// The URL.
-    pub url: String,
+pub enum BuildError {
+    /// A node's URL is invalid.
+    #[error("`{url}` is not the URL of a node: {reason}; try `http://127.0.0.1:8080`")]
+    Url {
+        /// The URL.
+        url: String,
+        /// What is wrong with it.
+        reason: &'static str,
+    },
+    /// TLS cannot be used.
+    #[error(transparent)]
+    Certificate(#[from] BadCertificate),
+    /// A setting is out of range.
+    #[error("the client's setting `{setting}` is invalid: expected {expected}")]
+    Setting {
+        /// The method of the builder.
+        setting: &'static str,
+        /// Its valid values.
+        expected: &'static str,
+    },
+}
+
+/// Certificates that cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{what} cannot be used: {reason}")]
+pub struct BadCertificate {
+    /// Which one.
+    pub what: &'static str,
     /// What is wrong with it.
-    pub reason: &'static str,
+    pub reason: String,
 }
 
 /// Why a request has no usable answer.
@@ -22,7 +46,7 @@ pub enum Error {
     /// The client could not connect to the node. Nothing was charged.
     #[error("no node can be reached at {url}: {reason}")]
     Unreachable {
-        /// The URL of the request.
+        /// The URL of the node.
         url: String,
         /// Why, such as `Connection refused (os error 111)`.
         reason: String,
@@ -30,18 +54,31 @@ pub enum Error {
     /// The node did not send a complete answer before the deadline. It may have charged the request.
     #[error("{url} did not answer within {after:?}; the check may have been charged")]
     TimedOut {
-        /// The URL of the request.
+        /// The URL of the node.
         url: String,
-        /// The deadline, which [`Client::with_deadline`](crate::Client::with_deadline) sets.
+        /// The deadline, which [`ClientBuilder::timeout`](crate::ClientBuilder::timeout) sets.
         after: Duration,
     },
     /// The connection broke before the answer was complete. The node may have charged the request.
     #[error("the connection to {url} broke: {reason}; the check may have been charged")]
     Interrupted {
-        /// The URL of the request.
+        /// The URL of the node.
         url: String,
         /// The error of the connection.
         reason: String,
+    },
+    /// The circuit breakers of all nodes are open. Nothing was sent.
+    #[error("all nodes have failed lately, and their circuit breakers are open")]
+    CircuitOpen,
+    /// The request is longer than a node accepts. Nothing was sent.
+    #[error(
+        "the request has {bytes} bytes, and a node accepts {bytes_max}: shorten its attributes"
+    )]
+    TooLong {
+        /// Its length.
+        bytes: usize,
+        /// The greatest length.
+        bytes_max: usize,
     },
     /// The idempotency key has characters that are not printable ASCII. Nothing was sent.
     #[error("`{0}` is not a valid idempotency key: expected 1 to 255 printable ASCII characters")]
@@ -55,13 +92,25 @@ pub enum Error {
     /// The answer is not in the format of a Tidegate node. The URL may belong to another server.
     #[error("{url} answered {status}, but not in the format of a Tidegate node: {excerpt}")]
     NotUnderstood {
-        /// The URL of the request.
+        /// The URL of the node.
         url: String,
         /// The HTTP status.
         status: u16,
         /// The first 120 characters of the answer.
         excerpt: String,
     },
+}
+
+impl Error {
+    /// Whether the request has a mistake, so that no node would accept it.
+    pub(crate) const fn is_mistake(&self) -> bool {
+        matches!(
+            self,
+            Self::BadName(_)
+                | Self::TooLong { .. }
+                | Self::Refused(Problem { status: 400 | 413 | 422, .. })
+        )
+    }
 }
 
 /// An error that a node answers with: `application/problem+json`, as in RFC 9457.

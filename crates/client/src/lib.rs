@@ -1,18 +1,20 @@
-//! A client for the rate limiter Tidegate. It sends requests to a node of its own region, over HTTP.
+//! A client for the rate limiter Tidegate. It sends checks to the nodes of its own region, and needs a tokio runtime.
+//!
+//! | to | use |
+//! |---|---|
+//! | limit a tower service, such as axum's or tonic's | [`RateLimitLayer`] |
+//! | decide one request, also while nodes fail | [`Client::admit`] |
+//! | decide most requests in process | [`ClientBuilder::lease`] |
+//! | call a node, and handle errors yourself | [`Client::check`], [`Client::reserve`], [`Client::usage`] |
 //!
 //! ```no_run
-//! use tidegate_client::{Client, Error};
+//! use tidegate_client::{Client, OnFailure};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::new("http://127.0.0.1:8080")?;
-//! let allowed = match client.check(&[("api_key", "k"), ("route", "/orders")], 1).await {
-//!     Ok(answer) => answer.allowed,
-//!     Err(mistake @ Error::Refused(_)) => return Err(mistake.into()),
-//!     // The node does not answer. This service prefers to admit its users.
-//!     Err(_) => true,
-//! };
-//! if !allowed {
-//!     println!("429 Too Many Requests");
+//! let client = Client::builder().node("http://127.0.0.1:8080").on_failure(OnFailure::Open).build()?;
+//! let admission = client.admit(&[("api_key", "k"), ("route", "/orders")], 1).await;
+//! if !admission.is_allowed() {
+//!     println!("{} {:?}", admission.status(), admission.headers());
 //! }
 //! # Ok(())
 //! # }
@@ -20,34 +22,48 @@
 //!
 //! # Errors and retries
 //!
-//! The client never repeats a request that it has begun to send, since the node may have charged it.
-//! After an error, your program decides whether to admit its user. This crate has no default for that.
+//! The client never repeats a check that it has begun to send, since the node may have charged it.
 //!
 //! | error of a check | charged? | what to do |
 //! |---|---|---|
-//! | [`Error::Unreachable`] | no | Retry, or decide without Tidegate. |
+//! | [`Error::Unreachable`], [`Error::CircuitOpen`] | no | Retry, or decide without Tidegate. |
 //! | [`Error::TimedOut`], [`Error::Interrupted`], [`Error::NotUnderstood`] | perhaps | Decide without Tidegate. |
-//! | [`Error::Refused`] | no | Correct the request. Only a status of 503 is worth a retry. |
+//! | [`Error::Refused`], [`Error::TooLong`] | no | Correct the request. Only a status of 503 is worth a retry. |
 //!
 //! To retry after any error, send an idempotency key with [`Client::check_once`]. The region then charges the request
-//! once, however often you send it. Use a new key for each new request.
-//!
-//! [`Client::settle`] needs no key: it is always safe to retry.
-//!
-//! # TLS
-//!
-//! With an `https://` URL, the client accepts nodes whose certificate was signed by an authority that the system trusts.
-//! [`Client::with_certificates`] names another authority, and the client's own certificate.
+//! once, however often you send it. [`Client::settle`] needs no key.
 
+pub use admission::{Admission, OnFailure, Outcome};
 pub use answer::{Answer, Check, Settlement, Verdict};
-pub use client::{Client, DEADLINE_DEFAULT};
-pub use connector::{BadCertificate, Certificates, Connector, NodeStream};
-pub use error::{BadUrl, Error, Mistake, Problem, root_cause};
+pub use call::{OnExpiry, ReserveOptions};
+pub use client::{Client, ClientBuilder, TIMEOUT_DEFAULT};
+pub use connector::{Certificates, Connector, NodeStream};
+pub use error::{BadCertificate, BuildError, Error, Mistake, Problem, root_cause};
+pub use layer::{
+    ActualCost, GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing,
+    PeerIpKeyExtractor, RateLimit, RateLimitLayer, RequestKey, SmartIpKeyExtractor,
+};
+pub use leases::LeaseSettings;
+pub use nodes::{CircuitBreaker, NodeHealth};
+pub use usage::{LimitUsage, PolicyUsage, RegionUsage, Usage};
 
+mod admission;
 mod answer;
+mod call;
 mod client;
 mod connector;
 mod error;
+mod layer;
+mod leases;
+mod nodes;
+mod sync;
+mod telemetry;
+mod usage;
 
 #[cfg(test)]
 mod tests;
+
+/// The tests compile the code in the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

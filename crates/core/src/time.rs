@@ -108,6 +108,15 @@ instant_type! {
     /// Monotonic time of one node, for ages and timers: microseconds since some instant of its own.
     MonoTime
 }
+
+impl MonoTime {
+    /// The next multiple of `period` after this instant. Timers that fire at such instants wake a node together (timer
+    /// coalescing).
+    #[must_use]
+    pub fn next_tick(self, period: Micros) -> Self {
+        Self(self.0 - self.0 % period.0.max(1)) + period
+    }
+}
 instant_type! {
     /// The clock of one regional store, for its records: microseconds since 1970.
     StoreTime

@@ -1,8 +1,15 @@
 //! The one place that reads the operating system's clocks.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{
+    sync::OnceLock,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
 
 use tidegate_core::time::{ClusterTime, Micros, MonoTime, StoreTime};
+use tokio::time::{Interval, MissedTickBehavior, interval_at};
+
+/// When the first clock of this process started.
+static FIRST_START: OnceLock<Instant> = OnceLock::new();
 
 /// Monotonic and wall time of this process.
 #[derive(Debug, Clone, Copy)]
@@ -20,7 +27,9 @@ impl SystemClock {
 
     /// Like [`start`](Self::start), with another wall clock: for tests that set it.
     pub fn start_with(wall: fn() -> Duration) -> Self {
-        Self { start: instant(), wall }
+        let start = instant();
+        FIRST_START.get_or_init(|| start);
+        Self { start, wall }
     }
 
     /// Monotonic time since the clock started.
@@ -50,6 +59,17 @@ impl SystemClock {
     pub fn timer_at(&self, at: MonoTime) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.start + Duration::from_micros(at.0))
     }
+}
+
+/// A timer that fires at once, and then at each multiple of `period` in the node's monotonic time.
+///
+/// Waking costs an idle node more than its periodic work does. These timers fire together, and with the engine's
+/// ([`MonoTime::next_tick`]).
+pub fn ticks(period: Duration) -> Interval {
+    let start = *FIRST_START.get_or_init(instant);
+    let mut ticks = interval_at(start.into(), period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
 }
 
 /// The wall clock, as time since 1970; zero before that.

@@ -31,13 +31,14 @@ use chitchat::{
     spawn_chitchat,
 };
 use futures_util::FutureExt as _;
+use rand::seq::IndexedRandom as _;
 use tidegate_core::{
     ids::{Boot, NodeId},
     rights::Regions,
 };
 use tokio::{sync::watch, task::AbortHandle, time::Instant};
 
-use crate::{sanitize::sanitize, transport::Transport};
+use crate::{clock, sanitize::sanitize, transport::Transport};
 use gossip_size::{GossipOverflow, GossipSize};
 use member_table::MemberTable;
 use seeds::{GossipSeeds, LOOK_UP};
@@ -45,13 +46,15 @@ use socket::{CurrentSender, GossipTransport, UnpackedBudget};
 
 /// Gossip with peers of another cluster is ignored; certificates already keep them out.
 const CLUSTER: &str = "tidegate";
-/// How often a node gossips.
-const GOSSIP: Duration = Duration::from_millis(200);
+/// How often a node gossips while nothing changes.
+const GOSSIP: Duration = Duration::from_secs(1);
+/// With how many peers a node gossips at once after a change (rumor mongering).
+const FANOUT: usize = 3;
 /// How often the results of gossip are read.
-const REVIEW: Duration = Duration::from_millis(100);
-/// The expected gap between heartbeats of a new member. With the threshold, a member counts as dead 2 to 4 s after its
+const REVIEW: Duration = Duration::from_millis(200);
+/// The expected gap between heartbeats of a new member. With the threshold, a member counts as dead 3 to 9 s after its
 /// last heartbeat.
-const EXPECTED_GAP: Duration = Duration::from_millis(500);
+const EXPECTED_GAP: Duration = GOSSIP;
 /// For how many usual gaps a member may be silent.
 const SILENT_GAPS: f64 = 8.0;
 /// The failure detector ignores gaps longer than this.
@@ -182,6 +185,7 @@ impl Membership {
         let gossip = Gossip {
             seeds,
             roster: MemberTable::new(config.regions.clone()),
+            connected: Vec::new(),
             config,
             transport,
             facts,
@@ -230,6 +234,8 @@ struct Gossip {
     transport: Transport,
     seeds: GossipSeeds,
     roster: MemberTable,
+    /// The seeds and members that were connected at the last review.
+    connected: Vec<SocketAddr>,
     facts: watch::Receiver<NodeFacts>,
     members: watch::Sender<Vec<Member>>,
     /// The memory that chitchat uses, in bytes.
@@ -324,9 +330,9 @@ impl Gossip {
     async fn follow(&mut self, handle: &ChitchatTask) -> GossipEnd {
         let ended = handle.0.termination_watcher();
         tokio::pin!(ended);
-        let mut review = tokio::time::interval(REVIEW);
-        let mut look_up = tokio::time::interval(LOOK_UP);
-        let mut gossip_more = tokio::time::interval(GOSSIP_MORE);
+        let mut review = clock::ticks(REVIEW);
+        let mut look_up = clock::ticks(LOOK_UP);
+        let mut gossip_more = clock::ticks(GOSSIP_MORE);
         let mut facts = self.facts.clone();
         loop {
             tokio::select! {
@@ -341,9 +347,12 @@ impl Gossip {
                         // If it holds too much, no members are passed on either.
                         held.too_much().map_or_else(|| Ok(read_members(chitchat)), Err)
                     };
-                    match handle.0.with_chitchat(look).await {
-                        Ok(members) => self.publish(members),
+                    let members = match handle.0.with_chitchat(look).await {
+                        Ok(members) => members,
                         Err(what) => return GossipEnd::Full(what),
+                    };
+                    if self.publish(members) {
+                        self.spread_change(handle);
                     }
                 }
                 _ = look_up.tick() => self.seeds.look_up(),
@@ -371,7 +380,16 @@ impl Gossip {
         }
     }
 
-    fn publish(&mut self, in_gossip: Vec<Member>) {
+    /// Gossips with some connected peers now. Each of them does the same if it receives a change.
+    fn spread_change(&self, handle: &ChitchatTask) {
+        for address in self.connected.sample(&mut rand::rng(), FANOUT) {
+            // Fails only when chitchat has ended, which `follow` notices.
+            let _ = handle.0.gossip(*address);
+        }
+    }
+
+    /// Publishes the members, and keeps them dialled. Returns whether they or their connections have changed.
+    fn publish(&mut self, in_gossip: Vec<Member>) -> bool {
         let transport = &self.transport;
         let is_connected = |member: &Member| {
             transport.peer_at(member.address).is_some_and(|session| session.id == member.id)
@@ -383,12 +401,17 @@ impl Gossip {
             self.transport.learn(member.address, &member.id.region);
             wanted.insert(member.address);
         }
+        let connected = wanted.iter().filter(|address| transport.peer_at(**address).is_some());
+        let connected: Vec<_> = connected.copied().collect();
+        let has_new_peer = connected.iter().any(|peer| !self.connected.contains(peer));
+        self.connected = connected;
         self.transport.keep_dialled(wanted);
-        self.members.send_if_modified(|known| {
+        let has_changed = self.members.send_if_modified(|known| {
             let differs = *known != members;
             *known = members;
             differs
         });
+        has_changed || has_new_peer
     }
 }
 

@@ -79,6 +79,8 @@ pub struct RunReport {
     pub wrong_admits: u64,
     /// Units that nodes refunded of what they had admitted.
     pub refunded: u64,
+    /// Requests that clients admitted by their leases.
+    pub leased: u64,
     /// Steps that replaced servers carried out.
     pub by_replaced: u64,
     /// Units admitted in the last windows that some node lacks at the end.
@@ -149,6 +151,7 @@ impl RunReport {
             normal_ms: finished.panel.normal_after().map(|span| span.0 as f64 / 1e3),
             wrong_admits: finished.panel.wrongly_admitted(),
             refunded: finished.refunded,
+            leased: finished.leased,
             by_replaced: finished.by_replaced,
             lost: losses.lost,
             lost_though_known: losses.though_known,
@@ -246,6 +249,9 @@ impl fmt::Display for RunReport {
         }
         if self.refunded > 0 {
             writeln!(f, "Refunded: {} units.", self.refunded)?;
+        }
+        if self.leased > 0 {
+            writeln!(f, "Admitted by clients, from leases: {} requests.", self.leased)?;
         }
         if self.by_replaced > 0 {
             writeln!(f, "Commands carried out by replaced servers: {}.", self.by_replaced)?;

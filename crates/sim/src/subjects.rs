@@ -275,6 +275,7 @@ pub(crate) mod testing {
             end: None,
             reserve: 0.0,
             retries: 0.0,
+            leases: None,
         };
         Subjects::new(&policies, &[load("/read", "a"), load("/write", "b"), load("/read", "b")], 2)
     }

@@ -154,6 +154,24 @@ fn lost_frames_are_told_again() {
 }
 
 #[test]
+fn killed_clients_with_leases_exceed_only_limits_without_a_bound() {
+    let cut = "[[cut]]\nfrom = \"eu\"\nto = \"*\"\nboth_ways = true\nstart = \"15s\"\nend = \"27s\"\n[[load]]";
+    let run = |changes: &[_]| {
+        let report = result(&shipped("leases.toml", changes), 1);
+        assert_holds(&report);
+        assert!(report.leased > report.admitted / 3, "{report}");
+        report
+    };
+    let killed_often = ("\"20s\"", "\"3s\"");
+    let strict = run(&[killed_often, ("[[load]]", cut)]);
+    assert!(strict.over.worst_pct == 0.0 && strict.under.mean_pct > 1.0, "{strict}");
+    let eventual = run(&[killed_often, ("\"strict\"", "\"eventual\"")]);
+    assert!(eventual.over.worst_pct > 0.5, "{eventual}");
+    let alive = run(&[(", lifetime = \"20s\"", "")]);
+    assert!(alive.over.worst_pct == 0.0 && alive.under.mean_pct < 0.5, "{alive}");
+}
+
+#[test]
 fn every_shipped_scenario_is_good() {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder()).expect("scenarios are shipped") {
@@ -175,6 +193,7 @@ fn every_shipped_scenario_is_good() {
         "compare.toml",
         "cut-and-heal.toml",
         "daylight-saving.toml",
+        "leases.toml",
         "naive-10x.toml",
         "restart.toml",
         "rights-many.toml",

@@ -9,7 +9,6 @@ use std::{
 };
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use tidegate_client::Client;
 use tokio::{
     sync::{RwLock, RwLockWriteGuard},
     task::JoinSet,
@@ -98,8 +97,7 @@ async fn send_requests(
     mut random: StdRng,
 ) {
     let TargetNode { node, region, quiet } = &targets[index];
-    let client = Client::new(&format!("http://{}", node.http)).expect("a URL");
-    let client = client.with_deadline(TIMEOUT);
+    let client = crate::node::direct_client(&node.http, TIMEOUT);
     let mut turn = time::interval(route.pause());
     turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !stop.load(Ordering::Relaxed) {

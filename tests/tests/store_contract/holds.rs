@@ -94,6 +94,7 @@ async fn reservations(s: &StoreFixture) {
     // An unsettled hold expires, by a refund or a rollback. A floor restores what was rolled back, not what was
     // refunded.
     let short = Micros::from_millis(150);
+    assert!(admitted(&s.outcome(vec![s.hold(69, 6, 4, short, OnExpiry::Charge)]).await));
     assert!(admitted(&s.outcome(vec![s.hold(73, 6, 4, short, refund)]).await));
     assert!(admitted(&s.outcome(vec![s.hold(74, 6, 5, short, OnExpiry::Rollback)]).await));
     s.until_used(73, 0).await;
@@ -102,6 +103,10 @@ async fn reservations(s: &StoreFixture) {
     s.outcome(vec![s.heal(73, 5, 0), s.heal(74, 5, 6)]).await;
     assert_eq!(s.counts(73).await, Counts { used: 6, refunded: 6 });
     assert_eq!(s.counts(74).await, Counts { used: 6, refunded: 0 });
+
+    // A hold that charges on expiry has ended meanwhile, without a refund.
+    assert!(!admitted(&s.outcome(vec![s.settle(69, 4, 0)]).await), "its time is over");
+    assert_eq!(s.counts(69).await, Counts { used: 6, refunded: 0 });
 
     // One window later, settling still refunds to the window of the charge, and after that to none.
     assert!(admitted(&s.outcome(vec![s.hold(75, 6, 6, LONG, refund)]).await));

@@ -219,7 +219,8 @@ impl RandomCommands {
         let hold = HoldTerms {
             id: HoldId(random.random_range(1..30)),
             lasts: Micros(random.random_range(0..20_000_000)),
-            on_expiry: if random.random_bool(0.7) { OnExpiry::Refund } else { OnExpiry::Rollback },
+            on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
+                [random.random_range(0..3)],
         };
         let work = match random.random_range(0..12) {
             0 => Work::Peek,

@@ -139,6 +139,8 @@ pub struct ReservationTerms {
     pub id: HoldId,
     /// How long it lasts, from the store's step on.
     pub lasts: Micros,
+    /// Whether all of it stays charged if it expires. Otherwise all of it is refunded.
+    pub charge_on_expiry: bool,
 }
 
 /// A check that cannot be planned; nothing was changed.

@@ -201,7 +201,8 @@ pub(super) fn idempotency_of(
         }
     }
     let lasts = ticket.reserve.map_or(0, |reserve| reserve.lasts.0);
-    let of = hasher.numbers(&[u64::from(ticket.reserve.is_some()), lasts]).finish();
+    let kind = ticket.reserve.map_or(0, |reserve| 1 + u64::from(reserve.charge_on_expiry));
+    let of = hasher.numbers(&[kind, lasts]).finish();
     let id = RequestIdHasher::for_key(secret, name, caller);
     Idempotency { id, fingerprint: of.0[0] >> 11, nonce: says, ttl: kept, refusals: false }
 }

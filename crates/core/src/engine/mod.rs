@@ -582,10 +582,10 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Maintains counters and change logs, and resends unacknowledged changes. Bounded, and harmless when early.
     pub fn handle_timeout(&self, now: MonoTime) {
-        let (missing, grace) = self.exchange.with(|exchange| {
+        let (missing, grace, is_quiet) = self.exchange.with(|exchange| {
             exchange.handle_timeout(now);
             self.follow_clocks(now, exchange);
-            (exchange.misses_a_peer(now), exchange.grace())
+            (exchange.misses_a_peer(now), exchange.grace(), exchange.is_quiet(now))
         });
         let (due, sweep_due, hold) = self.upkeep.with(|upkeep| {
             if missing {
@@ -593,7 +593,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             let due = upkeep.next <= now;
             if due {
-                upkeep.next = now + UPKEEP;
+                upkeep.next = if is_quiet { now.next_tick(UPKEEP) } else { now + UPKEEP };
             }
             let hold = upkeep.hold_until.is_some_and(|until| now < until);
             (due, upkeep.next_sweep <= now, hold)

@@ -54,6 +54,8 @@ mod sessions;
 const URGENT_INTERVAL: Micros = Micros::from_millis(10);
 /// How often an idle node sends an empty frame, as a heartbeat.
 const IDLE: Micros = Micros::from_secs(1);
+/// After this long without changes for its peers, a node wakes once for all of them.
+const QUIET_AFTER: Micros = Micros::from_secs(10);
 /// A node counts as departed after this long without a connection: its counts are forwarded, or compared.
 const DEPARTED_AFTER: Micros = Micros::from_secs(3);
 /// How long counts may be missing after there was no room for them. Anti-entropy brings them within about a minute, or
@@ -282,6 +284,11 @@ impl Replication {
         !self.peers.is_empty()
     }
 
+    /// Whether there are peers, and none was sent changes lately.
+    pub(crate) fn is_quiet(&self, now: MonoTime) -> bool {
+        self.has_peers() && self.peers.values().all(|peer| now.since(peer.busy_at) >= QUIET_AFTER)
+    }
+
     /// All other regions that a peer was ever connected from, by name.
     pub(crate) fn views(&self) -> Vec<RegionFreshness> {
         let mut views: Vec<RegionFreshness> = Vec::new();
@@ -493,7 +500,7 @@ impl Replication {
             peer.silent_since = None;
             peer.outgoing.resume();
             peer.comparison.restart(now);
-            peer.met_at = now;
+            (peer.met_at, peer.busy_at) = (now, now);
             peer.ready.clear();
             peer.last_sent = None;
             peer.next_at = now;
@@ -768,12 +775,20 @@ impl Replication {
                     self.own_region.reading(&self.regions, of, known)
                 });
                 let cut = FrameBuilder { sessions, live: &live, shards, region, lively };
+                let (was_quiet, changes) =
+                    (now.since(peer.busy_at) >= QUIET_AFTER, peer.sent.changes);
                 let more = cut.batch(peer, now, clock);
+                let is_busy = lively || peer.sent.changes > changes;
+                if is_busy {
+                    peer.busy_at = now;
+                }
                 if !more {
                     // Each peer has a phase of its own, so that a node's frames do not leave in bursts.
                     let first = peer.last_sent.is_none();
                     let phase = self.random.next_u64() % self.gossip.0.max(1);
-                    peer.next_at = if first {
+                    peer.next_at = if was_quiet && !is_busy {
+                        now.next_tick(tempo.period)
+                    } else if first || was_quiet {
                         now + Micros(phase)
                     } else {
                         let missed = now.since(peer.next_at).0 / tempo.period.0.max(1);

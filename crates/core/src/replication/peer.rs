@@ -205,7 +205,9 @@ pub(super) struct ReplicationPeer {
     pub(super) met_at: MonoTime,
     /// When the next frame is due.
     pub(super) next_at: MonoTime,
-    /// When the last one was sent; `None` before the first of a connection.
+    /// When it was last sent changes, or frames in every period.
+    pub(super) busy_at: MonoTime,
+    /// When the last frame was sent; `None` before the first of a connection.
     pub(super) last_sent: Option<MonoTime>,
     /// When the last reading of this node's clock was sent.
     pub(super) last_clock: Option<MonoTime>,
@@ -240,6 +242,7 @@ impl ReplicationPeer {
             refused_at: None,
             met_at: MonoTime::default(),
             next_at: MonoTime::default(),
+            busy_at: MonoTime::default(),
             last_sent: None,
             last_clock: None,
             reading: None,

@@ -1,7 +1,8 @@
 //! Holds: temporary charges, until they are settled or expire.
 //!
-//! A reservation is a charge with a hold: what is not settled in time is refunded. The places of a *concurrency* limit
-//! are holds and nothing else. A two-phase commit over several servers leaves holds on each, and confirms them when all
+//! A reservation is a charge with a hold: if it is not settled in time, it is refunded or stays charged.
+//! The places of a *concurrency* limit are holds and nothing else.
+//! A two-phase commit over several servers leaves holds on each, and confirms them when all
 //! had room.
 //!
 //! A hold expires by the store's clock, in the next step that reads its record, and does not depend on the node that
@@ -24,6 +25,8 @@ pub enum OnExpiry {
     Refund,
     /// It is removed as if it had never been charged: no session has counted it.
     Rollback,
+    /// It stays charged: its client may have used it. Only a settlement refunds it.
+    Charge,
 }
 
 /// Terms under which an operation holds its charge.

@@ -65,9 +65,8 @@ proptest! {
     #[test]
     fn what_is_held_is_charged_until_it_is_settled_or_over(
         events in events(),
-        undone in any::<bool>(),
+        lapse in prop::sample::select(&[OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge][..]),
     ) {
-        let lapse = if undone { OnExpiry::Rollback } else { OnExpiry::Refund };
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;
         let mut kept = 0;
@@ -75,7 +74,8 @@ proptest! {
         let mut held: Vec<Option<(StoreTime, u64)>> = Vec::new();
         for event in events {
             for hold in &mut held {
-                *hold = hold.filter(|(ends, _)| *ends > now);
+                let expired = hold.take_if(|(ends, _)| *ends <= now);
+                kept += expired.filter(|_| lapse == OnExpiry::Charge).map_or(0, |(_, amount)| amount);
             }
             let used = kept + held.iter().flatten().map(|(_, amount)| amount).sum::<u64>();
             match event {

@@ -205,7 +205,7 @@ impl Record {
         let Some(holds) = self.holds.as_mut() else { return false };
         let over = holds.take_expired(now);
         self.forget_no_holds();
-        for hold in &over {
+        for hold in over.iter().filter(|hold| hold.on_expiry != OnExpiry::Charge) {
             // Under rights, the usage that sessions have reported may include the rollback already.
             let is_undone = hold.on_expiry == OnExpiry::Rollback && self.account.is_none();
             let is_known = is_undone || hold.made.0 >= epoch.0;
@@ -252,7 +252,7 @@ impl Record {
         match hold.on_expiry {
             // Under rights both counts only grow, so that copies of a record are merged by maximum.
             OnExpiry::Rollback if !is_under_rights => counts.used -= amount,
-            OnExpiry::Rollback | OnExpiry::Refund => counts.refunded += amount,
+            OnExpiry::Rollback | OnExpiry::Refund | OnExpiry::Charge => counts.refunded += amount,
         }
         if amount > 0
             && let Some(rule) = rule

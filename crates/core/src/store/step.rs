@@ -226,9 +226,9 @@ impl Draft {
     fn confirm(&mut self, terms: &HoldTerms, now: StoreTime) -> bool {
         let Some(holds) = self.charged.holds.as_mut() else { return false };
         let Some(hold) = holds.take(terms.id, true) else { return false };
-        if terms.on_expiry == OnExpiry::Refund {
+        if terms.on_expiry != OnExpiry::Rollback {
             let ends = now + terms.lasts;
-            holds.add(Hold { ends, on_expiry: OnExpiry::Refund, ..hold });
+            holds.add(Hold { ends, on_expiry: terms.on_expiry, ..hold });
             self.charged.expires = self.charged.expires.max(ends);
         }
         self.charged.forget_no_holds();

@@ -138,7 +138,9 @@ pub(crate) async fn check(asked: &Check) -> Result<NodeAnswer, CliError> {
             let body = String::from_utf8_lossy(&answer.raw).trim_end().to_owned();
             Ok(NodeAnswer { allowed: answer.allowed, body })
         }
-        Err(error @ tidegate_client::Error::Refused(_)) => Err(CliError::usage(error)),
+        Err(
+            error @ (tidegate_client::Error::Refused(_) | tidegate_client::Error::TooLong { .. }),
+        ) => Err(CliError::usage(error)),
         Err(error) => Err(CliError::unreachable(error)),
     }
 }

@@ -1,11 +1,14 @@
 //! How commands connect to a node, over TLS if its URL begins with `https://`.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 use hyper::Uri;
 use tidegate_client::{Certificates, Client, Connector};
 
 use super::{arguments::TlsFiles, exit::CliError};
+
+/// How long a command waits for a check. Its node may be far away.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The contents of the files that a command was given.
 struct TlsTexts {
@@ -43,10 +46,7 @@ pub(crate) fn connector(url: &Uri, files: &TlsFiles) -> Result<Connector, CliErr
 
 /// A client of the node at `url`.
 pub(super) fn client(url: &str, files: &TlsFiles) -> Result<Client, CliError> {
-    let client = Client::new(url).map_err(CliError::usage)?;
     let texts = TlsTexts::read(files)?;
-    if texts.ca.is_none() && texts.client.is_none() {
-        return Ok(client);
-    }
-    client.with_certificates(&texts.certificates()).map_err(CliError::usage)
+    let client = Client::builder().node(url).timeout(TIMEOUT).certificates(texts.certificates());
+    client.build().map_err(CliError::usage)
 }

@@ -321,6 +321,7 @@ fn gossip_of(
     let gossip = Gossip {
         seeds: GossipSeeds::new(&config.seeds).unwrap(),
         roster,
+        connected: Vec::new(),
         facts: watch::channel(config.facts.clone()).1,
         config,
         transport: node.transport.clone(),

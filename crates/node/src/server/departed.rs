@@ -4,7 +4,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tidegate_core::{PeerStatus, time::Micros};
-use tokio::time::{self, MissedTickBehavior};
 
 use super::view::View;
 
@@ -17,8 +16,7 @@ pub(super) async fn forget(view: &View) {
     if !view.network.is_clustered() {
         return;
     }
-    let mut every = time::interval(LOOK_EVERY);
-    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut every = crate::clock::ticks(LOOK_EVERY);
     loop {
         every.tick().await;
         let now = view.clock.now();

@@ -4,7 +4,7 @@
 use std::{os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 use tokio::{
-    fs,
+    task,
     time::{self, Interval, MissedTickBehavior},
 };
 
@@ -26,15 +26,13 @@ struct Stamp {
 
 /// The state of all files; `None` if one is not there.
 async fn stamps(paths: &[&Path]) -> Option<Vec<Stamp>> {
-    let mut stamps = Vec::with_capacity(paths.len());
-    for path in paths {
-        stamps.push(stamp(path).await?);
-    }
-    Some(stamps)
+    let paths: Vec<_> = paths.iter().map(|path| path.to_path_buf()).collect();
+    // One task for all files, since each task wakes another thread.
+    task::spawn_blocking(move || paths.iter().map(|path| stamp(path)).collect()).await.ok()?
 }
 
-async fn stamp(path: &Path) -> Option<Stamp> {
-    let file = fs::metadata(path).await.ok()?;
+fn stamp(path: &Path) -> Option<Stamp> {
+    let file = path.metadata().ok()?;
     Some(Stamp {
         device: file.dev(),
         inode: file.ino(),
@@ -83,6 +81,8 @@ impl<'a> FileWatch<'a> {
 #[cfg(test)]
 mod tests {
     use std::{fs::Permissions, os::unix::fs::PermissionsExt as _};
+
+    use tokio::fs;
 
     use super::*;
 

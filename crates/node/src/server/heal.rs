@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_core::engine::{Engine, HealStatus};
-use tokio::time::{self, Instant};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{clock::SystemClock, guard::Mutexes};
@@ -16,9 +16,10 @@ const UNDER_WAY: Duration = Duration::from_secs(1);
 /// Never returns.
 pub(super) async fn watch(engine: &Engine<Mutexes>, clock: SystemClock) {
     let mut log = HealLog::default();
+    let mut every = crate::clock::ticks(LOOK_EVERY);
     loop {
+        every.tick().await;
         log.log_status(engine.status(clock.now()).heal);
-        time::sleep(LOOK_EVERY).await;
     }
 }
 

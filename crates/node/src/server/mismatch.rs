@@ -7,14 +7,14 @@ use tidegate_core::{
     ids::{CallerHasher, NodeId, Secret, Session},
     time::{Micros, MonoTime},
 };
-use tokio::time::{self, MissedTickBehavior};
+use tokio::time::Duration;
 use tracing::{info, warn};
 
 use super::{policy_drift::listed, view::View};
 use crate::membership::{Member, NodeFacts};
 
 /// How often members are compared with this node.
-const COMPARE_EVERY: time::Duration = time::Duration::from_secs(1);
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// How long nodes of a region may use different stores without a report: after a failover not all of them find the new
 /// server at the same time.
 const SPLIT_MAX: Micros = Micros::from_secs(30);
@@ -182,8 +182,7 @@ pub(super) async fn watch(view: &View) {
     if !view.network.is_clustered() {
         return;
     }
-    let mut every = time::interval(COMPARE_EVERY);
-    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut every = crate::clock::ticks(COMPARE_EVERY);
     let mut logged = BTreeSet::new();
     loop {
         every.tick().await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use tidegate_core::store_guard::StoreFailure;
 use tokio::{
     net,
-    time::{self, Instant, MissedTickBehavior},
+    time::{self, Instant},
 };
 use tracing::{error, info, warn};
 
@@ -93,8 +93,7 @@ async fn suspend_unsafe_rights(store: &Store, view: &View) {
 
 /// Logs the broken invariants that the engine counted: each is a bug, and must not go unseen.
 async fn log_broken_invariants(view: &View) {
-    let mut every = time::interval(TELL_EVERY);
-    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut every = crate::clock::ticks(TELL_EVERY);
     let mut logged = BTreeMap::new();
     loop {
         every.tick().await;

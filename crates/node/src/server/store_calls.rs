@@ -41,7 +41,7 @@ impl StoreCaller<'_> {
                 for (bucket, epoch) in store.epochs() {
                     engine.handle_epoch(clock.now(), bucket, epoch);
                 }
-                look_at = clock.now() + LOOK_EVERY;
+                look_at = clock.now().next_tick(LOOK_EVERY);
             }
             let policies = limiter.policies();
             // Before initial sync is over, the node may not have met its siblings. And a call to an unreachable store

@@ -90,7 +90,11 @@ async fn certificates_that_cannot_be_read_at_once_hold_nothing_up() {
     let home = tempfile::tempdir().unwrap();
     // All on one thread: a task that blocks it on the disk stops everything.
     let server = node(home.path()).await;
-    let client = Client::new(&format!("http://{}", server.http_address().unwrap())).unwrap();
+    let client = Client::builder()
+        .node(format!("http://{}", server.http_address().unwrap()))
+        .timeout(std::time::Duration::from_secs(10))
+        .build()
+        .unwrap();
     let view = Arc::clone(&server.view);
     // A pipe is a file whose reader waits for its writer.
     let (certificate, good) = (home.path().join("eu-0/node.pem"), home.path().join("good"));

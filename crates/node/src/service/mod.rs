@@ -52,6 +52,8 @@ pub struct CheckRequest<'a> {
     pub idempotency_key: Option<&'a str>,
     /// Reserves the charge for this long, to be [settled](RateLimiter::settle).
     pub reserve: Option<Duration>,
+    /// Whether the reservation stays charged if it expires. Otherwise it is refunded.
+    pub charge_on_expiry: bool,
     /// The caller's span, to which that of the check belongs. `None` if it is not traced.
     pub trace: Option<&'a TraceSpan>,
 }
@@ -59,7 +61,14 @@ pub struct CheckRequest<'a> {
 impl<'a> CheckRequest<'a> {
     /// A check without an idempotency key, whose charge is final.
     pub fn new(attributes: &'a Attributes<'a>, cost: u64) -> Self {
-        Self { attributes, cost, idempotency_key: None, reserve: None, trace: None }
+        Self {
+            attributes,
+            cost,
+            idempotency_key: None,
+            reserve: None,
+            charge_on_expiry: false,
+            trace: None,
+        }
     }
 }
 

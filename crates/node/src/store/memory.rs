@@ -15,13 +15,10 @@ use tidegate_core::{
     store_guard::StoreFailure,
     time::StoreTime,
 };
-use tokio::{
-    task,
-    time::{self, MissedTickBehavior},
-};
+use tokio::task;
 
 use super::{StoreError, snapshot};
-use crate::clock::SystemClock;
+use crate::clock::{self, SystemClock};
 
 /// Locks. More of them cost memory only while they are full.
 const SHARDS: usize = 64;
@@ -199,8 +196,7 @@ impl MemoryStore {
 
     /// Removes expired records, for as long as it is polled.
     pub(super) async fn keep_sweeping(&self) {
-        let mut every = time::interval(SWEEP_EVERY);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut every = clock::ticks(SWEEP_EVERY);
         loop {
             every.tick().await;
             for shard in &self.shards {

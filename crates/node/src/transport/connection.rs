@@ -292,8 +292,9 @@ async fn write_message(
 async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
     let heard = || link.connection.stats().udp_rx.datagrams;
     let (mut count, mut at, mut silent) = (heard(), Instant::now(), false);
+    let mut every = crate::clock::ticks(SILENCE_CHECK);
     loop {
-        tokio::time::sleep(SILENCE_CHECK).await;
+        every.tick().await;
         let (now, latest) = (Instant::now(), heard());
         if latest != count {
             (count, at) = (latest, now);

@@ -33,6 +33,14 @@ pub(super) struct LoadTable {
     pub(super) reserve: f64,
     #[serde(default)]
     pub(super) retries: f64,
+    pub(super) leases: Option<LeasesTable>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LeasesTable {
+    pub(super) clients: u32,
+    pub(super) lifetime: Option<DurationText>,
 }
 
 /// The settings of a shape; a name alone takes the defaults.

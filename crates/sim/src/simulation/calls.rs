@@ -129,17 +129,17 @@ impl Simulation<'_> {
             self.panel
                 .observe(now, &Observation::StoreExecuted { life, planned, server, steps: &list });
             let hold = command.operations.iter().find_map(|operation| match operation.work {
-                Work::Charge { hold: Some(hold), .. } => Some(hold.id),
+                Work::Charge { hold: Some(hold), .. } => Some(hold),
                 _ => None,
             });
-            if let Some(id) = hold.filter(|_| *admitted) {
+            if let Some(hold) = hold.filter(|_| *admitted) {
                 let charged = list.iter().filter(|step| step.cost > 0);
                 let charged = charged.map(|step| Charge {
                     key: step.key,
                     window_id: step.window_id,
                     cost: step.cost,
                 });
-                self.track_hold(now, life, id, charged.collect());
+                self.track_hold(now, life, hold, charged.collect());
             }
             list.clear();
             self.steps = list;
@@ -203,7 +203,7 @@ impl Simulation<'_> {
         let life = self.nodes[request.node].life.as_ref().filter(|l| l.number == request.life);
         let Some(life) = life else {
             // The node died during the call: the client receives no answer.
-            return self.record_unanswered(now, request.region);
+            return self.record_unanswered(now, request.region, request.client);
         };
         let mono = life.mono(now);
         permit.note(mono.since(life.mono(asked)), &answer);

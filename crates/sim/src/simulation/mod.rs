@@ -28,10 +28,12 @@ use crate::{
     trace::TraceHash,
     workload::ArrivalSource,
 };
+use leases::{ClientCall, SimClients};
 use reservations::{ClientSettlement, OpenHold, ReservationPlan};
 
 mod calls;
 mod frames;
+mod leases;
 mod lifecycle;
 mod links;
 mod refunds;
@@ -58,6 +60,7 @@ enum SimEvent {
     Refund { refund: usize },
     Settle { settlement: usize },
     HoldExpires { id: HoldId },
+    LeaseEnds { client: usize },
     Wake { node: usize, life: usize },
     Frame { frame: usize },
     Dial { link: usize },
@@ -96,7 +99,7 @@ pub struct RegionCount {
 }
 
 /// A client's request, small enough for an event.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct RequestSpec {
     subject: u32,
     cost: u32,
@@ -110,6 +113,8 @@ struct RequestSpec {
     idempotency_key: u32,
     /// How its cost is reserved, if it is.
     reserve: Option<ReservationPlan>,
+    /// Its sender, if that is a client with leases.
+    client: Option<ClientCall>,
 }
 
 /// A request at its node.
@@ -131,6 +136,8 @@ struct Request {
     idempotency_key: u32,
     /// How its cost is reserved, if it is.
     reserve: Option<ReservationPlan>,
+    /// Its sender, if that is a client with leases.
+    client: Option<ClientCall>,
 }
 
 /// A scheduled refund.
@@ -211,6 +218,7 @@ pub struct Simulation<'a> {
     settlements: EntryPool<ClientSettlement>,
     /// Reservations in stores.
     holds: BTreeMap<HoldId, OpenHold>,
+    clients: SimClients,
     sessions: BTreeMap<Session, usize>,
     /// The apparent sender of corrupt frames.
     unknown_session: Session,
@@ -241,6 +249,8 @@ pub struct RunResult {
     pub opened: [u64; TripReason::ALL.len()],
     /// Units that nodes refunded of what they had admitted.
     pub refunded: u64,
+    /// Requests that clients admitted by their leases.
+    pub leased: u64,
     /// Steps that replaced servers carried out.
     pub by_replaced: u64,
     /// Admissions by window.
@@ -300,6 +310,7 @@ impl<'a> Simulation<'a> {
             reserving: RandomStream::new(seed, "reservations", 0),
             settlements: EntryPool::default(),
             holds: BTreeMap::new(),
+            clients: SimClients::new(seed),
             sessions: BTreeMap::new(),
             unknown_session: unknown_session(),
             counts: vec![RegionCount::default(); regions],
@@ -375,6 +386,7 @@ impl<'a> Simulation<'a> {
             counts: self.counts,
             opened: self.opened,
             refunded: self.refunded,
+            leased: self.clients.admitted,
             by_replaced: self.by_replaced,
             ledger: self.ledger,
             subjects: self.subjects,
@@ -398,6 +410,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Refund { refund } => self.refund(now, refund),
             SimEvent::Settle { settlement } => self.settle(now, settlement),
             SimEvent::HoldExpires { id } => self.expire_hold(now, id),
+            SimEvent::LeaseEnds { client } => self.settle_leases(now, client),
             SimEvent::Wake { node, life } => self.wake(now, node, life),
             SimEvent::Frame { frame } => self.deliver(now, frame),
             SimEvent::Dial { link } => self.dial(now, link),

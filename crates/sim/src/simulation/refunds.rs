@@ -115,6 +115,18 @@ impl Simulation<'_> {
 
     /// Records refunds in the ledger, and shows them to the checkers.
     pub(super) fn record_refunds(&mut self, now: SimTime, life: usize, refunds: &[RefundedKey]) {
+        for refund in refunds {
+            self.ledger.record_refund(
+                refund.key,
+                refund.window_id,
+                refund.counted + refund.uncounted,
+            );
+        }
+        self.show_refunds(now, life, refunds);
+    }
+
+    /// Shows refunds to the checkers.
+    pub(super) fn show_refunds(&mut self, now: SimTime, life: usize, refunds: &[RefundedKey]) {
         let (mut counted, mut uncounted) = (Vec::new(), Vec::new());
         for refund in refunds {
             let RefundedKey { key, window_id, .. } = *refund;
@@ -123,7 +135,6 @@ impl Simulation<'_> {
             {
                 if cost > 0 {
                     charges.push(Charge { key, window_id, cost });
-                    self.ledger.record_refund(key, window_id, cost);
                 }
             }
             self.refunded += refund.counted;

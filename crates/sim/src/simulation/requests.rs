@@ -8,7 +8,8 @@ use tidegate_core::{
 };
 
 use super::{
-    PendingCheck, Refund, Request, RequestSpec, SimEvent, Simulation, reservations::RESERVATION_TTL,
+    PendingCheck, Refund, Request, RequestSpec, SimEvent, Simulation, leases::ClientCall,
+    reservations::RESERVATION_TTL,
 };
 use crate::{
     checker::{Charge, Observation},
@@ -41,7 +42,7 @@ impl Simulation<'_> {
         self.counts[region].offered += 1;
 
         let true_time = self.scenario.schedule.cluster_time(now);
-        let refunded = self.draw_refund();
+        let refunded = if self.leasing_clients(subject).is_some() { 0 } else { self.draw_refund() };
         let idempotency_key = self.draw_idempotency_key(subject);
         let reserve =
             if idempotency_key == 0 { self.draw_reservation(now, subject, cost) } else { None };
@@ -62,33 +63,39 @@ impl Simulation<'_> {
         });
         self.refund_later(now, refund_after, Refund { by: None, subject, charges: charged });
 
+        let client = self.draw_client(now, region, subject);
+        if client.is_some_and(|client| self.admit_by_lease(now, client, cost, measured)) {
+            return;
+        }
+        let Some((node, life)) = self.draw_node(region) else {
+            return self.record_unanswered(now, region, None);
+        };
+        let asked = RequestSpec {
+            // A subject and a cost fit: a scenario bounds both.
+            subject: subject as u32,
+            cost: cost as u32,
+            measured,
+            refunded,
+            again: 0,
+            idempotency_key,
+            reserve,
+            client: client.map(|client| ClientCall::check(client, now)),
+        };
+        self.handle(now, SimEvent::Check { node, life, asked });
+        if idempotency_key > 0 {
+            self.repeat_later(now, region, asked);
+        }
+    }
+
+    /// Draws a living node of a region, with its life. A paused one receives requests all the same, and answers later.
+    pub(super) fn draw_node(&mut self, region: usize) -> Option<(usize, usize)> {
         let alive = |node: &&SimNode| node.region == region && node.life.is_some();
         let count = self.nodes.iter().filter(alive).count();
         // One draw per request, so that a node's death does not change which node gets later ones.
         let drawn = self.balance.below(count.max(1) as u64) as usize;
-        let here = self.nodes.iter().enumerate().filter(|(_, node)| alive(node));
-        let chosen = here.map(|(n, _)| n).nth(drawn);
-        match chosen.and_then(|node| Some((node, self.nodes[node].life.as_ref()?.number))) {
-            // A paused process receives requests all the same, and answers later.
-            Some((node, life)) => {
-                // A subject and a cost fit: a scenario bounds both.
-                let (subject, cost) = (subject as u32, cost as u32);
-                let asked = RequestSpec {
-                    subject,
-                    cost,
-                    measured,
-                    refunded,
-                    again: 0,
-                    idempotency_key,
-                    reserve,
-                };
-                self.handle(now, SimEvent::Check { node, life, asked });
-                if idempotency_key > 0 {
-                    self.repeat_later(now, region, asked);
-                }
-            }
-            None => self.record_unanswered(now, region),
-        }
+        let (at, node) =
+            self.nodes.iter().enumerate().filter(|(_, node)| alive(node)).nth(drawn)?;
+        Some((at, node.life.as_ref()?.number))
     }
 
     /// Draws whether a request is sent twice with the same idempotency key. Returns the key's number; 0: none.
@@ -118,7 +125,15 @@ impl Simulation<'_> {
     }
 
     /// Records a request without a living node to answer it.
-    pub(super) fn record_unanswered(&mut self, now: SimTime, region: usize) {
+    pub(super) fn record_unanswered(
+        &mut self,
+        now: SimTime,
+        region: usize,
+        client: Option<ClientCall>,
+    ) {
+        if client.is_some_and(ClientCall::is_lease) {
+            return;
+        }
         self.counts[region].unanswered += 1;
         self.panel.observe(now, &Observation::Unanswered { region });
     }
@@ -129,7 +144,7 @@ impl Simulation<'_> {
         let asked = &mut self.nodes[node];
         let region = asked.region;
         let Some(life) = asked.life.as_mut().filter(|here| here.number == life) else {
-            return self.record_unanswered(now, region);
+            return self.record_unanswered(now, region, what.client);
         };
         let planned = self.panel.book().mark();
         let (subject, cost) = (what.subject as usize, u64::from(what.cost));
@@ -145,6 +160,7 @@ impl Simulation<'_> {
             again: what.again,
             idempotency_key: what.idempotency_key,
             reserve: what.reserve,
+            client: what.client,
         };
         let ready = life.is_ready(now, peers);
         let key = (what.idempotency_key > 0).then(|| format!("request-{}", what.idempotency_key));
@@ -152,7 +168,12 @@ impl Simulation<'_> {
             idempotency_key: key.as_deref().map(|key| (key, KEYS_REMEMBERED)),
             reserve: what
                 .reserve
-                .map(|_| ReservationTerms { id: life.engine.hold_id(), lasts: RESERVATION_TTL }),
+                .map(|_| ReservationTerms {
+                    id: life.engine.hold_id(),
+                    lasts: RESERVATION_TTL,
+                    charge_on_expiry: false,
+                })
+                .or_else(|| self.clients.lease_terms(what.client?, || life.engine.hold_id())),
         };
         match life.plan(policies, &self.subjects.all[subject], cost, now, &options) {
             CheckPlan::Unmatched | CheckPlan::Unlimited => self.count_answer(&request, true),
@@ -187,7 +208,7 @@ impl Simulation<'_> {
         why: StoreFailure,
     ) {
         let Some(life) = &self.nodes[request.node].life else {
-            return self.record_unanswered(now, request.region);
+            return self.record_unanswered(now, request.region, request.client);
         };
         match life.engine.complete(life.mono(now), ticket, Err(why)) {
             Completion::Decided(decision) => self.decide(now, request, None, true, &decision),
@@ -229,15 +250,18 @@ impl Simulation<'_> {
         charges.extend(charged);
         let first = charges.first().map_or(0, |charge| charge.window_id.0);
         self.trace_event(3, (node as u64) << 1 | u64::from(decision.allowed), first);
-        for charge in &charges {
-            self.ledger.record_admission(charge.key, charge.window_id, charge.cost);
+        // A lease admits no request yet.
+        if !request.client.is_some_and(ClientCall::is_lease) {
+            for charge in &charges {
+                self.ledger.record_admission(charge.key, charge.window_id, charge.cost);
+            }
+            if !decision.allowed {
+                self.audit_refusal(now, &request, decision);
+                self.retry(now, &request, decision);
+            }
+            self.count_answer(&request, decision.allowed);
+            self.counts[region].without_store += u64::from(store.is_none());
         }
-        if !decision.allowed {
-            self.audit_refusal(now, &request, decision);
-            self.retry(now, &request, decision);
-        }
-        self.count_answer(&request, decision.allowed);
-        self.counts[region].without_store += u64::from(store.is_none());
         let allowed = decision.allowed;
         let seen = Observation::Answered { life, planned, store, allowed, charges: &charges };
         self.panel.observe(now, &seen);
@@ -249,6 +273,9 @@ impl Simulation<'_> {
         self.charges = charges;
         if let (Some(plan), Some(reservation)) = (request.reserve, &decision.reservation) {
             self.settle_later(now, (node, life), plan, reservation.clone());
+        }
+        if let Some(call) = request.client {
+            self.answer_client(now, call, (node, life), decision);
         }
         self.schedule_wake(now, node);
     }
@@ -274,6 +301,7 @@ impl Simulation<'_> {
             measured,
             refunded,
             again: request.again + 1,
+            client: request.client,
             idempotency_key,
             reserve,
         };
@@ -304,7 +332,9 @@ impl Simulation<'_> {
                 let wanted =
                     request.cost * if *retries > 0 { 1 } else { panel.book().regions as u64 };
                 let fits = used + *refunds_lost + wanted <= quantity;
-                if subjects.keys[key].has_rights() && fits {
+                // Leases may hold the units that are left.
+                let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
+                if subjects.keys[key].has_rights() && fits && !has_leases {
                     under_rights.push(Charge { key, window_id: verdict.label, cost: request.cost });
                 }
             }

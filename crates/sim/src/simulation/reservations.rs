@@ -4,6 +4,7 @@ use tidegate_core::{
     check::Reservation,
     engine::Settlement,
     ids::{HoldId, Key},
+    store::{HoldTerms, OnExpiry},
     time::{Micros, WindowId},
 };
 
@@ -20,7 +21,7 @@ const SETTLED_AFTER: f64 = 300_000.0;
 /// The share of reservations that are never settled.
 const NEVER_SETTLED: f64 = 0.2;
 /// No reservation is made so shortly before the load ends: it must have expired by then, and its node have counted that.
-const LAST_BEFORE_END: Micros = Micros::from_secs(6);
+pub(super) const LAST_BEFORE_END: Micros = Micros::from_secs(6);
 
 /// How a client uses its reservation. It is drawn beforehand, so that the central limiter does the same.
 #[derive(Debug, Clone, Copy)]
@@ -45,8 +46,8 @@ impl ReservationPlan {
 pub(super) struct ClientSettlement {
     /// The node that made the reservation, and its life. No other settles it.
     pub(super) by: (usize, usize),
-    reservation: Reservation,
-    actual: u64,
+    pub(super) reservation: Reservation,
+    pub(super) actual: u64,
 }
 
 /// A hold in a store.
@@ -75,17 +76,20 @@ impl Simulation<'_> {
         Some(ReservationPlan { settled_after: if is_settled { after } else { 0 }, actual })
     }
 
-    /// Notes a hold that a store has made, until it expires.
+    /// Notes a hold that a store has made, until it expires with a refund.
     pub(super) fn track_hold(
         &mut self,
         now: SimTime,
         life: usize,
-        id: HoldId,
+        HoldTerms { id, lasts, on_expiry }: HoldTerms,
         charges: Vec<Charge>,
     ) {
+        if on_expiry == OnExpiry::Charge {
+            return;
+        }
         self.holds.insert(id, OpenHold { life, charges });
         // The store refunds it in the first step after that, and its clock may run a little fast.
-        let expires = now + RESERVATION_TTL.times(99).divided_by(100);
+        let expires = now + lasts.times(99).divided_by(100);
         self.queue.push(expires, SimEvent::HoldExpires { id });
     }
 
@@ -94,7 +98,22 @@ impl Simulation<'_> {
         let Some(OpenHold { life, charges }) = self.holds.remove(&id) else { return };
         let refunds: Vec<_> =
             charges.iter().map(|charge| RefundedKey::uncounted(charge, charge.cost)).collect();
-        self.record_refunds(now, life, &refunds);
+        self.record_hold_refunds(now, life, id, &refunds);
+    }
+
+    /// Records the refunds of a hold. Those of a lease take back no admission.
+    fn record_hold_refunds(
+        &mut self,
+        now: SimTime,
+        life: usize,
+        id: HoldId,
+        refunds: &[RefundedKey],
+    ) {
+        if self.clients.is_lease(id) {
+            self.show_refunds(now, life, refunds);
+        } else {
+            self.record_refunds(now, life, refunds);
+        }
     }
 
     /// A store's clock was set forward: all of its holds expire.
@@ -168,7 +187,7 @@ impl Simulation<'_> {
                 charge.cost -= refunded.map_or(0, |refund| refund.uncounted.min(charge.cost));
             }
         }
-        self.record_refunds(now, life, &refunds);
+        self.record_hold_refunds(now, life, id, &refunds);
         self.schedule_wake(now, node);
     }
 

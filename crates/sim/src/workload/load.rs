@@ -25,6 +25,17 @@ pub struct ScenarioLoad {
     pub reserve: f64,
     /// The share of requests that are sent twice, with an idempotency key.
     pub retries: f64,
+    /// The clients that receive its requests, if they take leases.
+    pub leases: Option<LeasingClients>,
+}
+
+/// Services that decide requests by leases, as the Rust client does with its default settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeasingClients {
+    /// How many there are in each region.
+    pub clients: u32,
+    /// The mean time until a client is killed and replaced; `None`: never.
+    pub lifetime: Option<Micros>,
 }
 
 /// The callers of a load.

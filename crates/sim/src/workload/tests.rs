@@ -18,6 +18,7 @@ fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {
         end: None,
         reserve: 0.0,
         retries: 0.0,
+        leases: None,
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
-    policy::{Algorithm, PolicySet},
+    policy::{Algorithm, Limit, PolicySet},
     store::{
         Basis, COUNT_MAX, HoldId, HoldTerms, Idempotency, OnExpiry, Operation, StoreCommand,
         StoreReply, Work,
@@ -40,6 +40,9 @@ const LOOK_AFTER: Micros = Micros::from_secs(1);
 const LOOK_FOR: Micros = Micros::from_secs(300);
 /// How long a store remembers a settlement after the reservation's expiry: longer than any node queries it.
 const SETTLING_KEPT: Micros = Micros::from_secs(900);
+/// The settlement of a reservation that lasts no longer than this is remembered only this long, where that is safe.
+/// Clients with leases settle many, and their records would fill the store.
+const BRIEF: Micros = Micros::from_secs(60);
 /// Time between two tries.
 pub(super) const RETRY_AFTER: Micros = Micros::from_secs(1);
 /// Most calls about reservations under way at a time.
@@ -114,10 +117,20 @@ pub(super) struct OpenReservation {
     pub(super) made: StoreTime,
     due: MonoTime,
     until: MonoTime,
-    /// Whether all of it stays charged: it was admitted without the store, which may hold it all the same.
-    keeps: bool,
+    unsettled: IfUnsettled,
     /// Whether it has only places of concurrency limits, which expire by themselves.
     places_only: bool,
+}
+
+/// What becomes of a reservation that its client does not settle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum IfUnsettled {
+    /// The store refunds all of it, and so does this session.
+    Refund,
+    /// All of it stays charged.
+    Charge,
+    /// This node settles it in full. It was admitted without the store, which may hold it all the same.
+    SettleInFull,
 }
 
 impl OpenReservations {
@@ -174,15 +187,16 @@ impl<G: GuardFamily> Engine<G> {
         let limit = plan.limit();
         let lease =
             (limit.algorithm == Algorithm::Concurrency).then(|| limit.window.usual_length());
-        let ReservationTerms { id, lasts } = match (reserve, lease) {
-            (Some(reserve), Some(lease)) => {
-                ReservationTerms { lasts: reserve.lasts.min(lease), ..reserve }
-            }
-            (Some(reserve), None) => reserve,
-            (None, Some(lasts)) => ReservationTerms { id: self.hold_id(), lasts },
+        // A place is always released when its time is over.
+        let charges = lease.is_none() && reserve.is_some_and(|reserve| reserve.charge_on_expiry);
+        let on_expiry = if charges { OnExpiry::Charge } else { OnExpiry::Refund };
+        let (id, lasts) = match (reserve, lease) {
+            (Some(reserve), Some(lease)) => (reserve.id, reserve.lasts.min(lease)),
+            (Some(reserve), None) => (reserve.id, reserve.lasts),
+            (None, Some(lasts)) => (self.hold_id(), lasts),
             (None, None) => return None,
         };
-        Some(HoldTerms { id, lasts, on_expiry: OnExpiry::Refund })
+        Some(HoldTerms { id, lasts, on_expiry })
     }
 
     /// A new unique id for a hold.
@@ -197,7 +211,7 @@ impl<G: GuardFamily> Engine<G> {
         at: StoreTime,
         passes: impl Iterator<Item = bool>,
     ) -> Option<Reservation> {
-        let ReservationTerms { id, lasts } = ticket.reserve?;
+        let ReservationTerms { id, lasts, .. } = ticket.reserve?;
         let charged = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
         let charged = charged.map(|(plan, _)| plan.charge());
         let charged: Vec<_> = charged.collect();
@@ -223,6 +237,8 @@ impl<G: GuardFamily> Engine<G> {
         if ticket.planned.iter().all(|plan| plan.hold.is_none()) {
             return;
         }
+        let charges = ticket.reserve.is_some_and(|reserve| reserve.charge_on_expiry);
+        let unsettled = if charges { IfUnsettled::Charge } else { IfUnsettled::Refund };
         let open = |reservation: Reservation, lasts: Micros, places_only| {
             let first = ticket.planned.first().map(|plan| self.bucket_of(plan.key.caller));
             let due = now + lasts + LOOK_AFTER;
@@ -233,7 +249,7 @@ impl<G: GuardFamily> Engine<G> {
             });
             let epochs = in_force.collect();
             let (made, until) = (at, due + LOOK_FOR);
-            OpenReservation { reservation, epochs, made, due, until, places_only, keeps: false }
+            OpenReservation { reservation, epochs, made, due, until, places_only, unsettled }
         };
         if let Some((reservation, reserve)) = reservation.zip(ticket.reserve) {
             let of_places = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
@@ -254,7 +270,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Tracks a reservation that was admitted without the store, which may have made it all the same. No client can
     /// settle it, and it is not refunded.
     pub(in crate::engine) fn track_unanswered(&self, now: MonoTime, ticket: &CheckTicket) {
-        let Some(ReservationTerms { id, lasts }) = ticket.reserve else { return };
+        let Some(ReservationTerms { id, lasts, .. }) = ticket.reserve else { return };
         let charged =
             ticket.planned.iter().filter(|plan| plan.limit().algorithm != Algorithm::Concurrency);
         let charged: Vec<_> = charged.map(PlannedLimit::charge).collect();
@@ -272,7 +288,7 @@ impl<G: GuardFamily> Engine<G> {
             due,
             until,
             places_only: false,
-            keeps: true,
+            unsettled: IfUnsettled::SettleInFull,
         };
         self.reserved.with(|reserved| reserved.add(open));
     }
@@ -324,11 +340,22 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         let left = shows.map_or(Micros::ZERO, |shows| reservation.ends.since(shows));
+        // A query that finds no record takes the reservation for expired. Under rights, it must not refund used units.
+        let has_rights = reservation
+            .charged
+            .iter()
+            .any(|charged| limit_of(charged).is_none_or(Limit::has_rights));
+        let is_brief = self.reserved.with(|reserved| {
+            reserved.by_id.get(&reservation.id).is_some_and(|open| {
+                reservation.ends.since(open.made) <= BRIEF
+                    && (open.unsettled == IfUnsettled::Charge || !has_rights)
+            })
+        });
         let once = Idempotency {
             id: reservation.settlement_id(),
             fingerprint: 0,
             nonce: keep,
-            ttl: left + SETTLING_KEPT,
+            ttl: left + if is_brief { BRIEF } else { SETTLING_KEPT },
             refusals: false,
         };
         let operations = reservation.charged.iter().map(operation).collect();
@@ -369,11 +396,12 @@ impl<G: GuardFamily> Engine<G> {
         }
         let open = self.reserved.with(|reserved| reserved.remove(&ticket.reservation));
         let Some(open) = open else { return settled };
-        if open.keeps {
+        if open.unsettled == IfUnsettled::SettleInFull {
             return settled;
         }
         let kept = match settled {
             Settlement::Charged(kept) => Some(kept),
+            Settlement::Unknown if open.unsettled == IfUnsettled::Charge => return settled,
             // It had expired, and the store has refunded it.
             Settlement::Unknown
                 if ticket.looks && open.epochs == self.epochs_of(&open.reservation) =>
@@ -468,7 +496,7 @@ impl<G: GuardFamily> Engine<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> Option<(StoreCommand, PendingSettlement)> {
-        let (reservation, keeps) = self.reserved.with(|reserved| {
+        let (reservation, unsettled) = self.reserved.with(|reserved| {
             loop {
                 let (due, id) = reserved.due.first().copied().filter(|(due, _)| *due <= now)?;
                 reserved.due.pop_first();
@@ -476,18 +504,22 @@ impl<G: GuardFamily> Engine<G> {
                     // Another reservation has the id by now.
                     Some(open) if open.due != due => continue,
                     Some(open) if !open.places_only => {
-                        return Some((open.reservation.clone(), open.keeps));
+                        return Some((open.reservation.clone(), open.unsettled));
                     }
                     Some(_) => reserved.forget(id),
                     None => continue,
                 };
             }
         })?;
-        let keep = if keeps { COUNT_MAX } else { 0 };
+        let keep = match unsettled {
+            IfUnsettled::Refund => 0,
+            IfUnsettled::Charge => reservation.cost(),
+            IfUnsettled::SettleInFull => COUNT_MAX,
+        };
         let (command, ticket) = self.settle_command(policies, now, reservation, keep, true);
         // No client has this reservation, so none settles it again. Its expiry, which the idempotency key needs, is
         // unknown.
-        let once = command.once.filter(|_| !keeps);
+        let once = command.once.filter(|_| unsettled != IfUnsettled::SettleInFull);
         Some((StoreCommand { once, ..command }, ticket))
     }
 }

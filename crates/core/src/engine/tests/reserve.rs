@@ -43,7 +43,7 @@ impl World {
 
     fn reserve(&mut self, at: usize, cost: u64) -> Option<Reservation> {
         let id = self.nodes[at].0.hold_id();
-        let reserve = Some(ReservationTerms { id, lasts: TTL });
+        let reserve = Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: false });
         let decision =
             self.ask_in(at, cost, &CheckOptions { idempotency_key: None, reserve }, true);
         assert_eq!(decision.allowed, decision.reservation.is_some());
@@ -109,6 +109,37 @@ fn what_nobody_settles_comes_back_when_its_time_is_over() {
 }
 
 #[test]
+fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
+    let mut world = three_regions();
+    let [settled, abandoned] = [20, 25].map(|cost| {
+        let id = world.nodes[0].0.hold_id();
+        let reserve = Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: true });
+        let options = CheckOptions { idempotency_key: None, reserve };
+        world.ask_in(0, cost, &options, true).reservation.expect("there is room")
+    });
+    assert_eq!(world.settle_at(0, 0, &settled, 5), Settlement::Charged(5));
+    world.run(6_100, |_, _| true);
+    world.look_after(1);
+    assert_eq!(world.settle_at(0, 0, &abandoned, 0), Settlement::Unknown);
+    world.run(200, |_, _| true);
+    assert_eq!((world.used(0, "k"), world.used(1, "k")), (30, 30));
+    let stats = world.nodes[0].0.reserve_stats();
+    assert_eq!((stats.open, stats.unsettled), (0, 0));
+}
+
+#[test]
+fn a_short_reservation_is_remembered_briefly_if_its_own_node_settles_it() {
+    let mut world = three_regions();
+    let reservation = world.reserve(0, 1).expect("there is room");
+    let minutes = [0, 1].map(|at| {
+        let (command, _) =
+            world.nodes[at].0.settle(&world.policies, world.now, reservation.clone(), 1);
+        command.once.expect("it is idempotent").ttl.as_millis() / 60_000
+    });
+    assert_eq!(minutes, [1, 15]);
+}
+
+#[test]
 fn another_node_of_the_region_settles() {
     let mut world = World::new(vec![
         session("eu", "eu-0", 1),
@@ -159,7 +190,7 @@ fn a_name_is_charged_once_whoever_is_asked() {
     world.run(200, |_, _| true);
     assert_eq!(world.used(1, "k"), 30, "and counted once");
     // A reservation is the same one.
-    let reserve = Some(ReservationTerms { id: HoldId(1), lasts: TTL });
+    let reserve = Some(ReservationTerms { id: HoldId(1), lasts: TTL, charge_on_expiry: false });
     let named = CheckOptions { idempotency_key: Some(("c", KEPT)), reserve };
     let first = world.ask_in(0, 5, &named, true).reservation.expect("reserved");
     world.run(200, |_, _| true);
@@ -428,8 +459,10 @@ fn what_is_reserved_without_an_answer_and_admitted_is_not_given_back() {
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 40 }];
     let id = world.nodes[0].0.hold_id();
-    let manner =
-        CheckOptions { idempotency_key: None, reserve: Some(ReservationTerms { id, lasts: TTL }) };
+    let manner = CheckOptions {
+        idempotency_key: None,
+        reserve: Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: false }),
+    };
     let (engine, store) = &mut world.nodes[0];
     let plan =
         engine.plan_with(&world.policies, &SECRET, world.now, &subject, Purpose::Charge, &manner);
@@ -524,7 +557,7 @@ fn a_name_may_be_used_again_while_its_first_reservation_goes_on() {
     let mut world = three_regions();
     let manner = |id, lasts| CheckOptions {
         idempotency_key: Some(("a", Micros::from_secs(2))),
-        reserve: Some(ReservationTerms { id, lasts }),
+        reserve: Some(ReservationTerms { id, lasts, charge_on_expiry: false }),
     };
     world.ask_in(0, 10, &manner(HoldId(1), TTL), true).reservation.expect("reserved");
     world.run(3_000, |_, _| true);

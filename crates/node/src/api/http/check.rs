@@ -26,8 +26,9 @@ pub(crate) async fn post<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&HeaderExtractor(request.headers()));
+    let length = AnswerLength::preferred(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
-    api.check(&body, key.as_deref(), trace.as_ref()).await
+    api.check(&body, key.as_deref(), length, trace.as_ref()).await
 }
 
 /// Whether a request is for [`answer`].
@@ -42,7 +43,7 @@ pub(super) async fn answer<L: RateLimiter>(
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&request.headers);
     let key = idempotency_key(&request.headers)?;
-    api.check(request.body, key, trace.as_ref()).await
+    api.check(request.body, key, AnswerLength::preferred(&request.headers), trace.as_ref()).await
 }
 
 pub(crate) async fn get<L: RateLimiter>(
@@ -57,7 +58,24 @@ pub(crate) async fn get<L: RateLimiter>(
     let trace = api.trace(&HeaderExtractor(request.headers()));
     let trace = trace.as_ref();
     let check = CheckRequest { idempotency_key, trace, ..CheckRequest::new(&attributes, cost) };
-    api.decide(check).await
+    api.decide(check, AnswerLength::preferred(&headers)).await
+}
+
+/// How much a client wants to read about an admitted check.
+#[derive(Clone, Copy)]
+enum AnswerLength {
+    Whole,
+    /// The status and the headers: `Prefer: return=minimal` (RFC 7240).
+    Minimal,
+}
+
+impl AnswerLength {
+    fn preferred(headers: &HeaderList<'_>) -> Self {
+        let mut preferences =
+            headers.values("prefer").flat_map(|list| list.split(|byte| *byte == b','));
+        let is_minimal = |one: &[u8]| one.trim_ascii().eq_ignore_ascii_case(b"return=minimal");
+        if preferences.any(is_minimal) { Self::Minimal } else { Self::Whole }
+    }
 }
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
@@ -98,18 +116,28 @@ impl<L: RateLimiter> Api<L> {
         &self,
         body: &[u8],
         idempotency_key: Option<&str>,
+        length: AnswerLength,
         trace: Option<&TraceSpan>,
     ) -> Result<RawResponse, HttpProblem> {
         let (pairs, cost) = json::check(body)?;
         let attributes = borrowed(&pairs);
         let check = CheckRequest { idempotency_key, trace, ..CheckRequest::new(&attributes, cost) };
-        self.decide(check).await
+        self.decide(check, length).await
     }
 
     /// Runs a check, and answers with 200 or, when refused, with 429.
-    async fn decide(&self, request: CheckRequest<'_>) -> Result<RawResponse, HttpProblem> {
+    async fn decide(
+        &self,
+        request: CheckRequest<'_>,
+        length: AnswerLength,
+    ) -> Result<RawResponse, HttpProblem> {
         let decision = self.limiter.check(request).await?;
-        let body = answer::body(&decision, request.cost);
+        // Only the body has the delay of a shaper.
+        let has_delay = || decision.limits.iter().any(|verdict| verdict.delay.is_some());
+        let body = match length {
+            AnswerLength::Minimal if decision.allowed && !has_delay() => Vec::new(),
+            _ => answer::body(&decision, request.cost),
+        };
         Ok(self.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))
     }
 

@@ -16,7 +16,7 @@ use super::{
     Api, answer,
     attributes::borrowed,
     check::key_and_body,
-    json::{self, ExtraNumber},
+    json::{self, ExtraField, ExtraValues},
 };
 use crate::{
     api::listener::{
@@ -32,15 +32,22 @@ use crate::{
 };
 
 /// How long a charge may be reserved.
-const TTL: ExtraNumber = ExtraNumber {
+const TTL: ExtraField = ExtraField {
     name: "ttl_ms",
-    range: RESERVE_MILLIS,
+    values: ExtraValues::Numbers(RESERVE_MILLIS),
     expected: "expected the length of the reservation in milliseconds, from 1 to 86400000",
 };
+/// What becomes of a reservation that is not settled in time.
+const ON_EXPIRY: ExtraField = ExtraField {
+    name: "on_expiry",
+    values: ExtraValues::Words(&ON_EXPIRY_WORDS),
+    expected: r#"expected "refund" or "charge""#,
+};
+const ON_EXPIRY_WORDS: [&str; 2] = ["refund", "charge"];
 /// The id of a window, as in answers.
-const LABEL: ExtraNumber = ExtraNumber {
+const LABEL: ExtraField = ExtraField {
     name: "label",
-    range: 0..=(1 << 53) - 1,
+    values: ExtraValues::Numbers(0..=(1 << 53) - 1),
     expected: "expected the `label` of one of the limits in the answer to a check",
 };
 
@@ -71,12 +78,13 @@ pub(crate) async fn reserve<L: RateLimiter>(
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&HeaderExtractor(request.headers()));
     let (key, body) = key_and_body(request).await?;
-    let (pairs, cost, ttl) = json::check_with(&body, &TTL)?;
+    let (pairs, cost, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
     let check = CheckRequest {
         attributes: &borrowed(&pairs),
         cost,
         idempotency_key: key.as_deref(),
         reserve: Some(Duration::from_millis(ttl)),
+        charge_on_expiry: ON_EXPIRY_WORDS[on_expiry as usize] == "charge",
         trace: trace.as_ref(),
     };
     let decision = api.limiter.check(check).await?;
@@ -113,7 +121,7 @@ pub(crate) async fn refund<L: RateLimiter>(
         let CancelBody { reservation } = read(&body)?;
         (begin_span(), api.limiter.settle(&reservation, 0).await)
     } else {
-        let (pairs, cost, label) = json::check_with(&body, &LABEL)?;
+        let (pairs, cost, [label]) = json::check_with(&body, [&LABEL])?;
         let refund = RefundRequest {
             attributes: &borrowed(&pairs),
             cost,

@@ -503,6 +503,7 @@ impl RateLimiter for Limiter {
         let reserve = request.reserve.map(|lasts| ReservationTerms {
             id: inner.engine.hold_id(),
             lasts: clock::span(lasts),
+            charge_on_expiry: request.charge_on_expiry,
         });
         let idempotency_key = request.idempotency_key.map(|key| (key, inner.remember));
         let options = CheckOptions { idempotency_key, reserve };

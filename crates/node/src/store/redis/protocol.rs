@@ -68,6 +68,7 @@ numbers_of_the_script! {
     // How a hold ends that is not settled; also in records.
     EXPIRY_REFUND = 0;
     EXPIRY_ROLLBACK = 1;
+    EXPIRY_CHARGE = 2;
 
     // The first number of a reply, unless it is 1 for an admitted command, or 0 for a refused one.
     WRONG_WINDOW = 2;
@@ -155,6 +156,7 @@ fn add_operation(numbers: &mut Vec<u64>, place: u64, operation: &Operation) {
         let on_expiry = match on_expiry {
             OnExpiry::Refund => EXPIRY_REFUND,
             OnExpiry::Rollback => EXPIRY_ROLLBACK,
+            OnExpiry::Charge => EXPIRY_CHARGE,
         };
         [id.0, lasts.0, on_expiry]
     });

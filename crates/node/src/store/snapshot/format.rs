@@ -13,7 +13,7 @@
 //! | 1 or 9 | 0: none; 1: a level, 2: a log; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
 //! | 4, and 16 each | of a log: how many entries; time and cost of each |
-//! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback |
+//! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback, 2: charge |
 //! | 4, and 12 each | sent transfers of rights: how many; region and units of each |
 //! | 4, and 12 each | received transfers, likewise |
 //! | 1 | 0: there is no further record |
@@ -137,7 +137,11 @@ impl<W: Write> SnapshotWriter<W> {
             for number in [ends.0, id.0, made.0, label.0, *amount] {
                 self.number(number)?;
             }
-            self.write(&[u8::from(*on_expiry == OnExpiry::Rollback)])?;
+            self.write(&[match on_expiry {
+                OnExpiry::Refund => 0,
+                OnExpiry::Rollback => 1,
+                OnExpiry::Charge => 2,
+            }])?;
         }
         Ok(())
     }
@@ -312,6 +316,7 @@ impl<R: Read> SnapshotReader<R> {
             let on_expiry = match self.read()? {
                 [0] => OnExpiry::Refund,
                 [1] => OnExpiry::Rollback,
+                [2] => OnExpiry::Charge,
                 _ => return Err(SnapshotError::Damaged("an unknown kind of hold")),
             };
             holds.push(Hold { ends, id, made, label, amount, on_expiry });

@@ -12,7 +12,7 @@ use super::{ScenarioMistakes, file, shapes};
 use crate::{
     scenario::{CALLERS_MAX, LoadCallers, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad},
     topology::Topology,
-    workload::{BYTES_MAX, COST_MAX, Cost, Recording},
+    workload::{BYTES_MAX, COST_MAX, Cost, LeasingClients, Recording},
 };
 
 /// Requests per second, at most: more than can be simulated.
@@ -65,7 +65,22 @@ pub(super) fn build(
             end,
             reserve: file.reserve,
             retries: file.retries,
+            leases: file.leases.as_ref().map(|leases| LeasingClients {
+                clients: leases.clients,
+                lifetime: leases.lifetime.as_ref().map(|lifetime| lifetime.0),
+            }),
         };
+        if let Some(LeasingClients { clients, .. }) = load.leases {
+            if !(1..=1_000).contains(&clients) {
+                notes.add(&place, format!("`leases.clients` is {clients}; expected 1 to 1000"));
+            }
+            if file.reserve > 0.0 || file.retries > 0.0 {
+                notes.add(
+                    &place,
+                    "a load with `leases` cannot have `reserve` or `retries`; write a second load",
+                );
+            }
+        }
         for (name, share) in [("reserve", file.reserve), ("retries", file.retries)] {
             if !(0.0..=1.0).contains(&share) {
                 notes.add(

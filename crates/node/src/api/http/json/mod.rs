@@ -42,28 +42,55 @@ pub(crate) fn check(body: &[u8]) -> Result<(AttributePairs<'_>, u64), HttpProble
     reader.finish(read.map(|cost| (pairs, cost)))
 }
 
-/// An additional number in the body of a check.
+/// An additional field in the body of a check.
 #[derive(Debug)]
-pub(crate) struct ExtraNumber {
+pub(crate) struct ExtraField {
     pub(crate) name: &'static str,
-    pub(crate) range: RangeInclusive<u64>,
+    pub(crate) values: ExtraValues,
     /// The error message for an invalid value.
     pub(crate) expected: &'static str,
 }
 
-/// Reads a check and one required additional number.
-pub(crate) fn check_with<'a>(
-    body: &'a [u8],
-    extra: &'static ExtraNumber,
-) -> Result<(AttributePairs<'a>, u64, u64), HttpProblem> {
-    let mut reader = Reader { extra: Some((extra, None)), ..Reader::default() };
-    let read = read_all(body, CheckSeed(&mut reader));
-    let found = reader.extra.and_then(|(_, found)| found);
-    if read.is_ok() && found.is_none() {
-        reader.wrong(extra.name, format!("missing; {}", extra.expected));
+/// The valid values of an additional field.
+#[derive(Debug)]
+pub(crate) enum ExtraValues {
+    /// One of these numbers is required.
+    Numbers(RangeInclusive<u64>),
+    /// One of these words, read as its index. The first is the default.
+    Words(&'static [&'static str]),
+}
+
+impl ExtraValues {
+    fn read(&self, found: &Leaf<'_>) -> Option<u64> {
+        match (self, found) {
+            (Self::Numbers(range), Leaf::Whole(number)) => {
+                range.contains(number).then_some(*number)
+            }
+            (Self::Words(words), Leaf::Text(text)) => {
+                words.iter().position(|word| word == text).map(|index| index as u64)
+            }
+            _ => None,
+        }
     }
+}
+
+/// Reads a check with additional fields. Returns its attributes, its cost, and the values of these fields.
+pub(crate) fn check_with<'a, const N: usize>(
+    body: &'a [u8],
+    extras: [&'static ExtraField; N],
+) -> Result<(AttributePairs<'a>, u64, [u64; N]), HttpProblem> {
+    let mut reader =
+        Reader { extras: extras.map(|extra| (extra, None)).into(), ..Reader::default() };
+    let read = read_all(body, CheckSeed(&mut reader));
+    let values = std::array::from_fn(|at| {
+        let (extra, found) = reader.extras[at];
+        if read.is_ok() && found.is_none() && matches!(extra.values, ExtraValues::Numbers(_)) {
+            reader.wrong(extra.name, format!("missing; {}", extra.expected));
+        }
+        found.unwrap_or_default()
+    });
     let pairs = std::mem::take(&mut reader.pairs);
-    reader.finish(read.map(|cost| (pairs, cost, found.unwrap_or_default())))
+    reader.finish(read.map(|cost| (pairs, cost, values)))
 }
 
 /// Reads `{"checks":[…]}`.
@@ -95,8 +122,8 @@ struct Reader<'a> {
     index: Option<usize>,
     /// The member of that check that is being read.
     member: Option<&'static str>,
-    /// The additional number, and its value if it was found.
-    extra: Option<(&'static ExtraNumber, Option<u64>)>,
+    /// The additional fields, each with its value if it was found.
+    extras: Vec<(&'static ExtraField, Option<u64>)>,
 }
 
 impl Reader<'_> {
@@ -115,6 +142,28 @@ impl Reader<'_> {
     fn wrong_attribute(&mut self, name: &str, message: impl Into<String>) {
         if !self.mistakes.is_full() {
             self.wrong(&format!("attributes.{}", excerpt(name)), message);
+        }
+    }
+
+    /// Reads a field other than `attributes` and `cost`.
+    fn read_extra(&mut self, name: &str, found: &Leaf<'_>) {
+        let Some((extra, value)) = self.extras.iter_mut().find(|(extra, _)| extra.name == name)
+        else {
+            let names: Vec<_> = self.extras.iter().map(|(extra, _)| extra.name).collect();
+            let more = if names.is_empty() {
+                String::new()
+            } else {
+                format!(", and here `{}`", names.join("` and `"))
+            };
+            let message = format!("no such field; a check has `attributes` and `cost`{more}");
+            return self.wrong(excerpt(name), message);
+        };
+        let (read, expected) = (extra.values.read(found), extra.expected);
+        if value.replace(read.unwrap_or_default()).is_some() {
+            self.wrong(name, "given twice");
+        }
+        if read.is_none() {
+            self.wrong(name, format!("{expected}, found {found}"));
         }
     }
 
@@ -180,31 +229,7 @@ impl<'de> Visitor<'de> for CheckSeed<'_, 'de> {
                         }
                     });
                 }
-                other => match reader.extra {
-                    Some((extra, found)) if extra.name == other => {
-                        if found.is_some() {
-                            reader.wrong(extra.name, "given twice");
-                        }
-                        let found = match map.next_value_seed(LeafSeed)? {
-                            Leaf::Whole(number) if extra.range.contains(&number) => number,
-                            other => {
-                                let message = format!("{}, found {other}", extra.expected);
-                                reader.wrong(extra.name, message);
-                                *extra.range.start()
-                            }
-                        };
-                        reader.extra = Some((extra, Some(found)));
-                    }
-                    extra => {
-                        let more = extra.map_or(String::new(), |(extra, _)| {
-                            format!(", and here `{}`", extra.name)
-                        });
-                        let message =
-                            format!("no such field; a check has `attributes` and `cost`{more}");
-                        reader.wrong(excerpt(other), message);
-                        map.next_value::<IgnoredAny>()?;
-                    }
-                },
+                other => reader.read_extra(other, &map.next_value_seed(LeafSeed)?),
             }
         }
         if !attributes_seen {

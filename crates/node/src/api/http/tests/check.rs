@@ -241,3 +241,21 @@ async fn too_many_limits_are_a_400() {
     assert_eq!(reply.problem(), (400, vec!["attributes".into()]));
     assert!(reply.body.contains("17 limits"), "{}", reply.body);
 }
+
+#[tokio::test]
+async fn a_minimal_answer_has_a_body_only_if_the_client_needs_it() {
+    let mut delayed = admitted();
+    delayed.limits[0].delay = Some(Micros::from_millis(5));
+    for (decision, preference, has_body) in [
+        (admitted(), "wait=1, Return=minimal", false),
+        (admitted(), "return=representation", true),
+        (refused(), "return=minimal", true),
+        (delayed, "return=minimal", true),
+    ] {
+        let (_, front) = FakeLimiter::deciding(decision).into_front();
+        let request = Request::post("/v1/check").header("Prefer", preference);
+        let reply = send(front, request.body(r#"{"attributes":{}}"#.into()).unwrap()).await;
+        assert_eq!(!reply.body.is_empty(), has_body, "{preference}");
+        assert!(reply.header("ratelimit").is_some());
+    }
+}

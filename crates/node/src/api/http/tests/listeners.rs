@@ -8,7 +8,7 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 use tempfile::TempDir;
-use tidegate_client::{Certificates, Client, Error};
+use tidegate_client::{Certificates, Client, ClientBuilder, Error};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UnixStream},
@@ -75,7 +75,11 @@ async fn tls_server(connections: Arc<Connections>, client_ca: Option<&str>) -> T
 /// A client that trusts this certificate.
 fn client(url: &str, ca: &str) -> Client {
     let certificates = Certificates { ca: Some(ca.as_bytes()), client: None };
-    Client::new(url).unwrap().with_certificates(&certificates).unwrap()
+    builder(url).certificates(certificates).build().unwrap()
+}
+
+fn builder<'a>(url: &str) -> ClientBuilder<'a> {
+    Client::builder().node(url).timeout(Duration::from_secs(10))
 }
 
 #[tokio::test]
@@ -83,7 +87,7 @@ async fn our_client_speaks_https_also_after_the_certificate_was_replaced() {
     let server = tls_server(Connections::new(10), None).await;
     let old = server.certificate;
     assert!(client(&server.url, &old).check(&[], 1).await.unwrap().allowed);
-    let stranger = Client::new(&server.url).unwrap().check(&[], 1).await;
+    let stranger = builder(&server.url).build().unwrap().check(&[], 1).await;
     assert!(matches!(stranger, Err(Error::Unreachable { .. })), "{stranger:?}");
 
     assert_eq!(server.tls.reload(), Ok(false));
@@ -109,7 +113,9 @@ async fn clients_may_have_to_show_a_certificate() {
         ca: Some(server.certificate.as_bytes()),
         client: Some((certificate.as_bytes(), &key)),
     };
-    let client = Client::new(&server.url).unwrap().with_certificates(&certificates).unwrap();
+    let client = builder(&server.url).certificates(certificates).build().unwrap();
+    assert!(client.check(&[], 1).await.unwrap().allowed);
+    let client = builder(&server.url).certificates(certificates).http2().build().unwrap();
     assert!(client.check(&[], 1).await.unwrap().allowed);
 }
 

@@ -44,6 +44,8 @@ async fn a_reservation_says_how_long() {
         (r#"{"attributes":{},"ttl_ms":"1s"}"#, "ttl_ms"),
         (r#"{"attributes":{},"ttl_ms":1,"ttl_ms":1}"#, "ttl_ms"),
         (r#"{"attributes":{},"ttl_ms":1,"label":1}"#, "label"),
+        (r#"{"attributes":{},"ttl_ms":1,"on_expiry":"keep"}"#, "on_expiry"),
+        (r#"{"attributes":{},"ttl_ms":1,"on_expiry":1}"#, "on_expiry"),
     ] {
         let reply = post(&front, "/v1/reserve", body).await;
         assert_eq!(reply.problem(), (400, vec![field.to_owned()]), "{body}");

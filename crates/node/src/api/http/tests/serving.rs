@@ -259,7 +259,11 @@ async fn beyond_the_bound_a_connection_is_refused_and_told_so() {
 #[tokio::test]
 async fn our_client_reads_what_we_answer() {
     let server = start().await;
-    let client = tidegate_client::Client::new(&format!("http://{}", server.address)).unwrap();
+    let client = tidegate_client::Client::builder()
+        .node(format!("http://{}", server.address))
+        .timeout(Duration::from_secs(10))
+        .build()
+        .unwrap();
     let answer = client.check(&[("api_key", "k")], 1).await.unwrap();
     assert!(answer.allowed);
     assert_eq!(answer.check.remaining, Some(4187));

@@ -16,7 +16,7 @@
 --        3  cost (settle: the amount to keep; transfer: the region's new total)
 --        4  label, the number of the window; 5 not_before; 6 not_after; 7 max_used (transfer: the region)
 --        8  floor used; 9 floor refunded; 10 enforce (1 or 0); 11 expires; 12 how many numbers follow (0: none):
---        hold terms: hold ID, duration, on expiry (EXPIRY_REFUND or EXPIRY_ROLLBACK); then either
+--        hold terms: hold ID, duration, on expiry (EXPIRY_REFUND to EXPIRY_CHARGE); then either
 --        a rule: start and length of the window, a floor of the previous window's use, of a bucket also capacity, unit,
 --        drain, tick, whether it shapes; or
 --        a request under rights: limit, session, epoch of the request, configuration, base, allowance, start of the

@@ -64,7 +64,7 @@ end
 local function with_uncounted(used, holds, label)
   if used == 0 then return 0 end
   for _, hold in ipairs(holds) do
-    if hold[4] == label and hold[6] ~= EXPIRY_REFUND then used = used + hold[5] end
+    if hold[4] == label and hold[6] == EXPIRY_ROLLBACK then used = used + hold[5] end
   end
   return math.min(used, COUNT_MAX)
 end

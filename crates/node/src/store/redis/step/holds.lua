@@ -60,7 +60,7 @@ local function give_back(d, which, hold, amount, rule, p)
   local a = at(r, hold[4])
   amount = math.min(amount, math.max(r[a] - r[a + 1], 0))
   -- Under rights both counts only grow, so that copies of a record are merged by maximum.
-  if hold[6] == EXPIRY_REFUND or d.account then r[a + 1] = r[a + 1] + amount else r[a] = r[a] - amount end
+  if hold[6] ~= EXPIRY_ROLLBACK or d.account then r[a + 1] = r[a + 1] + amount else r[a] = r[a] - amount end
   if amount > 0 and rule > 0 then refund(meter(d, which, rule, p), rule, p, amount, hold[3]) end
   return amount
 end
@@ -78,7 +78,8 @@ local function lapse(d, which, rule, p)
   local of_log = 0
   for i = 1, over do
     local hold = holds[i]
-    if (hold[6] ~= EXPIRY_REFUND and not d.account) or hold[3] >= epoch then
+    local is_known = (hold[6] == EXPIRY_ROLLBACK and not d.account) or hold[3] >= epoch
+    if is_known and hold[6] ~= EXPIRY_CHARGE then
       of_log = of_log + give_back(d, which, hold, hold[5], rule == SLIDING_LOG and 0 or rule, p)
     end
   end
@@ -88,7 +89,7 @@ end
 -- Ends the hold that the terms name, and keeps the amount `keep` of it charged. Returns whether the hold exists.
 local function settle(d, terms, keep, rule, p)
   for i, hold in ipairs(d.h.c) do
-    if hold[2] == terms[1] and (terms[3] == EXPIRY_REFUND or hold[6] ~= EXPIRY_REFUND) then
+    if hold[2] == terms[1] and (terms[3] ~= EXPIRY_ROLLBACK or hold[6] == EXPIRY_ROLLBACK) then
       table.remove(d.h.c, i)
       -- Under rights the store may have forgotten that the hold was settled before this epoch.
       if not d.account or hold[3] >= epoch then
@@ -105,10 +106,10 @@ end
 -- have to live longer, and never lives shorter.
 local function confirm(d, terms, key)
   for i, hold in ipairs(d.h.c) do
-    if hold[2] == terms[1] and hold[6] ~= EXPIRY_REFUND then
+    if hold[2] == terms[1] and hold[6] == EXPIRY_ROLLBACK then
       table.remove(d.h.c, i)
-      if terms[3] == EXPIRY_REFUND then
-        local kept = {now + terms[2], hold[2], hold[3], hold[4], hold[5], EXPIRY_REFUND}
+      if terms[3] ~= EXPIRY_ROLLBACK then
+        local kept = {now + terms[2], hold[2], hold[3], hold[4], hold[5], terms[3]}
         add_hold(d.h.c, kept)
         if not d.expires then d.expires = now + math.max(redis.call('PTTL', KEYS[key]), 0) * 1000 end
         d.expires = math.max(d.expires, kept[1])

@@ -1,4 +1,4 @@
-//! Tests of the client with small HTTP servers in this process.
+//! What the client sends to each endpoint, and how it reads answers and errors.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,8 @@ use tokio::{
     sync::{Notify, mpsc},
 };
 
-use crate::{Client, Error};
+use super::patient;
+use crate::{Client, Error, OnExpiry, ReserveOptions};
 
 const REFUSAL: &str = concat!(
     r#"{"allowed":false,"policy":"public-api","limit":"hourly","quantity":5000,"cost":2,"#,
@@ -41,7 +42,7 @@ async fn server(status: u16, body: &'static str) -> (Client, mpsc::Receiver<Stri
     tokio::spawn(async move {
         axum::serve(listener, Router::new().route("/v1/check", post(answer))).await
     });
-    (Client::new(&url).unwrap(), bodies)
+    (patient(&url).build().unwrap(), bodies)
 }
 
 #[tokio::test]
@@ -95,7 +96,7 @@ async fn a_port_without_a_server_is_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
-    let error = Client::new(&url).unwrap().check(&[], 1).await.unwrap_err();
+    let error = patient(&url).build().unwrap().check(&[], 1).await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
     assert!(error.to_string().contains(&url), "{error}");
 }
@@ -114,7 +115,7 @@ async fn a_server_that_does_not_answer_is_a_timeout() {
         }
     });
     let deadline = Duration::from_millis(100);
-    let client = Client::new(&url).unwrap().with_deadline(deadline);
+    let client = patient(&url).timeout(deadline).build().unwrap();
     let error = client.check(&[], 1).await.unwrap_err();
     assert!(matches!(error, Error::TimedOut { after, .. } if after == deadline), "{error:?}");
     received.notified().await;
@@ -133,7 +134,7 @@ async fn a_request_is_not_repeated_when_its_connection_breaks() {
             sender.send(()).await.unwrap();
         }
     });
-    let error = Client::new(&url).unwrap().check(&[], 1).await.unwrap_err();
+    let error = patient(&url).build().unwrap().check(&[], 1).await.unwrap_err();
     assert!(matches!(error, Error::Interrupted { .. }), "{error:?}");
     accepted.recv().await.unwrap();
     assert!(accepted.try_recv().is_err(), "one request, one connection");
@@ -152,7 +153,7 @@ async fn connections_are_kept() {
     let router = Router::new().route("/v1/check", post(answer));
     let router = router.into_make_service_with_connect_info::<std::net::SocketAddr>();
     tokio::spawn(async move { axum::serve(listener, router).await });
-    let client = Client::new(&url).unwrap();
+    let client = patient(&url).build().unwrap();
     client.check(&[], 1).await.unwrap();
     client.clone().check(&[], 1).await.unwrap();
     assert_eq!(peers.recv().await.unwrap(), peers.recv().await.unwrap());
@@ -161,11 +162,13 @@ async fn connections_are_kept() {
 #[test]
 fn urls_are_checked() {
     for good in
-        ["http://127.0.0.1:8080", "http://[::1]:8080/", "http://node/prefix", "https://node"]
+        ["http://127.0.0.1:8080", "http://[::1]:8080/", "http://node/prefix", "unix:/run/node.sock"]
     {
         Client::new(good).unwrap();
     }
-    for bad in ["", "127.0.0.1:8080", "ftp://node", "/v1", "http://n?x=1", "h ttp"] {
+    assert_eq!(Client::new("https://node").is_ok(), cfg!(feature = "tls"));
+    assert!(Client::builder().build().unwrap_err().to_string().contains("`node`"));
+    for bad in ["", "127.0.0.1:8080", "ftp://node", "/v1", "http://n?x=1", "h ttp", "unix:"] {
         let error = Client::new(bad).unwrap_err().to_string();
         assert!(error.contains(bad) && error.contains("try `http://"), "{error}");
     }
@@ -186,7 +189,7 @@ async fn echo(status: u16) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
-    Client::new(&url).unwrap()
+    patient(&url).build().unwrap()
 }
 
 #[tokio::test]
@@ -197,13 +200,15 @@ async fn each_method_sends_its_request_to_its_endpoint() {
         other => panic!("{other:?}"),
     };
     let k = [("k", "v")];
-    let reserved = client.reserve(&k, 3, Duration::from_millis(1_500), Some("a")).await;
+    let terms = ReserveOptions::new(Duration::from_millis(1_500), OnExpiry::Charge);
+    let reserved =
+        client.reserve(&k, 3, ReserveOptions { idempotency_key: Some("a"), ..terms }).await;
     assert_eq!(
         echoed(reserved.unwrap_err()),
-        r#"/v1/reserve Some("a") {"attributes":{"k":"v"},"cost":3,"ttl_ms":1500}"#
+        r#"/v1/reserve Some("a") {"attributes":{"k":"v"},"cost":3,"on_expiry":"charge","ttl_ms":1500}"#
     );
     let settled = client.settle("t", 2).await;
-    assert_eq!(echoed(settled.unwrap_err()), r#"/v1/settle None {"reservation":"t","actual":2}"#);
+    assert_eq!(echoed(settled.unwrap_err()), r#"/v1/settle None {"actual":2,"reservation":"t"}"#);
     let refunded = client.refund(&k, 3, 7, None).await;
     assert_eq!(
         echoed(refunded.unwrap_err()),

@@ -4,9 +4,11 @@ use std::{
     fmt,
     future::Future,
     io,
+    net::SocketAddr,
+    path::PathBuf,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use hyper::{
@@ -18,15 +20,21 @@ use hyper_util::{
     client::legacy::connect::{Connected, Connection, HttpConnector},
     rt::TokioIo,
 };
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
 };
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
-use tower::{Service, ServiceExt as _};
+use tower_service::Service;
 
-use crate::error::root_cause;
+use crate::error::{BadCertificate, root_cause};
+use tls::ClientTls;
+
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+mod tls;
+
+/// How long a pool waits for a connection. It goes on connecting after its request has found another one.
+const CONNECT_MAX: Duration = Duration::from_secs(10);
 
 /// Certificates for nodes whose URL begins with `https://`, as PEM.
 #[derive(Clone, Copy, Default)]
@@ -37,21 +45,23 @@ pub struct Certificates<'a> {
     pub client: Option<(&'a [u8], &'a [u8])>,
 }
 
-/// Certificates that cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} cannot be used: {reason}")]
-pub struct BadCertificate {
-    /// Which one.
-    pub what: &'static str,
-    /// What is wrong with it.
-    pub reason: String,
-}
-
 /// Opens connections to nodes. [`Client`](crate::Client) has one already: this is for programs that use hyper themselves.
 #[derive(Clone)]
 pub struct Connector {
     http: HttpConnector,
-    tls: Option<TlsConnector>,
+    destination: Destination,
+    tls: Option<ClientTls>,
+}
+
+/// Where connections go.
+#[derive(Clone)]
+pub(crate) enum Destination {
+    /// To the host of the URL.
+    Host,
+    /// To one of that host's addresses.
+    Address(SocketAddr),
+    /// To a Unix socket.
+    Unix(PathBuf),
 }
 
 /// A connection to a node.
@@ -69,12 +79,24 @@ impl Connector {
     ///
     /// If a certificate or the key cannot be used.
     pub fn new(url: &Uri, certificates: &Certificates<'_>) -> Result<Self, BadCertificate> {
+        Self::with_protocol(url, certificates, false)
+    }
+
+    pub(crate) fn with_protocol(
+        url: &Uri,
+        certificates: &Certificates<'_>,
+        http2: bool,
+    ) -> Result<Self, BadCertificate> {
         let mut http = HttpConnector::new();
         http.set_nodelay(true);
         http.enforce_http(false);
         let is_secure = url.scheme() == Some(&Scheme::HTTPS);
-        let tls = is_secure.then(|| tls_connector(certificates)).transpose()?;
-        Ok(Self { http, tls })
+        let tls = is_secure.then(|| ClientTls::new(certificates, http2)).transpose()?;
+        Ok(Self { http, destination: Destination::Host, tls })
+    }
+
+    pub(crate) fn to(self, destination: Destination) -> Self {
+        Self { destination, ..self }
     }
 
     /// Connects to the host of `url`.
@@ -84,60 +106,27 @@ impl Connector {
     /// If the node cannot be reached, or if one side does not accept the other's certificate.
     pub async fn connect(&self, url: Uri) -> io::Result<NodeStream> {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let stream = self.http.clone().oneshot(url).await;
-        let stream = stream.map_err(|error| io::Error::other(root_cause(&error)))?.into_inner();
-        let stream: Box<dyn ByteStream> = match &self.tls {
-            None => Box::new(stream),
-            Some(tls) => {
-                let name = ServerName::try_from(host).map_err(io::Error::other)?;
-                Box::new(tls.connect(name, stream).await?)
+        let mut stream: Box<dyn ByteStream> = match &self.destination {
+            Destination::Host => {
+                let stream = self.http.clone().call(url).await;
+                Box::new(stream.map_err(|error| io::Error::other(root_cause(&error)))?.into_inner())
+            }
+            Destination::Address(address) => {
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+            #[cfg(unix)]
+            Destination::Unix(path) => Box::new(tokio::net::UnixStream::connect(path).await?),
+            #[cfg(not(unix))]
+            Destination::Unix(_) => {
+                return Err(io::Error::other("this system has no Unix sockets"));
             }
         };
+        if let Some(tls) = &self.tls {
+            stream = tls.handshake(host, stream).await?;
+        }
         Ok(NodeStream(TokioIo::new(stream)))
-    }
-}
-
-fn tls_connector(certificates: &Certificates<'_>) -> Result<TlsConnector, BadCertificate> {
-    let wrong =
-        |what, reason: &dyn fmt::Display| BadCertificate { what, reason: reason.to_string() };
-    let mut roots = RootCertStore::empty();
-    match certificates.ca {
-        None => {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        Some(pem) => {
-            const WHAT: &str = "the certificate authority";
-            for authority in parse_certificates(pem).map_err(|error| wrong(WHAT, &error))? {
-                roots.add(authority).map_err(|error| wrong(WHAT, &error))?;
-            }
-        }
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| wrong("TLS", &error))?
-        .with_root_certificates(roots);
-    let mut config = match certificates.client {
-        None => config.with_no_client_auth(),
-        Some((certificate, key)) => {
-            const WHAT: &str = "the client's certificate";
-            let chain = parse_certificates(certificate).map_err(|error| wrong(WHAT, &error))?;
-            let key = PrivateKeyDer::from_pem_slice(key);
-            let key = key.map_err(|error| wrong("the client's key", &error))?;
-            config.with_client_auth_cert(chain, key).map_err(|error| wrong(WHAT, &error))?
-        }
-    };
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsConnector::from(Arc::new(config)))
-}
-
-/// The certificates in a PEM text; at least one.
-fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err("there is no `BEGIN CERTIFICATE` in it".into()),
-        Ok(found) => Ok(found),
-        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -158,7 +147,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, url: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { connector.connect(url).await })
+        Box::pin(async move { timeout(CONNECT_MAX, connector.connect(url)).await? })
     }
 }
 

@@ -1,0 +1,159 @@
+"""Measures the Rust client in an axum service. `scripts/bench-clients` builds everything and calls it."""
+
+import argparse
+import asyncio
+import random
+import signal
+import statistics
+import subprocess
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+from compare import GENERATOR_CORE, HERE, KEY, SERVER_CORE, Load, Node, Request, Server
+from compare import cpu_seconds, dev_cluster, free_port
+
+ORDERS = Request("GET", "/api/orders", headers=KEY)
+ROUNDS, CALLERS = 5, 10
+# The run with killed clients: a `strict` limit, and more requests than it allows.
+CLIENTS, QUANTITY, WINDOW, WINDOWS, PER_SECOND = 20, 15_000, 10, 6, 2_000
+
+
+def service(arguments, limiter, url, *more):
+    port = free_port()
+    return Server(SERVER_CORE, port, arguments.service, limiter, url, "--listen", f"127.0.0.1:{port}", *more)
+
+
+def speed(arguments, directory, keep):
+    """The service has one core. The load generator shares the other one with the node or Redis."""
+    port = free_port()
+    redis = keep(Server(GENERATOR_CORE, port, "redis-server", "--port", port, "--save", ""))
+    node = keep(Node(arguments.tidegate, directory, HERE / "one-limit.toml", core=GENERATOR_CORE))
+    backends = {"nothing": None, "governor": None, "redis": redis, "client": node, "leases": node}
+    url = lambda limiter: f"redis://127.0.0.1:{port}" if limiter == "redis" else node.url
+    services = {name: keep(service(arguments, name, url(name), "--closed", "--timeout", 1000)) for name in backends}
+    rows = {}
+    for _ in range(ROUNDS):
+        for connections in (1, 32):
+            for name, backend in backends.items():
+                used = lambda: [cpu_seconds(server.pid) if server else 0 for server in (services[name], backend)]
+                before = used()
+                found = Load(directory, connections).run(services[name], ORDERS, CALLERS, 2)
+                cpu = [(after - at) / found["requests"] * 1e6 for after, at in zip(used(), before)]
+                if found["errors"]:
+                    raise SystemExit(f"{name}: {found['errors']} requests failed")
+                row = found["requests"] / found["seconds"], found["p50_us"], found["p99_us"], *cpu
+                rows.setdefault((connections, name), []).append(row)
+    print("| connections | limiter | requests/s | p50 µs | p99 µs | service CPU µs | node or Redis CPU µs |")
+    print("|--:|---|--:|--:|--:|--:|--:|")
+    for key, rounds in rows.items():
+        medians = map(statistics.median, zip(*rounds))
+        print("| {} | {} | {:,.0f} | {:,.0f} | {:,.0f} | {:.1f} | {:.1f} |".format(*key, *medians), flush=True)
+    subprocess.run(["taskset", "-c", str(SERVER_CORE), arguments.service, "leases", node.url], check=True)
+
+
+async def send(reader, writer):
+    """Sends one request. Returns the status and the headers of its answer."""
+    writer.write(b"GET /api/orders HTTP/1.1\r\nHost: service\r\nX-API-Key: k\r\n\r\n")
+    status, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+    headers = dict(line.split(": ", 1) for line in lines)
+    await reader.readexactly(int(headers["content-length"]))
+    return int(status.split()[1]), headers
+
+
+async def failures(arguments, directory, keep):
+    """What a request costs while the only node is healthy, dead, frozen, or 50 ms late."""
+    start = lambda: keep(Node(arguments.tidegate, directory, HERE / "one-limit.toml", core=GENERATOR_CORE))
+    node, frozen = start(), start()
+    frozen.signal(signal.SIGSTOP)
+
+    async def forward_late(reader, writer):
+        from_node, to_node = await asyncio.open_connection("127.0.0.1", node.port)
+        while request := await reader.read(65_536):
+            await asyncio.sleep(0.05)
+            to_node.write(request)
+            writer.write(await from_node.read(65_536))
+
+    proxy = await asyncio.start_server(forward_late, "127.0.0.1")
+    ports = {"healthy": node.port, "dead": free_port(), "hangs": frozen.port, "slow": proxy.sockets[0].getsockname()[1]}
+    print("| node | fails | first five requests | later ones | status |\n|---|---|--:|--:|--:|")
+    for state, port in ports.items():
+        for mode, more in (("open", []), ("closed", ["--closed"])):
+            server = keep(service(arguments, "client", f"http://127.0.0.1:{port}", *more))
+            connection, times, statuses = await asyncio.open_connection("127.0.0.1", server.port), [], set()
+            for _ in range(1_000):
+                began = time.monotonic()
+                statuses.add(str((await send(*connection))[0]))
+                times.append((time.monotonic() - began) * 1e3)
+            first, later = statistics.median(times[:5]), statistics.median(times[5:])
+            print(f"| {state} | {mode} | {first:.2f} ms | {later:.2f} ms | {', '.join(statuses)} |")
+            server.end()
+    # The proxy's connections end.
+    await asyncio.sleep(0.1)
+
+
+async def kills(arguments, nodes):
+    """Twenty services with leases, each killed after a random time and started again."""
+    first = int(time.time() // WINDOW) + 2
+    end = (first + WINDOWS) * WINDOW
+    offered, admitted, killed = Counter(), Counter(), Counter()
+
+    async def run(url):
+        while time.time() < end:
+            server = await asyncio.to_thread(service, arguments, "leases", url, "--closed", "--timeout", 1000)
+            connection, due = await asyncio.open_connection("127.0.0.1", server.port), time.time()
+            dies = min(end, due + random.expovariate(1 / arguments.lifetime))
+            try:
+                while (sent := time.time()) < dies:
+                    status, headers = await send(*connection)
+                    offered[sent // WINDOW] += 1
+                    if status == 200:
+                        # By this program's clock, so that a lease that is spent late counts in the later window.
+                        admitted[max(sent // WINDOW, int(headers["x-ratelimit-reset"]) // WINDOW - 1)] += 1
+                    due += random.expovariate(PER_SECOND / CLIENTS)
+                    await asyncio.sleep(due - time.time())
+            finally:
+                server.process.kill()
+            killed[dies // WINDOW] += 1
+
+    await asyncio.gather(*(run(f"http://{nodes[at % len(nodes)]['http']}") for at in range(CLIENTS)))
+    print(f"| requests | admitted, of {QUANTITY:,} | held in vain | clients killed |\n|--:|--:|--:|--:|")
+    for window in range(first, first + WINDOWS):
+        in_vain = (min(QUANTITY, offered[window]) - admitted[window]) / QUANTITY
+        print(f"| {offered[window]:,} | {admitted[window]:,} | {in_vain:.2%} | {killed[window]} |")
+    if max(admitted.values()) > QUANTITY:
+        raise SystemExit("a window is over its limit")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--tidegate", required=True)
+    parser.add_argument("--service", required=True)
+    parser.add_argument("command", choices=["speed", "failures", "kills"])
+    parser.add_argument("--lifetime", type=float, default=20, help="mean seconds until a client is killed")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="tidegate-clients-") as name, ExitStack() as stack:
+        directory = Path(name)
+
+        def keep(server):
+            stack.callback(lambda: server.process.poll() is None and server.end())
+            return server
+
+        if arguments.command == "speed":
+            speed(arguments, directory, keep)
+        elif arguments.command == "failures":
+            asyncio.run(failures(arguments, directory, keep))
+        else:
+            policies = directory / "strict.toml"
+            policies.write_text(
+                '[[policy]]\nname = "api"\nkey = ["api_key"]\n[[policy.limit]]\nname = "strict"\n'
+                f'quantity = {QUANTITY}\nwindow = "{WINDOW}s"\nscope = "global"\nconsistency = "strict"\n'
+            )
+            with dev_cluster(arguments.tidegate, policies, "--store", "redis", "--wan", "typical") as nodes:
+                asyncio.run(kills(arguments, nodes))
+
+
+if __name__ == "__main__":
+    main()

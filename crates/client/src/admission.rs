@@ -1,0 +1,155 @@
+//! The decision about one request, and what its sender receives.
+
+use std::{fmt::Write as _, sync::Arc, time::Duration};
+
+use hyper::{
+    HeaderMap, StatusCode,
+    header::{HeaderValue, RETRY_AFTER},
+};
+
+use crate::{
+    answer::{Answer, RATELIMIT, REMAINING},
+    error::Error,
+};
+
+/// The largest integer of a structured field (RFC 9651).
+const INTEGER_MAX: u64 = 999_999_999_999_999;
+
+/// What happens to a request if no node decides it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum OnFailure {
+    /// It passes (fail open).
+    #[default]
+    Open,
+    /// It is answered with 503 (fail closed).
+    Closed,
+}
+
+/// How a request was decided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// A node has admitted it.
+    Admitted,
+    /// The client has admitted it, by a lease.
+    Leased,
+    /// A node has refused it.
+    Refused,
+    /// No node has decided it, so [`OnFailure`] has.
+    Unavailable,
+    /// The check has a mistake. It never passes, since its sender may have provoked that.
+    Invalid,
+}
+
+impl Outcome {
+    /// Its name in metrics and spans, in lower case.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Admitted => "admitted",
+            Self::Leased => "leased",
+            Self::Refused => "refused",
+            Self::Unavailable => "unavailable",
+            Self::Invalid => "invalid",
+        }
+    }
+}
+
+/// The decision about one request. Clones are cheap.
+#[derive(Debug, Clone)]
+pub struct Admission(pub(crate) Grounds);
+
+/// What a decision rests on.
+#[derive(Debug, Clone)]
+pub(crate) enum Grounds {
+    Node(Arc<Answer>),
+    /// The answer that made the newest lease, its age, and the units that the client has not spent.
+    Lease {
+        answer: Arc<Answer>,
+        age: Duration,
+        left: u64,
+    },
+    Failure(Arc<Error>, OnFailure),
+}
+
+impl Admission {
+    /// Whether the request may go on, after [`delay`](Self::delay).
+    pub fn is_allowed(&self) -> bool {
+        self.status() == StatusCode::OK
+    }
+
+    /// How it was decided.
+    pub fn outcome(&self) -> Outcome {
+        match &self.0 {
+            Grounds::Node(answer) if answer.allowed => Outcome::Admitted,
+            Grounds::Node(_) => Outcome::Refused,
+            Grounds::Lease { .. } => Outcome::Leased,
+            Grounds::Failure(error, _) if error.is_mistake() => Outcome::Invalid,
+            Grounds::Failure(..) => Outcome::Unavailable,
+        }
+    }
+
+    /// The status for the request's sender: 200, 429, or 503 if the client fails closed. An invalid check has 400 if
+    /// it is too long, and otherwise 500.
+    pub fn status(&self) -> StatusCode {
+        match &self.0 {
+            Grounds::Node(answer) if !answer.allowed => StatusCode::TOO_MANY_REQUESTS,
+            Grounds::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {
+                StatusCode::BAD_REQUEST
+            }
+            Grounds::Failure(error, _) if error.is_mistake() => StatusCode::INTERNAL_SERVER_ERROR,
+            Grounds::Failure(_, OnFailure::Closed) => StatusCode::SERVICE_UNAVAILABLE,
+            Grounds::Node(_) | Grounds::Lease { .. } | Grounds::Failure(_, OnFailure::Open) => {
+                StatusCode::OK
+            }
+        }
+    }
+
+    /// The headers for the request's sender: `RateLimit`, `RateLimit-Policy`, `X-RateLimit-*` and `Retry-After`.
+    pub fn headers(&self) -> HeaderMap {
+        match &self.0 {
+            Grounds::Node(answer) => answer.headers.clone(),
+            Grounds::Lease { answer, age, left } => lease_headers(answer, *age, *left),
+            Grounds::Failure(..) if self.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                HeaderMap::from_iter([(RETRY_AFTER, HeaderValue::from_static("1"))])
+            }
+            Grounds::Failure(..) => HeaderMap::new(),
+        }
+    }
+
+    /// How long the request has to wait, if a limit with `shaper = true` delays it.
+    pub fn delay(&self) -> Option<Duration> {
+        self.answer()?.check.delay_ms.filter(|millis| *millis > 0).map(Duration::from_millis)
+    }
+
+    /// The node's answer, if a node has decided.
+    pub fn answer(&self) -> Option<&Answer> {
+        if let Grounds::Node(answer) = &self.0 { Some(answer) } else { None }
+    }
+
+    /// Why neither a node nor a lease has decided.
+    pub fn error(&self) -> Option<&Error> {
+        if let Grounds::Failure(error, _) = &self.0 { Some(error) } else { None }
+    }
+}
+
+/// The headers of a lease's answer, brought up to date. The node counts all of the lease as used, but `left` are not.
+fn lease_headers(answer: &Answer, age: Duration, left: u64) -> HeaderMap {
+    let mut headers = answer.headers.clone();
+    let mut states = String::with_capacity(64);
+    for limit in &answer.check.limits {
+        let separator = if states.is_empty() { "" } else { ", " };
+        let remaining = limit.remaining.saturating_add(left).min(INTEGER_MAX);
+        let seconds = limit.reset_after_ms.saturating_sub(age.as_millis() as u64).div_ceil(1_000);
+        // Writing to a string does not fail.
+        let _ = write!(states, "{separator}{:?};r={remaining};t={seconds}", limit.name);
+    }
+    // With a name that is not ASCII, the node's own spelling stays.
+    if states.is_ascii()
+        && let Ok(states) = HeaderValue::try_from(states)
+    {
+        headers.insert(RATELIMIT, states);
+    }
+    if let Some(remaining) = answer.check.remaining {
+        headers.insert(REMAINING, remaining.saturating_add(left).into());
+    }
+    headers
+}

@@ -1,0 +1,146 @@
+//! The settings of a client.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use super::{Client, ClientParts};
+use crate::{
+    admission::OnFailure,
+    connector::Certificates,
+    error::BuildError,
+    leases::{LeaseSettings, Leases},
+    nodes::{CircuitBreaker, NodeSettings, NodeUrl, Nodes},
+    sync::OpenWork,
+};
+
+/// How long a check may take by default, connecting included: 20 ms.
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_millis(20);
+
+/// Builds a [`Client`]. Only [`node`](Self::node) is required.
+#[derive(Clone)]
+#[must_use]
+pub struct ClientBuilder<'a> {
+    urls: Vec<String>,
+    nodes: NodeSettings,
+    certificates: Certificates<'a>,
+    on_failure: OnFailure,
+    leases: Option<LeaseSettings>,
+}
+
+impl<'a> ClientBuilder<'a> {
+    pub(super) fn new() -> Self {
+        let breaker = CircuitBreaker::default();
+        Self {
+            urls: Vec::new(),
+            nodes: NodeSettings {
+                timeout: TIMEOUT_DEFAULT,
+                breaker,
+                connections_max: 64,
+                http2: false,
+            },
+            certificates: Certificates::default(),
+            on_failure: OnFailure::default(),
+            leases: None,
+        }
+    }
+
+    /// Adds a node of this region: `http://host:port`, `https://host:port` or `unix:PATH`.
+    ///
+    /// If the host's name has several addresses, each is a node. The client looks it up every 5 s.
+    pub fn node(mut self, url: impl Into<String>) -> Self {
+        self.urls.push(url.into());
+        self
+    }
+
+    /// Sets the deadline of a check or a reservation, 1 ms to 1 h. Default: [`TIMEOUT_DEFAULT`].
+    ///
+    /// All other calls have at least one second. Delays in this process extend a deadline, by up to one second.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.nodes.timeout = timeout;
+        self
+    }
+
+    /// Sets what happens to a request that no node decides. Default: it passes.
+    pub const fn on_failure(mut self, on_failure: OnFailure) -> Self {
+        self.on_failure = on_failure;
+        self
+    }
+
+    /// Lets [`Client::admit`] decide the requests of busy callers in process. Default: off.
+    ///
+    /// The client reserves some units of their limits, and settles what it has spent. Call [`Client::close`] before the
+    /// process ends.
+    pub const fn lease(mut self, settings: LeaseSettings) -> Self {
+        self.leases = Some(settings);
+        self
+    }
+
+    /// Sets the circuit breaker that each node has.
+    pub const fn breaker(mut self, breaker: CircuitBreaker) -> Self {
+        self.nodes.breaker = breaker;
+        self
+    }
+
+    /// Sets how many checks may be under way to each node, and how many other calls: 1 to 65,536. Default: 64.
+    ///
+    /// In HTTP/1.1 each has a connection. Further ones wait.
+    pub const fn connections_max(mut self, connections: usize) -> Self {
+        self.nodes.connections_max = connections;
+        self
+    }
+
+    /// Uses HTTP/2. Checks then share one connection to each node, but take more processor time.
+    #[cfg(feature = "http2")]
+    pub const fn http2(mut self) -> Self {
+        self.nodes.http2 = true;
+        self
+    }
+
+    /// Sets the certificates for `https://` nodes, which need the feature `tls`. Default: the system's authorities.
+    pub const fn certificates(mut self, certificates: Certificates<'a>) -> Self {
+        self.certificates = certificates;
+        self
+    }
+
+    /// Makes the client. It connects with its first call.
+    ///
+    /// # Errors
+    ///
+    /// If there is no node, or a URL, a certificate or a setting is invalid.
+    pub fn build(self) -> Result<Client, BuildError> {
+        self.validate()?;
+        let parse =
+            |url: &String| NodeUrl::parse(url, &self.certificates, self.nodes.http2).map(Arc::new);
+        let nodes = Nodes::new(self.urls.iter().map(parse).collect::<Result<_, _>>()?, self.nodes);
+        let work = OpenWork::new();
+        let leases =
+            self.leases.map(|settings| Leases::new(settings, Arc::clone(&nodes), work.clone()));
+        Ok(Client(Arc::new(ClientParts { nodes, leases, work, on_failure: self.on_failure })))
+    }
+
+    fn validate(&self) -> Result<(), BuildError> {
+        let NodeSettings { timeout, breaker, connections_max, .. } = self.nodes;
+        let lease = self.leases.unwrap_or_default();
+        let rules = [
+            (!self.urls.is_empty(), "node", "at least one URL"),
+            ((1..=3_600_000).contains(&timeout.as_millis()), "timeout", "1 ms to 1 h"),
+            (breaker.failures > 0, "breaker", "at least 1 in `failures`"),
+            ((1..=65_536).contains(&connections_max), "connections_max", "1 to 65536"),
+            (
+                (10..=60_000).contains(&lease.duration.as_millis()),
+                "lease",
+                "a `duration` of 10 ms to 60 s",
+            ),
+        ];
+        match rules.into_iter().find(|(holds, ..)| !holds) {
+            Some((_, setting, expected)) => Err(BuildError::Setting { setting, expected }),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for ClientBuilder<'_> {
+    /// Leaves out the client's key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientBuilder").field("urls", &self.urls).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,26 @@
+//! Without the feature `tls`, an `https://` URL is an error.
+
+use std::io;
+
+use super::{ByteStream, Certificates};
+use crate::error::BadCertificate;
+
+#[derive(Clone)]
+pub(super) enum ClientTls {}
+
+impl ClientTls {
+    pub(super) fn new(_: &Certificates<'_>, _: bool) -> Result<Self, BadCertificate> {
+        Err(BadCertificate {
+            what: "`https://`",
+            reason: "enable the feature `tls` of tidegate-client".into(),
+        })
+    }
+
+    pub(super) async fn handshake(
+        &self,
+        _: String,
+        _: Box<dyn ByteStream>,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        match *self {}
+    }
+}

@@ -1,0 +1,77 @@
+//! TLS to a node, by rustls.
+
+use std::{fmt, io, sync::Arc};
+
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
+};
+use tokio_rustls::TlsConnector;
+
+use super::{ByteStream, Certificates};
+use crate::error::BadCertificate;
+
+#[derive(Clone)]
+pub(super) struct ClientTls(TlsConnector);
+
+impl ClientTls {
+    pub(super) fn new(
+        certificates: &Certificates<'_>,
+        http2: bool,
+    ) -> Result<Self, BadCertificate> {
+        let mut config = client_config(certificates)?;
+        config.alpn_protocols = vec![if http2 { "h2" } else { "http/1.1" }.into()];
+        Ok(Self(Arc::new(config).into()))
+    }
+
+    pub(super) async fn handshake(
+        &self,
+        host: String,
+        stream: Box<dyn ByteStream>,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        Ok(Box::new(self.0.connect(name, stream).await?))
+    }
+}
+
+fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, BadCertificate> {
+    let wrong =
+        |what, reason: &dyn fmt::Display| BadCertificate { what, reason: reason.to_string() };
+    let mut roots = RootCertStore::empty();
+    match certificates.ca {
+        None => {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        Some(pem) => {
+            const WHAT: &str = "the certificate authority";
+            for authority in parse_certificates(pem).map_err(|error| wrong(WHAT, &error))? {
+                roots.add(authority).map_err(|error| wrong(WHAT, &error))?;
+            }
+        }
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| wrong("TLS", &error))?
+        .with_root_certificates(roots);
+    Ok(match certificates.client {
+        None => config.with_no_client_auth(),
+        Some((certificate, key)) => {
+            const WHAT: &str = "the client's certificate";
+            let chain = parse_certificates(certificate).map_err(|error| wrong(WHAT, &error))?;
+            let key = PrivateKeyDer::from_pem_slice(key);
+            let key = key.map_err(|error| wrong("the client's key", &error))?;
+            config.with_client_auth_cert(chain, key).map_err(|error| wrong(WHAT, &error))?
+        }
+    })
+}
+
+/// The certificates in a PEM text; at least one.
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match found {
+        Ok(found) if found.is_empty() => Err("there is no `BEGIN CERTIFICATE` in it".into()),
+        Ok(found) => Ok(found),
+        Err(error) => Err(error.to_string()),
+    }
+}

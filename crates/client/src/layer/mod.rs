@@ -1,0 +1,214 @@
+//! The tower layer: checks each request before a service receives it.
+
+use std::{
+    borrow::Cow,
+    fmt, mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use hyper::{
+    Request, Response, StatusCode,
+    header::{CONTENT_TYPE, HeaderValue},
+    http::request::Parts,
+};
+use tokio::time::sleep;
+use tower_layer::Layer;
+use tower_service::Service;
+
+use crate::{
+    admission::Admission,
+    client::{Client, SettleOnDrop},
+};
+
+pub use key::{
+    GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing, PeerIpKeyExtractor,
+    RequestKey, SmartIpKeyExtractor,
+};
+
+use route::normalized;
+
+mod key;
+mod route;
+
+/// Limits the requests of an HTTP or gRPC service, by [`Client::admit`].
+///
+/// A check has the attributes of the [key](Self::key), and `route` and `method`. The response has the rate-limit
+/// headers, and the [`Admission`] in its extensions. A refusal has no body; in gRPC it is `RESOURCE_EXHAUSTED`.
+#[derive(Clone)]
+#[must_use]
+pub struct RateLimitLayer {
+    client: Client,
+    key: Arc<dyn KeyExtractor>,
+    cost: Arc<dyn Fn(&Parts) -> u64 + Send + Sync>,
+    sends_route: bool,
+    reserve: Option<Duration>,
+}
+
+/// What a request has really cost. A handler puts it into the extensions of its response: see
+/// [`RateLimitLayer::reserve`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ActualCost(pub u64);
+
+/// A service behind a [`RateLimitLayer`].
+#[derive(Debug, Clone)]
+pub struct RateLimit<S> {
+    inner: S,
+    layer: Arc<RateLimitLayer>,
+}
+
+impl RateLimitLayer {
+    /// A layer that identifies callers by [`PeerIpKeyExtractor`], and charges 1 for each request.
+    pub fn new(client: Client) -> Self {
+        Self {
+            client,
+            key: Arc::new(PeerIpKeyExtractor),
+            cost: Arc::new(|_| 1),
+            sends_route: true,
+            reserve: None,
+        }
+    }
+
+    /// Sets how callers are identified. A `route` or `method` in the key replaces the layer's own.
+    pub fn key(self, extractor: impl KeyExtractor) -> Self {
+        Self { key: Arc::new(extractor), ..self }
+    }
+
+    /// Sets the cost of a request, 1 to 1,000,000. Any other cost is answered with 500.
+    pub fn cost(self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
+        Self { cost: Arc::new(cost), ..self }
+    }
+
+    /// Leaves out the attributes `route` and `method`, so that one lease serves all requests of a caller.
+    pub fn without_route(self) -> Self {
+        Self { sends_route: false, ..self }
+    }
+
+    /// Reserves the cost, and settles when the service returns the head of its response. Such requests use no lease.
+    ///
+    /// An [`ActualCost`] in the response lowers the charge, but cannot raise it. Without one, or after `ttl` (1 ms to
+    /// 24 h), the whole cost stays charged. Settling also releases the places of `concurrency` limits.
+    pub fn reserve(self, ttl: Duration) -> Self {
+        Self { reserve: Some(ttl), ..self }
+    }
+
+    async fn admit(
+        &self,
+        request: &Parts,
+    ) -> Result<(Admission, Option<SettleOnDrop>), KeyMissing> {
+        let key = self.key.extract(request)?;
+        let route = self.sends_route.then(|| route_of(request)).transpose()?;
+        let mut attributes = Vec::with_capacity(key.len() + 2);
+        attributes.extend(key.iter().map(|(name, value)| (*name, value.as_str())));
+        if let Some(route) = &route {
+            let own = [("route", &**route), ("method", request.method.as_str())];
+            attributes
+                .extend(own.into_iter().filter(|(own, _)| key.iter().all(|(name, _)| name != own)));
+        }
+        let cost = (self.cost)(request);
+        Ok(match self.reserve {
+            Some(ttl) => self.client.admit_reserving(&attributes, cost, ttl).await,
+            None => (self.client.admit(&attributes, cost).await, None),
+        })
+    }
+}
+
+impl<S> Layer<S> for RateLimitLayer {
+    type Service = RateLimit<S>;
+
+    fn layer(&self, inner: S) -> RateLimit<S> {
+        RateLimit { inner, layer: Arc::new(self.clone()) }
+    }
+}
+
+impl<S, In, Out> Service<Request<In>> for RateLimit<S>
+where
+    S: Service<Request<In>, Response = Response<Out>, Future: Send> + Clone + Send + 'static,
+    In: Send + 'static,
+    Out: Default,
+{
+    type Response = Response<Out>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Out>, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<In>) -> Self::Future {
+        // The future takes the service that is ready, and leaves its clone.
+        let clone = self.clone();
+        let Self { mut inner, layer } = mem::replace(self, clone);
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let (admission, reservation) = match layer.admit(&head).await {
+                Ok(decided) => decided,
+                Err(KeyMissing(status)) => return Ok(refusal(&head, status)),
+            };
+            if let Some(delay) = admission.delay() {
+                sleep(delay).await;
+            }
+            let mut response = if admission.is_allowed() {
+                inner.call(Request::from_parts(head, body)).await?
+            } else {
+                refusal(&head, admission.status())
+            };
+            if let Some((reservation, ActualCost(actual))) =
+                reservation.zip(response.extensions().get())
+            {
+                reservation.settle(*actual);
+            }
+            // If an inner layer has refused the request, its headers explain that.
+            if response.extensions().get().is_none_or(Admission::is_allowed) {
+                response.headers_mut().extend(admission.headers());
+                response.extensions_mut().insert(admission);
+            }
+            Ok(response)
+        })
+    }
+}
+
+impl fmt::Debug for RateLimitLayer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RateLimitLayer").field("client", &self.client).finish_non_exhaustive()
+    }
+}
+
+/// The attribute `route` of a request.
+fn route_of(request: &Parts) -> Result<Cow<'_, str>, KeyMissing> {
+    let uri = &request.uri;
+    // A nested router removes its prefix.
+    #[cfg(feature = "axum")]
+    let uri = request.extensions.get::<axum::extract::OriginalUri>().map_or(uri, |whole| &whole.0);
+    normalized(uri.path()).ok_or(KeyMissing(StatusCode::BAD_REQUEST))
+}
+
+/// The response to a request that does not pass. gRPC has its status in headers ("Trailers-Only").
+fn refusal<Out: Default>(request: &Parts, status: StatusCode) -> Response<Out> {
+    let mut response = Response::new(Out::default());
+    // gRPC refuses with the status 200. A cache might keep that answer to a `GET`.
+    let content_type = request.headers.get(CONTENT_TYPE).filter(|_| request.method == "POST");
+    let Some(grpc) = content_type.filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    else {
+        *response.status_mut() = status;
+        return response;
+    };
+    let code = match status {
+        StatusCode::BAD_REQUEST => 3,          // INVALID_ARGUMENT
+        StatusCode::FORBIDDEN => 7,            // PERMISSION_DENIED
+        StatusCode::TOO_MANY_REQUESTS => 8,    // RESOURCE_EXHAUSTED
+        StatusCode::SERVICE_UNAVAILABLE => 14, // UNAVAILABLE
+        StatusCode::UNAUTHORIZED => 16,        // UNAUTHENTICATED
+        _ => 13,                               // INTERNAL
+    };
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, grpc.clone());
+    headers.insert("grpc-status", code.into());
+    headers.insert(
+        "grpc-message",
+        HeaderValue::from_static(status.canonical_reason().unwrap_or_default()),
+    );
+    response
+}

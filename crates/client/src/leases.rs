@@ -1,0 +1,236 @@
+//! The leases of all callers. [`LeaseHolder`] has the rules; this file has the table, the clock and the calls.
+//!
+//! No request waits for a lease. A task reserves it, and meanwhile nodes decide the requests.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tidegate_lease::{DURATION_DEFAULT, Headroom, LeaseHolder, LeaseRequest, LimitState};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, sleep_until},
+};
+use tracing::debug;
+
+use crate::{
+    admission::{Admission, Grounds},
+    answer::{Answer, Check, Verdict},
+    call::{Call, OnExpiry, ReserveOptions},
+    nodes::{Node, Nodes},
+    sync::{Mutex, OpenWork, lock},
+};
+
+/// Callers with more bytes of attributes get no lease.
+const KEY_BYTES_MAX: usize = 1_024;
+/// How often a full table drops the callers without a lease.
+const PURGE_EVERY: Duration = Duration::from_secs(2);
+
+/// Settings of leases: see [`ClientBuilder::lease`](crate::ClientBuilder::lease).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaseSettings {
+    /// How long a lease is spent at most, 10 ms to 60 s. A changed policy applies that much later. Default: 2 s.
+    pub duration: Duration,
+    /// For how many different lists of attributes the client measures demand. Default: 10,000.
+    pub callers_max: usize,
+    /// Whether buckets, sliding windows and sliding logs are leased too. Default: only fixed windows.
+    ///
+    /// Units are then spent later than they were charged. The long-term rate holds, but a burst may exceed the limit
+    /// by what clients hold.
+    pub allow_bursts: bool,
+}
+
+impl Default for LeaseSettings {
+    fn default() -> Self {
+        Self { duration: DURATION_DEFAULT, callers_max: 10_000, allow_bursts: false }
+    }
+}
+
+/// The leases of a client.
+pub(crate) struct Leases {
+    settings: LeaseSettings,
+    nodes: Arc<Nodes>,
+    work: OpenWork,
+    /// The zero of the holders' time.
+    origin: Instant,
+    table: Mutex<CallerTable>,
+    is_closed: AtomicBool,
+}
+
+#[derive(Default)]
+struct CallerTable {
+    by_attributes: HashMap<Vec<u8>, CallerLeases>,
+    purge_at: Duration,
+}
+
+/// The leases for one list of attributes. The client cannot know which attributes the policies read.
+pub(crate) type CallerLeases = Arc<Mutex<LeaseHolder<LeaseReservation>>>;
+
+/// The reservation behind a lease.
+pub(crate) struct LeaseReservation {
+    token: String,
+    answer: Arc<Answer>,
+    sent: Duration,
+    node: Arc<Node>,
+    _work: OwnedSemaphorePermit,
+}
+
+impl Leases {
+    pub(crate) fn new(settings: LeaseSettings, nodes: Arc<Nodes>, work: OpenWork) -> Arc<Self> {
+        let (table, is_closed) = Default::default();
+        Arc::new(Self { settings, nodes, work, origin: Instant::now(), table, is_closed })
+    }
+
+    /// The leases for these attributes; `None` if the table has no room for them.
+    pub(crate) fn caller(&self, attributes: &[(&str, &str)]) -> Option<CallerLeases> {
+        let key = key_of(attributes)?;
+        let mut table = lock(&self.table);
+        if let Some(caller) = table.by_attributes.get(&key) {
+            return Some(Arc::clone(caller));
+        }
+        let now = self.origin.elapsed();
+        let is_full = |table: &CallerTable| table.by_attributes.len() >= self.settings.callers_max;
+        if is_full(&table) && table.purge_at <= now {
+            table.by_attributes.retain(|_, caller| !lock(caller).is_idle(now));
+            table.purge_at = now + PURGE_EVERY;
+        }
+        if is_full(&table) || self.is_closed.load(Ordering::SeqCst) {
+            return None;
+        }
+        let caller = Arc::new(Mutex::new(LeaseHolder::new(self.settings.duration)));
+        table.by_attributes.insert(key, Arc::clone(&caller));
+        Some(caller)
+    }
+
+    /// Admits a request by a lease, if there is one. Also begins to settle and to reserve, if that is due.
+    pub(crate) fn spend(
+        self: &Arc<Self>,
+        caller: &CallerLeases,
+        attributes: &[(&str, &str)],
+        cost: u64,
+    ) -> Option<Admission> {
+        let mut holder = lock(caller);
+        // Read under the lock, so that a thread that waited for it spends nothing late.
+        let now = self.origin.elapsed();
+        let admission = holder.spend(now, cost).map(|(lease, left)| {
+            let (answer, age) = (Arc::clone(&lease.answer), now.saturating_sub(lease.sent));
+            Admission(Grounds::Lease { answer, age, left })
+        });
+        self.settle_ended(&mut holder, now);
+        if let Some(request) = holder.poll_request(now)
+            && let Ok(call) = Call::reserve(attributes, request.units, options_of(request))
+            && let Some(work) = self.work.begin()
+        {
+            tokio::spawn(Arc::clone(self).hold(Arc::clone(caller), request, call, work));
+        }
+        admission
+    }
+
+    /// Handles the result of a check that was sent to a node at `sent`.
+    pub(crate) fn handle_answer(
+        &self,
+        caller: &CallerLeases,
+        sent: Instant,
+        answer: Option<&Answer>,
+    ) {
+        let headroom = answer.and_then(|answer| self.headroom(sent - self.origin, &answer.check));
+        lock(caller).handle_answer(headroom);
+    }
+
+    /// Begins to settle all leases, and takes no more.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        for (_, caller) in lock(&self.table).by_attributes.drain() {
+            self.settle_ended(&mut lock(&caller), Duration::MAX);
+        }
+    }
+
+    /// Reserves a lease, and settles it when its time is over, unless a request has used it up before.
+    async fn hold(
+        self: Arc<Self>,
+        caller: CallerLeases,
+        request: LeaseRequest,
+        call: Call,
+        work: OwnedSemaphorePermit,
+    ) {
+        let (mut answer, node) = match self.nodes.send_patiently::<Answer>(&call, |_| true).await {
+            Ok(answered) => answered,
+            Err(error) => return debug!(%error, "a lease could not be reserved"),
+        };
+        let Some(token) = answer.check.reservation.take() else { return };
+        let headroom = self.headroom(request.sent, &answer.check);
+        let lease = LeaseReservation {
+            token,
+            answer: answer.into(),
+            sent: request.sent,
+            node,
+            _work: work,
+        };
+        let ends = lock(&caller).handle_lease(request, headroom, lease);
+        if !self.is_closed.load(Ordering::SeqCst) {
+            sleep_until(self.origin + ends).await;
+        }
+        self.settle_ended(&mut lock(&caller), ends);
+    }
+
+    fn settle_ended(&self, holder: &mut LeaseHolder<LeaseReservation>, now: Duration) {
+        while let Some((lease, spent)) = holder.poll_ended(now) {
+            let nodes = Arc::clone(&self.nodes);
+            tokio::spawn(async move {
+                nodes.settle(&lease.node, &lease.token, spent).await;
+                drop(lease);
+            });
+        }
+    }
+
+    fn headroom(&self, sent: Duration, check: &Check) -> Option<Headroom> {
+        let can_be_leased = |limit: &Verdict| match limit.algorithm.as_str() {
+            "fixed-window" => true,
+            // A shaper has another delay for each request.
+            "token-bucket" | "leaky-bucket" | "sliding-window" | "sliding-log" => {
+                self.settings.allow_bursts && limit.delay_ms.is_none()
+            }
+            _ => false,
+        };
+        if !check.allowed
+            || check.degraded
+            || check.shadow
+            || !check.limits.iter().all(can_be_leased)
+        {
+            return None;
+        }
+        let limits = check.limits.iter().map(|limit| LimitState {
+            used: limit.used,
+            remaining: limit.remaining,
+            window: Duration::from_millis(limit.window_ms),
+            ends_after: (limit.algorithm == "fixed-window")
+                .then(|| Duration::from_millis(limit.reset_after_ms)),
+            has_bound: matches!(limit.consistency.as_deref(), Some("strict" | "bounded")),
+        });
+        Headroom::of(sent, limits)
+    }
+}
+
+const fn options_of(request: LeaseRequest) -> ReserveOptions<'static> {
+    ReserveOptions::new(
+        request.ttl,
+        if request.charge_on_expiry { OnExpiry::Charge } else { OnExpiry::Refund },
+    )
+}
+
+/// Names and values, each followed by a byte that UTF-8 does not have.
+fn key_of(attributes: &[(&str, &str)]) -> Option<Vec<u8>> {
+    let texts = attributes.iter().flat_map(|&(name, value)| [name, value]);
+    let length = texts.clone().map(|text| text.len() + 1).sum();
+    let mut key = (length <= KEY_BYTES_MAX).then(|| Vec::with_capacity(length))?;
+    for text in texts {
+        key.extend_from_slice(text.as_bytes());
+        key.push(0xff);
+    }
+    Some(key)
+}

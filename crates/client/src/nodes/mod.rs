@@ -1,0 +1,196 @@
+//! The nodes of a region, and which of them receives a call (round robin with failover).
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    answer::{Answer, ReadAnswer, Settlement},
+    call::Call,
+    error::Error,
+    sync::{Mutex, lock},
+    telemetry,
+};
+
+pub use breaker::CircuitBreaker;
+use deadline::Deadline;
+pub(crate) use node::Node;
+pub(crate) use url::NodeUrl;
+
+mod breaker;
+mod deadline;
+mod node;
+mod pool;
+mod url;
+
+/// The shortest deadline of a call that decides no single request.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often names are looked up, while there are calls.
+const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
+/// The pauses before a settlement is sent again.
+const SETTLE_PAUSES: [Duration; 3] =
+    [Duration::from_millis(50), Duration::from_millis(300), Duration::from_secs(1)];
+
+/// The state of one node, as this client sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeHealth {
+    /// Its URL, as it was configured.
+    pub url: String,
+    /// Its address, if the URL's name has several.
+    pub address: Option<SocketAddr>,
+    /// Whether its circuit breaker is closed.
+    pub is_available: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeSettings {
+    pub(crate) timeout: Duration,
+    pub(crate) breaker: CircuitBreaker,
+    pub(crate) connections_max: usize,
+    pub(crate) http2: bool,
+}
+
+/// All nodes of a client.
+#[derive(Debug)]
+pub(crate) struct Nodes {
+    urls: Vec<Arc<NodeUrl>>,
+    settings: NodeSettings,
+    rotation: Mutex<Rotation>,
+}
+
+#[derive(Debug)]
+struct Rotation {
+    /// At least one for each URL.
+    nodes: Arc<[Arc<Node>]>,
+    turn: usize,
+    /// `None` while a lookup runs, and if no URL has a name.
+    look_up_at: Option<Instant>,
+}
+
+impl Nodes {
+    /// The nodes at these URLs, of which there is at least one.
+    pub(crate) fn new(urls: Vec<Arc<NodeUrl>>, settings: NodeSettings) -> Arc<Self> {
+        let nodes = urls.iter().map(|url| Node::new(url, None, &settings)).collect();
+        let look_up_at = urls.iter().any(|url| url.has_name()).then(Instant::now);
+        Arc::new(Self {
+            urls,
+            settings,
+            rotation: Mutex::new(Rotation { nodes, turn: 0, look_up_at }),
+        })
+    }
+
+    pub(crate) fn health(&self) -> Vec<NodeHealth> {
+        let health = |node: &Arc<Node>| NodeHealth {
+            url: node.url.text.clone(),
+            address: node.address,
+            is_available: node.is_available(),
+        };
+        lock(&self.rotation).nodes.iter().map(health).collect()
+    }
+
+    /// Sends a call that a request waits for. It has the short deadline, and passes the circuit breakers.
+    pub(crate) async fn decide(
+        self: &Arc<Self>,
+        call: &Call,
+    ) -> Result<(Answer, Arc<Node>), Error> {
+        let began = Instant::now();
+        let mut last_error = Error::CircuitOpen;
+        let mut deadline = Deadline::new(began, self.settings.timeout);
+        for node in self.in_turn(began) {
+            if !lock(&node.breaker).try_pass(began) {
+                continue;
+            }
+            let result = node.decisions.send(call, &mut deadline).await;
+            match &result {
+                Err(error) if !error.is_mistake() => node.handle_failure(began, error),
+                _ => node.handle_answer(),
+            }
+            match result {
+                Err(error @ Error::Unreachable { .. }) => last_error = error,
+                result => return Ok((result?, node)),
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Sends a call that may take longer, and opens no circuit breaker. Available nodes come first, and among them
+    /// those that `prefers` selects.
+    pub(crate) async fn send_patiently<T: ReadAnswer>(
+        self: &Arc<Self>,
+        call: &Call,
+        prefers: impl Fn(&Arc<Node>) -> bool,
+    ) -> Result<(T, Arc<Node>), Error> {
+        let began = Instant::now();
+        let mut nodes: Vec<_> = self.in_turn(began).collect();
+        nodes.sort_by_cached_key(|node| (!node.is_available(), !prefers(node)));
+        let mut last_error = Error::CircuitOpen;
+        let mut deadline = Deadline::new(began, self.settings.timeout.max(PATIENT_TIMEOUT));
+        for node in nodes {
+            match node.others.send(call, &mut deadline).await {
+                Err(error @ Error::Unreachable { .. }) => last_error = error,
+                result => return Ok((result?, node)),
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Settles a reservation, with retries. The first try goes to the node that made it, since only that node can
+    /// replicate the refund at once.
+    pub(crate) async fn settle(
+        self: &Arc<Self>,
+        made_by: &Arc<Node>,
+        reservation: &str,
+        actual: u64,
+    ) {
+        let send = async |at_maker| {
+            let call = Call::settle(reservation, actual)?;
+            self.send_patiently::<Settlement>(&call, |node| Arc::ptr_eq(node, made_by) == at_maker)
+                .await
+        };
+        let mut result = send(true).await;
+        for pause in SETTLE_PAUSES {
+            match &result {
+                Ok(_) => break,
+                Err(Error::Refused(problem)) if problem.status < 500 => break,
+                Err(_) => sleep(pause).await,
+            }
+            result = send(false).await;
+        }
+        if let Err(error) = result {
+            telemetry::note_unsettled(&error);
+        }
+    }
+
+    /// All nodes, beginning with the one whose turn it is.
+    fn in_turn(self: &Arc<Self>, now: Instant) -> impl Iterator<Item = Arc<Node>> + use<> {
+        let mut rotation = lock(&self.rotation);
+        if rotation.look_up_at.take_if(|at| *at <= now).is_some() {
+            tokio::spawn(Arc::clone(self).look_up());
+        }
+        rotation.turn = (rotation.turn + 1) % rotation.nodes.len();
+        let (nodes, first) = (Arc::clone(&rotation.nodes), rotation.turn);
+        (first..first + nodes.len()).map(move |at| Arc::clone(&nodes[at % nodes.len()]))
+    }
+
+    /// Looks all names up. If that fails, the known nodes stay.
+    async fn look_up(self: Arc<Self>) {
+        for url in &self.urls {
+            if let Some(addresses) = url.look_up().await {
+                self.set_addresses(url, &addresses);
+            }
+        }
+        lock(&self.rotation).look_up_at = Some(Instant::now() + LOOK_UP_EVERY);
+    }
+
+    /// Replaces the nodes of a URL. Those that stay keep their connections and breakers.
+    pub(crate) fn set_addresses(&self, url: &Arc<NodeUrl>, addresses: &[Option<SocketAddr>]) {
+        let mut rotation = lock(&self.rotation);
+        let (before, others): (Vec<_>, Vec<_>) =
+            rotation.nodes.iter().cloned().partition(|node| Arc::ptr_eq(&node.url, url));
+        let after = addresses.iter().map(|address| {
+            let known = before.iter().find(|node| node.address == *address).cloned();
+            known.unwrap_or_else(|| Node::new(url, *address, &self.settings))
+        });
+        rotation.nodes = others.into_iter().chain(after).collect();
+    }
+}

@@ -1,0 +1,101 @@
+//! The URL of a node, and the addresses behind its name.
+
+use std::net::{IpAddr, SocketAddr};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{
+    Method, Request, Uri,
+    header::{CONTENT_TYPE, HeaderValue},
+};
+use tokio::net::lookup_host;
+
+use crate::{
+    call::{Call, Endpoint},
+    connector::{Certificates, Connector, Destination},
+    error::BuildError,
+};
+
+/// The most nodes behind one name.
+const ADDRESSES_MAX: usize = 64;
+/// Leaves room for the longest query within the 64 KiB of a [`Uri`].
+const URL_BYTES_MAX: usize = 2_048;
+
+/// A valid URL, and how to connect to it.
+#[derive(Debug)]
+pub(crate) struct NodeUrl {
+    /// As it was configured.
+    pub(super) text: String,
+    pub(super) connector: Connector,
+    /// Ends with `/v1/`.
+    base: String,
+    check: Uri,
+    /// The host and its port, unless the host is an address.
+    name: Option<(String, u16)>,
+}
+
+impl NodeUrl {
+    pub(crate) fn parse(
+        text: &str,
+        certificates: &Certificates<'_>,
+        http2: bool,
+    ) -> Result<Self, BuildError> {
+        let bad = |reason| BuildError::Url { url: text.to_owned(), reason };
+        let socket = text.strip_prefix("unix:").filter(|path| !path.is_empty());
+        let root = if socket.is_some() { "http://localhost" } else { text.trim_end_matches('/') };
+        let base = format!("{root}/v1/");
+        let check =
+            format!("{base}check").parse::<Uri>().ok().filter(|_| base.len() <= URL_BYTES_MAX);
+        let check = check.ok_or_else(|| bad("it cannot be read as a URL"))?;
+        let default_port = match check.scheme_str() {
+            Some("http") => 80,
+            Some("https") => 443,
+            _ => return Err(bad("it has to begin with `http://`, `https://` or `unix:`")),
+        };
+        if root.contains(['?', '#', '@']) {
+            return Err(bad("it must not have a query, a fragment or a user"));
+        }
+        let host = check.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_name = socket.is_none() && host.parse::<IpAddr>().is_err();
+        let name = is_name.then(|| (host.to_owned(), check.port_u16().unwrap_or(default_port)));
+        let destination = socket.map_or(Destination::Host, |path| Destination::Unix(path.into()));
+        let connector = Connector::with_protocol(&check, certificates, http2)?.to(destination);
+        Ok(Self { text: text.to_owned(), connector, base, check, name })
+    }
+
+    pub(super) const fn has_name(&self) -> bool {
+        self.name.is_some()
+    }
+
+    /// The nodes behind the name. A single one has no address: each connection looks it up, in both versions of IP.
+    /// `None` if there is no name, or if the lookup fails.
+    pub(super) async fn look_up(&self) -> Option<Vec<Option<SocketAddr>>> {
+        let mut found: Vec<_> = lookup_host(self.name.clone()?).await.ok()?.collect();
+        // A node with addresses of both versions counts once.
+        if found.iter().any(SocketAddr::is_ipv4) {
+            found.retain(SocketAddr::is_ipv4);
+        }
+        found.sort_unstable();
+        found.dedup();
+        found.truncate(ADDRESSES_MAX);
+        Some(if found.len() > 1 { found.into_iter().map(Some).collect() } else { vec![None] })
+    }
+
+    pub(super) fn request(&self, call: &Call) -> Request<Full<Bytes>> {
+        let builder = Request::builder().method(Method::POST);
+        let mut builder = match &call.endpoint {
+            Endpoint::Check => builder.uri(self.check.clone()),
+            Endpoint::Post(path) => builder.uri(format!("{}{path}", self.base)),
+            Endpoint::Usage(query) => {
+                builder.method(Method::GET).uri(format!("{}usage?{query}", self.base))
+            }
+        };
+        if let Some(key) = &call.idempotency_key {
+            builder = builder.header("idempotency-key", key);
+        }
+        builder
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/json"))
+            .body(Full::new(call.body.clone()))
+            .expect("the URL was checked, and a query is encoded and bounded")
+    }
+}

@@ -1,0 +1,38 @@
+//! What the tasks of a client share: locks, and a count of unfinished work.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The most leases and settlements of a client at one time.
+const OPEN_WORK_MAX: u32 = 32_768;
+
+#[expect(
+    clippy::disallowed_types,
+    reason = "a library should not force parking_lot upon its users"
+)]
+pub(crate) type Mutex<T> = std::sync::Mutex<T>;
+
+/// Locks a mutex, also a poisoned one: a rate limiter must not take its service down.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Bounds the work in the background, and lets a client wait for its end (a wait group).
+#[derive(Clone)]
+pub(crate) struct OpenWork(Arc<Semaphore>);
+
+impl OpenWork {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(OPEN_WORK_MAX as usize)))
+    }
+
+    /// Counts some work until the permit is dropped. `None` if there is too much, or while the client closes.
+    pub(crate) fn begin(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0).try_acquire_owned().ok()
+    }
+
+    pub(crate) async fn finished(&self) {
+        let _all = self.0.acquire_many(OPEN_WORK_MAX).await;
+    }
+}

@@ -1,0 +1,114 @@
+//! The tower layer, in axum and in tonic.
+
+use axum::{Extension, Router, body::Body};
+use hyper::{Request, http::request::Parts};
+use serde_json::{Map, json};
+use tokio::time::Instant;
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tower::{Layer as _, ServiceExt as _};
+
+use super::*;
+use crate::{
+    Admission, GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor as _, OnFailure,
+    RateLimitLayer, SmartIpKeyExtractor,
+};
+
+/// A service whose responses show when its handler ran.
+fn service(layer: RateLimitLayer) -> Router {
+    Router::new().fallback(async || Extension(Instant::now())).layer(layer)
+}
+
+async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
+    let name = case["name"].as_str().unwrap();
+    let (node, request) = (PlayedNode::start(name), &case["request"]);
+    let mut client = patient(&node.url).on_failure(on_failure);
+    let failure = case["node"]["failure"].as_str();
+    if matches!(failure, Some("hangs" | "stalls")) {
+        client = client.timeout(SHORT);
+    }
+    let repeat = request["repeat"].as_u64().unwrap_or(1) as usize;
+    let key = request["attributes"]["api_key"].as_str().unwrap().repeat(repeat);
+    let cost = request["cost"].as_u64().unwrap();
+    let layer = RateLimitLayer::new(client.build().unwrap())
+        .key(move |_: &Parts| Ok(vec![("api_key", key.clone())]))
+        .cost(move |_| cost)
+        .without_route();
+
+    let began = Instant::now();
+    let response = service(layer).oneshot(Request::new(Body::empty())).await.unwrap();
+
+    let headers = response.headers().iter().filter(|(name, _)| *name != "content-length");
+    let headers: Map<_, _> =
+        headers.map(|(name, value)| (name.to_string(), value.to_str().unwrap().into())).collect();
+    assert_eq!(
+        json!({ "status": response.status().as_u16(), "headers": headers }),
+        *expected,
+        "{name}"
+    );
+    let admission: &Admission = response.extensions().get().unwrap();
+    assert_eq!(admission.outcome().as_str(), case["outcome"], "{name}");
+    let handled = response.extensions().get::<Instant>();
+    assert_eq!(handled.is_some(), response.status() == 200, "{name}");
+    let delay = Duration::from_millis(case["delay_ms"].as_u64().unwrap_or(0));
+    assert!(handled.is_none_or(|at| *at - began >= delay), "{name}");
+    assert_eq!(
+        node.received(),
+        Vec::from_iter((failure != Some("dead")).then(|| request.clone())),
+        "{name}"
+    );
+}
+
+#[tokio::test]
+async fn every_shared_case_has_its_answer() {
+    for case in cases() {
+        run_case(&case, OnFailure::Open, &case["open"]).await;
+        run_case(&case, OnFailure::Closed, case.get("closed").unwrap_or(&case["open"])).await;
+    }
+}
+
+#[cfg(feature = "axum")]
+#[tokio::test]
+async fn a_check_has_the_peer_and_the_whole_decoded_route() {
+    let node = PlayedNode::start("admitted");
+    let router = Router::new()
+        .nest("/api", service(RateLimitLayer::new(patient(&node.url).build().unwrap())));
+    let request = || Request::put("/api/%61%2fb?x=1");
+    let peer = axum::extract::ConnectInfo::<SocketAddr>("[::ffff:192.0.2.1]:9".parse().unwrap());
+    router.clone().oneshot(request().extension(peer).body(Body::empty()).unwrap()).await.unwrap();
+    let expected = json!({ "ip": "192.0.2.1", "route": "/api/a%2Fb", "method": "PUT" });
+    assert_eq!(node.received()[0]["attributes"], expected);
+    let without_peer = router.oneshot(request().body(Body::empty()).unwrap()).await.unwrap();
+    assert_eq!(without_peer.status(), 500);
+}
+
+#[test]
+fn a_sender_cannot_choose_its_key_by_more_headers() {
+    let head = |name, values: [&str; 2]| {
+        Request::get("/")
+            .header(name, values[0])
+            .header(name, values[1])
+            .body(())
+            .unwrap()
+            .into_parts()
+            .0
+    };
+    let forwarded = head("x-forwarded-for", ["192.0.2.1", "192.0.2.2, 192.0.2.3:80"]);
+    let both = (HeaderKeyExtractor::API_KEY, SmartIpKeyExtractor);
+    assert_eq!(both.extract(&forwarded).unwrap(), [("ip", "192.0.2.3".into())]);
+    assert_eq!(both.extract(&head("x-api-key", ["a", "b"])).unwrap_err().0, 400);
+}
+
+#[tokio::test]
+async fn a_grpc_client_receives_a_status_and_when_to_retry() {
+    let call = async |case| {
+        let client = patient(&PlayedNode::start(case).url).on_failure(OnFailure::Closed).build();
+        let layer = RateLimitLayer::new(client.unwrap()).key(GlobalKeyExtractor);
+        let (_reporter, service) = tonic_health::server::health_reporter();
+        HealthClient::new(layer.layer(service)).check(HealthCheckRequest::default()).await
+    };
+    assert!(call("admitted").await.unwrap().metadata().contains_key("ratelimit"));
+    let refusal = call("refused").await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
+    assert_eq!(refusal.metadata().get("retry-after").unwrap(), "42");
+    assert_eq!(call("the node is dead").await.unwrap_err().code(), tonic::Code::Unavailable);
+}

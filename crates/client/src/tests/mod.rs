@@ -1,0 +1,110 @@
+//! Tests of the client, with servers in this process that play a node. `tests/tests/clients.rs` has real nodes.
+
+use std::{future::pending, net::SocketAddr, sync::Arc, time::Duration};
+
+use serde_json::Value;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpSocket,
+};
+
+use crate::{
+    Client, ClientBuilder,
+    sync::{Mutex, lock},
+};
+
+mod calls;
+mod layer;
+#[cfg(feature = "metrics")]
+mod metrics;
+mod nodes;
+
+/// The deadline where a test expects it to pass.
+const SHORT: Duration = Duration::from_millis(200);
+
+/// A client whose deadline a busy machine does not miss.
+fn patient<'a>(url: &str) -> ClientBuilder<'a> {
+    Client::builder().node(url).timeout(Duration::from_secs(20))
+}
+
+/// The cases that all clients run.
+fn cases() -> Vec<Value> {
+    serde_json::from_str(include_str!("../../../../clients/cases.json")).unwrap()
+}
+
+/// What the node does in the case of this name.
+fn behaviour(name: &str) -> Value {
+    cases().into_iter().find(|case| case["name"] == name).unwrap()["node"].take()
+}
+
+/// A server that does what the `node` of a case describes.
+struct PlayedNode {
+    address: SocketAddr,
+    url: String,
+    behaviour: Mutex<Value>,
+    received: Mutex<Vec<Value>>,
+}
+
+impl PlayedNode {
+    fn start(case: &str) -> Arc<Self> {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (address, behaviour) = (socket.local_addr().unwrap(), behaviour(case));
+        // A dead node keeps its port, so that no other test gets it.
+        let listener = if behaviour["failure"] == "dead" {
+            Err(socket)
+        } else {
+            Ok(socket.listen(64).unwrap())
+        };
+        let url = format!("http://{address}");
+        let node = Arc::new(Self {
+            address,
+            url,
+            behaviour: behaviour.into(),
+            received: Mutex::default(),
+        });
+        let serving = Arc::clone(&node);
+        tokio::spawn(async move {
+            while let Ok(listener) = &listener {
+                tokio::spawn(Arc::clone(&serving).serve(listener.accept().await.unwrap().0));
+            }
+            pending::<()>().await;
+        });
+        node
+    }
+
+    fn received(&self) -> Vec<Value> {
+        lock(&self.received).clone()
+    }
+
+    async fn serve(self: Arc<Self>, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
+        let mut request = Vec::new();
+        while stream.read_buf(&mut request).await.ok()? > 0 {
+            let body = request.rsplit(|byte| *byte == b'\n').next()?;
+            let Ok(body) = serde_json::from_slice(body) else { continue };
+            lock(&self.received).push(body);
+            request.clear();
+            let behaviour = lock(&self.behaviour).clone();
+            let response = match behaviour["failure"].as_str() {
+                None => response_of(&behaviour),
+                Some("hangs") => continue,
+                Some("stalls") => "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{".into(),
+                Some(_) => break,
+            };
+            if let Some(millis) = behaviour["takes_ms"].as_u64() {
+                tokio::time::sleep(Duration::from_millis(millis)).await;
+            }
+            stream.write_all(response.as_bytes()).await.ok()?;
+        }
+        None
+    }
+}
+
+fn response_of(answer: &Value) -> String {
+    let body = answer["body"].as_str().map_or_else(|| answer["body"].to_string(), str::to_owned);
+    let mut head = format!("HTTP/1.1 {} \r\ncontent-length: {}\r\n", answer["status"], body.len());
+    for (name, value) in answer["headers"].as_object().unwrap() {
+        head += &format!("{name}: {}\r\n", value.as_str().unwrap());
+    }
+    format!("{head}\r\n{body}")
+}

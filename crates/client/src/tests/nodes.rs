@@ -1,0 +1,129 @@
+//! Several nodes, their circuit breakers, and their connections.
+
+use super::*;
+use crate::{
+    Certificates, CircuitBreaker, Error,
+    call::Call,
+    nodes::{NodeSettings, NodeUrl, Nodes},
+};
+
+async fn until(holds: impl AsyncFn() -> bool) {
+    for _ in 0..1_000 {
+        if holds().await {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("it did not happen");
+}
+
+fn available(client: &Client) -> Vec<bool> {
+    client.health().iter().map(|node| node.is_available).collect()
+}
+
+#[tokio::test]
+async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
+    let nodes = ["admitted", "the node is dead", "admitted"].map(PlayedNode::start);
+    let client = patient(&nodes[0].url).node(&nodes[1].url).node(&nodes[2].url).build().unwrap();
+    for _ in 0..30 {
+        client.check(&[], 1).await.unwrap();
+    }
+    assert_eq!(available(&client), [true, false, true]);
+    assert_eq!(nodes.map(|node| node.received().len()), [10, 0, 20]);
+}
+
+#[tokio::test]
+async fn a_node_that_hangs_is_spared_until_it_answers_again() {
+    let node = PlayedNode::start("the node hangs");
+    let client = patient(&node.url).timeout(SHORT).build().unwrap();
+    for _ in 0..5 {
+        assert!(matches!(client.check(&[], 1).await, Err(Error::TimedOut { .. })));
+    }
+    assert!(matches!(client.check(&[], 1).await, Err(Error::CircuitOpen)));
+    assert_eq!(node.received().len(), 5);
+    *lock(&node.behaviour) = behaviour("admitted");
+    until(async || client.check(&[], 1).await.is_ok()).await;
+    assert_eq!(available(&client), [true]);
+}
+
+#[tokio::test]
+async fn a_reservation_that_comes_too_late_is_cancelled() {
+    let node = PlayedNode::start("admitted");
+    lock(&node.behaviour)["takes_ms"] = 200.into();
+    lock(&node.behaviour)["body"]["reservation"] = "token".into();
+    let client = patient(&node.url).build().unwrap();
+    tokio::select! {
+        biased;
+        () = until(async || node.received().len() == 1) => {}
+        _ = client.admit_reserving(&[], 9, SHORT) => panic!("the node is slower"),
+    }
+    until(async || node.received().len() == 2).await;
+    assert_eq!(node.received()[1], serde_json::json!({ "reservation": "token", "actual": 0 }));
+}
+
+#[tokio::test]
+async fn mistakes_open_no_breaker() {
+    let client = patient(&PlayedNode::start("the check has a mistake").url).build().unwrap();
+    for _ in 0..10 {
+        assert!(matches!(client.check(&[], 0).await, Err(Error::Refused(_))));
+    }
+}
+
+#[tokio::test]
+async fn calls_under_way_are_bounded() {
+    let node = PlayedNode::start("the node hangs");
+    let client = patient(&node.url).timeout(SHORT).connections_max(2).build().unwrap();
+    let check = async || assert!(client.check(&[], 1).await.is_err());
+    tokio::join!(check(), check(), check(), check(), check(), check());
+    assert_eq!((node.received().len(), available(&client)), (2, vec![true]));
+}
+
+#[tokio::test]
+async fn a_burst_does_not_pass_by_making_its_own_checks_late() {
+    let node = PlayedNode::start("refused");
+    lock(&node.behaviour)["takes_ms"] = 40.into();
+    let client = patient(&node.url).timeout(SHORT).connections_max(1).build().unwrap();
+    let mut burst = tokio::task::JoinSet::new();
+    for client in vec![client; 8] {
+        burst.spawn(async move { client.admit(&[], 1).await.status() });
+    }
+    #[expect(clippy::disallowed_methods, reason = "the test blocks the runtime on purpose")]
+    tokio::spawn(async { std::thread::sleep(SHORT + SHORT / 4) });
+    assert_eq!(burst.join_all().await, [429; 8]);
+}
+
+#[tokio::test]
+async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
+    let [dead, first, second] = ["the node is dead", "admitted", "admitted"].map(PlayedNode::start);
+    // No lookup replaces the addresses of this URL.
+    let url = Arc::new(NodeUrl::parse(&dead.url, &Certificates::default(), false).unwrap());
+    let breaker = CircuitBreaker { failures: 1, pause: Duration::MAX };
+    let settings = NodeSettings {
+        timeout: Duration::from_secs(20),
+        breaker,
+        connections_max: 1,
+        http2: false,
+    };
+    let nodes = Nodes::new(vec![Arc::clone(&url)], settings);
+    for (node, dead_is_available) in [(first, true), (second, false)] {
+        nodes.set_addresses(&url, &[Some(dead.address), Some(node.address)]);
+        assert_eq!(nodes.health()[0].is_available, dead_is_available);
+        for _ in 0..2 {
+            nodes.decide(&Call::check(&[], 1).unwrap()).await.unwrap();
+        }
+        assert_eq!(node.received().len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_node_may_have_a_name_or_a_unix_socket() {
+    let (node, home) = (PlayedNode::start("admitted"), tempfile::tempdir().unwrap());
+    let path = home.path().join("node.sock");
+    let listener = tokio::net::UnixListener::bind(&path).unwrap();
+    let urls =
+        [format!("http://localhost:{}", node.address.port()), format!("unix:{}", path.display())];
+    tokio::spawn(async move { node.serve(listener.accept().await.unwrap().0).await });
+    for url in urls {
+        assert!(patient(&url).build().unwrap().check(&[], 1).await.unwrap().allowed, "{url}");
+    }
+}

@@ -1,0 +1,51 @@
+//! What a caller has used, as a node reports it.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+/// The answer to [`Client::usage`](crate::Client::usage).
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Usage {
+    /// The region of the node.
+    pub region: String,
+    /// The policies that apply, in the order of the policy file.
+    pub policies: Vec<PolicyUsage>,
+}
+
+/// A caller's use of one policy.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct PolicyUsage {
+    /// The name of the policy.
+    pub policy: String,
+    /// Its limits.
+    pub limits: Vec<LimitUsage>,
+}
+
+/// A caller's use of one limit.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct LimitUsage {
+    /// The name of the limit.
+    pub name: String,
+    /// How many units the limit allows in one window.
+    pub quantity: u64,
+    /// How many units are used, less refunds. Reservations and leases count in full until they are settled.
+    pub used: u64,
+    /// How many units are left now.
+    pub remaining: u64,
+    /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
+    pub reset_after_ms: u64,
+    /// The use in each region, by its name.
+    pub regions: BTreeMap<String, RegionUsage>,
+}
+
+/// A caller's use of one limit in one region.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub struct RegionUsage {
+    /// How many units were charged.
+    pub used: u64,
+    /// How many of these were refunded.
+    pub refunded: u64,
+    /// The age of these counts, in milliseconds. `None` if the region has never sent any.
+    pub staleness_ms: Option<u64>,
+}

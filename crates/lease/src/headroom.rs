@@ -1,0 +1,59 @@
+//! How large and how long a lease may be, by the limits in a node's answer.
+
+use core::time::Duration;
+
+/// A lease takes at most one in this many of the remaining units.
+const SHARES: u64 = 16;
+/// The number of shares if a dead client's lease stays charged.
+const SHARES_WITH_BOUND: u64 = 64;
+/// One in this many units of a limit is never leased, so that nodes decide the last requests.
+const LAST_PART: u64 = 10;
+/// A lease lasts at most one in this many parts of a window, so that others can spend what it refunds.
+const WINDOW_PARTS: u32 = 4;
+/// Answers round times up by less than this.
+const ROUNDING: Duration = Duration::from_millis(1);
+/// A node's clock may run faster than the client's, by one part in this many.
+const DRIFT_PARTS: u32 = 20;
+
+/// One limit in a node's answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LimitState {
+    /// Units that are used.
+    pub used: u64,
+    /// Units that are left.
+    pub remaining: u64,
+    /// The length of its window.
+    pub window: Duration,
+    /// The time until its window ends; `None` unless it has fixed windows.
+    pub ends_after: Option<Duration>,
+    /// Whether it is `strict` or `bounded`.
+    pub has_bound: bool,
+}
+
+/// The largest lease that all limits of a caller allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Headroom {
+    pub(crate) units: u64,
+    pub(crate) duration: Duration,
+    /// No fixed window ends before this instant.
+    pub(crate) ends: Duration,
+    pub(crate) has_bound: bool,
+}
+
+impl Headroom {
+    /// The headroom by the answer to a request that was sent at `sent` or later. `None` if no limit applies.
+    pub fn of(sent: Duration, limits: impl Iterator<Item = LimitState> + Clone) -> Option<Self> {
+        let has_bound = limits.clone().any(|limit| limit.has_bound);
+        let shares = if has_bound { SHARES_WITH_BOUND } else { SHARES };
+        let units = limits.clone().map(|LimitState { used, remaining, .. }| {
+            let last_units = used.saturating_add(remaining) / LAST_PART;
+            (remaining / shares).min(remaining.saturating_sub(last_units))
+        });
+        let duration = limits.clone().map(|limit| limit.window).min()? / WINDOW_PARTS;
+        let ends =
+            limits.filter_map(|limit| limit.ends_after).min().map_or(Duration::MAX, |left| {
+                sent + left.saturating_sub(ROUNDING + left / DRIFT_PARTS)
+            });
+        Some(Self { units: units.min()?, duration, ends, has_bound })
+    }
+}

@@ -1,0 +1,131 @@
+//! An axum service behind one of several limiters. `scripts/bench-clients` measures it.
+//!
+//! Each limiter identifies callers by `X-API-Key`.
+
+use std::{
+    error::Error, hint::black_box, io::Write as _, net::SocketAddr, num::NonZeroU32, sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    http::StatusCode,
+    middleware::{Next, from_fn_with_state},
+    response::Response,
+    routing::get,
+    serve::ListenerExt as _,
+};
+use clap::{Parser, ValueEnum};
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use redis::{Script, aio::MultiplexedConnection};
+use tidegate_client::{
+    Client, HeaderKeyExtractor, LeaseSettings, OnFailure, Outcome, RateLimitLayer,
+};
+use tokio::{net::TcpListener, task::yield_now, time::Instant};
+
+/// A fixed window, as services write it themselves.
+const SCRIPT: &str = "local used = redis.call('INCR', KEYS[1]) \
+                      if used == 1 then redis.call('EXPIRE', KEYS[1], 3600) end \
+                      return used <= 1000000000";
+
+#[derive(Debug, Parser)]
+struct Arguments {
+    limiter: LimiterKind,
+    /// The URL of the node, or of Redis.
+    url: String,
+    /// Where to listen. Without it, the program measures `Client::admit` in a loop.
+    #[arg(long)]
+    listen: Option<SocketAddr>,
+    /// The client's deadline, in milliseconds.
+    #[arg(long, default_value_t = 20)]
+    timeout: u64,
+    /// The client fails closed.
+    #[arg(long)]
+    closed: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum LimiterKind {
+    Nothing,
+    Governor,
+    Redis,
+    Client,
+    Leases,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let Arguments { limiter, url, listen, timeout, closed } = Arguments::parse();
+    let on_failure = if closed { OnFailure::Closed } else { OnFailure::Open };
+    let mut client =
+        Client::builder().node(&url).timeout(Duration::from_millis(timeout)).on_failure(on_failure);
+    if limiter == LimiterKind::Leases {
+        client = client.lease(LeaseSettings::default());
+    }
+    let Some(listen) = listen else { return measure(&client.build()?).await };
+    let router = Router::new().route("/api/orders", get(async || "no orders"));
+    let router = match limiter {
+        LimiterKind::Nothing => router,
+        LimiterKind::Governor => {
+            let quota = Quota::per_second(NonZeroU32::try_from(1_000_000_000)?);
+            router.layer(from_fn_with_state(Arc::new(RateLimiter::keyed(quota)), by_governor))
+        }
+        LimiterKind::Redis => {
+            let connection = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
+            router.layer(from_fn_with_state((connection, Arc::new(Script::new(SCRIPT))), by_redis))
+        }
+        LimiterKind::Client | LimiterKind::Leases => {
+            router.layer(RateLimitLayer::new(client.build()?).key(HeaderKeyExtractor::API_KEY))
+        }
+    };
+    let listener = TcpListener::bind(listen).await?;
+    let listener = listener.tap_io(|stream| stream.set_nodelay(true).expect("a fresh connection"));
+    Ok(axum::serve(listener, router).await?)
+}
+
+/// Prints the mean time of a decision, with the work of taking and settling leases.
+async fn measure(client: &Client) -> Result<(), Box<dyn Error>> {
+    let (began, mut all, mut leased) = (Instant::now(), 0, 0);
+    while began.elapsed() < Duration::from_secs(2) {
+        for _ in 0..100 {
+            let admission = client
+                .admit(black_box(&[("api_key", "key-000000"), ("route", "/api/orders")]), 1)
+                .await;
+            all += 1;
+            leased += u32::from(admission.outcome() == Outcome::Leased);
+        }
+        yield_now().await;
+    }
+    Ok(writeln!(
+        std::io::stdout(),
+        "{:?} a decision; {leased} of {all} by leases",
+        began.elapsed() / all
+    )?)
+}
+
+fn api_key(request: &Request) -> String {
+    request.headers().get("x-api-key").and_then(|key| key.to_str().ok()).unwrap_or_default().into()
+}
+
+async fn by_governor(
+    State(limiter): State<Arc<DefaultKeyedRateLimiter<String>>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, StatusCode> {
+    limiter.check_key(&api_key(&request)).map_err(|_| StatusCode::TOO_MANY_REQUESTS)?;
+    Ok(next.run(request).await)
+}
+
+async fn by_redis(
+    State((mut connection, script)): State<(MultiplexedConnection, Arc<Script>)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, StatusCode> {
+    let call = script.key(api_key(&request));
+    match call.invoke_async(&mut connection).await {
+        Ok(true) => Ok(next.run(request).await),
+        Ok(false) => Err(StatusCode::TOO_MANY_REQUESTS),
+        Err(_) => Err(StatusCode::SERVICE_UNAVAILABLE),
+    }
+}

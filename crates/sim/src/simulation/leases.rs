@@ -1,0 +1,233 @@
+//! Clients that admit requests by leases. They run [`LeaseHolder`], as the Rust client does.
+//!
+//! To nodes and checkers, a lease is a reservation. The ledger counts the requests that a client admits, each in the
+//! window of its true time. So a lease that is spent late, or is spent and refunded, shows as over-admission.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use tidegate_core::{
+    check::{Decision, Reservation, ReservationTerms},
+    ids::HoldId,
+    policy::Consistency,
+    time::Micros,
+};
+use tidegate_lease::{DURATION_DEFAULT, Headroom, LeaseHolder, LeaseRequest, LimitState};
+
+use super::{
+    RequestSpec, SimEvent, Simulation,
+    reservations::{ClientSettlement, LAST_BEFORE_END},
+};
+use crate::{queue::SimTime, rng::RandomStream, workload::LeasingClients};
+
+/// All clients of a run.
+pub(super) struct SimClients {
+    /// Killed ones too, since answers and timers may still refer to them.
+    all: Vec<SimClient>,
+    /// The newest client, by region, subject and number within the region.
+    newest: BTreeMap<(usize, usize, u64), usize>,
+    /// Every lease that was requested.
+    requests: Vec<LeaseRequest>,
+    holds: BTreeSet<HoldId>,
+    random: RandomStream,
+    /// Requests that were admitted by leases.
+    pub(super) admitted: u64,
+}
+
+/// One client's leases for one subject.
+struct SimClient {
+    region: usize,
+    subject: usize,
+    killed_at: SimTime,
+    leases: LeaseHolder<SimLease>,
+}
+
+/// What settles a lease.
+struct SimLease {
+    /// The node that made the reservation, and its life.
+    by: (usize, usize),
+    reservation: Reservation,
+}
+
+/// A client's call to a node, small enough for an event.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ClientCall {
+    Check { client: u32, sent: SimTime },
+    Lease { client: u32, request: u32 },
+}
+
+impl ClientCall {
+    pub(super) const fn check(client: usize, sent: SimTime) -> Self {
+        Self::Check { client: client as u32, sent }
+    }
+
+    pub(super) const fn is_lease(self) -> bool {
+        matches!(self, Self::Lease { .. })
+    }
+}
+
+impl SimClients {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            all: Vec::new(),
+            newest: BTreeMap::new(),
+            requests: Vec::new(),
+            holds: BTreeSet::new(),
+            random: RandomStream::new(seed, "clients", 0),
+            admitted: 0,
+        }
+    }
+
+    /// The terms of the reservation, if the call requests a lease.
+    pub(super) fn lease_terms(
+        &mut self,
+        call: ClientCall,
+        new_id: impl FnOnce() -> HoldId,
+    ) -> Option<ReservationTerms> {
+        let ClientCall::Lease { request, .. } = call else { return None };
+        let LeaseRequest { ttl, charge_on_expiry, .. } = self.requests[request as usize];
+        let id = new_id();
+        self.holds.insert(id);
+        Some(ReservationTerms { id, lasts: Micros(ttl.as_micros() as u64), charge_on_expiry })
+    }
+
+    pub(super) fn is_lease(&self, id: HoldId) -> bool {
+        self.holds.contains(&id)
+    }
+}
+
+impl Simulation<'_> {
+    pub(super) fn leasing_clients(&self, subject: usize) -> Option<LeasingClients> {
+        self.scenario.loads[self.subjects.load_of(subject)].leases
+    }
+
+    /// Draws the client that receives a request, if its load has leases. A new one replaces one that was killed.
+    pub(super) fn draw_client(
+        &mut self,
+        now: SimTime,
+        region: usize,
+        subject: usize,
+    ) -> Option<usize> {
+        let LeasingClients { clients, lifetime } = self.leasing_clients(subject)?;
+        let SimClients { all, newest, random, .. } = &mut self.clients;
+        let place = (region, subject, random.below(clients.into()));
+        if newest.get(&place).is_none_or(|client| all[*client].killed_at <= now) {
+            let lives = lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
+            let killed_at = lives.map_or(SimTime(u64::MAX), |lives| now + lives);
+            newest.insert(place, all.len());
+            all.push(SimClient {
+                region,
+                subject,
+                killed_at,
+                leases: LeaseHolder::new(DURATION_DEFAULT),
+            });
+        }
+        newest.get(&place).copied()
+    }
+
+    /// Has a client spend a lease for a request. Returns whether it could.
+    pub(super) fn admit_by_lease(
+        &mut self,
+        now: SimTime,
+        client: usize,
+        cost: u64,
+        measured: bool,
+    ) -> bool {
+        let SimClient { region, subject, ref mut leases, .. } = self.clients.all[client];
+        let is_admitted = leases.spend(client_time(now), cost).is_some();
+        if is_admitted {
+            let true_time = self.scenario.schedule.cluster_time(now);
+            for limit in &self.subjects.all[subject].limits {
+                let key = limit.key_in(region);
+                self.ledger.record_admission(
+                    key,
+                    self.subjects.keys[key].window.id_at(true_time),
+                    cost,
+                );
+            }
+            if measured {
+                self.ledger.record_passed(region);
+            }
+            self.counts[region].admitted += 1;
+            self.clients.admitted += 1;
+        }
+        self.settle_leases(now, client);
+        if now + LAST_BEFORE_END < self.scenario.schedule.load_end {
+            self.request_lease(now, client);
+        }
+        is_admitted
+    }
+
+    fn request_lease(&mut self, now: SimTime, client: usize) {
+        let SimClient { region, subject, ref mut leases, .. } = self.clients.all[client];
+        let Some(request) = leases.poll_request(client_time(now)) else { return };
+        let Some((node, life)) = self.draw_node(region) else { return };
+        let call = ClientCall::Lease {
+            client: client as u32,
+            request: self.clients.requests.len() as u32,
+        };
+        self.clients.requests.push(request);
+        let (subject, cost) = (subject as u32, request.units as u32);
+        let asked = RequestSpec { subject, cost, client: Some(call), ..RequestSpec::default() };
+        self.queue.push(now, SimEvent::Check { node, life, asked });
+    }
+
+    /// Passes the decision of a node to the client that has called it.
+    pub(super) fn answer_client(
+        &mut self,
+        now: SimTime,
+        call: ClientCall,
+        by: (usize, usize),
+        decision: &Decision,
+    ) {
+        match call {
+            ClientCall::Check { client, sent } => {
+                let leases = &mut self.clients.all[client as usize].leases;
+                leases.handle_answer(headroom(client_time(sent), decision));
+            }
+            ClientCall::Lease { client, request } => {
+                let Some(reservation) = decision.reservation.clone() else { return };
+                let (client, request) = (client as usize, self.clients.requests[request as usize]);
+                let (headroom, lease) =
+                    (headroom(request.sent, decision), SimLease { by, reservation });
+                let ends = self.clients.all[client].leases.handle_lease(request, headroom, lease);
+                let ends = SimTime(ends.as_nanos().div_ceil(1_000) as u64);
+                self.queue.push(ends.max(now), SimEvent::LeaseEnds { client });
+            }
+        }
+    }
+
+    /// Has a client settle the leases that have ended, unless it was killed.
+    pub(super) fn settle_leases(&mut self, now: SimTime, client: usize) {
+        let client = &mut self.clients.all[client];
+        while now < client.killed_at
+            && let Some((SimLease { by, reservation }, actual)) =
+                client.leases.poll_ended(client_time(now))
+        {
+            let settlement = self.settlements.insert(ClientSettlement { by, reservation, actual });
+            self.queue.push(now, SimEvent::Settle { settlement });
+        }
+    }
+}
+
+const fn client_time(now: SimTime) -> Duration {
+    Duration::from_micros(now.0)
+}
+
+/// What a client reads in the answer, which has whole milliseconds.
+fn headroom(sent: Duration, decision: &Decision) -> Option<Headroom> {
+    let limits = decision.limits.iter().map(|verdict| LimitState {
+        used: verdict.used,
+        remaining: verdict.remaining,
+        window: Duration::from_millis(verdict.window_length().as_millis()),
+        ends_after: Some(Duration::from_millis(verdict.reset_after.as_millis_ceil())),
+        has_bound: matches!(
+            verdict.limit().consistency,
+            Consistency::Strict | Consistency::Bounded { .. }
+        ),
+    });
+    Headroom::of(sent, limits)
+        .filter(|_| decision.allowed && !decision.degraded && !decision.shadow)
+}

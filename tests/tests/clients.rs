@@ -1,0 +1,148 @@
+//! The Rust client with real nodes: leases, clients that die with them, and reservations of the tower layer.
+
+use std::{convert::Infallible, time::Duration};
+
+use hyper::{Request, Response};
+use tidegate_client::{
+    ActualCost, Client, GlobalKeyExtractor, LeaseSettings, Outcome, RateLimitLayer,
+};
+use tidegate_tests::{
+    dev::{ClusterBuilder, DevCluster},
+    ensure, eventually,
+    region::nodes_in,
+};
+use tokio::{runtime, task};
+use tower::{Layer as _, ServiceExt as _, service_fn};
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "strict"
+match = { route = "/strict" }
+key = []
+limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global", consistency = "strict" }]
+
+[[policy]]
+name = "plain"
+match = { route = "/plain" }
+key = []
+limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global", consistency = "plain" }]
+
+[[policy]]
+name = "bucket"
+match = { route = "/bucket" }
+key = []
+limit = [{ name = "quota", quantity = 100000, window = "24h", algorithm = "token-bucket" }]
+"#;
+const SOON: Duration = Duration::from_secs(30);
+
+/// Two regions that admit requests under the `strict` limit. One unit of it is used.
+async fn cluster() -> DevCluster {
+    let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).start().await;
+    eventually(SOON, "the strict limit is open", async || {
+        let check = cluster.node("eu-0").try_check(&[("route", "/strict")]).await?;
+        ensure(check.allowed, || format!("{check:?}"))
+    })
+    .await;
+    cluster
+}
+
+fn client(cluster: &DevCluster, leases: LeaseSettings) -> Client {
+    let url = format!("http://{}", nodes_in(cluster, "eu")[0].http);
+    Client::builder().node(url).timeout(SOON).lease(leases).build().expect("good settings")
+}
+
+/// Sends requests until leases have admitted `leased` of them, or 2,000 are sent. Returns how many a node has admitted.
+async fn spend(client: &Client, route: &str, mut leased: u64) -> u64 {
+    let mut by_node = 0;
+    while leased > 0 && by_node < 2_000 {
+        let admission = client.admit(&[("route", route)], 1).await;
+        match admission.outcome() {
+            Outcome::Leased => leased -= 1,
+            Outcome::Admitted => by_node += 1,
+            _ => panic!("{admission:?}"),
+        }
+    }
+    by_node
+}
+
+async fn until_used(cluster: &DevCluster, route: &str, expected: u64) {
+    for node in cluster.nodes() {
+        eventually(SOON, "use is counted", async || {
+            let used = node.used(&[("route", route)]).await?;
+            ensure(used == expected, || format!("{route} in {}: {used}, not {expected}", node.name))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn leases_admit_most_requests_and_all_regions_count_them_exactly() {
+    let cluster = cluster().await;
+    let client = client(&cluster, LeaseSettings::default());
+    let by_node = spend(&client, "/strict", 5_000).await;
+    assert!(by_node < 1_000, "{by_node}");
+    until_used(&cluster, "/strict", 1 + by_node + 5_000).await;
+
+    let used = spend(&client, "/plain", 1).await + 2;
+    let leased = client.admit(&[("route", "/plain")], 1).await;
+    let headers = leased.headers();
+    let remaining: u64 = headers["x-ratelimit-remaining"].to_str().unwrap().parse().unwrap();
+    // The lease's answer lacks the checks that overtook it.
+    assert!((100_000 - used..100_000 - 30).contains(&remaining), "{remaining} after {used}");
+    assert!(
+        headers["ratelimit"].to_str().unwrap().starts_with(&format!("\"quota\";r={remaining};t="))
+    );
+    client.close().await;
+    let usage = client.usage(&[("route", "/plain")]).await.unwrap();
+    assert_eq!(usage.policies[0].limits[0].used, used, "closing settles at once");
+}
+
+#[tokio::test]
+async fn the_lease_of_a_dead_client_stays_charged_only_under_a_bound() {
+    let cluster = cluster().await;
+    let mut by_node = Vec::new();
+    for route in ["/strict", "/plain"] {
+        let client = client(&cluster, LeaseSettings::default());
+        // Its tasks end with its runtime, as if its process were killed.
+        let live = move || {
+            let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(spend(&client, route, 3))
+        };
+        by_node.push(task::spawn_blocking(live).await.unwrap());
+    }
+    // This lease expires last.
+    until_used(&cluster, "/plain", by_node[1]).await;
+    until_used(&cluster, "/strict", 1 + by_node[0] + 16).await;
+}
+
+#[tokio::test]
+async fn a_bucket_is_leased_only_if_bursts_are_allowed() {
+    let cluster = cluster().await;
+    for allow_bursts in [false, true] {
+        let client = client(&cluster, LeaseSettings { allow_bursts, ..LeaseSettings::default() });
+        assert_eq!(spend(&client, "/bucket", 1).await < 2_000, allow_bursts);
+    }
+}
+
+#[tokio::test]
+async fn the_layer_settles_with_the_response_and_a_batch_sees_it() {
+    let cluster = cluster().await;
+    let client = client(&cluster, LeaseSettings::default());
+    let layer =
+        RateLimitLayer::new(client.clone()).key(GlobalKeyExtractor).cost(|_| 100).reserve(SOON);
+    let service = layer.layer(service_fn(async |request: Request<Option<u64>>| {
+        let mut response = Response::new(());
+        if let Some(actual) = request.into_body() {
+            response.extensions_mut().insert(ActualCost(actual));
+        }
+        Ok::<_, Infallible>(response)
+    }));
+    for actual in [Some(7), None, Some(500)] {
+        service.clone().oneshot(Request::get("/plain").body(actual).unwrap()).await.unwrap();
+    }
+    client.close().await;
+    let plain = [("route", "/plain")];
+    let checks = client.check_batch(&[(&plain, 1), (&plain, 99_999)]).await.unwrap();
+    let found: Vec<_> = checks.iter().map(|check| (check.allowed, check.limits[0].used)).collect();
+    assert_eq!(found, [(true, 208), (false, 208)]);
+}
