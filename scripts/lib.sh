@@ -77,6 +77,24 @@ have_redis() {
     command -v redis-server >/dev/null
 }
 
+# Installs Redis and wrk, and builds the node as it is shipped. Arguments name further targets.
+build_for_measuring() {
+    need_cargo
+    have_redis || die "redis-server is missing and apt-get could not install it"
+    command -v wrk >/dev/null || apt_install wrk >&2 || die "wrk is missing and apt-get could not install it"
+    step "build" cargo build --locked --profile dist -p tidegate-node --bin tidegate "$@"
+}
+
+# Installs what the tests of the clients for JavaScript and Python need. Fails if the system has no Node.js 20.
+have_client_tools() {
+    local packages=()
+    command -v npm >/dev/null || packages+=(nodejs npm)
+    command -v openssl >/dev/null || packages+=(openssl)
+    python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
+    [[ ${#packages[@]} -eq 0 ]] || apt_install "${packages[@]}" >&2 || return 1
+    node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)'
+}
+
 # Installs valgrind if it is missing. Fails if that is not possible.
 have_valgrind() {
     command -v valgrind >/dev/null && return

@@ -1,0 +1,28 @@
+const FAILURES_TO_OPEN = 5;
+const PROBE_INTERVAL_MS = 1000;
+
+/** The circuit breaker of one node. */
+export class Breaker {
+  private failures = 0;
+  /** When the last failure was counted, or the last probe began. */
+  private since = -Infinity;
+
+  /** Decides whether the node receives a check. An open breaker lets one check a second pass. */
+  tryPass(): boolean {
+    if (this.failures < FAILURES_TO_OPEN) return true;
+    if (performance.now() < this.since + PROBE_INTERVAL_MS) return false;
+    this.since = performance.now();
+    return true;
+  }
+
+  recordSuccess(): void {
+    this.failures = 0;
+  }
+
+  recordFailure(checkBegan: number): void {
+    // One short stall fails all checks under way. They count as one failure.
+    if (this.failures >= FAILURES_TO_OPEN || checkBegan < this.since) return;
+    this.failures += 1;
+    this.since = performance.now();
+  }
+}

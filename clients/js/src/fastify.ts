@@ -1,0 +1,41 @@
+import type { FastifyPluginAsync, FastifyReply, FastifyRequest } from "fastify";
+import { createLimiter, type LimiterOptions, type Next } from "./limiter.js";
+import { requireOption } from "./options.js";
+import { routeOf } from "./route.js";
+
+export type FastifyRateLimitOptions = LimiterOptions<FastifyRequest, FastifyReply> & {
+  /** The hook that checks. Use `preHandler` if `key` or `cost` needs the body. Default: `onRequest`. */
+  hook?: "onRequest" | "preHandler";
+};
+
+/** A Fastify plugin that limits all routes of the context that registers it. */
+export const rateLimit: FastifyPluginAsync<FastifyRateLimitOptions> = async (
+  app,
+  { hook = "onRequest", ...options },
+) => {
+  requireOption(hook === "onRequest" || hook === "preHandler", '`hook` must be "onRequest" or "preHandler"');
+  // Fastify accepts the router's settings in two places.
+  const settings: { caseSensitive?: boolean; useSemicolonDelimiter?: boolean }[] = [
+    app.initialConfig,
+    app.initialConfig.routerOptions ?? {},
+  ];
+  const ignoreCase = settings.some((each) => each.caseSensitive === false);
+  const semicolonEndsPath = settings.some((each) => each.useSemicolonDelimiter);
+
+  const { client, middleware } = createLimiter<FastifyRequest, FastifyReply>(options, {
+    describe: ({ url, method, ip }) => ({
+      route: routeOf(semicolonEndsPath ? url.replace(";", "?") : url, ignoreCase),
+      method,
+      ip,
+    }),
+    hasAnswered: (reply) => reply.sent,
+    setHeader: (reply, name, value) => reply.header(name, value),
+    send: (reply, status, body) => reply.code(status).send(body),
+  });
+  // Both hooks have the same signature, but the overloads of `addHook` take no union.
+  app.addHook(hook as "onRequest", (request, reply, done) => middleware(request, reply, done as Next));
+  if (!options.client) app.addHook("onClose", async () => client.close());
+};
+
+// Without `skip-override`, the hook would apply only to the plugin's own context, which has no routes.
+Object.assign(rateLimit, { [Symbol.for("skip-override")]: true, [Symbol.for("fastify.display-name")]: "tidegate" });

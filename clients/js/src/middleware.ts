@@ -1,0 +1,38 @@
+import type { IncomingMessage, ServerResponse } from "node:http";
+import { createLimiter, type Framework, type LimiterOptions, type Next } from "./limiter.js";
+import { routeOf } from "./route.js";
+
+/** A request of Node.js, with the fields that Express adds. */
+type Request = IncomingMessage & { originalUrl?: string; ip?: string };
+
+export type RateLimitOptions<Req = Request, Res = ServerResponse> = LimiterOptions<Req, Res>;
+
+/** Makes a middleware for Express or a plain Node.js server. It calls `next(error)` if one of your callbacks throws. */
+export function rateLimit<Req extends Request = Request, Res extends ServerResponse = ServerResponse>(
+  options: RateLimitOptions<Req, Res>,
+): (request: Req, response: Res, next: Next) => void {
+  return createLimiter<Req, Res>(options, framework).middleware;
+}
+
+const framework: Framework<Request, ServerResponse> = {
+  describe: (request) => ({
+    route: route(request),
+    method: request.method,
+    ip: request.ip ?? request.socket.remoteAddress,
+  }),
+  hasAnswered: (response) => response.headersSent,
+  setHeader: (response, name, value) => response.setHeader(name, value),
+  send(response, status, body) {
+    const isText = typeof body === "string";
+    response.statusCode = status;
+    response.setHeader("content-type", `${isText ? "text/plain" : "application/json"}; charset=utf-8`);
+    response.end(isText ? body : JSON.stringify(body));
+  },
+};
+
+function route({ originalUrl, url = "/" }: Request): string | undefined {
+  // Express removes the mount point from `url`. Each of its routers ignores case by default, whatever the app's setting.
+  if (originalUrl) return routeOf(originalUrl, true);
+  // Plain servers often use `new URL(url, base)`, which reads `//x/login` as `/login`.
+  return url.startsWith("//") ? undefined : routeOf(url, false);
+}

@@ -1,0 +1,59 @@
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { describe, test } from "node:test";
+import { DEAD, fakeNode, get, timeoutMs } from "./support/http.mjs";
+import { services } from "./support/services.mjs";
+
+const cases = JSON.parse(readFileSync(new URL("../../cases.json", import.meta.url)));
+
+function play({ failure, status, headers, body }, response) {
+  if (failure === "closes") response.destroy();
+  if (failure === "stalls") response.writeHead(200, { "content-length": 32 }).write('{"allowed":true,');
+  if (!failure) response.writeHead(status, headers).end(typeof body === "string" ? body : JSON.stringify(body));
+}
+
+async function run(t, example, start, onFailure) {
+  const { failure } = example.node;
+  const { cost, repeat = 1 } = example.request;
+  const attributes = Object.fromEntries(
+    Object.entries(example.request.attributes).map(([name, value]) => [name, value.repeat(repeat)]),
+  );
+  let request, answeredAt, handledAt;
+  const node = await fakeNode(t, (response) => {
+    answeredAt = performance.now();
+    play(example.node, response);
+  });
+  const errors = [];
+  const options = {
+    url: failure === "dead" ? DEAD : node.url,
+    timeoutMs: ["hangs", "stalls"].includes(failure) ? 500 : timeoutMs,
+    onFailure,
+    onError: (error) => errors.push(error),
+    cost,
+    key(incoming) {
+      request = incoming;
+      return attributes;
+    },
+  };
+  const answer = await get(await start(t, options, () => String((handledAt = performance.now()))));
+
+  const headers = Object.entries(answer.headers).filter(([name]) =>
+    /^((x-)?ratelimit|retry-after|tidegate)/.test(name),
+  );
+  assert.deepEqual({ status: answer.status, headers: Object.fromEntries(headers) }, example[onFailure] ?? example.open);
+  assert.equal(request.rateLimit.outcome, example.outcome);
+  assert.equal(handledAt !== undefined, answer.status === 200);
+  assert.equal(errors.length, ["unavailable", "invalid"].includes(example.outcome) ? 1 : 0);
+  const check = { attributes: { route: "/", method: "GET", ip: "127.0.0.1", ...attributes }, cost };
+  assert.deepEqual(node.checks, failure === "dead" ? [] : [check]);
+  if (example.delay_ms) assert.ok(handledAt - answeredAt >= example.delay_ms);
+}
+
+for (const example of cases) {
+  describe(example.name, { concurrency: true }, () => {
+    for (const [name, start] of Object.entries(services)) {
+      for (const onFailure of ["open", "closed"])
+        test(`${name}, ${onFailure}`, (t) => run(t, example, start, onFailure));
+    }
+  });
+}

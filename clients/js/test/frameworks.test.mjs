@@ -1,0 +1,99 @@
+import express from "express";
+import assert from "node:assert/strict";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { Client, rateLimit } from "tidegate";
+import { DEAD, get, listen, timeoutMs } from "./support/http.mjs";
+import { policy, startNode } from "./support/node.mjs";
+import { services } from "./support/services.mjs";
+
+const PATH = "/api/token";
+const policies = policy("token", `route = "${PATH}", method = "GET"`, ["api_key", "ip"], 1);
+const realNode = async (t) => ({ url: (await startNode(t, policies)).url, timeoutMs });
+
+async function expectStatus(service, status, paths) {
+  for (const path of paths) assert.equal((await get(service, path)).status, status, path);
+}
+
+for (const [name, start] of Object.entries(services)) {
+  test(name, async (t) => {
+    const node = await realNode(t);
+
+    await t.test("limits each key, and otherwise the address", async (t) => {
+      const key = (request) => request.headers["x-api-key"];
+      const service = await start(t, { ...node, key }, ({ rateLimit }) => `${rateLimit.used} of ${rateLimit.limit}`);
+      for (const headers of [{ "x-api-key": "a" }, { "x-api-key": "b" }, {}]) {
+        assert.equal((await get(service, PATH, headers)).body, "1 of 1");
+        assert.equal((await get(service, PATH, headers)).status, 429);
+      }
+    });
+
+    await t.test("no spelling escapes a route's policy", async (t) => {
+      const service = await start(t, { ...node, key: () => "spellings" });
+      await expectStatus(service, 200, [PATH, "/other", "/other?to=/../"]);
+      await expectStatus(service, 429, [
+        "/api/token/",
+        "/api//token",
+        "/api/%74oken",
+        "/api/token?a",
+        "/api/token#a",
+        "http://a:1/api/token",
+      ]);
+      await expectStatus(service, 400, ["/x/../api/token", "/api/%2e/token", "/api\\token#"]);
+      await expectStatus(service, name.startsWith("express") ? 429 : 200, ["/API/Token"]);
+      await expectStatus(service, name === "plain" ? 400 : 200, ["//x/api/token"]);
+    });
+
+    await t.test("follows the options of express-rate-limit", async (t) => {
+      const answer = async (options) => get(await start(t, { ...node, cost: async () => 2, ...options }), PATH);
+      const custom = await answer({ statusCode: 403, message: () => ({ a: 1 }), legacyHeaders: false });
+      assert.deepEqual([custom.status, custom.body, custom.headers["x-ratelimit-limit"]], [403, '{"a":1}', undefined]);
+      assert.equal((await answer({ standardHeaders: false })).headers.ratelimit, undefined);
+      assert.equal((await answer({ skip: async () => true })).status, 200);
+      assert.equal((await answer({ handler: (_request, _response, next) => next() })).status, 200);
+      assert.equal((await answer({ keyGenerator: () => ({ route: "/other" }) })).status, 429);
+      assert.equal((await answer({ keyGenerator: () => Promise.reject() })).status, 500);
+      assert.equal((await answer({ url: DEAD, passOnStoreError: false, onError() {} })).status, 503);
+    });
+  });
+}
+
+test("Fastify's router settings decide which spellings are alike", async (t) => {
+  const routerOptions = { caseSensitive: false, useSemicolonDelimiter: true };
+  const service = await services.fastify(t, { ...(await realNode(t)), hook: "preHandler" }, undefined, {
+    routerOptions,
+  });
+  await expectStatus(service, 200, [PATH]);
+  // The lower case of the Kelvin sign is `k`.
+  await expectStatus(service, 429, ["/API/token", "/api/token;a", "/api/to%E2%84%AAen"]);
+});
+
+test("below a mount point, all forms of an address and a whole /64 are one caller", async (t) => {
+  const app = express().set("trust proxy", 1);
+  app.use("/api", rateLimit(await realNode(t)), (_, response) => response.end());
+  const service = await listen(t, createServer(app));
+  const status = async (ip) => (await get(service, PATH, { "x-forwarded-for": ip })).status;
+  for (const ip of ["192.0.2.1", "2001:db8::1", "2001:db8:0:1::1"]) assert.equal(await status(ip), 200, ip);
+  for (const ip of ["::ffff:192.0.2.1", "192.0.2.1:5", "2001:DB8::2", "[2001:db8::3]:5", "2001:db8::4%eth0"]) {
+    assert.equal(await status(ip), 429, ip);
+  }
+});
+
+test("options that cannot work are refused by name", () => {
+  const wrong = {
+    limit: 5,
+    windowMs: 1,
+    skipFailedRequests: true,
+    standardHeaders: "draft-6",
+    timeout: 5,
+    timeoutMs: 0,
+    url: "localhost:8080",
+    tls: {},
+    key: "ip",
+    onFailure: "close",
+    client: new Client({ url: DEAD }),
+  };
+  for (const [name, value] of Object.entries(wrong)) {
+    assert.throws(() => rateLimit({ url: DEAD, [name]: value }), new RegExp(`\`${name}\``));
+  }
+});

@@ -1,0 +1,70 @@
+import express from "express";
+import { rateLimit } from "express-rate-limit";
+import assert from "node:assert/strict";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { TidegateStore } from "tidegate";
+import { DEAD, get, listen, timeoutMs } from "./support/http.mjs";
+import { policy, startNode, WINDOW_MS } from "./support/node.mjs";
+
+const counter = (name, quantity = 1e9) => policy(name, `counter = "${name}"`, ["key"], quantity);
+const policies = [
+  counter("login"),
+  counter("small", 5),
+  counter("shared"),
+  policy("overlap", 'counter = "shared"', [], 5),
+  policy("others", 'counter = { not = "**" }', [], 5),
+];
+
+test("TidegateStore", async (t) => {
+  const { url } = await startNode(t, policies.join(""));
+
+  async function start(key, options, storeOptions) {
+    const store = new TidegateStore({ url, timeoutMs, policy: "login", onError() {}, ...storeOptions });
+    const limiter = rateLimit({ windowMs: WINDOW_MS, limit: 2, keyGenerator: () => key, store, ...options });
+    const app = express()
+      .set("env", "test")
+      .use(limiter, (_, response) => response.end());
+    const service = await listen(t, createServer(app));
+    return { store, limiter, service, status: async () => (await get(service)).status };
+  }
+
+  await t.test("services share a count of any key, and read and reset it", async () => {
+    for (const key of ["a +&b", "k".repeat(20_000), "\ud800", "", undefined]) {
+      const [a, b] = [await start(key), await start(key)];
+      assert.deepEqual([await a.status(), await b.status(), await a.status()], [200, 200, 429]);
+      assert.equal((await b.limiter.getKey(key)).totalHits, 3);
+      await b.limiter.resetKey(key);
+      assert.equal(await a.status(), 200);
+    }
+  });
+
+  await t.test("the decrement of a refused request frees no unit", async (t) => {
+    const { store, status } = await start("failed", { limit: 1, skipFailedRequests: true });
+    const decrement = t.mock.method(store, "decrement");
+    assert.deepEqual([await status(), await status(), await status()], [200, 429, 429]);
+    await Promise.all(decrement.mock.calls.map(({ result }) => result));
+    assert.equal((await store.get("failed")).totalHits, 1);
+  });
+
+  await t.test("a wrong policy is an error that names the fix", async () => {
+    for (const [policy, windowMs, message] of [
+      ["absent", WINDOW_MS, /is missing/],
+      ["login", 1000, /`windowMs` is 1000/],
+      ["small", WINDOW_MS, /needs quantity/],
+      ["shared", WINDOW_MS, /match of "overlap"/],
+    ]) {
+      let reported;
+      const { status } = await start("k", { windowMs }, { policy, onError: (error) => (reported = error) });
+      assert.equal(await status(), 500);
+      assert.match(reported.message, message);
+    }
+  });
+
+  await t.test("`passOnStoreError` decides while no node answers", async (t) => {
+    t.mock.method(console, "error", () => {});
+    const closed = await get((await start("k", {}, { url: DEAD })).service);
+    assert.deepEqual([closed.status, closed.headers["retry-after"]], [503, "1"]);
+    assert.equal(await (await start("k", { passOnStoreError: true }, { url: DEAD })).status(), 200);
+  });
+});

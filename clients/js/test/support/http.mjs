@@ -1,0 +1,53 @@
+import { once } from "node:events";
+import http from "node:http";
+import net from "node:net";
+import { text } from "node:stream/consumers";
+
+/** A deadline for tests whose subject is not the deadline. */
+export const timeoutMs = 30_000;
+/** The system never assigns port 1, so no other test can begin to listen there. */
+export const DEAD = "http://127.0.0.1:1";
+
+/** Runs a server until the test `t` ends, and returns its URL. */
+export async function listen(t, server) {
+  const sockets = [];
+  server.on("connection", (socket) => sockets.push(socket));
+  t.after(() => {
+    server.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return `http://127.0.0.1:${server.address().port}`;
+}
+
+/** Sends a path as it is written. `fetch` would normalize it. */
+export async function get(url, path = "/", headers = {}) {
+  const [response] = await once(http.get(url, { path, headers }), "response");
+  return { status: response.statusCode, headers: response.headers, body: await text(response) };
+}
+
+export const admit = (response) => response.end('{"allowed":true,"limits":[]}');
+
+/** Starts a server that plays a node, and records its checks and connections. */
+export async function fakeNode(t, answer = admit) {
+  const node = { checks: [], sockets: [], answer };
+  const server = http.createServer({ keepAliveTimeout: 0 }, async (request, response) => {
+    node.checks.push(JSON.parse(await text(request)));
+    node.answer(response);
+  });
+  server.on("connection", (socket) => node.sockets.push(socket));
+  node.url = await listen(t, server);
+  return node;
+}
+
+/** Starts a TCP proxy that delays the start of each connection, or each piece of an answer. */
+export function proxy(t, url, { connectMs = 0, answerMs = 0 }) {
+  const server = net.createServer({ noDelay: true }, (near) => {
+    const far = net.connect(Number(new URL(url).port), "127.0.0.1");
+    setTimeout(() => near.pipe(far), connectMs);
+    far.on("data", (data) => setTimeout(() => near.write(data), answerMs));
+    far.on("error", () => near.destroy());
+    near.on("error", () => {}).on("close", () => far.destroy());
+  });
+  return listen(t, server);
+}

@@ -1,0 +1,55 @@
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
+
+const program = process.env.TIDEGATE ?? fileURLToPath(new URL("../../../../target/debug/tidegate", import.meta.url));
+
+/** The longest window, so that no window ends during a test. */
+export const WINDOW_MS = 400 * 86_400_000;
+
+export const policy = (name, match, key, quantity) => `
+[[policy]]
+name = "${name}"
+match = { ${match} }
+key = ${JSON.stringify(key)}
+limit = [{ name = "all", quantity = ${quantity}, window = "400d" }]
+`;
+
+export function temporaryDirectory(t) {
+  const directory = mkdtempSync(join(tmpdir(), "tidegate-"));
+  t.after(() => rmSync(directory, { recursive: true }));
+  return directory;
+}
+
+/** Starts a real node, which runs until the test `t` ends. */
+export async function startNode(t, policies, listen = {}) {
+  const cwd = temporaryDirectory(t);
+  const settings = Object.entries({ http: "127.0.0.1:0", admin: "127.0.0.1:0", deadline: "10s", ...listen });
+  const lines = settings.map(([name, value]) => `listen.${name} = "${value}"`);
+  writeFileSync(join(cwd, "node.toml"), ['policies = "policies.toml"', ...lines].join("\n"));
+  writeFileSync(join(cwd, "policies.toml"), policies);
+
+  const child = spawn(program, ["serve", "--config", join(cwd, "node.toml"), "--log-format", "json"], {
+    stdio: ["ignore", "ignore", "pipe"],
+    env: { ...process.env, RUST_LOG: "info" },
+  });
+  const closed = once(child, "close");
+  const kill = async () => {
+    child.kill("SIGKILL");
+    await closed;
+  };
+  t.after(kill);
+  const address = await new Promise((resolve, reject) => {
+    const log = [];
+    createInterface(child.stderr).on("line", (line) => {
+      log.push(line);
+      if (line.includes("checks are accepted")) resolve(JSON.parse(line).http);
+    });
+    closed.then(() => reject(new Error(`the node did not start:\n${log.join("\n")}`)), reject);
+  });
+  return { url: `http://${address}`, child, kill };
+}

@@ -1,0 +1,21 @@
+// This file is only compiled. It shows that the package's types fit those of the frameworks.
+
+import express, { type Request, type Response } from "express";
+import { rateLimit as expressRateLimit } from "express-rate-limit";
+import Fastify from "fastify";
+import { createServer } from "node:http";
+import { Client, rateLimit, TidegateStore } from "tidegate";
+import { rateLimit as plugin } from "tidegate/fastify";
+
+const url = "http://127.0.0.1:8080";
+const app = express();
+app.use(rateLimit({ url, key: (req) => req.headers["x-api-key"] }));
+app.use(rateLimit<Request, Response>({ url, key: (req) => req.get("a"), handler: (_, res) => res.sendStatus(429) }));
+app.use(expressRateLimit({ store: new TidegateStore({ url, policy: "login" }) }));
+Fastify().register(plugin, { url, key: (request) => ({ user: request.headers["x-user"] }) });
+
+const limit = rateLimit({ client: new Client({ url }) });
+createServer((req, res) => limit(req, res, () => res.end()));
+
+// @ts-expect-error The node's policy has the limit.
+rateLimit({ url, limit: 5 });

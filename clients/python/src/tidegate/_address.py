@@ -1,0 +1,60 @@
+"""The address of a node."""
+
+import socket
+import ssl
+from urllib.parse import urlsplit
+
+CONNECT_TIMEOUT_SECONDS = 5.0
+
+
+class Address:
+    """A node's URL, with the TLS settings for connections to it."""
+
+    def __init__(self, url: str, tls: ssl.SSLContext | None) -> None:
+        parts = urlsplit(url)
+        self.url = url
+        self._target: str | tuple[str, int]
+        if parts.username is not None or parts.query or parts.fragment:
+            raise ValueError("url must not have a user, a query or a fragment")
+        if parts.scheme == "unix" and parts.path and not parts.netloc:
+            self.host, self.prefix = "localhost", ""
+            self._target = parts.path
+        elif parts.scheme in ("http", "https") and parts.hostname:
+            self.host, self.prefix = parts.netloc, parts.path.rstrip("/")
+            # This also loads the codec, which would take a part of the first check's deadline.
+            name = parts.hostname.encode("idna").decode()
+            self._target = (name, parts.port or (443 if parts.scheme == "https" else 80))
+        else:
+            raise ValueError(f"url must be http://HOST:PORT, https://HOST:PORT or unix:PATH: {url}")
+        if tls and parts.scheme != "https":
+            raise ValueError(f"ca_file and cert_file need a URL with https://, not {url}")
+        self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
+
+    def connect(self) -> socket.socket:
+        """Opens a socket. It blocks for the name lookup and the handshakes."""
+        if isinstance(self._target, str):
+            sock = socket.socket(socket.AF_UNIX)
+            sock.settimeout(CONNECT_TIMEOUT_SECONDS)
+            try:
+                sock.connect(self._target)
+            except OSError:
+                sock.close()
+                raise
+            return sock
+        sock = socket.create_connection(self._target, CONNECT_TIMEOUT_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return self._tls.wrap_socket(sock, server_hostname=self._target[0]) if self._tls else sock
+
+
+def tls_context(
+    ca_file: str | None, cert_file: str | None, key_file: str | None
+) -> ssl.SSLContext | None:
+    """Loads the client's TLS files, if it has any."""
+    if key_file and not cert_file:
+        raise ValueError("key_file needs cert_file")
+    if not (ca_file or cert_file):
+        return None
+    context = ssl.create_default_context(cafile=ca_file)
+    if cert_file:
+        context.load_cert_chain(cert_file, key_file)
+    return context

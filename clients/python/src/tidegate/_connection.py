@@ -1,0 +1,122 @@
+"""HTTP/1.1 on one non-blocking socket."""
+
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import NamedTuple
+
+import httptools
+
+from ._address import Address
+from ._deadline import Deadline
+from ._steps import Steps, T
+
+# A node closes an idle connection after 75 s. A check must not cross that on its way.
+IDLE_SECONDS_MAX = 60.0
+RESPONSE_BYTES_MAX = 1 << 20
+
+
+class Request(NamedTuple):
+    """An HTTP request for any node."""
+
+    method: str
+    path: str
+    body: bytes = b""
+
+    def encode(self, address: Address) -> bytes:
+        # A node answers faster if the head and the body arrive in one piece.
+        return (
+            f"{self.method} {address.prefix}{self.path} HTTP/1.1\r\nhost: {address.host}\r\n"
+            f"content-type: application/json\r\ncontent-length: {len(self.body)}\r\n\r\n"
+        ).encode() + self.body
+
+
+class Response:
+    """An HTTP response. The parser fills it through the `on_` methods."""
+
+    def __init__(self) -> None:
+        self.status = 0
+        self.headers: dict[str, str] = {}
+        self.body = b""
+        self.complete = False
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+
+    def on_body(self, body: bytes) -> None:
+        self.body += body
+
+    def on_message_complete(self) -> None:
+        self.complete = True
+
+
+class Connection:
+    """A keep-alive connection, which carries one request at a time."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.setblocking(False)
+        self._socket = sock
+        self._last_use = monotonic()
+        self.reusable = True
+
+    def is_stale(self) -> bool:
+        """Whether the node has closed this idle connection, or soon will."""
+        try:
+            self._socket.recv(1)
+        except (BlockingIOError, ssl.SSLWantReadError):
+            return monotonic() - self._last_use > IDLE_SECONDS_MAX
+        except OSError:
+            pass
+        return True
+
+    def exchange(self, request: bytes, deadline: Deadline) -> Steps[Response]:
+        """Sends a request and reads its response, or raises `OSError`."""
+        # If this exchange ends early, the next one would read its late response.
+        self.reusable = False
+        while request:
+            sent = yield from self._when_ready(
+                partial(self._socket.send, request), deadline, write=True
+            )
+            request = request[sent:]
+
+        response = Response()
+        parser = httptools.HttpResponseParser(response)
+        size = 0
+        while not response.complete:
+            data = yield from self._when_ready(partial(self._socket.recv, 65536), deadline)
+            size += len(data)
+            if not data:
+                raise ConnectionError("the connection was closed before the end of the answer")
+            if size > RESPONSE_BYTES_MAX:
+                raise ConnectionError("the answer is too long")
+            try:
+                parser.feed_data(data)
+            except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+                raise ConnectionError(f"the answer is not HTTP/1.1: {error}") from error
+        response.status = parser.get_status_code()
+        closes = "close" in response.headers.get("connection", "").lower()
+        self.reusable = response.status >= 200 and parser.get_http_version() == "1.1" and not closes
+        self._last_use = monotonic()
+        return response
+
+    def _when_ready(
+        self, call: Callable[[], T], deadline: Deadline, write: bool = False
+    ) -> Steps[T]:
+        while True:
+            # The socket is tried once after the deadline.
+            # So an answer counts if it arrived while the event loop was blocked.
+            last_try = not deadline.left()
+            try:
+                return call()
+            except BlockingIOError:
+                pass
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as want:
+                write = isinstance(want, ssl.SSLWantWriteError)
+            if last_try:
+                raise TimeoutError("no answer within `timeout`")
+            yield from deadline.wait(self._socket.fileno(), write=write)
+
+    def close(self) -> None:
+        self._socket.close()

@@ -1,0 +1,6 @@
+"""A middleware and a decorator for Django. Both read the setting `TIDEGATE`."""
+
+from ._decorator import ALL, UNSAFE, ratelimit
+from ._middleware import RateLimitMiddleware
+
+__all__ = ["ALL", "UNSAFE", "RateLimitMiddleware", "ratelimit"]

@@ -1,0 +1,78 @@
+"""Puts a check before a synchronous or asynchronous view."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.http import HttpRequest, HttpResponseBase, JsonResponse
+
+from .._attributes import Key, request_attributes
+from .._decision import Decision
+from .._rate import Rate
+from ._settings import current_settings
+
+View = Callable[..., Any]
+
+
+class Check(NamedTuple):
+    """What the node receives, and the rate that it must apply."""
+
+    attributes: dict[str, str]
+    cost: int
+    rate: Rate | None = None
+
+
+def attributes_of(request: HttpRequest, key: Key) -> dict[str, str]:
+    return request_attributes(
+        request.path_info, request.method or "", request.META.get("REMOTE_ADDR"), key
+    )
+
+
+def guard(view: View, plan: Callable[[HttpRequest], Check | None], *, block: bool = True) -> View:
+    """Wraps a view. `plan` returns the check of a request, or `None` to skip it."""
+
+    def sync_view(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
+        check = plan(request)
+        if check is None:
+            return view(request, *args, **kwargs)
+        decision = current_settings().client.check(check.attributes, check.cost)
+        if refusal := _apply(decision, check, request, block):
+            return refusal
+        if decision.delay:
+            time.sleep(decision.delay)
+        return _with_headers(view(request, *args, **kwargs), decision)
+
+    async def async_view(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
+        # A key such as `request.user` queries the database, which Django forbids in an event loop.
+        check = await sync_to_async(plan)(request)
+        if check is None:
+            return await view(request, *args, **kwargs)
+        decision = await current_settings().client.acheck(check.attributes, check.cost)
+        if refusal := _apply(decision, check, request, block):
+            return refusal
+        if decision.delay:
+            await asyncio.sleep(decision.delay)
+        return _with_headers(await view(request, *args, **kwargs), decision)
+
+    return async_view if iscoroutinefunction(view) else sync_view
+
+
+def _apply(decision: Decision, check: Check, request: Any, block: bool) -> JsonResponse | None:
+    """Stores the decision in the request. Returns the response if the view must not run."""
+    if check.rate and decision.answer:
+        check.rate.require_limit(decision.answer["limits"])
+    request.tidegate = decision
+    request.limited = getattr(request, "limited", False) or not decision.allowed
+    if decision.allowed or (not block and decision.outcome != "invalid"):
+        return None
+    return JsonResponse(
+        {"detail": decision.message}, status=decision.status, headers=decision.headers
+    )
+
+
+def _with_headers(response: HttpResponseBase, decision: Decision) -> HttpResponseBase:
+    for name, value in decision.headers.items():
+        response.setdefault(name, value)  # The innermost limit has precedence.
+    return response

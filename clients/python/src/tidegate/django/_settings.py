@@ -1,0 +1,48 @@
+"""The setting `TIDEGATE`."""
+
+import inspect
+from functools import cache
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
+from django.dispatch import receiver
+from django.utils.module_loading import import_string
+
+from .._client import Client
+
+
+class Settings:
+    """The options of the middleware, and the client that it shares with all decorators."""
+
+    def __init__(self, key: Any = None, cost: Any = 1, skip: Any = None, **options: Any) -> None:
+        self.key = None if key is None else load_function(key)
+        self.cost = cost if isinstance(cost, int) else load_function(cost)
+        self.skip = None if skip is None else load_function(skip)
+        self.client = Client(**options)
+
+
+def load_function(option: object) -> Any:
+    """Returns an option's function, which may be given by its dotted path."""
+    function = import_string(option) if isinstance(option, str) and "." in option else option
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise ImproperlyConfigured(f"{option!r} is no known value, and no synchronous function")
+    return function
+
+
+@cache
+def current_settings() -> Settings:
+    options = getattr(settings, "TIDEGATE", None)
+    if options is None:
+        raise ImproperlyConfigured('add the setting TIDEGATE = {"url": "http://127.0.0.1:8080"}')
+    try:
+        return Settings(**options)
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(f"TIDEGATE: {error}") from error
+
+
+@receiver(setting_changed)
+def _follow_override_settings(setting: str, **_: object) -> None:
+    if setting == "TIDEGATE":
+        current_settings.cache_clear()

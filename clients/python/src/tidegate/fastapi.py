@@ -1,0 +1,104 @@
+"""A dependency for FastAPI, and a middleware for any ASGI application."""
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from starlette.datastructures import MutableHeaders
+from starlette.exceptions import HTTPException
+from starlette.requests import HTTPConnection
+from starlette.responses import JSONResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from ._attributes import Key, request_attributes
+from ._client import Client
+from ._decision import Decision
+
+__all__ = ["RateLimit", "RateLimitMiddleware"]
+
+_KeyOption = Callable[[HTTPConnection], Key | Awaitable[Key]] | None
+_CostOption = int | Callable[[HTTPConnection], int | Awaitable[int]]
+
+
+class RateLimit:
+    """A dependency that returns the `Decision`, or raises `HTTPException`."""
+
+    def __init__(self, client: Client, *, key: _KeyOption = None, cost: _CostOption = 1) -> None:
+        if key is not None and not callable(key):
+            raise TypeError("key must be a function of the request")
+        self._client = client
+        self._key = key
+        self._cost = cost
+
+    async def __call__(self, request: HTTPConnection, response: Response) -> Decision:
+        decision = await self._decide(request)
+        if not decision.allowed:
+            raise HTTPException(decision.status, decision.message, dict(decision.headers))
+        response.headers.update(decision.headers)
+        return decision
+
+    async def _decide(self, request: HTTPConnection) -> Decision:
+        attributes = request_attributes(
+            _route(request.scope),
+            request.scope.get("method", "GET"),  # The scope of a WebSocket has no method.
+            request.client.host if request.client else None,
+            await _evaluate(self._key, request),
+        )
+        decision = await self._client.acheck(attributes, await _evaluate(self._cost, request))
+        if decision.delay:
+            await asyncio.sleep(decision.delay)
+        return decision
+
+
+class RateLimitMiddleware:
+    """An ASGI middleware that checks each HTTP request, and each handshake of a WebSocket."""
+
+    def __init__(
+        self,
+        app: ASGIApp,
+        client: Client,
+        *,
+        key: _KeyOption = None,
+        cost: _CostOption = 1,
+        skip: Callable[[HTTPConnection], bool | Awaitable[bool]] | None = None,
+    ) -> None:
+        if skip is not None and not callable(skip):
+            raise TypeError("skip must be a function of the request")
+        self._app = app
+        self._limit = RateLimit(client, key=key, cost=cost)
+        self._skip = skip
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = HTTPConnection(scope) if scope["type"] in ("http", "websocket") else None
+        if request is None or await _evaluate(self._skip, request):
+            return await self._app(scope, receive, send)
+        decision = request.state.tidegate = await self._limit._decide(request)
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(raw=list(message.get("headers", ())))
+                for name, value in decision.headers.items():
+                    headers.setdefault(name, value)  # A route's own limit has precedence.
+                message = {**message, "headers": headers.raw}
+            await send(message)
+
+        if decision.allowed:
+            await self._app(scope, receive, send_with_headers)
+        elif scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        else:
+            refusal = JSONResponse({"detail": decision.message}, decision.status, decision.headers)
+            await refusal(scope, receive, send)
+
+
+def _route(scope: Scope) -> str:
+    """Returns the path that the outermost router sees, which lacks the prefix of a proxy."""
+    path: str = scope["path"]
+    root = scope.get("app_root_path", scope.get("root_path", ""))
+    return (path.removeprefix(root) or "/") if f"{path}/".startswith(f"{root}/") else path
+
+
+async def _evaluate(option: object, request: HTTPConnection) -> Any:
+    value = option(request) if callable(option) else option
+    return await value if inspect.isawaitable(value) else value

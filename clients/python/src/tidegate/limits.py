@@ -1,0 +1,96 @@
+"""The storage `tidegate://` for the package `limits`. Importing this module registers it."""
+
+import time
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+from limits.limits import TIME_TYPES
+from limits.storage import Storage
+
+from ._client import Client
+from ._errors import InvalidCheckError, TidegateError, UnavailableError
+from ._rate import Rate
+
+__all__ = ["TidegateStorage"]
+
+_SCHEMES = {"tidegate": "http", "tidegate+https": "https", "tidegate+unix": "unix"}
+
+
+class TidegateStorage(Storage):
+    """A storage for the strategy `fixed-window`. Its options are those of `Client`."""
+
+    STORAGE_SCHEME = list(_SCHEMES)  # noqa: RUF012 (the base class forbids ClassVar)
+
+    def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions)
+        parts = urlsplit(uri)
+        urls = [
+            parts._replace(scheme=_SCHEMES[parts.scheme], netloc=host).geturl()
+            for host in parts.netloc.split(",")
+        ]
+        self._checks = Client(urls, **options)
+        # Queries fail while the node's store is down. That must not open the breaker for checks.
+        self._queries = Client(urls, **options)
+
+    @property
+    def base_exceptions(self) -> type[Exception]:
+        return TidegateError
+
+    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        if amount == 0:  # A node accepts no check without a cost.
+            return self.get(key)
+        rate = _rate_in(key)
+        decision = self._checks.check(rate.attributes(key), amount)
+        if decision.outcome == "invalid":
+            raise InvalidCheckError(decision.error)
+        if decision.outcome == "unavailable":
+            if decision.allowed:
+                return 0
+            raise UnavailableError(decision.error)
+        limit = rate.require_limit(decision.answer["limits"])
+        # `limits` compares the result with the quantity, and must reach the node's decision.
+        return _used(limit) if decision.allowed else rate.quantity + 1
+
+    def get(self, key: str) -> int:
+        limit = self._query(key)
+        return _used(limit) if limit else 0
+
+    def get_expiry(self, key: str) -> float:
+        limit = self._query(key)
+        return time.time() + (float(limit["reset_after_ms"]) / 1000 if limit else 0)
+
+    def check(self) -> bool:
+        try:
+            self._queries._usage({"counter": "health"})
+        except UnavailableError:
+            return False
+        return True
+
+    def reset(self) -> int | None:
+        raise NotImplementedError("only an operator can reset counters, with `tidegate reset`")
+
+    def clear(self, key: str) -> None:
+        raise NotImplementedError("only an operator can clear a counter, with `tidegate reset`")
+
+    def _query(self, key: str) -> Mapping[str, Any] | None:
+        rate = _rate_in(key)
+        try:
+            return rate.require_limit(self._queries._usage(rate.attributes(key)))
+        except UnavailableError:
+            if self._queries.on_failure == "open":
+                return None
+            raise
+
+
+def _used(limit: Mapping[str, Any]) -> int:
+    # A bucket's `remaining` may be above its quantity.
+    return max(0, int(limit["quantity"] - (limit["remaining"] or 0)))
+
+
+def _rate_in(key: str) -> Rate:
+    """Reads the rate from the end of a key, since `limits` passes no quantity to a storage."""
+    match key.split("/"):
+        case [*_, quantity, multiple, unit] if unit in TIME_TYPES:
+            return Rate(int(quantity), int(multiple) * TIME_TYPES[unit].seconds)
+    raise ValueError("the key must end with its rate, such as /5/1/minute")

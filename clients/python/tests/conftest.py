@@ -1,0 +1,46 @@
+from contextlib import ExitStack
+
+import django
+import pytest
+from django.conf import settings
+from servers import ADMIT, FakeNode, real_node, tcp_server
+
+settings.configure(ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+django.setup()
+
+# A sliding log has no end of a window that a test could cross.
+POLICIES = "".join(
+    f"""
+    [[policy]]
+    name = "{name}"
+    match = {{ {match} }}
+    key = {key}
+    limit = [{{ name = "hourly", quantity = 2, window = "1h", algorithm = "sliding-log" }}]
+    """
+    for name, match, key in [
+        ("api", 'route = "/api/**"', ["api_key", "ip"]),
+        ("network", 'ip = "192.0.2.0/24"', ["ip"]),
+        ("rate", 'rate = "2/3600s"', ["counter"]),
+        ("wrong-quantity", 'rate = "3/3600s"', ["counter"]),
+        ("wrong-window", 'rate = "2/60s"', ["counter"]),
+    ]
+)
+
+
+@pytest.fixture(scope="session")
+def url(tmp_path_factory):
+    with real_node(tmp_path_factory.mktemp("node"), POLICIES) as (address, _):
+        yield f"http://{address}"
+
+
+@pytest.fixture
+def fake():
+    with ExitStack() as stack:
+
+        def start(script=ADMIT):
+            node = FakeNode(script)
+            dead = script.get("failure") == "dead"
+            node.url = stack.enter_context(tcp_server(None if dead else node.serve))
+            return node
+
+        yield start

@@ -1,0 +1,58 @@
+"""The cases that all clients share."""
+
+import json
+from pathlib import Path
+from time import monotonic
+
+import pytest
+from servers import PATIENCE, wait_until
+from services import SERVICES
+
+from tidegate import Client
+
+CASES = json.loads((Path(__file__).parents[2] / "cases.json").read_bytes())
+PREFIXES = ("ratelimit", "x-ratelimit", "retry-after", "tidegate")
+
+pytestmark = pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
+
+
+def is_silent(case):
+    return case["node"].get("failure") in ("hangs", "stalls")
+
+
+def attributes_of(case):
+    repeat = case["request"].get("repeat", 1)
+    return {name: value * repeat for name, value in case["request"]["attributes"].items()}
+
+
+def test_outcome(case, fake):
+    node = fake(case["node"])
+    client = Client(node.url, timeout=2 if is_silent(case) else PATIENCE)
+    assert client.check(attributes_of(case), case["request"]["cost"]).outcome == case["outcome"]
+    if case["node"].get("failure") != "dead":
+        wait_until(lambda: node.checks)
+        assert node.checks == [case["request"]]
+
+
+@pytest.mark.parametrize("mode", ["open", "closed"])
+@pytest.mark.parametrize("service", SERVICES)
+def test_response(case, service, mode, fake):
+    node = fake(case["node"])
+    options = {"url": node.url, "on_failure": mode, "timeout": 0.1 if is_silent(case) else PATIENCE}
+    key, cost = attributes_of(case), case["request"]["cost"]
+    answered, handled = [], []
+    node.before_answer = lambda: answered.append(monotonic())
+
+    response = SERVICES[service](options, key, cost, lambda: handled.append(monotonic()))
+
+    headers = {k.lower(): v for k, v in response.headers.items() if k.lower().startswith(PREFIXES)}
+    assert {"status": response.status_code, "headers": headers} == case.get(mode, case["open"])
+    assert len(handled) == (response.status_code == 200)
+    if "delay_ms" in case:
+        assert handled[0] - answered[0] >= case["delay_ms"] / 1000
+    # On a slow machine, the short deadline may end before the check is sent.
+    if node.checks or not (is_silent(case) or case["node"].get("failure") == "dead"):
+        [check] = node.checks
+        check["attributes"].pop("group", None)
+        own = {"route": "/api/orders", "method": "GET", "ip": "127.0.0.1"}
+        assert check == {"attributes": own | key, "cost": cost}

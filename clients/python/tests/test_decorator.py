@@ -1,0 +1,73 @@
+"""The arguments of django-ratelimit against a real node."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpResponse
+from django.test import RequestFactory, override_settings
+from django.utils.asyncio import async_unsafe
+from django.utils.decorators import method_decorator
+from django.views import View
+from servers import PATIENCE
+
+from tidegate import PolicyError
+from tidegate.django import ratelimit
+
+requests = RequestFactory()
+
+
+@pytest.fixture(autouse=True)
+def settings(url):
+    with override_settings(TIDEGATE={"url": url, "timeout": PATIENCE}):
+        yield
+
+
+def view(request):
+    return HttpResponse(str(request.limited))
+
+
+@pytest.mark.parametrize("key", ["ip", "user", "user_or_ip", "get:q", "post:q", "header:x-q"])
+def test_keys(key):
+    def status(host, caller):
+        ip = f"2001:db8:{caller}::{host}"
+        request = requests.post(f"/?q={caller}", {"q": caller}, HTTP_X_Q=caller, REMOTE_ADDR=ip)
+        request.user = SimpleNamespace(pk=caller, is_authenticated=True)
+        return ratelimit(key=key, rate="2/h")(view)(request).status_code
+
+    assert [status(*pair) for pair in enumerate("aaab")] == [200, 200, 429, 200]
+
+
+def test_block_false_marks_requests_of_the_chosen_methods():
+    limited = ratelimit("marks", "ip", lambda *_: (2, 3600), ratelimit.UNSAFE, block=False)(view)
+    bodies = [limited(requests.generic(m, "/")).content for m in ("POST", "PUT", "POST", "GET")]
+    assert bodies == [b"False", b"False", b"True", b"False"]
+
+
+def test_classes_do_not_share_the_counter_of_an_inherited_method():
+    decorate = method_decorator(ratelimit(key="ip", rate="2/60m"), name="dispatch")
+    a, b = (decorate(type(name, (View,), {})).as_view() for name in "AB")
+    assert [one(requests.options("/")).status_code for one in (a, a, a, b)] == [200, 200, 429, 200]
+
+
+def test_the_key_of_an_async_view_may_query_the_database():
+    class Page(View):
+        @method_decorator(ratelimit(key=async_unsafe(lambda *_: "k"), rate="2/h"))
+        async def get(self, request):
+            return HttpResponse()
+
+    statuses = [asyncio.run(Page.as_view()(requests.get("/"))).status_code for _ in range(3)]
+    assert statuses == [200, 200, 429]
+
+
+@pytest.mark.parametrize("rate", ["3/h", "2/m", "9/s"])
+def test_a_wrong_or_missing_policy_is_an_error(rate):
+    with pytest.raises(PolicyError):
+        ratelimit(key="ip", rate=rate)(view)(requests.get("/"))
+
+
+@pytest.mark.parametrize("options", [{"rate": "2/h"}, {"key": "IP"}, {"key": "ip", "rate": "2/w"}])
+def test_a_wrong_argument_is_an_error(options):
+    with pytest.raises(ImproperlyConfigured):
+        ratelimit(**options)
