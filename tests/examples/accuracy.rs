@@ -18,6 +18,7 @@ use tidegate_tests::{
     dev::ClusterBuilder,
     ensure, eventually,
     open_loop::{Flow, LoadResults, OpenLoopLoad, WindowAccuracy},
+    replay::GlobalPolicy,
     soak::strict::StrictSoak,
 };
 
@@ -52,6 +53,9 @@ struct Arguments {
     /// Instead, injects faults for this time, and checks that no `strict` limit is exceeded.
     #[arg(long, value_name = "SECONDS")]
     faults: Option<u64>,
+    /// Instead, measures every algorithm in every consistency, on both stores, and simulates the same requests.
+    #[arg(long)]
+    algorithms: bool,
     /// Decides which faults happen when.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -70,6 +74,10 @@ async fn main() -> Result<ExitCode, Failed> {
         let report = Box::pin(StrictSoak { duration, per_second, seed }.run()).await;
         writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?;
         return Ok(if report.broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
+
+    if arguments.algorithms {
+        return Box::pin(all_algorithms(&arguments)).await;
     }
 
     let sim = match arguments.sim {
@@ -124,6 +132,62 @@ async fn main() -> Result<ExitCode, Failed> {
     writeln!(out, "load average: {}", fs::read_to_string("/proc/loadavg")?.trim())?;
     writeln!(out, "windows beyond the guarantees of strict and bounded: {over}")?;
     Ok(if over == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints what real and simulated regions admit, in percent of what one central limiter admits of the same requests.
+async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
+    let consistencies = ["plain", "eventual", "bounded", "strict"];
+    let groups =
+        ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"].map(|algorithm| {
+            (
+                algorithm,
+                consistencies.map(|consistency| {
+                    GlobalPolicy::new(algorithm, consistency, arguments.quantity, 1)
+                }),
+            )
+        });
+    let file: String =
+        groups.iter().flat_map(|(_, group)| group).map(|policy| &*policy.text).collect();
+    let (regions, mut out, mut widest) = (TOPOLOGIES[0], std::io::stdout(), 0.0_f64);
+    writeln!(
+        out,
+        "| store, load | algorithm | {} |\n|---|---|--:|--:|--:|--:|",
+        consistencies.join(" | ")
+    )?;
+    for (store, spread, multiple) in [("memory", "uniform", 3.0), ("Redis", "80/20", 1.0)] {
+        let builder = ClusterBuilder::new(regions, &file).with(&["--wan", "typical"]);
+        let cluster = if store == "Redis" { builder.redis(1) } else { builder }.start().await;
+        let nodes: Vec<_> =
+            regions.iter().map(|region| cluster.node(&format!("{region}-0"))).collect();
+        for (algorithm, policies) in &groups {
+            let within = Duration::from_secs(30 + 3 * arguments.labels);
+            for node in &nodes {
+                node.admits(&[("route", &policies[3].route)], within).await;
+            }
+            let flows = policies.each_ref().map(|policy| policy.flow("k", multiple));
+            let load = OpenLoopLoad::start_spread(
+                nodes.iter().copied().zip(parts(spread, nodes.len())),
+                &flows,
+                SEED,
+            );
+            let per_second: f64 = flows.iter().map(|flow| flow.per_second).sum();
+            load.wait_for_answers(per_second as usize * arguments.labels as usize, within).await;
+            let results = load.stop().await;
+            write!(out, "| {store}, {spread}, {multiple}x | `{algorithm}` |")?;
+            for policy in policies {
+                let answers = &results.answers[&policy.route];
+                let admitted = answers.iter().filter(|answer| answer.allowed).count() as u64;
+                let [real, simulated] = [admitted, policy.simulated(answers, regions)]
+                    .map(|count| 100.0 * count as f64 / policy.central(answers) as f64);
+                widest = widest.max((real - simulated).abs());
+                write!(out, " {real:.1} ({simulated:.1}) |")?;
+            }
+            writeln!(out)?;
+        }
+        cluster.stop().await;
+    }
+    writeln!(out, "Simulated figures are in brackets. The widest gap is {widest:.2} points.")?;
+    Ok(if widest <= 1.0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Each region's share of the requests.

@@ -20,6 +20,7 @@ pub mod raw_client;
 pub mod redis_cluster;
 pub mod redis_server;
 pub mod region;
+pub mod replay;
 pub mod sentinel;
 pub mod site;
 pub mod skewed_redis;

@@ -133,6 +133,15 @@ impl NodeClient {
         admitted
     }
 
+    /// Waits until its store admits a check. Under rights, all regions must have answered each other before.
+    pub async fn admits(&self, attributes: &Attributes<'_>, within: Duration) {
+        eventually(within, &format!("{} admits", self.name), async || {
+            let check = self.try_check(attributes).await?;
+            ensure(check.allowed && !check.degraded, || format!("{:?}", check.reason))
+        })
+        .await;
+    }
+
     /// `POST /v1/check/batch`.
     pub async fn batch(&self, checks: &Value) -> HttpResponse {
         let body = json!({ "checks": checks }).to_string();

@@ -10,19 +10,20 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tidegate_client::{Answer, Client, Error};
+use tidegate_core::time::{ClusterTime, Micros};
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
     time::{Instant, sleep_until},
 };
 
-use crate::node::NodeClient;
+use crate::{ensure, eventually, node::NodeClient};
 
 /// How long a request may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,10 +65,25 @@ pub struct Sum {
     pub degraded: u64,
 }
 
+/// An answered request, with its times by the clock of this machine.
+#[derive(Debug, Clone, Copy)]
+pub struct TimedAnswer {
+    /// The place of its node among those of the load.
+    pub node: usize,
+    /// When it was sent.
+    pub sent: ClusterTime,
+    /// When its answer arrived.
+    pub answered: ClusterTime,
+    /// Whether it was admitted.
+    pub allowed: bool,
+}
+
 /// The results of all requests.
 #[derive(Debug, Clone, Default)]
 pub struct LoadResults {
-    /// The results of each window.
+    /// All answers, by route.
+    pub answers: BTreeMap<String, Vec<TimedAnswer>>,
+    /// The results of each fixed window.
     pub windows: BTreeMap<CallerWindow, Sum>,
     /// How many requests were decided without the store, and how many of those were admitted.
     pub degraded: (u64, u64),
@@ -103,7 +119,9 @@ impl LoadResults {
                 self.late.push((late, took));
                 self.degraded.0 += u64::from(answer.check.degraded);
                 self.degraded.1 += u64::from(answer.check.degraded && answer.allowed);
-                for verdict in &answer.check.limits {
+                for verdict in
+                    answer.check.limits.iter().filter(|limit| limit.algorithm == "fixed-window")
+                {
                     let Flow { route, api_key, .. } = flow.clone();
                     let window = CallerWindow { route, api_key, label: verdict.label };
                     let sum = self.windows.entry(window).or_default();
@@ -198,7 +216,7 @@ impl OpenLoopLoad {
                 let flow = Arc::new(Flow { per_second, ..flow.clone() });
                 let random = StdRng::seed_from_u64(seed ^ ((n as u64) << 8) ^ ((f as u64) << 16));
                 let (results, stop) = (Arc::clone(&load.results), Arc::clone(&load.stop));
-                load.clients.spawn(send_requests(client.clone(), flow, results, stop, random));
+                load.clients.spawn(send_requests((n, client.clone()), flow, results, stop, random));
             }
         }
         load
@@ -212,6 +230,15 @@ impl OpenLoopLoad {
     /// The number of windows in the answers so far.
     pub fn windows(&self) -> usize {
         self.results.lock().windows.len()
+    }
+
+    /// Waits until this many requests are answered.
+    pub async fn wait_for_answers(&self, count: usize, within: Duration) {
+        eventually(within, &format!("{count} requests are answered"), async || {
+            let answered = self.results.lock().late.len();
+            ensure(answered >= count, || format!("{answered} were"))
+        })
+        .await;
     }
 
     /// Stops the load, and returns the results when every request has been answered or has timed out.
@@ -228,9 +255,13 @@ impl OpenLoopLoad {
     }
 }
 
+fn wall_time() -> ClusterTime {
+    ClusterTime(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64)
+}
+
 /// Sends the requests of one flow to one node.
 async fn send_requests(
-    client: Client,
+    (node, client): (usize, Client),
     flow: Arc<Flow>,
     results: Arc<Mutex<LoadResults>>,
     stop: Arc<AtomicBool>,
@@ -251,10 +282,20 @@ async fn send_requests(
         };
         let (client, flow, results) = (client.clone(), Arc::clone(&flow), Arc::clone(&results));
         requests.spawn(async move {
-            let sent = Instant::now();
+            let (late, sent) = (due.elapsed(), wall_time());
             let attributes = [("api_key", &*flow.api_key), ("route", &*flow.route)];
             let answer = client.check(&attributes, 1).await;
-            results.lock().note(&flow, answer, sent.saturating_duration_since(due), sent.elapsed());
+            let (answered, mut results) = (wall_time(), results.lock());
+            if let Ok(Answer { allowed, .. }) = answer {
+                results.answers.entry(flow.route.clone()).or_default().push(TimedAnswer {
+                    node,
+                    sent,
+                    answered,
+                    allowed,
+                });
+            }
+            let Micros(took) = answered.since(sent);
+            results.note(&flow, answer, late, Duration::from_micros(took));
             drop(permit);
         });
     }

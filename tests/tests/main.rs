@@ -11,6 +11,7 @@ mod clients;
 mod drain;
 mod gateways;
 mod global;
+mod global_algorithms;
 mod heal;
 mod modes;
 mod monitoring;

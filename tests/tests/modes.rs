@@ -54,11 +54,7 @@ fn dev(consistency: &str) -> ClusterBuilder {
 async fn open(dev: ClusterBuilder) -> DevCluster {
     let cluster = dev.start().await;
     for node in cluster.nodes() {
-        eventually(TRANSFER_TIME, &format!("{} spends", node.name), async || {
-            let check = node.try_check(&[("api_key", "other")]).await?;
-            ensure(check.allowed && !check.degraded, || format!("{:?}", check.reason))
-        })
-        .await;
+        node.admits(&[("api_key", "other")], TRANSFER_TIME).await;
     }
     cluster
 }

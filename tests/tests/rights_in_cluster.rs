@@ -45,7 +45,12 @@ scope = "global"
 consistency = "strict"
 "#;
 
-fn serve(site: &Site, places: &[TestNodeSpec; 3], at: usize, cluster: &RedisCluster) -> TestNode {
+pub(crate) fn serve(
+    site: &Site,
+    places: &[TestNodeSpec; 3],
+    at: usize,
+    cluster: &RedisCluster,
+) -> TestNode {
     let seeds: Vec<_> = places.iter().filter(|other| other.node != places[at].node).collect();
     // Every check must reach the store, even if this machine is busy.
     let store = format!(

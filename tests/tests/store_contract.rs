@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
+    algorithm::Renewal,
     ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
     rights::RosterChange,
     store::{
@@ -394,6 +395,7 @@ async fn every_store_keeps_the_contract() {
             subject = subject.in_bucket(*bucket);
             contract(&subject).await;
             accounts::contract_of_rights(&subject).await;
+            accounts::contract_of_renewal(&subject).await;
         }
     }
 }
@@ -409,7 +411,13 @@ fn random_command(
     (0..operations)
         .map(|_| {
             let label = base + random.random_range(0..4);
-            let charge = s.charge(random.random_range(0..6), label, 1, 20);
+            let caller = random.random_range(0..9);
+            let charge = s.charge(caller, label, 1, 20);
+            let rule = match caller {
+                0 | 1 => Some(Renewal::Bucket(Micros(7))),
+                2 | 3 => Some(Renewal::SlidingWindow(Micros(5))),
+                _ => None,
+            };
             // Records have another format from some thousands on.
             let used = random.random_range(0..6) * if random.random_bool(0.05) { 4_000 } else { 1 };
             let hold = HoldTerms {
@@ -434,8 +442,8 @@ fn random_command(
                         hold: random.random_bool(0.3).then_some(hold),
                     },
                 },
-                basis: if random.random_bool(0.5) {
-                    Basis::Rights(accounts::random_request(random, label, epoch).into())
+                basis: if rule.is_some() || random.random_bool(0.5) {
+                    Basis::Rights(accounts::random_request(random, label, epoch, rule).into())
                 } else {
                     Basis::Count
                 },

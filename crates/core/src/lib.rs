@@ -80,6 +80,7 @@ pub mod wan;
 mod clock;
 mod forecast;
 mod index;
+mod key_table;
 mod memory;
 mod replication;
 mod slab;

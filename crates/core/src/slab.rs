@@ -44,6 +44,11 @@ impl<T> Slab<T> {
         self.chunks.get_mut(at as usize / CHUNK)?.get_mut(at as usize % CHUNK)
     }
 
+    /// How many places one sweep looks at: a hundredth, so that a round takes 10 s at ten sweeps a second.
+    pub(crate) fn sweep_length(&self) -> u32 {
+        (self.places() / 100).clamp(8, 4_096).min(self.places())
+    }
+
     pub(crate) fn get(&self, at: u32) -> Option<&T> {
         match self.place(at)? {
             SlabEntry::Full(value) => Some(value),

@@ -1,67 +1,82 @@
 //! The ideal central limiter: it sees every arrival of every region at once, in order, without delay. What it admits is
 //! what could have been admitted; the shortfall against it is under-admission.
 
-use tidegate_core::time::{ClusterTime, WindowId};
+use tidegate_core::time::{ClusterTime, Micros, WindowId};
 
-use crate::{checker::Charge, subjects::Subjects, workload::Arrival};
+use crate::{
+    checker::Charge,
+    meter::IdealMeter,
+    subjects::{CountedKey, Subjects},
+    workload::Arrival,
+};
 
-/// One fixed window per key.
-#[derive(Debug, Clone, Copy, Default)]
-struct Count {
+/// The use of one key: in its fixed window, or by its meter.
+#[derive(Debug, Clone, Default)]
+struct CentralUse {
     window_id: WindowId,
     used: u64,
+    meter: IdealMeter,
+}
+
+impl CentralUse {
+    fn has_room(&mut self, facts: &CountedKey, now: ClusterTime, cost: u64) -> bool {
+        let window_id = facts.quantity_window().id_at(now);
+        if self.window_id != window_id {
+            (self.window_id, self.used) = (window_id, 0);
+        }
+        match facts.meter(now) {
+            Some(spec) => self.meter.has_room(spec, now, cost),
+            None => self.used + cost <= facts.min_quantity(window_id),
+        }
+    }
 }
 
 /// The central limiter and its counts.
 #[derive(Debug)]
-pub struct CentralLimiter(Vec<Count>);
+pub struct CentralLimiter(Vec<CentralUse>);
 
 impl CentralLimiter {
     /// A limiter without any use.
     pub fn new(subjects: &Subjects) -> Self {
-        Self(vec![Count::default(); subjects.keys.len()])
+        Self(vec![CentralUse::default(); subjects.keys.len()])
     }
 
     /// Decides on one request at true cluster time: either all enforced limits have room, or nothing is charged.
-    /// Appends the charges to `charged`, key by key.
+    /// `held` is how long its reservation lasts, if it has one. Passes the charges to `charged`, key by key.
     pub fn offer(
         &mut self,
         subjects: &Subjects,
         request: Arrival,
         now: ClusterTime,
+        held: Option<Micros>,
         mut charged: impl FnMut(usize, WindowId, u64),
     ) -> bool {
         let Arrival { region, subject, cost } = request;
-        let asking = &subjects.all[subject];
-        let mut admitted = true;
-        for met in &asking.limits {
-            let key = met.key_in(region);
+        let keys = || subjects.all[subject].limits.iter().map(|met| met.key_in(region));
+        let mut enforced = keys().filter(|key| subjects.keys[*key].enforced);
+        if !enforced.all(|key| self.0[key].has_room(&subjects.keys[key], now, cost)) {
+            return false;
+        }
+        for key in keys() {
             let (facts, count) = (&subjects.keys[key], &mut self.0[key]);
-            let window_id = facts.window.id_at(now);
-            if count.window_id != window_id {
-                *count = Count { window_id, used: 0 };
-            }
-            admitted &= !facts.enforced || count.used + cost <= facts.min_quantity(window_id);
-        }
-        if admitted {
-            for met in &asking.limits {
-                let key = met.key_in(region);
-                let (facts, count) = (&subjects.keys[key], &mut self.0[key]);
-                if count.used + cost <= facts.min_quantity(count.window_id) {
-                    count.used += cost;
-                    charged(key, count.window_id, cost);
+            if count.has_room(facts, now, cost) {
+                count.used += cost;
+                if let Some(spec) = facts.meter(now) {
+                    count.meter.charge(spec, now, cost, held);
                 }
+                charged(key, count.window_id, cost);
             }
         }
-        admitted
+        true
     }
-}
 
-impl CentralLimiter {
-    /// Refunds a charge. In a window that is over it makes no room.
-    pub fn refund(&mut self, charge: &Charge) {
+    /// Refunds a charge. In a window that no longer counts it makes no room.
+    pub fn refund(&mut self, subjects: &Subjects, now: ClusterTime, charge: &Charge) {
         let count = &mut self.0[charge.key];
         count.used -= if count.window_id == charge.window_id { charge.cost } else { 0 };
+        if let Some(spec) = subjects.keys[charge.key].meter(now) {
+            count.meter.refund(spec, now, charge.window_id, charge.cost as f64);
+        }
     }
 }
 
@@ -77,7 +92,13 @@ mod tests {
         let subjects = subjects();
         let mut central = CentralLimiter::new(&subjects);
         let mut offer = |region, now| {
-            central.offer(&subjects, Arrival { region, subject: 0, cost: 1 }, now, |_, _, _| {})
+            central.offer(
+                &subjects,
+                Arrival { region, subject: 0, cost: 1 },
+                now,
+                None,
+                |_, _, _| {},
+            )
         };
         let admitted = (0..30).filter(|n| offer(n % 2, START)).count();
         assert_eq!(admitted, 10);
@@ -92,7 +113,7 @@ mod tests {
         let mut charges = Vec::new();
         let mut offer = |region| {
             let request = Arrival { region, subject: 1, cost: 1 };
-            central.offer(&subjects, request, START, |key, _, cost| charges.push((key, cost)))
+            central.offer(&subjects, request, START, None, |key, _, cost| charges.push((key, cost)))
         };
         assert_eq!((0..9).filter(|_| offer(0)).count(), 4);
         assert_eq!((0..9).filter(|_| offer(1)).count(), 4);

@@ -1,14 +1,21 @@
 //! Variants of one scenario on the same arrivals, side by side.
 
-use std::fmt;
+use std::{
+    fmt,
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+};
 
 use serde::Serialize;
 
 use crate::{
     ledger::TooManyWindowsError,
     report::RunReport,
-    run,
-    scenario::Variants,
+    run_with_progress,
+    scenario::{Variant, Variants},
     table::{percent, table},
 };
 
@@ -33,15 +40,37 @@ pub struct VariantComparison {
     pub variants: Vec<VariantReport>,
 }
 
-/// Runs every variant with the same seed: the same requests come at the same instants.
-pub fn compare(variants: &Variants, seed: u64) -> Result<VariantComparison, TooManyWindowsError> {
-    let one = |variant: &crate::scenario::Variant| {
-        let report = run(&variant.scenario, seed)?;
-        Ok(VariantReport { variant: variant.name.clone(), report })
+/// Runs every variant with the same seed: the same requests come at the same instants. `threads` variants run at a
+/// time. `progress` receives how much of all is done, in percent.
+pub fn compare(
+    variants: &Variants,
+    seed: u64,
+    threads: usize,
+    progress: impl Fn(usize) + Sync,
+) -> Result<VariantComparison, TooManyWindowsError> {
+    let results: Vec<_> = variants.all.iter().map(|_| OnceLock::new()).collect();
+    let (next, steps) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let step = || {
+        let steps = steps.fetch_add(1, Ordering::Relaxed) + 1;
+        if steps % results.len() == 0 {
+            progress(steps / results.len());
+        }
     };
-    let all: Result<Vec<VariantReport>, TooManyWindowsError> =
-        variants.all.iter().map(one).collect();
-    Ok(VariantComparison { name: variants.name.clone(), seed, variants: all? })
+    let take = || variants.all.iter().zip(&results).nth(next.fetch_add(1, Ordering::Relaxed));
+    thread::scope(|scope| {
+        for _ in 0..threads.clamp(1, results.len()) {
+            scope.spawn(|| {
+                while let Some((Variant { name, scenario }, result)) = take() {
+                    let report = run_with_progress(scenario, seed, step);
+                    result.get_or_init(|| {
+                        Ok(VariantReport { variant: name.clone(), report: report? })
+                    });
+                }
+            });
+        }
+    });
+    let all = results.into_iter().filter_map(OnceLock::into_inner).collect::<Result<_, _>>()?;
+    Ok(VariantComparison { name: variants.name.clone(), seed, variants: all })
 }
 
 impl VariantComparison {

@@ -39,6 +39,11 @@ pub struct DecodedSlot {
 
 /// The slots of a frame, in order; `None` if the frame cannot be parsed.
 pub fn slots_of(bytes: &[u8]) -> Option<Vec<DecodedSlot>> {
+    slots_where(bytes, |_| true)
+}
+
+/// The slots of some keys in a frame, in order; `None` if the frame cannot be parsed.
+pub fn slots_where(bytes: &[u8], wanted: impl Fn(&Key) -> bool) -> Option<Vec<DecodedSlot>> {
     let mut slots = Vec::new();
     for (mut kind, mut section) in sections(bytes)? {
         if kind == KIND_CALENDAR {
@@ -47,7 +52,7 @@ pub fn slots_of(bytes: &[u8]) -> Option<Vec<DecodedSlot>> {
             kind = section.byte()?;
         }
         if [KIND_SLOTS, KIND_THIRD_PARTY].contains(&kind) {
-            section.slots(kind == KIND_THIRD_PARTY, &mut slots)?;
+            section.slots(kind == KIND_THIRD_PARTY, &wanted, &mut slots)?;
         }
     }
     Some(slots)
@@ -201,7 +206,12 @@ impl<'a> RawFrameReader<'a> {
         Some(Session { id: NodeId::new(region, node).ok()?, boot: Boot(self.number()?) })
     }
 
-    fn slots(&mut self, third_party: bool, slots: &mut Vec<DecodedSlot>) -> Option<()> {
+    fn slots(
+        &mut self,
+        third_party: bool,
+        wanted: impl Fn(&Key) -> bool,
+        slots: &mut Vec<DecodedSlot>,
+    ) -> Option<()> {
         let of = if self.flag()? { Some(self.session()?) } else { None };
         let limit = LimitId(u32::try_from(self.number()?).ok()?);
         self.number()?; // the window's length
@@ -212,6 +222,9 @@ impl<'a> RawFrameReader<'a> {
             let (used, refunded) = (self.number()?, self.number()?);
             let offered = used.checked_add(self.number()?)?;
             self.number()?; // the demand
+            if !wanted(&Key { caller, limit }) {
+                continue;
+            }
             slots.push(DecodedSlot {
                 of: of.clone(),
                 key: Key { caller, limit },

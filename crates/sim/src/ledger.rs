@@ -1,10 +1,17 @@
 //! Units admitted in each window, by the regions and by the central limiter. Also what was refused although there was
 //! room, and which part of its requests each region admitted.
 
+use hdrhistogram::Histogram;
 use serde::Serialize;
-use tidegate_core::time::{ClusterTime, Window, WindowId};
+use tidegate_core::time::{ClusterTime, Micros, Window, WindowId};
 
-use crate::{queue::SimTime, scenario::RunSchedule, subjects::Subjects};
+use crate::{
+    checker::Charge,
+    meter::{IdealMeter, MeterKind, ROUNDING},
+    queue::SimTime,
+    scenario::RunSchedule,
+    subjects::{CountedKey, Subjects},
+};
 
 /// Windows of keys that are measured, at most, so that a run's memory is bounded.
 pub const CELLS_MAX: u64 = 8_000_000;
@@ -14,6 +21,8 @@ struct WindowAdmissions {
     admitted: u64,
     central: u64,
     needless: u64,
+    /// The most by which a meter exceeded its capacity.
+    peak: u64,
 }
 
 /// The measured windows of one key: `first` and the next ones, `cells` of them from `at` on.
@@ -51,6 +60,17 @@ pub struct Accuracy {
     pub cut_off: u64,
 }
 
+/// The time from the arrival of a request to its last answer, with the store's call and all retries.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
+pub struct AnswerLatency {
+    /// The median.
+    pub p50_ms: f64,
+    /// The 99th percentile.
+    pub p99_ms: f64,
+    /// The longest.
+    pub max_ms: f64,
+}
+
 /// Too many windows to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -71,6 +91,10 @@ pub struct AdmissionLedger {
     rows: Vec<KeyWindows>,
     cells: Vec<WindowAdmissions>,
     served: Vec<RegionAdmissions>,
+    /// By key: the admissions of all regions in one meter.
+    meters: Vec<IdealMeter>,
+    /// From the arrival of a request to its last answer, in µs.
+    latency: Histogram<u64>,
     /// Requests that arrive from here on are measured …
     from: SimTime,
     /// … until just before this.
@@ -108,7 +132,8 @@ impl AdmissionLedger {
         regions: usize,
         schedule: &RunSchedule,
     ) -> Result<Self, TooManyWindowsError> {
-        let wanted = subjects.keys.iter().map(|key| measured_windows(key.window, schedule).count);
+        let wanted =
+            subjects.keys.iter().map(|key| measured_windows(key.quantity_window(), schedule).count);
         let total = wanted.fold(0_u64, u64::saturating_add);
         if total > CELLS_MAX {
             return Err(TooManyWindowsError(total));
@@ -120,11 +145,13 @@ impl AdmissionLedger {
             at += row.count;
             row
         };
-        let rows = subjects.keys.iter().map(|key| row(key.window)).collect();
+        let rows = subjects.keys.iter().map(|key| row(key.quantity_window())).collect();
         Ok(Self {
             rows,
             cells: vec![WindowAdmissions::default(); at],
             served: vec![RegionAdmissions::default(); regions],
+            meters: vec![IdealMeter::default(); subjects.keys.len()],
+            latency: Histogram::new(3).expect("three digits are possible"),
             from: schedule.measured_from,
             to: schedule.measured_to,
         })
@@ -140,6 +167,68 @@ impl AdmissionLedger {
     /// Records that a measured request of a region was admitted.
     pub fn record_passed(&mut self, region: usize) {
         self.served[region].admitted += 1;
+    }
+
+    /// Records how long a measured request took until its last answer.
+    pub fn record_latency(&mut self, took: Micros) {
+        self.latency.record(took.0).expect("the histogram grows as needed");
+    }
+
+    /// How long measured requests took.
+    pub fn latency(&self) -> AnswerLatency {
+        let [p50_ms, p99_ms, max_ms] =
+            [0.5, 0.99, 1.0].map(|quantile| self.latency.value_at_quantile(quantile) as f64 / 1e3);
+        AnswerLatency { p50_ms, p99_ms, max_ms }
+    }
+
+    /// Records an admission under any algorithm, at true time. `held` is how long its reservation lasts.
+    pub fn record_charge(
+        &mut self,
+        facts: &CountedKey,
+        now: ClusterTime,
+        charge: &Charge,
+        held: Option<Micros>,
+    ) {
+        let window_id = window_of(facts, now, charge.window_id);
+        self.record_admission(charge.key, window_id, charge.cost);
+        let over = facts
+            .meter(now)
+            .map(|spec| self.meters[charge.key].charge(spec, now, charge.cost, held));
+        // Where rights renew, the promise is by the nodes' clocks, and their checker measures it.
+        if let Some(over) = over.filter(|_| !facts.renews() || facts.steady_meter().is_none()) {
+            self.record_peak(charge.key, window_id, (over + ROUNDING) as u64);
+        }
+    }
+
+    /// Records by how much a meter exceeded its capacity at some time in a window.
+    pub fn record_peak(&mut self, key: usize, window_id: WindowId, over: u64) {
+        if let Some(cell) = self.cell(key, window_id) {
+            cell.peak = cell.peak.max(over);
+        }
+    }
+
+    /// Records a refund under any algorithm, at true time.
+    pub fn take_back(&mut self, facts: &CountedKey, now: ClusterTime, refund: &Charge) {
+        let window_id = window_of(facts, now, refund.window_id);
+        self.record_refund(refund.key, window_id, refund.cost);
+        if let Some(spec) = facts.meter(now) {
+            self.meters[refund.key].refund(spec, now, window_id, refund.cost as f64);
+        }
+    }
+
+    /// Units that all regions together have left of a key at true time; `None` in a fixed window that is not measured.
+    pub fn room(
+        &mut self,
+        (key, facts): (usize, &CountedKey),
+        now: ClusterTime,
+        window_id: WindowId,
+    ) -> Option<u64> {
+        match facts.meter(now) {
+            Some(spec) => Some((spec.capacity as f64 - self.meters[key].level(spec, now)) as u64),
+            None => Some(
+                facts.min_quantity(window_id).saturating_sub(self.admitted_so_far(key, window_id)?),
+            ),
+        }
     }
 
     fn place(&self, key: usize, window_id: WindowId) -> Option<usize> {
@@ -209,33 +298,49 @@ impl AdmissionLedger {
         subjects: &Subjects,
         wanted: impl Fn(usize) -> bool,
     ) -> Vec<WindowDeviation> {
-        let mut windows = Vec::new();
-        for (key, row) in self.rows.iter().enumerate().filter(|(key, _)| wanted(*key)) {
-            let facts = &subjects.keys[key];
-            for (n, cell) in self.cells[row.at..row.at + row.count].iter().enumerate() {
-                let window_id = WindowId(row.first.0 + n as u64);
-                let quantity = facts.max_quantity(window_id);
-                windows.push(WindowDeviation {
-                    begins: facts.window.start(window_id),
-                    over_pct: percent(cell.admitted.saturating_sub(quantity), quantity),
-                    under_pct: percent(cell.central.saturating_sub(cell.admitted), cell.central),
-                });
+        let keys = (0..self.rows.len()).filter(|key| wanted(*key));
+        keys.flat_map(|key| self.deviations(key, &subjects.keys[key])).collect()
+    }
+
+    /// The measured windows of one key.
+    fn deviations(&self, key: usize, facts: &CountedKey) -> impl Iterator<Item = WindowDeviation> {
+        let row = self.rows[key];
+        let cells = &self.cells[row.at..row.at + row.count];
+        let admitted: u64 = cells.iter().map(|cell| cell.admitted).sum();
+        let central: u64 = cells.iter().map(|cell| cell.central).sum();
+        let peak = cells.iter().map(|cell| cell.peak).max().unwrap_or(0);
+        cells.iter().zip(row.first.0..).map(move |(cell, window_id)| {
+            let begins = facts.quantity_window().start(WindowId(window_id));
+            let meter = facts.meter(begins);
+            let quantity = meter
+                .map_or_else(|| facts.max_quantity(WindowId(window_id)), |meter| meter.quantity);
+            let over =
+                if meter.is_some() { cell.peak } else { cell.admitted.saturating_sub(quantity) };
+            let over_pct = percent(over, quantity);
+            let under_pct = percent(cell.central.saturating_sub(cell.admitted), cell.central);
+            let is_bucket = meter.is_some_and(|meter| meter.kind == MeterKind::Bucket);
+            let too_fast =
+                percent(admitted.saturating_sub(central).min(peak), quantity) / cells.len() as f64;
+            WindowDeviation {
+                begins,
+                over_pct,
+                under_pct,
+                mean_over_pct: if is_bucket { too_fast } else { over_pct },
+                mean_under_pct: meter
+                    .map_or(under_pct, |_| percent(central.saturating_sub(admitted), central)),
+                needless_pct: percent(cell.needless, quantity),
             }
-        }
-        windows
+        })
     }
 
     /// The accuracy of the keys that `wanted` selects.
     pub fn accuracy(&self, subjects: &Subjects, wanted: impl Fn(usize) -> bool) -> Accuracy {
         let mut accuracy = Accuracy::default();
         for (key, row) in self.rows.iter().enumerate().filter(|(key, _)| wanted(*key)) {
-            for (n, cell) in self.cells[row.at..row.at + row.count].iter().enumerate() {
-                let quantity = subjects.keys[key].max_quantity(WindowId(row.first.0 + n as u64));
-                let over = cell.admitted.saturating_sub(quantity);
-                let under = cell.central.saturating_sub(cell.admitted);
-                accuracy.over.add(percent(over, quantity));
-                accuracy.under.add(percent(under, cell.central));
-                accuracy.needless.add(percent(cell.needless, quantity));
+            for window in self.deviations(key, &subjects.keys[key]) {
+                accuracy.over.add(window.over_pct, window.mean_over_pct);
+                accuracy.under.add(window.under_pct, window.mean_under_pct);
+                accuracy.needless.add(window.needless_pct, window.needless_pct);
                 accuracy.windows += 1;
                 accuracy.cut_off += u64::from(row.cut_off);
             }
@@ -248,7 +353,7 @@ impl AdmissionLedger {
 }
 
 /// One measured window of one key.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct WindowDeviation {
     /// When it begins, by true cluster time.
     pub begins: ClusterTime,
@@ -256,12 +361,24 @@ pub struct WindowDeviation {
     pub over_pct: f64,
     /// Not admitted although the central limiter admitted it, in percent of that.
     pub under_pct: f64,
+    /// Its part in the mean of `over_pct`. For a bucket, that is by how much the rate of the whole run was too high.
+    pub mean_over_pct: f64,
+    /// Its part in the mean of `under_pct`. A meter may admit in one window what it has saved in another, so there it
+    /// is the shortfall of the whole run.
+    pub mean_under_pct: f64,
+    /// Refused although there was room, in percent of the quantity.
+    pub needless_pct: f64,
+}
+
+/// The window of the ledger for a charge that a node has counted in `label`.
+pub fn window_of(facts: &CountedKey, now: ClusterTime, label: WindowId) -> WindowId {
+    if facts.renews() { facts.quantity_window().id_at(now) } else { label }
 }
 
 impl Deviation {
     /// Adds one window; the mean is a sum until it is divided.
-    fn add(&mut self, percent: f64) {
-        self.mean_pct += percent;
+    fn add(&mut self, percent: f64, in_mean: f64) {
+        self.mean_pct += in_mean;
         self.worst_pct = self.worst_pct.max(percent);
     }
 }

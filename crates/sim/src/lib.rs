@@ -17,6 +17,7 @@ pub mod frames;
 pub mod guard;
 pub mod ledger;
 mod lock_order;
+pub mod meter;
 pub mod network;
 pub mod node;
 pub mod pool;
@@ -36,12 +37,27 @@ pub mod trace;
 pub mod workload;
 
 use ledger::TooManyWindowsError;
+use queue::SimTime;
 use report::RunReport;
 use scenario::Scenario;
 use simulation::Simulation;
 
 /// Runs a scenario with a seed.
 pub fn run(scenario: &Scenario, seed: u64) -> Result<RunReport, TooManyWindowsError> {
-    let mut finished = Simulation::new(scenario, seed)?.run();
+    run_with_progress(scenario, seed, || ())
+}
+
+/// Runs a scenario with a seed, and calls `step` after each hundredth of its time.
+pub fn run_with_progress(
+    scenario: &Scenario,
+    seed: u64,
+    mut step: impl FnMut(),
+) -> Result<RunReport, TooManyWindowsError> {
+    let mut simulation = Simulation::new(scenario, seed)?;
+    for percent in 1..=100 {
+        simulation.run_until(SimTime(scenario.schedule.end.0 / 100 * percent));
+        step();
+    }
+    let mut finished = simulation.run();
     Ok(RunReport::new(scenario, seed, &mut finished))
 }

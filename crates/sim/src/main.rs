@@ -22,6 +22,10 @@ use tidegate_sim::{
     targets::{self, MissedTarget},
 };
 
+/// A run with many callers mostly waits for memory, and this allocator uses huge pages.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Simulates rate limits in several regions, with traffic and faults.
 #[derive(Debug, Parser)]
 #[command(name = "tidegate-sim", version, about)]
@@ -74,6 +78,9 @@ struct Compare {
     /// The seed of all random numbers, instead of the file's own.
     #[arg(long)]
     seed: Option<u64>,
+    /// How many variants run at a time. Default: one for each core.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    jobs: Option<u16>,
     #[command(flatten)]
     out: Out,
 }
@@ -166,7 +173,15 @@ fn simulate(arguments: &Run) -> Result<u8, String> {
 
 fn compare_variants(arguments: &Compare) -> Result<u8, String> {
     let variants = Variants::load(&arguments.scenario).map_err(|error| error.to_string())?;
-    let comparison = compare(&variants, arguments.seed.unwrap_or(variants.seed))
+    let watched = io::stderr().is_terminal();
+    let progress = |percent: usize| {
+        if watched || percent.is_multiple_of(25) {
+            let end = if watched && percent < 100 { '\r' } else { '\n' };
+            print_error(&format!("{percent} % of {} variants{end}", variants.all.len()));
+        }
+    };
+    let seed = arguments.seed.unwrap_or(variants.seed);
+    let comparison = compare(&variants, seed, threads(arguments.jobs), progress)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
     hand_out(&arguments.out, &comparison.to_string(), &comparison.to_json())?;
     Ok(if comparison.holds() { HOLDS } else { VIOLATED })

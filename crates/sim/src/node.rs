@@ -22,6 +22,10 @@ use crate::{
 const SYNC_MAX: Micros = Micros::from_secs(2);
 /// The number of attributes that most requests do not exceed.
 const FEW: usize = 4;
+/// Anti-entropy reads a whole shard at a time, and each frame looks at every shard. So their number follows the callers,
+/// up to that of a server.
+const CALLERS_PER_SHARD: u64 = 625;
+const SHARDS_MAX: u64 = 64;
 /// How often a node checks whether an unreachable store is back.
 const LOOK_EVERY: Micros = Micros::from_millis(100);
 /// The least time between two wake-ups of a node, as of a real one's timer.
@@ -89,11 +93,12 @@ impl SimNode {
     ) -> Session {
         let session = Session { id: self.id.clone(), boot: Boot(clocks.wall.0 / 1_000) };
         let Scenario { gossip, reclaim_after, store, topology, .. } = scenario;
+        let callers: u64 = scenario.loads.iter().map(|load| load.callers.count()).sum();
         let settings = EngineSettings {
             gossip: *gossip,
             reclaim_after: *reclaim_after,
             call_max: Some(store.timeout),
-            shards: 1,
+            shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(SHARDS_MAX) as usize,
             regions: scenario
                 .faults
                 .regions(now)
@@ -104,7 +109,7 @@ impl SimNode {
         };
         let random = Box::new(RandomStream::new(seed, "engine", number as u64).into_rng());
         let engine = Engine::new(settings, mono_at(number, Micros::ZERO), clocks.wall, random)
-            .expect("one shard, and one bucket");
+            .expect("shards and buckets are powers of two");
         let life = NodeLife {
             number,
             session: session.clone(),

@@ -7,7 +7,7 @@ use tidegate_core::breaker::TripReason;
 
 use crate::{
     checker::Violations,
-    ledger::{Accuracy, Deviation},
+    ledger::{Accuracy, AnswerLatency, Deviation},
     scenario::Scenario,
     simulation::{RegionCount, RunResult},
     table::{percent, table},
@@ -66,6 +66,8 @@ pub struct RunReport {
     pub needless: Deviation,
     /// The difference between regions in the share of requests that they admitted, in percentage points.
     pub fairness_points: f64,
+    /// How long requests took until their last answer.
+    pub latency: AnswerLatency,
     /// By name.
     pub regions: BTreeMap<String, RegionReport>,
     /// How often circuit breakers of stores opened, by cause.
@@ -94,6 +96,9 @@ pub struct RunReport {
     /// Accuracy of each limit, in the order in which loads meet them.
     #[serde(skip)]
     pub limits: Vec<(String, Accuracy)>,
+    /// How many keys were followed through every frame, if not all.
+    #[serde(skip)]
+    pub followed: Option<usize>,
     /// Names in the scenario's order.
     #[serde(skip)]
     pub order: Vec<String>,
@@ -141,6 +146,9 @@ impl RunReport {
             under: all.under,
             needless: all.needless,
             fairness_points: finished.ledger.spread(),
+            latency: finished.ledger.latency(),
+            followed: Some(finished.panel.book().facts.followed)
+                .filter(|followed| *followed < keys.len()),
             regions: regions.collect(),
             breaker_opened: TripReason::ALL
                 .map(TripReason::name)
@@ -246,6 +254,19 @@ impl fmt::Display for RunReport {
         writeln!(f, "After the load every node {convergence}.")?;
         if let Some(ms) = self.normal_ms {
             writeln!(f, "After the last fault everything worked again within {ms:.0} ms.")?;
+        }
+        let AnswerLatency { p50_ms, p99_ms, max_ms } = self.latency;
+        if max_ms > 0.0 {
+            writeln!(
+                f,
+                "The last answer to a request came after {p50_ms:.1} ms (median), {p99_ms:.1} ms (p99), {max_ms:.1} ms at most."
+            )?;
+        }
+        if let Some(followed) = self.followed {
+            writeln!(
+                f,
+                "This run is large, so only its first {followed} keys were followed through every step and frame."
+            )?;
         }
         if self.refunded > 0 {
             writeln!(f, "Refunded: {} units.", self.refunded)?;

@@ -166,6 +166,14 @@ impl SimStore {
         self.table.epoch()
     }
 
+    /// The epoch of a server.
+    pub fn epoch_of(&self, server: ServerChoice) -> StoreEpoch {
+        match (&self.replaced, server) {
+            (Some((replaced, _)), ServerChoice::Replaced) => replaced.epoch(),
+            _ => self.epoch(),
+        }
+    }
+
     /// Restores what was saved for this loss, or loses everything; and begins a new epoch. With `lingers`, the old
     /// server goes on beside it until that instant; one that did so already ends.
     pub fn lose_memory(&mut self, loss: Option<usize>, now: StoreTime, lingers: Option<SimTime>) {

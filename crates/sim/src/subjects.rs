@@ -7,11 +7,14 @@ use std::collections::BTreeMap;
 
 use tidegate_core::{
     ids::{Key, Secret},
-    policy::{Consistency, OnStoreFailure, PolicySet, Scope},
+    policy::{Consistency, Limit, OnStoreFailure, PolicySet, Scope},
     time::{ClusterTime, Micros, Window, WindowId},
 };
 
-use crate::scenario::{Reload, RunSchedule, ScenarioLoad};
+use crate::{
+    meter::{MeterKind, MeterSpec},
+    scenario::{Reload, RunSchedule, ScenarioLoad},
+};
 
 /// How long nodes whose clocks agree may be in different windows.
 const CLOCKS_APART: Micros = Micros::from_secs(1);
@@ -32,8 +35,10 @@ pub struct CountedKey {
     pub quantity: u64,
     /// Later quantities: when the first node has it, when all have, and how much.
     pub later: Vec<(ClusterTime, ClusterTime, u64)>,
-    /// How long a window is.
+    /// The windows that its counts belong to: terms, where rights renew.
     pub window: Window,
+    /// Its meter by the first policies, and by each of the `later` ones. Empty for fixed windows.
+    pub meters: Vec<MeterSpec>,
     /// The region whose use counts; `None`: all regions together.
     pub region: Option<usize>,
     /// The limit's mode.
@@ -48,6 +53,36 @@ impl CountedKey {
     /// Whether the limit is under rights: a region admits no more than its rights and an overdraft.
     pub const fn has_rights(&self) -> bool {
         matches!(self.consistency, Consistency::Bounded { .. } | Consistency::Strict)
+    }
+
+    /// Whether it is under rights that renew.
+    pub const fn renews(&self) -> bool {
+        self.has_rights() && !self.is_fixed()
+    }
+
+    /// Whether it has fixed windows.
+    pub const fn is_fixed(&self) -> bool {
+        self.meters.is_empty()
+    }
+
+    /// Whether nodes have counts of it. A concurrency limit has none.
+    pub fn has_counts(&self) -> bool {
+        self.meters.first().is_none_or(|meter| meter.kind != MeterKind::Places)
+    }
+
+    /// Its meter at a time.
+    pub fn meter(&self, now: ClusterTime) -> Option<&MeterSpec> {
+        self.meters.get(self.later.partition_point(|(first, ..)| *first <= now))
+    }
+
+    /// Its meter, if that never changes.
+    pub fn steady_meter(&self) -> Option<MeterSpec> {
+        self.meters.first().copied().filter(|first| self.meters.iter().all(|meter| meter == first))
+    }
+
+    /// The windows that its quantity is for.
+    pub fn quantity_window(&self) -> Window {
+        self.meters.first().map_or(self.window, |meter| meter.window)
     }
 
     /// The quantities that some node may apply in a window, with clocks that may be off.
@@ -154,28 +189,29 @@ impl Subjects {
         for reload in reloads {
             let (first, all) = (reload.at, reload.at + reload.over);
             let [first, all] = [first, all].map(|at| schedule.cluster_time(at));
-            let quantities = self.quantities(&reload.policies);
+            let limits = self.limits(&reload.policies);
             for facts in &mut self.keys {
-                let quantity = quantities.get(&facts.key);
-                facts.later.extend(quantity.map(|quantity| (first, all, *quantity)));
+                let Some(limit) = limits.get(&facts.key) else { continue };
+                facts.later.push((first, all, limit.quantity));
+                facts.meters.extend(MeterSpec::of(limit));
             }
         }
     }
 
-    /// The quantity of each key by other policies.
-    fn quantities(&self, policies: &PolicySet) -> BTreeMap<Key, u64> {
-        let mut quantities = BTreeMap::new();
+    /// The limit of each key by other policies.
+    fn limits(&self, policies: &PolicySet) -> BTreeMap<Key, Limit> {
+        let mut limits = BTreeMap::new();
         for subject in &self.all {
             let attributes = subject.attributes.iter().map(|(n, v)| (n.as_str(), v.as_str()));
             let attributes: Vec<_> = attributes.collect();
             for policy in policies.matching(&attributes) {
                 let caller = policy.caller(&SECRET, &attributes);
                 for limit in policy.limits_for(&attributes).map(|place| policy.limit(place)) {
-                    quantities.insert(Key { caller, limit: limit.id }, limit.quantity);
+                    limits.insert(Key { caller, limit: limit.id }, limit.clone());
                 }
             }
         }
-        quantities
+        limits
     }
 
     fn meet(&mut self, policies: &PolicySet, attributes: &[(String, String)]) -> Vec<SubjectLimit> {
@@ -198,7 +234,8 @@ impl Subjects {
                         caller: shown.clone(),
                         quantity: limit.quantity,
                         later: Vec::new(),
-                        window: limit.window,
+                        window: limit.term(),
+                        meters: MeterSpec::of(limit).into_iter().collect(),
                         region,
                         consistency: limit.consistency,
                         enforced: !policy.shadow,

@@ -53,7 +53,7 @@ fn parse(variants: &str) -> Result<Variants, ScenarioError> {
 #[track_caller]
 fn result(variants: &str) -> VariantComparison {
     let variants = parse(variants).unwrap_or_else(|error| panic!("{error}"));
-    compare(&variants, 7).expect("little to measure")
+    compare(&variants, 7, 2, |_| ()).expect("little to measure")
 }
 
 const TWO: &str =
@@ -77,7 +77,7 @@ fn all_variants_see_the_same_requests() {
     assert!(first.len() > 1_000);
     assert!(variants.all.iter().all(|variant| requests(&variant.scenario) == first));
 
-    let comparison = compare(&variants, 7).expect("little");
+    let comparison = compare(&variants, 7, 2, |_| ()).expect("little");
     let report = |n: usize| &comparison.variants[n].report;
     for n in 1..4 {
         assert_eq!(report(n).offered, report(0).offered);

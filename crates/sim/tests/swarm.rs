@@ -54,3 +54,14 @@ fn fifty_worlds_of_rights_hold() {
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
     assert!(result.worlds.values().all(|n| *n > 5), "{result}");
 }
+
+#[test]
+fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
+    let path =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/swarm-meters.toml");
+    let swarm = ScenarioSource::load(&path).unwrap_or_else(|error| panic!("{error}"));
+    let replay =
+        |seed| format!("tidegate-sim run config/scenarios/swarm-meters.toml --seed {seed}");
+    let result = explore(&swarm, 0..50, 1, &replay, |_, _| {});
+    assert!(result.holds() && result.without_store > 50, "{result}");
+}

@@ -4,11 +4,10 @@
 //! the limits' quantities, in windows of several lengths. Faults are chosen by a seed. Regions are cut off, slowed and
 //! lose datagrams. Redis servers are killed, wiped, paused and set back. Nodes are killed by SIGKILL, also right after
 //! the store of their region was wiped. No requests are paused before. The admissions are added up by the window that
-//! each answer names.
+//! each answer names. Those of buckets and sliding windows are replayed in one central meter.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
     time::Duration,
 };
 
@@ -21,14 +20,18 @@ use crate::{
     dev::{ClusterBuilder, DevCluster},
     ensure, eventually,
     node::NodeClient,
-    open_loop::{Flow, LoadResults, OpenLoopLoad},
+    open_loop::{LoadResults, OpenLoopLoad},
     region::nodes_in,
+    replay::GlobalPolicy,
 };
 
 /// The time between two faults, in ms. A store that has lost its memory is closed for a while, and not all may be.
 const CALM: (u64, u64) = (500, 6_000);
 /// Windows, in seconds.
 const WINDOWS: [u64; 4] = [1, 10, 60, 90];
+/// Other algorithms, and their windows in seconds.
+const METERS: [(&str, u64); 4] =
+    [("token-bucket", 1), ("leaky-bucket", 5), ("sliding-window", 1), ("sliding-window", 5)];
 /// Exceeded windows that are listed, at most.
 const OVER_SHOWN: usize = 10;
 /// The load, in multiples of the limits' quantities.
@@ -72,6 +75,7 @@ pub struct StrictReport {
     /// The failed conditions. Empty if there are none.
     pub broken: Vec<String>,
     limits: BTreeMap<String, LimitSummary>,
+    meters: BTreeMap<String, MeterSummary>,
     faults: BTreeMap<&'static str, u64>,
     answered: u64,
     degraded: u64,
@@ -87,28 +91,27 @@ pub struct StrictReport {
     panics: u64,
 }
 
-fn policies(per_second: u64) -> String {
-    let mut text = String::new();
-    for window in WINDOWS {
-        let quantity = window * per_second;
-        write!(
-            text,
-            r#"
-[[policy]]
-name = "w{window}"
-match = {{ route = "/{window}" }}
-key = ["api_key"]
-[[policy.limit]]
-name = "strict"
-quantity = {quantity}
-window = "{window}s"
-scope = "global"
-consistency = "strict"
-"#
-        )
-        .expect("writing to a string cannot fail");
+/// The admissions of a bucket or sliding window.
+#[derive(Debug, Serialize)]
+struct MeterSummary {
+    offered: usize,
+    admitted: usize,
+    /// What one central limiter without faults admits.
+    central: u64,
+    /// Admissions that it could not have made.
+    over_admitted: usize,
+}
+
+impl MeterSummary {
+    fn new(policy: &GlobalPolicy, results: &LoadResults) -> Self {
+        let answers = results.answers.get(&policy.route).map_or(&[][..], Vec::as_slice);
+        Self {
+            offered: answers.len(),
+            admitted: answers.iter().filter(|answer| answer.allowed).count(),
+            central: policy.central(answers),
+            over_admitted: policy.over_admissions(answers).len(),
+        }
     }
-    text
 }
 
 impl StrictSoak {
@@ -118,14 +121,17 @@ impl StrictSoak {
     ///
     /// If the cluster does not start or recover in time. The logs of all processes are then shown.
     pub async fn run(self) -> StrictReport {
-        let dev = ClusterBuilder::new(&REGIONS, &policies(self.per_second)).redis(2);
+        let policy = |(algorithm, seconds)| {
+            GlobalPolicy::new(algorithm, "strict", seconds * self.per_second, seconds)
+        };
+        let (windows, meters) =
+            (WINDOWS.map(|seconds| policy(("fixed-window", seconds))), METERS.map(policy));
+        let all = || windows.iter().chain(&meters);
+        let file: String = all().map(|policy| &*policy.text).collect();
+        let dev = ClusterBuilder::new(&REGIONS, &file).redis(2);
         let mut cluster = dev.with(&["--restart", "--wan", "typical"]).start().await;
         let nodes: Vec<NodeClient> = cluster.nodes().cloned().collect();
-        let flows = WINDOWS.map(|window| Flow {
-            route: format!("/{window}"),
-            api_key: "k".into(),
-            per_second: MULTIPLE * self.per_second as f64,
-        });
+        let flows: Vec<_> = all().map(|policy| policy.flow("k", MULTIPLE)).collect();
         let load = OpenLoopLoad::start(&nodes, &flows, self.seed);
 
         let begun = Instant::now();
@@ -151,8 +157,12 @@ impl StrictSoak {
             seconds: begun.elapsed().as_secs_f64(),
             broken: Vec::new(),
             limits: limits(&results),
+            meters: meters
+                .iter()
+                .map(|policy| (policy.route.clone(), MeterSummary::new(policy, &results)))
+                .collect(),
             faults,
-            answered: results.windows.values().map(|sum| sum.offered).sum(),
+            answered: results.answers.values().map(|answers| answers.len() as u64).sum(),
             degraded: results.degraded.0,
             degraded_and_admitted: results.degraded.1,
             unreachable: results.unreachable,
@@ -191,6 +201,10 @@ impl StrictReport {
         for (route, limit) in &self.limits {
             must(limit.over.is_empty(), &format!("no window of {route} is over: {:?}", limit.over));
             must(limit.admitted > 0, &format!("some requests of {route} are admitted"));
+        }
+        for (route, meter) in &self.meters {
+            must(meter.over_admitted == 0, &format!("{route} is never over"));
+            must(meter.admitted > 0, &format!("some requests of {route} are admitted"));
         }
         must(self.limits.len() == WINDOWS.len(), "every limit got requests");
         must(self.degraded_and_admitted == 0, "nothing is admitted without a store");

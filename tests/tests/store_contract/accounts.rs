@@ -5,7 +5,7 @@ use tidegate_core::{
     rights::{
         RegionShares, RegionTotals, RegionWeights, Regions, RightsAccount, Roster, RosterChange,
     },
-    store::{Access, RightsRequest, RightsState, RosterCall, RosterReply},
+    store::{Access, RenewalRequest, RightsRequest, RightsState, RosterCall, RosterReply},
     time::ClusterTime,
 };
 
@@ -86,6 +86,7 @@ impl StoreFixture {
             allowance: 0,
             window_start: ClusterTime(label * 10),
             account: RightsAccount::default(),
+            renewal: None,
         };
         Operation {
             basis: Basis::Rights(request.into()),
@@ -209,6 +210,29 @@ pub(super) async fn contract_of_rights(s: &StoreFixture) {
     assert!(admitted(&apply(current).await));
 }
 
+/// Continues [`contract_of_rights`], with a bucket that drains a share of 10 in a term of 10 µs.
+pub(super) async fn contract_of_renewal(s: &StoreFixture) {
+    let epoch = s.epoch().await;
+    let passes = async |at: u64, work| {
+        let operation = changed(Operation { work, ..s.spend(21, at / 10, 1, epoch) }, |request| {
+            let (rule, at) = (Renewal::Bucket(Micros(10)), ClusterTime(at));
+            request.config = ConfigEpoch(1);
+            request.renewal = Some(RenewalRequest { rule, term: Micros(10), at, kept: 0 });
+        });
+        admitted(&s.outcome(vec![operation]).await)
+    };
+    let has_exactly = async |at, cost| {
+        !passes(at, Work::Charge { cost: cost + 1, hold: None }).await
+            && passes(at, Work::Charge { cost, hold: None }).await
+    };
+    assert!(has_exactly(2_000, 10).await && has_exactly(2_001, 1).await);
+    // Only the five free units are given, and half of the rate with them.
+    assert!(passes(2_006, Work::Transfer { to: THERE, total: 9 }).await);
+    assert!(has_exactly(2_008, 1).await);
+    // They return as used when the term ends.
+    assert!(has_exactly(2_010, 1).await && has_exactly(2_013, 3).await);
+}
+
 /// Random transfers between few regions.
 fn random_row(random: &mut Xoshiro256PlusPlus) -> RegionTotals {
     let pairs = (0..random.random_range(0..3))
@@ -221,6 +245,7 @@ pub(super) fn random_request(
     random: &mut Xoshiro256PlusPlus,
     label: u64,
     epoch: StoreEpoch,
+    rule: Option<Renewal>,
 ) -> RightsRequest {
     RightsRequest {
         session: if random.random_bool(0.8) { FIRST } else { SECOND },
@@ -232,6 +257,12 @@ pub(super) fn random_request(
         allowance: random.random_range(0..3),
         window_start: ClusterTime(label * 10),
         account: RightsAccount { given: random_row(random), received: random_row(random) },
+        renewal: rule.map(|rule| RenewalRequest {
+            rule,
+            term: Micros(10),
+            at: ClusterTime(label * 10 + random.random_range(0..=10)),
+            kept: random.random_range(0..8_u64).saturating_sub(5),
+        }),
     }
 }
 

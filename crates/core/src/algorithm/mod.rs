@@ -16,9 +16,11 @@ use crate::{
 };
 
 pub use bucket::{Bucket, Level};
+pub use renewal::{Renewal, RenewalMark};
 pub use sliding_log::SlidingLog;
 
 pub(crate) mod bucket;
+pub(crate) mod renewal;
 pub(crate) mod sliding_log;
 pub(crate) mod sliding_window;
 
@@ -67,6 +69,8 @@ pub enum MeterState {
     Level(Level),
     /// Times and amounts of usage.
     Log(SlidingLog),
+    /// How far the use of rights has been renewed. The counts have the level.
+    Renewal(RenewalMark),
 }
 
 impl Rule {
@@ -149,7 +153,7 @@ impl Meter {
     /// Heap bytes that it owns.
     pub(crate) fn memory_bytes(&self) -> usize {
         match &self.held {
-            MeterState::Level(_) => 0,
+            MeterState::Level(_) | MeterState::Renewal(_) => 0,
             MeterState::Log(log) => log.memory_bytes(),
         }
     }
@@ -190,7 +194,7 @@ impl<'a> MeterReading<'a> {
         match self.held.as_deref_mut() {
             Some(MeterState::Level(level)) => level.units = 0,
             Some(MeterState::Log(log)) => *log = SlidingLog::default(),
-            None => {}
+            Some(MeterState::Renewal(_)) | None => {}
         }
     }
 

@@ -74,7 +74,7 @@ pub struct LimitVerdict {
     pub is_anonymous: bool,
     /// What the request costs.
     pub cost: u64,
-    /// The window that the request counts in.
+    /// The window that the request counts in, or its [term](Limit::term).
     pub label: WindowId,
     /// Whether this limit had room. A shadow limit without room does not refuse the request.
     pub allowed: bool,

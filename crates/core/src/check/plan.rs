@@ -198,7 +198,7 @@ impl PlannedLimit {
 
     pub(crate) fn shape(&self) -> LimitShape {
         let limit = self.limit();
-        LimitShape { limit: limit.id, window: limit.window, scope: limit.scope }
+        LimitShape { limit: limit.id, window: limit.term(), scope: limit.scope }
     }
 
     /// Sets the known usage of its window.
@@ -229,7 +229,7 @@ impl PlannedLimit {
         until: StoreTime,
     ) -> Operation {
         let limit = self.limit();
-        let bounds = WindowValidity::of(limit.window, self.label, clock).of_limit(limit);
+        let bounds = WindowValidity::of(limit.term(), self.label, clock).of_limit(limit);
         let rights = self.rights.clone().filter(|_| !self.suspended);
         let basis = rights.map_or_else(|| bounds.basis(limit, self.before), Basis::Rights);
         let work = match purpose {
@@ -256,7 +256,7 @@ impl PlannedLimit {
         let limit = self.limit();
         let in_region = weighed.map_or(counts.net(), |weighed| weighed.used);
         let used = in_region.saturating_add(self.others);
-        let window_ends = limit.window.end(self.label).since(now);
+        let window_ends = limit.term().end(self.label).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = weighed.filter(|_| !by_window).map_or(window_ends, |w| w.reset);
         let retry_after = match weighed {

@@ -24,7 +24,7 @@ const KEPT: Micros = Micros::from_secs(60);
 pub(crate) struct KnownAccount {
     pub(crate) key: Key,
     pub(crate) label: WindowId,
-    /// When the window ends.
+    /// When its use no longer counts.
     ends: ClusterTime,
     pub(crate) counts: Counts,
     /// Transfers, which few keys have.
@@ -42,10 +42,14 @@ impl KnownAccount {
         self.transferred().unwrap_or_default()
     }
 
+    /// Units that the region holds, with its own part `base`.
+    pub(crate) fn held(&self, base: u64) -> u64 {
+        self.account.as_deref().map_or(base, |account| account.held(base))
+    }
+
     /// Units that the region holds and has not used, with its own part `base`.
     pub(crate) fn left(&self, base: u64) -> u64 {
-        let held = self.account.as_deref().map_or(base, |account| account.held(base));
-        held.saturating_sub(self.counts.net())
+        self.held(base).saturating_sub(self.counts.net())
     }
 }
 
@@ -55,6 +59,8 @@ pub(crate) struct Accounts {
     slab: Slab<KnownAccount>,
     index: Index,
     accounts_max: usize,
+    /// How many accounts have transfers.
+    with_transfers: usize,
     /// Where the next sweep begins.
     hand: u32,
 }
@@ -66,7 +72,7 @@ fn hash(key: &Key, label: WindowId) -> u32 {
 impl Accounts {
     /// An empty table.
     pub(crate) const fn new(accounts_max: usize) -> Self {
-        Self { slab: Slab::new(), index: Index::new(), accounts_max, hand: 0 }
+        Self { slab: Slab::new(), index: Index::new(), accounts_max, with_transfers: 0, hand: 0 }
     }
 
     /// Bytes held.
@@ -88,6 +94,11 @@ impl Accounts {
     /// The account of a key in a window.
     pub(crate) fn get(&self, key: &Key, label: WindowId) -> Option<&KnownAccount> {
         self.slab.get(self.find(key, label)?)
+    }
+
+    /// The transfers of a key in a window; `None` without any.
+    pub(crate) fn transfers(&self, key: &Key, label: WindowId) -> Option<RightsAccount> {
+        (self.with_transfers > 0).then(|| self.get(key, label)?.transferred())?
     }
 
     /// All accounts.
@@ -117,7 +128,15 @@ impl Accounts {
         });
         let Some(known) = self.slab.get_mut(at) else { return false };
         known.counts = known.counts.max(counts);
+        self.with_transfers += usize::from(!account.is_empty() && known.account.is_none());
         !account.is_empty() && known.account.get_or_insert_default().merge(account)
+    }
+
+    /// Keeps an account of rights that renew for one more term, into which its use is carried.
+    pub(crate) fn keep_for_next_term(&mut self, key: &Key, (term, label): (Window, WindowId)) {
+        if let Some(known) = self.find(key, label).and_then(|at| self.slab.get_mut(at)) {
+            known.ends = term.end(label.next());
+        }
     }
 
     /// Appends the accounts of wanted callers to `out`, from place `from` on. Stops when `out` has `full` entries or
@@ -139,14 +158,15 @@ impl Accounts {
         (at < end).then_some(at)
     }
 
-    /// Removes accounts of ended windows, looking at `budget` places.
-    pub(crate) fn sweep(&mut self, now: ClusterTime, budget: u32) {
+    /// Removes accounts of ended windows from the next part of the table.
+    pub(crate) fn sweep(&mut self, now: ClusterTime) {
         let places = self.slab.places();
-        for _ in 0..budget.min(places) {
+        for _ in 0..self.slab.sweep_length() {
             let at = self.hand % places;
             self.hand = (at + 1) % places;
             let is_over = self.slab.get(at).is_some_and(|known| known.ends + KEPT <= now);
             if is_over && let Some(known) = self.slab.remove(at) {
+                self.with_transfers -= usize::from(known.account.is_some());
                 self.index.remove(hash(&known.key, known.label), at);
             }
         }
@@ -178,9 +198,9 @@ mod tests {
         assert!(accounts.has_room(&key, WindowId(7)) && !accounts.has_room(&key, WindowId(8)));
 
         let end = window.end(WindowId(7));
-        accounts.sweep(end, 64);
+        accounts.sweep(end);
         assert!(accounts.get(&key, WindowId(7)).is_some(), "an answer may still come");
-        accounts.sweep(end + KEPT, 64);
+        accounts.sweep(end + KEPT);
         assert!(accounts.get(&key, WindowId(7)).is_none() && accounts.slab.len() == 0);
     }
 }

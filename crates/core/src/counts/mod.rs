@@ -9,6 +9,8 @@ pub use audit::OverAdmission;
 pub(crate) use digest::{DigestScope, Tick};
 pub(crate) use exposure::RegionAges;
 pub(crate) use fallback::FallbackRequest;
+pub(crate) use levels::RegionLevel;
+pub(crate) use mirror::{BucketSize, CountSource};
 pub(crate) use shard::{
     Cursor, InitialSyncFilter, KnownUsage, LimitShape, LiveUsage, OwnUsage, Shard, TallyEntry,
 };
@@ -20,7 +22,9 @@ mod cells;
 mod digest;
 mod exposure;
 mod fallback;
+mod levels;
 mod log;
+mod mirror;
 mod quantities;
 mod shard;
 mod tally;

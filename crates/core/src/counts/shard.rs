@@ -8,7 +8,9 @@ use super::{
     cells::{Cells, CountCell, SessionSlot},
     digest::Tick,
     fallback::FallbackShares,
+    levels::RegionLevels,
     log::{ChangeLog, Item},
+    mirror::BucketMirror,
     tally::Tally,
 };
 use crate::{
@@ -16,6 +18,7 @@ use crate::{
     forecast::{DemandNote, DemandReport, HotKeys},
     ids::{Caller, Key, LimitId, RegionIndex, RegionNumber, SessionIndex},
     index::Index,
+    key_table::KeyTable,
     memory,
     partition::mix,
     policy::Scope,
@@ -180,6 +183,10 @@ pub(crate) struct Shard {
     pub(crate) hot_keys: HotKeys,
     /// The region's rights accounts.
     pub(crate) accounts: Accounts,
+    /// Copies of `plain` and `eventual` global buckets.
+    pub(crate) mirrors: KeyTable<BucketMirror>,
+    /// The regions' levels of keys whose rights renew.
+    pub(crate) levels: KeyTable<RegionLevels>,
     /// Shares of limits while the store is unavailable.
     pub(crate) degraded: FallbackShares,
 }
@@ -206,6 +213,8 @@ impl Shard {
             slots: 0,
             hot_keys: HotKeys::new(cells_max.div_ceil(CELLS_PER_HOT_KEY)),
             accounts: Accounts::new(cells_max),
+            mirrors: KeyTable::new(cells_max),
+            levels: KeyTable::new(cells_max),
             degraded: FallbackShares::new(cells_max),
         }
     }
@@ -230,6 +239,8 @@ impl Shard {
             + self.closing_bytes()
             + self.hot_keys.memory_bytes()
             + self.accounts.memory_bytes()
+            + self.mirrors.memory_bytes(|_| 0)
+            + self.levels.memory_bytes(RegionLevels::memory_bytes)
             + self.degraded.memory_bytes()
     }
 

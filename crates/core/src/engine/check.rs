@@ -13,12 +13,12 @@ use crate::{
         Reason, RegionUse,
         plan::{self, PlannedLimit},
     },
-    counts::{KnownUsage, OwnUsage, Shard, Tally, Tick},
+    counts::{CountSource, KnownUsage, OwnUsage, Shard, Tally, Tick},
     forecast::{Ceiling, ForecastQuery, GossipUrgency, RequestResult},
     guard::{Guard, GuardFamily},
     ids::{Key, RegionIndex, RegionNumber, Secret},
     invariants::Invariant,
-    policy::{Algorithm, Limit, PolicySet, Scope},
+    policy::{Algorithm, GlobalMeter, Limit, PolicySet, Scope},
     replication::RegionFreshness,
     store::{
         Access, CallerBucket, Counts, HoldTerms, Idempotency, OperationReply, StoreCommand,
@@ -160,12 +160,15 @@ impl<G: GuardFamily> Engine<G> {
                 if again && let Some(forecast) = shard.hot_keys.touch(&plan.key, now) {
                     forecast.release(plan.label, plan.ceiling);
                 }
-                plan.label = plan.limit().window.id_at(cluster);
+                plan.label = plan.limit().term().id_at(cluster);
                 let known = shard.known(plan.key, plan.label);
                 plan.set_known(&known);
                 if plan.limit().algorithm != Algorithm::FixedWindow {
                     let before = shard.known(plan.key, plan.label.previous());
                     plan.before = plan::floor(&plan.policy, plan.limit(), &before).used;
+                    if plan.limit().meter.is_some() {
+                        self.plan_meter(shard, plan, (now, cluster));
+                    }
                 }
                 plan.suspended = suspended && plan.has_rights();
                 if let Some(sighted) = sighted.as_ref().filter(|_| plan.has_forecast()) {
@@ -173,7 +176,8 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 if let Some(shares) = shares.as_ref().filter(|_| plan.has_rights()) {
                     let (key, label) = (&plan.key, plan.label);
-                    let request = self.rights_request(shard, key, plan.limit(), label, shares);
+                    let request =
+                        self.rights_request(shard, key, plan.limit(), (label, cluster), shares);
                     plan.rights = Some(request.into());
                     // The store's record, as the newest answer showed it. It includes other sessions' use.
                     let known = shard.accounts.get(key, label);
@@ -181,7 +185,7 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 // Concurrency limits have no counter, only what is held at the moment.
                 if charges && !again && plan.limit().algorithm != Algorithm::Concurrency {
-                    plan.countable = shard.has_room(plan.key.caller, plan.shape(), plan.label)
+                    plan.countable &= shard.has_room(plan.key.caller, plan.shape(), plan.label)
                         && (plan.rights.is_none()
                             || shard.accounts.has_room(&plan.key, plan.label));
                 }
@@ -285,23 +289,35 @@ impl<G: GuardFamily> Engine<G> {
         sighted: &PeerSnapshot,
         again: bool,
     ) {
-        let Limit { window, quantity, consistency, .. } = *plan.limit();
+        let Limit { quantity, consistency, meter, .. } = *plan.limit();
+        let (window, capacity) = (plan.limit().term(), plan.limit().capacity());
         let (label, now) = (plan.label, sighted.now);
         let elapsed = sighted.cluster.since(window.start(label));
         let used = plan.others.saturating_add(known.own_region());
         let rights = plan.has_rights();
-        let kept =
-            if rights { 0 } else { self.kept_for_unmet_regions(shard, plan, label, sighted) };
+        let kept = if rights || meter.is_some() {
+            0
+        } else {
+            self.kept_for_unmet_regions(shard, plan, label, sighted)
+        };
         plan.ceiling = Ceiling::certain(plan.ceiling.net.saturating_sub(kept));
-        let worth_it = used >= FORECAST_USED_MIN.min(quantity / 4)
+        let worth_it = used >= FORECAST_USED_MIN.min(capacity / 4)
             && (rights || may_be_under_way(quantity, window));
-        if worth_it && shard.hot_keys.get(&plan.key).is_none() {
+        let is_busy = STALENESS_MAX.times(used) >= elapsed;
+        if worth_it
+            && shard.hot_keys.get(&plan.key).is_none()
+            && (is_busy || self.may_run_out(shard, plan, sighted))
+        {
             shard.watch(&plan.key, window, label, now, elapsed);
         }
         // Peers need the demand soon only where forecasts use it.
         let is_forecast = !rights || consistency.overdraft() > 0;
         let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
-        if !again && plan.cost <= quantity && !plan.suspended {
+        if meter.is_some() {
+            forecast.set_window(plan.limit().window);
+            forecast.note_quantity(quantity.max(capacity));
+        }
+        if !again && plan.cost <= capacity && !plan.suspended {
             let urgency = forecast.handle_request(now, label, plan.cost);
             if is_forecast {
                 self.pace.note_demand(now, self.settings.gossip, urgency);
@@ -309,6 +325,9 @@ impl<G: GuardFamily> Engine<G> {
         }
         if !is_forecast {
             return;
+        }
+        if meter.is_some() {
+            return self.forecast_meter(shard, plan, sighted);
         }
         let regions = 1 + sighted.regions.len();
         let question = ForecastQuery {
@@ -337,6 +356,17 @@ impl<G: GuardFamily> Engine<G> {
         self.pace.note_demand(now, self.settings.gossip, urgency);
     }
 
+    /// Whether a key has used so much that its limit, or its region's rights, may be reached. Most callers never get
+    /// there, and need no forecast.
+    fn may_run_out(&self, shard: &Shard, plan: &PlannedLimit, sighted: &PeerSnapshot) -> bool {
+        let capacity = plan.limit().capacity();
+        if !plan.has_rights() {
+            return plan.others.saturating_add(plan.floor.used) >= capacity / 4;
+        }
+        let used = shard.accounts.get(&plan.key, plan.label).map_or(0, |known| known.counts.net());
+        (used + plan.cost) as f64 >= self.share(sighted) * capacity as f64 / 3.0
+    }
+
     /// A number that no other decision has: a step of the generator SplitMix64.
     pub(super) fn next_random(&self) -> u64 {
         let step = 0x9e37_79b9_7f4a_7c15_u64;
@@ -358,7 +388,7 @@ impl<G: GuardFamily> Engine<G> {
         self.clock.with(|clock| {
             clock.handle_store(ticket.asked_at, now, reading);
             for (plan, label) in ticket.planned.iter().zip(newest) {
-                clock.handle_record_time(now, plan.limit().window.start(*label));
+                clock.handle_record_time(now, plan.limit().term().start(*label));
             }
         });
     }
@@ -429,7 +459,7 @@ impl<G: GuardFamily> Engine<G> {
                     .iter()
                     .zip(&operations)
                     .map(|(plan, op)| plan.verdict(op.passes, op.counts, op.status, cluster));
-                let mut limits = self.with_staleness(now, &ticket, verdicts.collect());
+                let mut limits = self.with_other_regions(now, &ticket, verdicts.collect());
                 if ticket.purpose == Purpose::Usage {
                     self.add_rights(now, &ticket, &operations, &mut limits);
                 }
@@ -519,7 +549,7 @@ impl<G: GuardFamily> Engine<G> {
             let access = reply.rights.as_ref().map(|state| state.access);
             match access {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
-                Some(Access::Open) if plan.cost <= plan.limit().quantity => {
+                Some(Access::Open) if plan.cost <= plan.limit().capacity() => {
                     let after = self.request_transfers(now, plan, reply, &sighted);
                     verdict.retry_after = after.or(verdict.retry_after).filter(|_| !reply.passes);
                 }
@@ -528,7 +558,10 @@ impl<G: GuardFamily> Engine<G> {
                     if access == Access::NotAdmitted {
                         self.handle_not_admitted(bucket);
                     }
-                    verdict.retry_after = self.opens_after(bucket, access).or(verdict.retry_after);
+                    let limit = plan.limit();
+                    let term_ends = limit.term().end(plan.label).since(sighted.cluster);
+                    let wait = verdict.retry_after.map(|wait| wait.max(term_ends));
+                    verdict.retry_after = self.opens_after(bucket, access).or(wait);
                     verdict.remaining = 0;
                     if is_enforced {
                         why = why.or(Some(Reason::StoreClosed));
@@ -561,7 +594,7 @@ impl<G: GuardFamily> Engine<G> {
             // The slot of a window that is over may be deleted. A zero charge must not create it again, below the count
             // that peers have received (INV-2).
             let is_over =
-                || plan.label < plan.limit().window.id_at(self.cluster_time(now)).previous();
+                || plan.label < plan.limit().term().id_at(self.cluster_time(now)).previous();
             if used == 0 && is_over() {
                 continue;
             }
@@ -571,7 +604,8 @@ impl<G: GuardFamily> Engine<G> {
             let add = Tally { counts: Counts { used, refunded: 0 }, offered };
             let urgency = self.with_shard(plan.key, |shard| {
                 if region.is_some() {
-                    let has_bucket = plan.limit().bucket().is_some();
+                    let has_bucket =
+                        plan.limit().bucket().is_some() && plan.limit().meter.is_none();
                     let place = (plan.key, plan.label);
                     shard.degraded.handle_answer(now, place, has_bucket, self.settling_time());
                 }
@@ -581,13 +615,17 @@ impl<G: GuardFamily> Engine<G> {
                         caller: plan.key.caller,
                         shape: plan.shape(),
                         label: plan.label,
-                        quantity: plan.limit().quantity,
+                        quantity: plan.limit().max_per_term(),
                         add,
                         // The forecast of a watched key also needs refused demand.
                         replicate: used > 0 || watched,
                     },
                     Tick::of(now),
                 );
+                if plan.limit().meter == Some(GlobalMeter::Mirror) {
+                    let source = region.map_or(CountSource::OWN, CountSource::Store);
+                    shard.update_mirror(now, (plan.key, plan.label), source);
+                }
                 let own = if watched { shard.known(plan.key, plan.label).own_session } else { 0 };
                 let forecast = shard.hot_keys.touch(&plan.key, now).filter(|_| !plan.suspended)?;
                 if !can_pass {
@@ -621,27 +659,38 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Adds the staleness of the other regions' counts to verdicts and, for usage, the counts of each region.
-    pub(super) fn with_staleness(
+    /// Adds what is known of the other regions to verdicts: staleness, levels and, for usage, the counts of each.
+    pub(super) fn with_other_regions(
         &self,
         now: MonoTime,
         ticket: &CheckTicket,
         mut limits: Vec<LimitVerdict>,
     ) -> Vec<LimitVerdict> {
+        if ticket.purpose != Purpose::Charge {
+            self.add_regions(now, ticket, &mut limits);
+        }
+        for (verdict, plan) in limits.iter_mut().zip(&ticket.planned) {
+            let limit = plan.limit();
+            if limit.scope == Scope::Global {
+                verdict.staleness = self.stalest.age(now);
+            }
+            if limit.meter.is_some() {
+                self.add_global_level(now, plan, verdict);
+            }
+        }
+        limits
+    }
+
+    /// Adds the counts of each region to verdicts, and by how much each limit may be exceeded.
+    fn add_regions(&self, now: MonoTime, ticket: &CheckTicket, limits: &mut [LimitVerdict]) {
         let global = |verdict: &LimitVerdict| verdict.limit().scope == Scope::Global;
-        for verdict in limits.iter_mut().filter(|verdict| global(verdict)) {
-            verdict.staleness = self.stalest.age(now);
-        }
-        if ticket.purpose == Purpose::Charge {
-            return limits;
-        }
         self.views.with(|views| {
             for (verdict, plan) in limits.iter_mut().zip(&ticket.planned) {
                 verdict.regions = self.regions_used(now, plan, verdict, &views.regions);
                 let known = global(verdict) && views.knows_all_regions();
                 verdict.worst_over_admission = known.then(|| {
                     let (ages, cluster) = (views.ages(now), self.cluster_time(now));
-                    let limit = (verdict.limit().window, verdict.limit().quantity);
+                    let limit = (verdict.limit().term(), verdict.limit().max_per_term());
                     let exposure = self.with_shard(plan.key, |shard| {
                         shard.exposure(plan.key, limit, cluster, &ages)
                     });
@@ -649,7 +698,6 @@ impl<G: GuardFamily> Engine<G> {
                 });
             }
         });
-        limits
     }
 
     /// The most by which all regions together may exceed a limit. Without rights this is `exposure`, the units in
@@ -659,7 +707,7 @@ impl<G: GuardFamily> Engine<G> {
         if !limit.has_rights() {
             return exposure;
         }
-        self.regions.overdrafts(limit.quantity, limit.consistency.overdraft())
+        self.regions.overdrafts(limit.capacity(), limit.consistency.overdraft())
     }
 
     fn regions_used(
@@ -686,6 +734,7 @@ impl<G: GuardFamily> Engine<G> {
                 counts: of(view.region),
                 staleness: view.staleness(now),
             }));
+            self.weigh_regions(now, plan, views, &mut uses);
         }
         uses
     }
@@ -705,5 +754,5 @@ fn answers_of<'a>(
     replies: &'a [OperationReply],
 ) -> impl Iterator<Item = (Key, Window, WindowId, &'a OperationReply)> {
     let planned = ticket.planned.iter().zip(replies).filter(|(_, reply)| reply.rights.is_some());
-    planned.map(|(plan, reply)| (plan.key, plan.limit().window, plan.label, reply))
+    planned.map(|(plan, reply)| (plan.key, plan.limit().term(), plan.label, reply))
 }

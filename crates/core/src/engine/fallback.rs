@@ -12,7 +12,7 @@ use crate::{
     },
     counts::FallbackRequest,
     guard::{Guard, GuardFamily},
-    policy::OnStoreFailure,
+    policy::{GlobalMeter, OnStoreFailure},
     time::{Micros, MonoTime},
 };
 
@@ -37,14 +37,20 @@ impl<G: GuardFamily> Engine<G> {
         };
         let nodes = self.views.with(|views| views.live_nodes);
         let cluster = self.cluster_time(now);
+        let is_mirrored = |plan: &PlannedLimit| plan.limit().meter == Some(GlobalMeter::Mirror);
         let wanted = |plan: &PlannedLimit| FallbackRequest {
             key: plan.key,
             label: plan.label,
             ends: plan.limit().window.end(plan.label),
             cost: plan.cost,
             ceiling: self.fallback_ceiling(plan, now),
-            nodes,
-            bucket: plan.limit().bucket().map(|bucket| (bucket, plan.before)),
+            // A mirror needs no store: siblings then share it as regions do.
+            nodes: if is_mirrored(plan) { 1 } else { nodes },
+            bucket: plan
+                .limit()
+                .bucket()
+                .filter(|_| plan.limit().meter.is_none())
+                .map(|bucket| (bucket, plan.before)),
         };
         let mut taken = Vec::new();
         let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
@@ -88,7 +94,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             verdict
         });
-        let limits = self.with_staleness(now, ticket, verdicts.collect());
+        let limits = self.with_other_regions(now, ticket, verdicts.collect());
         plan::decision(admitted, limits, Some(reason))
     }
 

@@ -163,7 +163,7 @@ impl<G: GuardFamily> Engine<G> {
         let verdicts = verdicts
             .map(|(plan, op)| plan.verdict(op.passes, op.counts, op.status, cluster))
             .collect();
-        let limits = self.with_staleness(now, &ticket, verdicts);
+        let limits = self.with_other_regions(now, &ticket, verdicts);
         Decision { reservation, ..plan::decision(first.answer.admitted, limits, None) }
     }
 }

@@ -3,6 +3,7 @@
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{
     iter, mem,
+    ops::RangeInclusive,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
@@ -46,6 +47,7 @@ mod gossip_pacing;
 #[cfg(test)]
 mod hostile_tests;
 mod idempotency;
+mod meters;
 mod refund;
 mod rights;
 mod status;
@@ -55,15 +57,17 @@ mod tests;
 
 /// How often counters and change logs are maintained.
 const UPKEEP: Micros = Micros::from_millis(100);
-/// Log items and tracked keys that one maintenance round handles per shard.
+/// Log items and counters that one maintenance round handles per shard.
 const UPKEEP_BUDGET: usize = 4_096;
 /// Counters of ended windows that one round measures and collects per shard. Checks wait meanwhile.
 const SWEEP_BUDGET: usize = 256;
 /// The pause after a round that has left some.
 const SWEEP_PAUSE: Micros = Micros::from_millis(10);
 
-/// Counters that one maintenance round scans for possible over-admission, over all shards.
-const SURVEY_BUDGET: u32 = 8_192;
+/// Counters that one maintenance round scans for possible over-admission, over all shards: at least and at most.
+const SURVEY_BUDGET: RangeInclusive<u32> = 32..=8_192;
+/// Within these bounds, a scan takes this many rounds: 30 s, about as often as the metric is read.
+const SURVEY_ROUNDS: u32 = 300;
 /// Counters scanned per lock of a shard, since its checks wait meanwhile.
 const SURVEY_AT_ONCE: u32 = 512;
 /// Time until missing counts have arrived, once all peers are reachable again.
@@ -187,7 +191,7 @@ pub struct EngineStats {
     /// By how much global limits were exceeded in windows that have ended.
     pub over_admitted: BTreeMap<LimitId, OverAdmission>,
     /// The most by which any one caller may exceed the limit in its window, as of the last scan of all counters. A scan
-    /// takes 100 ms for up to 8,192 counters, and proportionally longer for more.
+    /// takes up to 30 s, and longer with more than 2.4 M counters.
     ///
     /// `None` until the other regions are known.
     pub over_admission_possible: Option<BTreeMap<LimitId, u64>>,
@@ -609,15 +613,19 @@ impl<G: GuardFamily> Engine<G> {
         }
         let (cluster, may_forget) =
             self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
+        let mut places = 0_u32;
         for shard in &self.shards {
             shard.with(|shard| {
-                shard.hot_keys.sweep(now, UPKEEP_BUDGET as u32);
+                places = places.saturating_add(shard.places());
+                shard.hot_keys.sweep(now);
+                shard.mirrors.sweep(|mirror| mirror.is_over(now));
                 if may_forget {
-                    shard.accounts.sweep(cluster, UPKEEP_BUDGET as u32);
+                    shard.accounts.sweep(cluster);
+                    shard.levels.sweep(|levels| levels.ends <= cluster);
                 }
             });
         }
-        self.survey(now, cluster);
+        self.survey(now, cluster, places);
         let set = self.shard_set();
         self.exchange.with(|exchange| {
             exchange.replicate_departed(now, &set, UPKEEP_BUDGET);
@@ -641,11 +649,12 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Continues the scan of all counters, by a bounded part.
-    fn survey(&self, now: MonoTime, cluster: ClusterTime) {
+    /// Continues the scan of all counters, which have this many `places`, by a bounded part.
+    fn survey(&self, now: MonoTime, cluster: ClusterTime, places: u32) {
         let ages = self.views.with(|views| views.ages(now));
         let mut survey = self.upkeep.with(|upkeep| mem::take(&mut upkeep.survey));
-        let mut budget = SURVEY_BUDGET;
+        let mut budget =
+            (places / SURVEY_ROUNDS).clamp(*SURVEY_BUDGET.start(), *SURVEY_BUDGET.end());
         while budget > 0 {
             let (shard, from) = survey.next;
             let next = self.shards[shard].with(|shard| {

@@ -14,7 +14,7 @@ use crate::{
         CheckSubject, LimitCharge,
         plan::{self, WindowValidity},
     },
-    counts::Tick,
+    counts::{CountSource, Tick},
     guard::{Guard, GuardFamily},
     ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
     policy::{Algorithm, Limit, PolicySet},
@@ -67,7 +67,7 @@ impl<G: GuardFamily> Engine<G> {
         for policy in policies.matching(subject.attributes) {
             let caller = policy.caller(secret, subject.attributes);
             for limit in policy.limits_for(subject.attributes).map(|index| policy.limit(index)) {
-                let current = limit.window.id_at(cluster);
+                let current = limit.term().id_at(cluster);
                 let is_known = current == label || current == label.next();
                 if !is_known || limit.algorithm == Algorithm::Concurrency {
                     continue;
@@ -77,7 +77,7 @@ impl<G: GuardFamily> Engine<G> {
                 let floor = plan::floor(policy, limit, &known);
                 operations.push(self.refund_operation(now, limit, (key, label), floor, cost));
                 charged.push(LimitCharge { key, label, cost, quantity: limit.quantity });
-                windows.push(limit.window);
+                windows.push(limit.term());
             }
         }
         let first = charged.first()?.key.caller;
@@ -99,6 +99,7 @@ impl<G: GuardFamily> Engine<G> {
     pub(super) fn refund_slot(&self, now: MonoTime, key: Key, label: WindowId, amount: u64) {
         self.with_shard(key, |shard| {
             let given = shard.refund_own(key, label, amount, Tick::of(now));
+            shard.update_mirror(now, (key, label), CountSource::OWN);
             if let Some(forecast) = shard.hot_keys.touch(&key, now) {
                 forecast.handle_refund(label, given);
             }
@@ -116,15 +117,16 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Operation {
         let (clock, shows) =
             self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
-        let bounds = WindowValidity::of(limit.window, label, clock).of_limit(limit);
+        let bounds = WindowValidity::of(limit.term(), label, clock).of_limit(limit);
         let (mut floor, mut basis) = (floor, bounds.basis(limit, 0));
         if limit.has_rights() && self.regions.share_limits() {
-            let shares = self.shares();
+            let (shares, cluster) = (self.shares(), self.cluster_time(now));
             let bucket = self.bucket_of(key.caller);
             let epoch = self.epoch_of(bucket).unwrap_or(StoreEpoch(0));
             let is_first_epoch = self.is_first_epoch(bucket, epoch);
             self.with_shard(key, |shard| {
-                let mut request = self.rights_request(shard, &key, limit, label, &shares);
+                let mut request =
+                    self.rights_request(shard, &key, limit, (label, cluster), &shares);
                 request.is_first_epoch = is_first_epoch && request.epoch == epoch;
                 let known = shard.accounts.get(&key, label);
                 floor = known.map_or(Counts::default(), |known| known.counts);

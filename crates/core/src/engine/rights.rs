@@ -4,16 +4,17 @@ use alloc::{collections::BTreeMap, sync::Arc};
 
 use super::{Engine, PeerSnapshot};
 use crate::{
+    algorithm::{RenewalMark, renewal::RenewingUse},
     check::{CheckTicket, LimitVerdict, RightsUse, plan::PlannedLimit},
-    counts::Shard,
+    counts::{RegionLevel, Shard},
     forecast::ForecastPeers,
     guard::{Guard, GuardFamily},
     ids::{Key, LimitId, RegionIndex, RegionNumber, StoreEpoch},
     invariants::Invariant,
     policy::{Limit, PolicySet},
     rights::{RegionShares, RightsAccount, ShareWeights},
-    store::{Access, CallerBucket, Counts, OperationReply, RightsRequest},
-    time::{Micros, MonoTime, Window, WindowId},
+    store::{Access, CallerBucket, Counts, OperationReply, RenewalRequest, RightsRequest},
+    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
 };
 
 /// How long until a session is admitted, or a store that waits for running sessions opens.
@@ -27,8 +28,25 @@ impl<G: GuardFamily> Engine<G> {
 
     /// The own region's part of a limit in a window.
     pub(super) fn base(&self, shares: &RegionShares, limit: &Limit, label: WindowId) -> u64 {
-        let base = |weighting: ShareWeights<'_>| weighting.base(limit.quantity, self.own_region);
-        shares.part(&self.regions, limit.window.start(label), base)
+        let base = |weighting: ShareWeights<'_>| weighting.base(limit.capacity(), self.own_region);
+        self.part(shares, limit, label, base)
+    }
+
+    /// The own region's part of something in a window. Where rights renew, it grows one term after another region's has
+    /// shrunk: by then, what that region had used of it no longer counts.
+    fn part(
+        &self,
+        shares: &RegionShares,
+        limit: &Limit,
+        label: WindowId,
+        of: impl Fn(ShareWeights<'_>) -> u64,
+    ) -> u64 {
+        let part_in = |label| shares.part(&self.regions, limit.term().start(label), &of);
+        if limit.meter.is_some() {
+            part_in(label).min(part_in(label.previous()))
+        } else {
+            part_in(label)
+        }
     }
 
     /// Builds the rights part of a store operation on a key.
@@ -37,25 +55,29 @@ impl<G: GuardFamily> Engine<G> {
         shard: &Shard,
         key: &Key,
         limit: &Limit,
-        label: WindowId,
+        (label, now): (WindowId, ClusterTime),
         shares: &RegionShares,
     ) -> RightsRequest {
-        let window_start = limit.window.start(label);
+        let window_start = limit.term().start(label);
         let per_million = limit.consistency.overdraft();
         let overdraft = |weighting: ShareWeights<'_>| {
-            weighting.overdraft(limit.quantity, per_million, self.own_region)
+            weighting.overdraft(limit.capacity(), per_million, self.own_region)
         };
         RightsRequest {
             session: self.member_of(self.bucket_of(key.caller)),
             epoch: self.epoch_of(self.bucket_of(key.caller)).unwrap_or(StoreEpoch(0)),
             is_first_epoch: false,
             config: shares.newest().epoch,
-            quantity: limit.quantity,
+            quantity: limit.capacity(),
             base: self.base(shares, limit, label),
-            allowance: shares.part(&self.regions, window_start, overdraft),
+            allowance: self.part(shares, limit, label, overdraft),
             window_start,
             account: shard.accounts.get(key, label).map_or_else(RightsAccount::default, |known| {
                 self.cap_received(shard, (key, label), known.account(), limit)
+            }),
+            renewal: renewal_request(limit, label, now).map(|renewal| RenewalRequest {
+                kept: shard.levels.get(key).map_or(0, |known| known.kept),
+                ..renewal
             }),
         }
     }
@@ -73,7 +95,7 @@ impl<G: GuardFamily> Engine<G> {
         let most = |from: RegionNumber| {
             let (to_it, by_it) = forecast.map_or((0, 0), |f| f.third_party_transfers(from, label));
             let got = account.given.of(from).saturating_add(to_it);
-            let had = self.regions.largest_base(limit.quantity, from).saturating_add(got);
+            let had = self.regions.largest_base(limit.capacity(), from).saturating_add(got);
             had.saturating_sub(by_it)
         };
         let received = account.received.iter().map(|(from, amount)| (from, amount.min(most(from))));
@@ -98,6 +120,13 @@ impl<G: GuardFamily> Engine<G> {
                 if is_current {
                     shard.accounts.merge(key, (window, label), reply.counts, &rights.account);
                 }
+                if let Some(mark) = rights.mark.filter(|_| is_current) {
+                    shard.accounts.keep_for_next_term(&key, (window, label));
+                    let mark = RenewalMark { at: mark.at.max(window.start(label)), ..mark };
+                    let level = RenewingUse { used: reply.counts.net(), mark };
+                    let (region, balance) = (self.own_region, rights.account.balance());
+                    shard.note_level(&key, window, RegionLevel { region, label, balance, level });
+                }
                 is_current
             });
         }
@@ -121,7 +150,10 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 let has_room = shard.accounts.has_room(key, *label);
                 if has_room {
-                    shard.accounts.merge(*key, (limit.window, *label), *counts, account);
+                    shard.accounts.merge(*key, (limit.term(), *label), *counts, account);
+                }
+                if limit.meter.is_some() {
+                    shard.accounts.keep_for_next_term(key, (limit.term(), *label));
                 }
                 has_room
             })
@@ -188,20 +220,26 @@ impl<G: GuardFamily> Engine<G> {
         for shard in &self.shards {
             shard.with(|shard| {
                 for known in shard.accounts.iter() {
-                    let quantity = shard.quantity_of(known.key, known.label);
+                    let quantity = match shard.levels.get(&known.key) {
+                        Some(levels) => levels.quantity,
+                        None => shard.quantity_of(known.key, known.label),
+                    };
                     let applied = quantity.and_then(|quantity| {
                         policies.limit_with_quantity(known.key.limit, quantity)
                     });
                     let limit = applied.or_else(|| policies.limit(known.key.limit));
                     let Some((_, limit)) = limit else { continue };
-                    if known.label != limit.window.id_at(sighted.cluster) {
+                    if known.label != limit.term().id_at(sighted.cluster) {
                         continue;
                     }
                     let account = known.account();
                     let base = self.base(&shares, limit, known.label);
+                    let renewed =
+                        self.share_of(shard, &known.key, limit, self.own_region, sighted.cluster);
+                    let used = renewed.map_or(known.counts.net(), |share| share.level.used);
                     uses.entry(known.key.limit).or_default().add(RightsUse {
                         held: if is_closed { 0 } else { account.held(base) },
-                        left: if is_closed { 0 } else { known.left(base) },
+                        left: if is_closed { 0 } else { account.held(base).saturating_sub(used) },
                         transferred: account.given.sum(),
                         stranded: self.stranded(shard, &known.key, limit, known.label, &sighted),
                     });
@@ -221,7 +259,7 @@ impl<G: GuardFamily> Engine<G> {
         label: WindowId,
         sighted: &PeerSnapshot,
     ) -> u64 {
-        let (sight, start) = (sighted.forecast_peers(self), limit.window.start(label));
+        let (sight, start) = (sighted.forecast_peers(self), limit.term().start(label));
         let is_reached = |region: RegionNumber| {
             let index = sighted.index_of(region);
             let mut nodes = sighted.participants.iter().filter(|p| Some(p.region) == index);
@@ -241,15 +279,29 @@ impl<G: GuardFamily> Engine<G> {
         (region, label): (RegionNumber, WindowId),
         sighted: &PeerSnapshot,
     ) -> u64 {
+        if let Some(share) = self.share_of(shard, key, limit, region, sighted.cluster) {
+            return share.left();
+        }
         let index = sighted.index_of(region);
         let by_region = shard.by_region(*key, label);
         let used = by_region.iter().find(|(of, _)| Some(*of) == index);
         let used = used.map_or(0, |(_, tally)| tally.counts.net());
         let balance = shard.hot_keys.get(key).map_or(0, |f| f.balance(region, label));
         // What this region was given by it, or has given to it, is known best here.
-        let base = self.regions.base(limit.quantity, region);
+        let base = self.regions.base(limit.capacity(), region);
         base.saturating_add_signed(balance).saturating_sub(used)
     }
+}
+
+/// The part of an operation in the term `label` that renews a limit's rights, if they renew.
+pub(super) fn renewal_request(
+    limit: &Limit,
+    label: WindowId,
+    now: ClusterTime,
+) -> Option<RenewalRequest> {
+    let (rule, term) = (limit.renewal()?, limit.term());
+    let at = now.clamp(term.start(label), term.end(label));
+    Some(RenewalRequest { rule, term: term.usual_length(), at, kept: 0 })
 }
 
 impl PeerSnapshot {

@@ -6,9 +6,7 @@
 use super::Forecast;
 use crate::{
     ids::Key,
-    index::Index,
-    partition::key_hash,
-    slab::Slab,
+    key_table::KeyTable,
     time::{Micros, MonoTime, Window, WindowId},
 };
 
@@ -19,7 +17,6 @@ const IDLE_MIN: Micros = Micros::from_secs(10);
 
 #[derive(Debug)]
 struct HotKey {
-    key: Key,
     forecast: Forecast,
     /// When it was last requested, or reported by a peer.
     touched: MonoTime,
@@ -36,11 +33,7 @@ impl HotKey {
 /// The table of hot keys.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
-    slab: Slab<HotKey>,
-    index: Index,
-    keys_max: usize,
-    /// Where the next sweep begins.
-    hand: u32,
+    table: KeyTable<HotKey>,
     /// How often there was no room.
     refused: u64,
 }
@@ -48,7 +41,7 @@ pub(crate) struct HotKeys {
 impl HotKeys {
     /// An empty table for `keys_max` keys.
     pub(crate) const fn new(keys_max: usize) -> Self {
-        Self { slab: Slab::new(), index: Index::new(), keys_max, hand: 0, refused: 0 }
+        Self { table: KeyTable::new(keys_max), refused: 0 }
     }
 
     /// How often a key found no room.
@@ -58,24 +51,17 @@ impl HotKeys {
 
     /// Bytes held.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let watches = (0..self.slab.places()).filter_map(|at| self.slab.get(at));
-        let of_each = watches.map(|w| w.forecast.memory_bytes());
-        self.slab.memory_bytes() + self.index.memory_bytes() + of_each.sum::<usize>()
-    }
-
-    fn find(&self, key: &Key) -> Option<u32> {
-        self.index
-            .find(key_hash(key), |at| self.slab.get(at).is_some_and(|watch| watch.key == *key))
+        self.table.memory_bytes(|watch| watch.forecast.memory_bytes())
     }
 
     /// The forecast of a key, if there is one.
     pub(crate) fn get(&self, key: &Key) -> Option<&Forecast> {
-        Some(&self.slab.get(self.find(key)?)?.forecast)
+        Some(&self.table.get(key)?.forecast)
     }
 
     /// The forecast of a key, if there is one. Marks the key as in use now.
     pub(crate) fn touch(&mut self, key: &Key, now: MonoTime) -> Option<&mut Forecast> {
-        let watch = self.slab.get_mut(self.find(key)?)?;
+        let watch = self.table.get_mut(key)?;
         watch.touched = watch.touched.max(now);
         Some(&mut watch.forecast)
     }
@@ -88,32 +74,20 @@ impl HotKeys {
         label: WindowId,
         now: MonoTime,
     ) -> Option<&mut Forecast> {
-        if self.slab.len() >= self.keys_max {
-            self.sweep(now, ROOM_SWEEP_PLACES);
-        }
-        if self.slab.len() >= self.keys_max {
-            self.refused += 1;
-            return None;
+        if self.table.is_full() {
+            self.table.sweep_places(ROOM_SWEEP_PLACES, |watch| watch.is_idle(now));
         }
         let idle_after = window.usual_length().times(2).max(IDLE_MIN).min(Micros::from_secs(3_600));
-        let forecast = Forecast::new(window, label, now);
-        let at = self.slab.insert(HotKey { key: *key, forecast, touched: now, idle_after });
-        self.index.insert(key_hash(key), at);
-        Some(&mut self.slab.get_mut(at)?.forecast)
+        let new =
+            || HotKey { forecast: Forecast::new(window, label, now), touched: now, idle_after };
+        let watch = self.table.entry(key, new);
+        self.refused += u64::from(watch.is_none());
+        Some(&mut watch?.forecast)
     }
 
-    /// Removes idle keys, examining `budget` entries.
-    pub(crate) fn sweep(&mut self, now: MonoTime, budget: u32) {
-        let places = self.slab.places();
-        for _ in 0..budget.min(places) {
-            let at = self.hand % places;
-            self.hand = (at + 1) % places;
-            let idle = self.slab.get(at).filter(|watch| watch.is_idle(now)).map(|w| w.key);
-            if let Some(key) = idle {
-                self.slab.remove(at);
-                self.index.remove(key_hash(&key), at);
-            }
-        }
+    /// Removes idle keys from the next part of the table.
+    pub(crate) fn sweep(&mut self, now: MonoTime) {
+        self.table.sweep(|watch| watch.is_idle(now));
     }
 }
 

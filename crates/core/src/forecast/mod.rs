@@ -276,6 +276,17 @@ pub(crate) struct RegionDemand {
     pub(crate) recent: f64,
 }
 
+/// The demand of all nodes for one key.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DemandOutlook {
+    /// Units that clients have requested in reachable other regions since their last reports.
+    pub(crate) under_way: f64,
+    /// Units per second at this node and those that it hears.
+    pub(crate) reachable: f64,
+    /// Units per second at silent nodes of other regions that do not count as dead yet.
+    pub(crate) unreachable: f64,
+}
+
 impl Forecast {
     /// A forecast for a key without known demand.
     pub(crate) fn new(window: Window, label: WindowId, now: MonoTime) -> Self {
@@ -301,6 +312,31 @@ impl Forecast {
     /// Bytes held beside itself.
     pub(crate) fn memory_bytes(&self) -> usize {
         memory::of_vec(&self.told) + memory::of_vec(&self.balances) + memory::of_vec(&self.given)
+    }
+
+    /// Sets the window that rates are smoothed for. Counts show only a limit's term, which may be longer.
+    pub(crate) fn set_window(&mut self, window: Window) {
+        (self.window, self.memory) = (window, RateSmoothing::of(window));
+    }
+
+    /// The demand of all nodes now.
+    pub(crate) fn outlook(&self, sight: &ForecastPeers<'_>) -> DemandOutlook {
+        let own = self.own.present(sight.now, self.unit, self.memory);
+        let mut outlook = DemandOutlook { reachable: own, ..DemandOutlook::default() };
+        for node in sight.participants {
+            let Some(told) = self.demand_of(node) else { continue };
+            let rate = told.demand.present(node.as_of, self.unit, self.memory);
+            let age = sight.now.since(node.as_of);
+            if node.region == RegionIndex::OWN {
+                outlook.reachable += if sight.is_heard(node) { rate } else { 0.0 };
+            } else if sight.is_heard(node) {
+                outlook.reachable += rate;
+                outlook.under_way += rate * seconds(age);
+            } else if age > SILENT + node.delay && age <= sight.reclaim_after {
+                outlook.unreachable += rate;
+            }
+        }
+        outlook
     }
 
     /// The cost of a large request of late, 1 or more.

@@ -8,8 +8,8 @@ use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc
 use toml::de::DeTable;
 
 use super::{
-    Algorithm, Consistency, Limit, OnStoreFailure, Overrides, Policy, PolicySet, QUANTITY_MAX,
-    Scope,
+    Algorithm, Consistency, GlobalMeter, Limit, OnStoreFailure, Overrides, Policy, PolicySet,
+    QUANTITY_MAX, Scope,
     error::{ErrorCollector, PolicyError, QuotedText},
     fields::{Field, Fields},
     nesting::{DEPTH_MAX, too_deep},
@@ -235,15 +235,14 @@ fn limit<'a>(
     });
     let consistency = consistency(fields, scope);
     let (name, window, algorithm, scope) = (name?, window?, algorithm?, scope?);
-    if scope == Scope::Global
-        && algorithm != Algorithm::FixedWindow
-        && let Some(field) = fields.get("algorithm")
-    {
-        let word = algorithm.as_str();
-        return field.refuse(format_args!(
-            "{word} is not built yet for global limits: write algorithm = \"fixed-window\", or scope = \"region\""
-        ));
+    if scope == Scope::Global {
+        check_global(fields, algorithm)?;
     }
+    let consistency = consistency.map(|consistency| match (algorithm, consistency) {
+        // With forecasts alone, all regions claim the same room as it becomes free.
+        (Algorithm::SlidingWindow, Consistency::Eventual) => Consistency::EVENTUAL_SLIDING,
+        _ => consistency,
+    });
     let cut = window.shape();
     let mut shape = Vec::from([policy?, name, algorithm.as_str(), &cut, scope.as_str()]);
     if consistency.is_some_and(Consistency::has_rights) {
@@ -256,15 +255,36 @@ fn limit<'a>(
         let message = format_args!("has by chance the same number as {other}: rename one of them");
         fields.notes.add(fields.at, &fields.place, message);
     }
-    Some(Limit {
-        name: name.into(),
-        quantity: quantity?,
-        window,
-        algorithm,
-        scope,
-        consistency: consistency?,
-        id,
-    })
+    let (quantity, consistency) = (quantity?, consistency?);
+    let meter =
+        GlobalMeter::of(algorithm, consistency.has_rights()).filter(|_| scope == Scope::Global);
+    let limit =
+        Limit { name: name.into(), quantity, window, algorithm, scope, consistency, meter, id };
+    match limit.check_term() {
+        Ok(()) => Some(limit),
+        Err(wrong) => fields.get("burst").or_else(|| fields.get("quantity"))?.refuse(wrong),
+    }
+}
+
+/// Refuses what only one store can do.
+fn check_global(fields: &Fields<'_>, algorithm: Algorithm) -> Option<()> {
+    let (field, why) = match algorithm {
+        Algorithm::SlidingLog => (
+            "algorithm",
+            "a sliding-log cannot be global, since regions would have to exchange every request: write algorithm = \"sliding-window\"",
+        ),
+        Algorithm::Concurrency => (
+            "algorithm",
+            "a concurrency limit cannot be global, since requests end before other regions learn of them: divide the quantity among the regions",
+        ),
+        Algorithm::LeakyBucket(bucket) if bucket.shapes => (
+            "shaper",
+            "a shaper cannot be global, since it needs one queue for all requests: leave it out",
+        ),
+        _ => return Some(()),
+    };
+    let joint = if algorithm == Algorithm::Concurrency { "and" } else { "or" };
+    fields.get(field)?.refuse(format_args!("{why}, {joint} write scope = \"region\""))
 }
 
 /// A limit's algorithm; fixed windows by default.
@@ -398,7 +418,7 @@ fn percent(field: &Field<'_>) -> Option<u32> {
 fn check_rights(limits: &[Limit], policy: &Fields<'_>, on_store_failure: OnStoreFailure) {
     let spent = limits.iter().find(|limit| limit.has_rights());
     if let Some(limit) = spent.filter(|_| on_store_failure == OnStoreFailure::Open) {
-        let (name, consistency) = (&limit.name, limit.consistency.as_str());
+        let (name, consistency) = (&limit.name, limit.consistency_in_words());
         let message = format_args!(
             "must not be \"open\": limit \"{name}\" is {consistency}, and could be exceeded without the store; write \"closed\""
         );

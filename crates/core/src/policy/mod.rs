@@ -14,6 +14,7 @@ pub use duration::ParseDurationError;
 pub use error::PolicyError;
 pub use explain::{ExplainedLimit, PolicyExplanation, QuantitySource};
 pub use glob::{GLOB_BYTES_MAX, Glob, GlobError};
+pub use global::GlobalMeter;
 pub use load::{
     ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, FILE_BYTES_MAX, LIMITS_MAX, NAME_CHARS_MAX, POLICIES_MAX,
 };
@@ -32,6 +33,7 @@ mod explain;
 mod fields;
 mod fingerprint;
 mod glob;
+mod global;
 mod hash;
 mod load;
 mod nesting;
@@ -116,6 +118,9 @@ pub enum Consistency {
 }
 
 impl Consistency {
+    /// What `eventual` means for a sliding window: `bounded` at 5 %.
+    pub const EVENTUAL_SLIDING: Self = Self::Bounded { overdraft_per_million: 50_000 };
+
     /// The word for it in policy files and answers.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -178,6 +183,8 @@ pub struct Limit {
     pub scope: Scope,
     /// What a global limit promises; `Plain` (and without meaning) for a regional one.
     pub consistency: Consistency,
+    /// How regions keep it together, if it is a global bucket or sliding window and there is a cluster.
+    pub meter: Option<GlobalMeter>,
     /// Number of its name and shape; see [`LimitId`].
     pub id: LimitId,
 }
@@ -214,8 +221,11 @@ impl Limit {
 
     /// The store's rule for a window that starts at `starts` by the store's clock. `before` is the region's known usage
     /// in the previous window. `None` for fixed windows and concurrency limits, which need no more than counts and
-    /// holds.
+    /// holds, and where mirrors or rights decide.
     pub const fn rule(&self, starts: StoreTime, before: u64) -> Option<Rule> {
+        if matches!(self.meter, Some(GlobalMeter::Mirror | GlobalMeter::Rights)) {
+            return None;
+        }
         let window = WindowBounds { starts, length: self.window.usual_length(), before };
         match self.algorithm {
             Algorithm::FixedWindow | Algorithm::Concurrency => None,

@@ -68,7 +68,7 @@ impl Algorithm {
 impl Limit {
     /// This limit with another quantity; 0 refuses every request. The burst of a bucket keeps its ratio to the quantity.
     /// Returns what is wrong if the algorithm cannot count this quantity.
-    pub(super) fn with_quantity(&self, quantity: u64) -> Result<Self, String> {
+    pub(crate) fn with_quantity(&self, quantity: u64) -> Result<Self, String> {
         self.algorithm.check_quantity(quantity)?;
         let adjusted = |bucket: Bucket| {
             if quantity == 0 {
@@ -89,6 +89,7 @@ impl Limit {
             Algorithm::LeakyBucket(bucket) => Algorithm::LeakyBucket(adjusted(bucket)?),
             other => other,
         };
-        Ok(Self { quantity, algorithm, ..self.clone() })
+        let limit = Self { quantity, algorithm, ..self.clone() };
+        limit.check_term().map(|()| limit)
     }
 }

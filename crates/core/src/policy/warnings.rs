@@ -7,7 +7,8 @@ use alloc::{
 };
 
 use super::{
-    Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText, suggest::nearest,
+    Algorithm, Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText,
+    suggest::nearest,
 };
 use crate::time::Micros;
 
@@ -15,6 +16,8 @@ use crate::time::Micros;
 const WARNINGS_MAX: usize = 100;
 /// Below this quantity, limits under rights refuse many requests that would fit.
 const RIGHTS_QUANTITY: u64 = 100;
+/// Global buckets and sliding windows that refill faster do so too.
+const REFILL_MIN: Micros = Micros::from_millis(200);
 
 /// The attributes that gateways send. Other names are allowed, since services may send any.
 const USUAL_ATTRIBUTES: [&str; 7] = ["api_key", "ip", "method", "route", "tenant", "tier", "user"];
@@ -39,10 +42,10 @@ impl PolicySet {
             let place = format!("policy \"{}\"", policy.name);
             warnings
                 .extend(attribute_warnings(policy).map(|warning| format!("{place}, {warning}")));
-            for limit in policy.limits.iter().filter(|limit| limit.has_rights()) {
+            for limit in &policy.limits {
                 let place = format!("{place}, limit \"{}\"", limit.name);
                 warnings.extend(
-                    rights_warnings(limit, clock_error).map(|text| format!("{place}: {text}")),
+                    global_warnings(limit, clock_error).map(|text| format!("{place}: {text}")),
                 );
             }
         }
@@ -53,17 +56,24 @@ impl PolicySet {
     }
 }
 
-fn rights_warnings(limit: &Limit, clock_error: Micros) -> impl Iterator<Item = String> {
+fn global_warnings(limit: &Limit, clock_error: Micros) -> impl Iterator<Item = String> {
     let consistency = limit.consistency.as_str();
-    let is_small = limit.quantity < RIGHTS_QUANTITY;
-    let is_short = limit.window.usual_length() < clock_error.times(10);
+    let size = if limit.bucket().is_some() { "burst" } else { "quantity" };
+    let gentler = if limit.algorithm == Algorithm::SlidingWindow { "plain" } else { "eventual" };
+    let is_small = limit.has_rights() && limit.capacity() < RIGHTS_QUANTITY;
+    let is_short = limit.has_rights() && limit.term().usual_length() < clock_error.times(10);
     let small = is_small.then(|| format!(
-        "{consistency} with a quantity below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; eventual refuses less"
+        "{consistency} with a {size} below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; {gentler} refuses less"
     ));
     let short = is_short.then(|| format!(
         "{consistency} with a window below ten times cluster.clock_error: regions may count the same moment in different windows"
     ));
-    small.into_iter().chain(short)
+    let is_shallow = limit.meter.is_some() && limit.refill_time() < REFILL_MIN;
+    let shallow = is_shallow.then(|| format!(
+        "it refills within {} ms, about as fast as counts travel between regions, so it refuses requests that would fit: write a larger burst or a longer window",
+        limit.refill_time().as_millis_ceil()
+    ));
+    small.into_iter().chain(short).chain(shallow)
 }
 
 /// Warnings about names of attributes and their patterns.

@@ -345,7 +345,7 @@ impl Replication {
                 }
             }
         }
-        for frame in send::pack(&self.sessions, &mut entries, None).into_frames() {
+        for frame in send::pack(&self.sessions, &mut entries, None, |_, _| ()).into_frames() {
             self.post(to, frame);
         }
     }

@@ -25,6 +25,7 @@ use crate::{
 use anti_entropy::AntiEntropyTurns;
 use clocks::RegionClocks;
 use departed::DepartedSessions;
+use levels::LevelOrigin;
 use outgoing::{PeerCursor, SendState};
 use peer::ReplicationPeer;
 use quarantine::NodeQuarantine;
@@ -42,6 +43,7 @@ mod anti_entropy;
 mod clocks;
 mod convert;
 mod departed;
+mod levels;
 mod outgoing;
 mod peer;
 mod quarantine;
@@ -318,7 +320,7 @@ impl Replication {
     pub(crate) fn unmet_regions(&self) -> usize {
         let met = |region: RegionNumber| {
             let mut peers = self.peers.values();
-            peers.any(|peer| RegionNumber::of(&peer.session.id.region) == region)
+            peers.any(|peer| peer.region_number == region)
         };
         let own = self.sessions.own_region();
         let is_agreed = self.adoptions.agreed(&self.regions, self.regions.epoch()).is_some();
@@ -362,12 +364,11 @@ impl Replication {
 
     /// The other regions that a peer was ever connected from, by number.
     pub(crate) fn numbers(&self) -> Arc<[(RegionNumber, RegionIndex)]> {
-        let regions = self.peers.values().map(|peer| peer.region);
-        let mut regions: Vec<_> = regions.filter(|region| *region != RegionIndex::OWN).collect();
-        regions.sort_unstable();
+        let others = self.peers.values().filter(|peer| peer.region != RegionIndex::OWN);
+        let mut regions: Vec<_> = others.map(|peer| (peer.region_number, peer.region)).collect();
+        regions.sort_unstable_by_key(|(_, index)| *index);
         regions.dedup();
-        let number = |index: RegionIndex| RegionNumber::of(self.sessions.region(index));
-        regions.into_iter().map(|index| (number(index), index)).collect()
+        regions.into()
     }
 
     /// The configuration that each region has adopted, as far as is known.
@@ -434,7 +435,7 @@ impl Replication {
         self.peers.values().any(|peer| {
             peer.connected
                 && peer.incoming.initial_sync_is_complete()
-                && RegionNumber::of(&peer.session.id.region) == region
+                && peer.region_number == region
         })
     }
 
@@ -585,10 +586,11 @@ impl Replication {
         shards: &S,
     ) -> Result<(), FrameError> {
         let frame = Frame::decode(bytes)?;
-        let known = self.peers.get(&from.id);
-        if !known.is_some_and(|peer| peer.session == *from && peer.connected) {
-            return Err(FrameError::UnknownSender);
-        }
+        let known = self.peers.get(&from.id).filter(|peer| peer.session == *from && peer.connected);
+        let known = known.ok_or(FrameError::UnknownSender)?;
+        let (region, source) = (known.region_number, known.count_source(now, self.gossip));
+        // A node whose clock is unsettled 3 s after the connection began treats it as settled.
+        let settled = clock.settled || now.since(known.met_at) > UNSETTLED_MAX;
         let header = frame.header;
         if !header.is_sound() {
             return Err(FrameError::Unsound);
@@ -596,10 +598,11 @@ impl Replication {
         let (told, remarks) = self.validate(from, frame.sections)?;
 
         let cluster = clock.cluster;
-        // A node whose clock is unsettled 3 s after the connection began treats it as settled.
-        let known = self.peers.get(&from.id);
-        let settled = clock.settled || known.is_none_or(|p| now.since(p.met_at) > UNSETTLED_MAX);
-        let merged = self.merge(now, ClockSnapshot { settled, ..clock }, from, told, shards);
+        for report in &remarks.levels {
+            self.receive_levels(LevelOrigin { now, cluster, region, source }, report, shards);
+        }
+        let merged =
+            self.merge(now, ClockSnapshot { settled, ..clock }, (from, source), told, shards);
         let lacks_room = self.receive_rights(now, clock, remarks.transferred, shards);
         self.receive_requests(remarks.requests);
         self.demand_news |= merged.watched;
@@ -609,6 +612,7 @@ impl Replication {
         };
         if peer.is_silent(now) {
             peer.outgoing.resend_soon();
+            peer.resumed_at = Some(now);
         }
         peer.received.frames += 1;
         peer.received.bytes += bytes.len() as u64;
@@ -628,7 +632,6 @@ impl Replication {
         }
         if let Some(reading) = remarks.region {
             peer.reading = Some(reading);
-            let region = RegionNumber::of(&from.id.region);
             if self.regions.has(region) {
                 reading.adopted(cluster).iter().for_each(|adopted| {
                     self.adoptions.note(region, adopted);
@@ -737,9 +740,7 @@ impl Replication {
 
     /// Makes a frame to every peer in some regions due soon.
     pub(crate) fn send_soon_to(&mut self, now: MonoTime, regions: &[RegionNumber]) {
-        self.send_soon_where(now, |peer| {
-            regions.contains(&RegionNumber::of(&peer.session.id.region))
-        });
+        self.send_soon_where(now, |peer| regions.contains(&peer.region_number));
     }
 
     fn send_soon_where(&mut self, now: MonoTime, whom: impl Fn(&ReplicationPeer) -> bool) {
@@ -769,7 +770,7 @@ impl Replication {
                 let sessions = &self.sessions;
                 let lively = tempo.heartbeats;
                 let region = self.regions.share_limits().then(|| {
-                    let theirs = RegionNumber::of(&peer.session.id.region);
+                    let theirs = peer.region_number;
                     let of = (self.sessions.own_region(), theirs);
                     let known = self.epochs.get(&theirs).copied().unwrap_or(0);
                     self.own_region.reading(&self.regions, of, known)

@@ -7,7 +7,8 @@ use alloc::{
 
 use super::{anti_entropy::AntiEntropyState, outgoing::SendState};
 use crate::{
-    ids::{RegionIndex, Session, SessionIndex},
+    counts::CountSource,
+    ids::{RegionIndex, RegionNumber, Session, SessionIndex},
     memory,
     time::{Micros, MonoTime},
     wire::{Echo, RegionAnnouncement, Section},
@@ -17,6 +18,8 @@ use crate::{
 const OUT_OF_ORDER_MAX: usize = 256;
 /// A running peer is never silent for this long: it sends an empty frame every second.
 const SILENCE: Micros = Micros::from_millis(1_500);
+/// How long a peer takes to send again what was lost during its silence.
+const CATCH_UP: Micros = Micros::from_secs(1);
 /// A peer without a sign of receipt for this long does not receive this node's frames.
 const UNANSWERED_MAX: Micros = Micros::from_secs(2);
 /// A frame that arrives this long after another was also sent after it.
@@ -101,6 +104,10 @@ impl ReceiveState {
     }
 
     fn advance(&mut self, number: u64) {
+        if self.beyond.is_empty() && number == self.contiguous.saturating_add(1) {
+            self.contiguous = number;
+            return;
+        }
         if self.beyond.len() < OUT_OF_ORDER_MAX && number > self.contiguous {
             self.beyond.insert(number);
         }
@@ -190,6 +197,7 @@ pub(super) struct ReplicationPeer {
     pub(super) session: Session,
     pub(super) index: SessionIndex,
     pub(super) region: RegionIndex,
+    pub(super) region_number: RegionNumber,
     pub(super) connected: bool,
     /// Since when it is disconnected, until its slots are forwarded.
     pub(super) silent_since: Option<MonoTime>,
@@ -203,6 +211,8 @@ pub(super) struct ReplicationPeer {
     pub(super) refused_at: Option<MonoTime>,
     /// When it last connected.
     pub(super) met_at: MonoTime,
+    /// When its first frame came after a silence.
+    pub(super) resumed_at: Option<MonoTime>,
     /// When the next frame is due.
     pub(super) next_at: MonoTime,
     /// When it was last sent changes, or frames in every period.
@@ -229,6 +239,7 @@ impl ReplicationPeer {
         outgoing: SendState,
     ) -> Self {
         Self {
+            region_number: RegionNumber::of(&session.id.region),
             session,
             index,
             region,
@@ -241,6 +252,7 @@ impl ReplicationPeer {
             echoed: None,
             refused_at: None,
             met_at: MonoTime::default(),
+            resumed_at: None,
             next_at: MonoTime::default(),
             busy_at: MonoTime::default(),
             last_sent: None,
@@ -278,6 +290,17 @@ impl ReplicationPeer {
     /// Whether the peer has been silent for longer than a running one ever is.
     pub(super) fn is_silent(&self, now: MonoTime) -> bool {
         self.incoming.newest_at().is_some_and(|at| now.since(at) > SILENCE)
+    }
+
+    /// Whether a frame that arrives now has recent counts, or may have a backlog.
+    pub(super) fn count_source(&self, now: MonoTime, gossip: Micros) -> CountSource {
+        let catches_up =
+            self.is_silent(now) || self.resumed_at.is_some_and(|at| now.since(at) < CATCH_UP);
+        if catches_up || !self.incoming.initial_sync_is_complete() {
+            CountSource::Backlog
+        } else {
+            CountSource::Recent(self.distance.delay() + gossip.divided_by(2))
+        }
     }
 
     /// Whether frames arrive soon in both directions.

@@ -3,20 +3,20 @@
 use alloc::vec::Vec;
 
 use super::{
-    Replication, ShardAccess,
+    Replication, ShardAccess, levels,
     peer::ReplicationPeer,
     rights::{TransferReport, TransferRequest},
 };
 use crate::{
     clock::ClockSnapshot,
-    counts::{LimitShape, Tick},
+    counts::{CountSource, LimitShape, Tick},
     ids::{LimitId, RegionIndex, Session, SessionIndex},
     partition::shard_of,
     policy::Scope,
     time::{MonoTime, Window, WindowId},
     wire::{
-        CalendarWindow, ClockReading, Digests, FrameError, InitialSyncEnd, RegionAnnouncement,
-        Section, SlotBatch, SlotRequest, window_of,
+        CalendarWindow, ClockReading, Digests, FrameError, InitialSyncEnd, LevelReport,
+        RegionAnnouncement, Section, SlotBatch, SlotRequest, window_of,
     },
 };
 
@@ -68,6 +68,7 @@ pub(super) struct FrameExtras {
     pub(super) asks: Vec<SlotRequest>,
     pub(super) transferred: Vec<TransferReport>,
     pub(super) requests: Vec<TransferRequest>,
+    pub(super) levels: Vec<(Window, LevelReport)>,
     pub(super) region: Option<RegionAnnouncement>,
 }
 
@@ -105,6 +106,9 @@ impl Replication {
                 }
                 Section::TransferRequests(requests) => {
                     remarks.requests.extend(self.validate_requests(from, (calendar, requests))?);
+                }
+                Section::Levels(report) => {
+                    remarks.levels.push((levels::validate(&report)?, report));
                 }
                 Section::Calendar(..) => return Err(FrameError::Malformed), // it wraps no other
             }
@@ -185,7 +189,7 @@ impl Replication {
         &self,
         now: MonoTime,
         clock: ClockSnapshot,
-        from: &Session,
+        (from, source): (&Session, CountSource),
         told: Vec<ReceivedSlots>,
         shards: &S,
     ) -> MergeSummary {
@@ -194,6 +198,7 @@ impl Replication {
         for told in told {
             let news = self.demand_interval(now, from, &told);
             let ReceivedSlots { session, region, pass_on, hearsay, slots, window } = told;
+            let source = if slots.of.is_none() && !hearsay { source } else { CountSource::Backlog };
             let label = WindowId(slots.label);
             let current = window.id_at(cluster);
             let past = label < current.previous();
@@ -219,6 +224,7 @@ impl Replication {
                         if let Some(between) = news {
                             shard.record_demand(&entry, grown.offered, between);
                         }
+                        shard.update_mirror(now, (entry.key(), label), source);
                         return Ok(grown.changed);
                     }
                     // A closed window decides nothing any more, but may show that a limit was exceeded.

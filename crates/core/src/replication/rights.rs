@@ -62,8 +62,8 @@ pub(super) fn pack<S: ShardAccess>(entries: &[TallyEntry], shards: &S, packer: &
             return None;
         }
         let shard = shard_of(entry.caller, shards.count());
-        let account = shards
-            .with(shard, |shard| shard.accounts.get(&entry.key(), entry.label)?.transferred())?;
+        let account =
+            shards.with(shard, |shard| shard.accounts.transfers(&entry.key(), entry.label))?;
         let given = account.given.iter().map(|(region, amount)| (region.0, amount)).collect();
         let received = account.received.sum();
         Some((entry, RightsEntry { caller: entry.caller.to_bytes(), given, received }))
@@ -213,10 +213,8 @@ impl Replication {
         region: RegionNumber,
         request: &TransferRequest,
     ) {
-        let reached = self
-            .peers
-            .values_mut()
-            .filter(|peer| peer.connected && RegionNumber::of(&peer.session.id.region) == region);
+        let reached =
+            self.peers.values_mut().filter(|peer| peer.connected && peer.region_number == region);
         let Some(peer) = reached.min_by_key(|peer| peer.distance.delay()) else { return };
         let TransferRequest { key, shape, label, quantity, total, unit, refused, .. } = *request;
         let caller = key.caller.to_bytes();

@@ -2,7 +2,9 @@
 
 use alloc::{collections::VecDeque, vec::Vec};
 
-use super::{IDLE, ShardAccess, clocks, peer::ReplicationPeer, rights, sessions::SessionTable};
+use super::{
+    IDLE, ShardAccess, clocks, levels, peer::ReplicationPeer, rights, sessions::SessionTable,
+};
 use crate::{
     clock::ClockSnapshot,
     counts::{InitialSyncFilter, LimitShape, TallyEntry},
@@ -55,7 +57,10 @@ impl<S: ShardAccess> FrameBuilder<'_, S> {
         position.walk_ended |= ends_walk;
         peer.sent.changes += entries.len() as u64;
 
-        let mut packer = pack(self.sessions, &mut entries, Some(peer.region));
+        // Levels go first: a new mirror must exist when its counts arrive.
+        let mut packer = pack(self.sessions, &mut entries, Some(peer.region), |slots, packer| {
+            levels::pack(now, self.sessions.own_region(), slots, self.shards, packer);
+        });
         rights::pack(&entries, self.shards, &mut packer);
         let mut batches = packer.into_frames();
         if ends_walk {
@@ -168,17 +173,19 @@ impl FramePacker {
 }
 
 /// Sorts entries and groups them into sections. Counts of other regions than the sender's and the receiver's are marked
-/// as third-party counts. Without the receiver's region, all are.
+/// as third-party counts. Without the receiver's region, all are. `precede` may add a section before each.
 pub(super) fn pack(
     sessions: &SessionTable,
     entries: &mut [TallyEntry],
     listener: Option<RegionIndex>,
+    precede: impl Fn(&[TallyEntry], &mut FramePacker),
 ) -> FramePacker {
     entries.sort_unstable_by_key(|e| (e.session, e.shape.limit, e.label, e.caller));
     let mut packer = FramePacker::default();
     for group in entries
         .chunk_by(|a, b| (a.session, a.shape.limit, a.label) == (b.session, b.shape.limit, b.label))
     {
+        precede(group, &mut packer);
         let slots = section(sessions, group);
         let of = sessions.region_of(group[0].session);
         let ordinary = listener.is_some_and(|listener| of == RegionIndex::OWN || of == listener);

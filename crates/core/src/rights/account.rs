@@ -39,6 +39,19 @@ impl RightsAccount {
         sum.saturating_sub(self.given.sum())
     }
 
+    /// Units received less units given.
+    pub(crate) fn balance(&self) -> i64 {
+        self.received.sum() as i64 - self.given.sum() as i64
+    }
+
+    /// What counts as used when a term with this account ends, and `used` units count in the region itself.
+    ///
+    /// Shares return to their regions then. A giver cannot know what was used of them, so it counts all of it as used.
+    /// The receiver counts that much less.
+    pub(crate) fn carried(&self, used: u64) -> u64 {
+        used.saturating_add_signed(-self.balance()).min(COUNT_MAX)
+    }
+
     /// Raises what a region was given to `total`, by at most `free`.
     pub fn give(&mut self, to: RegionNumber, total: u64, free: u64) {
         let more = total.saturating_sub(self.given.of(to));

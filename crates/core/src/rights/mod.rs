@@ -3,7 +3,8 @@
 //! [`RegionWeights`] divides a quantity among the configured regions, and [`RegionShares`] track how a region's part changes
 //! with them. A [`RightsAccount`] holds what a region has given to others and received from them. Only the store's
 //! atomic step changes it. The store's [`Roster`] lists the sessions that may spend. A store that has lost its data
-//! waits for these. Demand decides how much regions request from each other (`transfer.rs`). Any amounts are safe.
+//! waits for these. Demand decides how much regions request from each other (`transfer.rs`,
+//! and `balance.rs` where rights renew). Any amounts are safe.
 //!
 //! What must hold, checked by the tests beside the types and by model checkers (and where one node can, for every reply
 //! of the store, see [`invariants`](crate::invariants)):
@@ -16,6 +17,7 @@
 //! All but the demand is integers, since the model checkers use these very types.
 
 pub use account::RightsAccount;
+pub(crate) use balance::{ShareBalance, ShareStock};
 pub use regions::{ConfigFingerprints, Regions};
 pub use roster::{MemberList, RegionFacts, Roster, RosterChange, SessionSet};
 pub use row::RegionTotals;
@@ -24,6 +26,7 @@ pub use split::{REGIONS_MAX, RegionWeights, RegionWeightsError, WEIGHT_MAX};
 pub(crate) use transfer::{RightsNeed, RightsStock, is_low, units_to_request, units_to_transfer};
 
 mod account;
+mod balance;
 mod regions;
 mod roster;
 #[cfg(test)]

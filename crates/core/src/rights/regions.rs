@@ -102,6 +102,11 @@ impl Regions {
         self.now.base(quantity, region)
     }
 
+    /// The regions of the present configuration, and their parts in a quantity.
+    pub(crate) fn bases(&self, quantity: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
+        self.now.bases(quantity)
+    }
+
     /// The largest part that a region can have in a quantity, by this configuration or the one before.
     pub fn largest_base(&self, quantity: u64, region: RegionNumber) -> u64 {
         self.now.base(quantity, region).max(self.before.base(quantity, region))

@@ -95,28 +95,27 @@ impl RegionWeights {
     /// The base of a region: its part of `quantity` by the method of D'Hondt. The bases of all regions add up to
     /// `quantity` (INV-12), and none falls when the quantity is raised.
     pub fn base(&self, quantity: u64, region: RegionNumber) -> u64 {
-        let floor =
-            |weight: u32| u128::from(quantity) * u128::from(weight) / u128::from(self.total);
-        if self.weight(region) == 0 {
-            return 0;
-        }
+        self.bases(quantity).find(|(of, _)| *of == region).map_or(0, |(_, base)| base)
+    }
+
+    /// All regions and their [bases](Self::base).
+    pub(crate) fn bases(&self, quantity: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
         // No region has less than its part rounded down, so that the method can begin there.
-        let mut bases: Vec<_> =
-            self.weights.iter().map(|(_, weight)| (u128::from(*weight), floor(*weight))).collect();
-        let given: u128 = bases.iter().map(|(_, base)| base).sum();
-        for _ in given..u128::from(quantity) {
-            let mut next = 0;
-            for at in 1..bases.len() {
-                let [(weight, base), (best, most)] = [bases[at], bases[next]];
-                // weight / (base + 1) > best / (most + 1), without division.
-                if weight * (most + 1) > best * (base + 1) {
-                    next = at;
-                }
-            }
-            bases[next].1 += 1;
+        let mut bases = [0; REGIONS_MAX];
+        let (whole, rest) = (quantity / self.total, quantity % self.total);
+        let weight = |at: usize| u64::from(self.weights[at].1);
+        for (at, base) in bases[..self.weights.len()].iter_mut().enumerate() {
+            *base = whole * weight(at) + rest * weight(at) / self.total;
         }
-        let at = self.weights.binary_search_by_key(&region, |(region, _)| *region);
-        at.map_or(0, |at| bases[at].1 as u64)
+        for _ in bases.iter().sum()..quantity {
+            // weight / (base + 1) is largest, without division.
+            let product =
+                |one, other: usize| u128::from(weight(one)) * u128::from(bases[other] + 1);
+            let better = |best, at| if product(at, best) > product(best, at) { at } else { best };
+            let next = (1..self.weights.len()).fold(0, better);
+            bases[next] += 1;
+        }
+        self.regions().zip(bases)
     }
 
     /// The overdraft of a region: `per_million` of its part of `quantity`, rounded down; may be 0.

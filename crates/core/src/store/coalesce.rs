@@ -97,6 +97,12 @@ impl<T> CoalescedCommands<T> {
                 let before = rules.map(|rule| rule.window().before).max();
                 *rule = rule.with_floor(before.unwrap_or(0));
             }
+            if let Basis::Rights(request) = &mut operation.basis
+                && let Some(renewal) = &mut request.renewal
+            {
+                let renewals = each().filter_map(|o| o.basis.rights()?.renewal);
+                renewal.at = renewals.fold(renewal.at, |at, other| at.max(other.at));
+            }
             operation.expires = each().fold(operation.expires, |at, o| at.max(o.expires));
             // The command that was planned last has the latest deadline.
             operation.not_after = each().fold(operation.not_after, |at, o| at.max(o.not_after));
@@ -251,7 +257,7 @@ fn used(reply: &OperationReply) -> u64 {
 fn most(operation: &Operation, reply: &OperationReply) -> u64 {
     match (&reply.rights, operation.basis.rights()) {
         (Some(state), Some(request)) if state.access == Access::Open => {
-            request.most(&state.account).saturating_add(request.allowance)
+            request.spendable(&state.account, request.allowance)
         }
         (Some(_), Some(_)) => 0,
         _ => operation.max_used,
@@ -280,7 +286,12 @@ fn refused_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<Stor
 fn asks_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
     let mut pairs = first.operations.iter().zip(&other.operations);
     pairs.all(|(a, b)| {
-        cost_of(a) == cost_of(b) && a.max_used == b.max_used && a.basis.rights() == b.basis.rights()
+        let has_same_room = match (a.basis.rights(), b.basis.rights()) {
+            // Their times differ, and their estimates for an overdraft. The call was made with the latest time.
+            (Some(one), Some(other)) if one.renewal.is_some() => one.account == other.account,
+            (one, other) => a.max_used == b.max_used && one == other,
+        };
+        cost_of(a) == cost_of(b) && has_same_room
     })
 }
 

@@ -227,6 +227,7 @@ fn what_is_held_and_undone_takes_nothing_from_what_was_reported_to_a_new_epoch()
                 allowance: 0,
                 window_start: ClusterTime(1_000),
                 account: RightsAccount::default(),
+                renewal: None,
             })),
         )
     };

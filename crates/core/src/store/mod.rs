@@ -21,7 +21,7 @@ pub use command::{Basis, Operation, StoreCommand, Work};
 pub use hold::{Hold, HoldTerms, Holds, OnExpiry};
 pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord};
 pub use record::Record;
-pub use rights::{Access, RightsRequest, RightsState, RosterCall, RosterReply};
+pub use rights::{Access, RenewalRequest, RightsRequest, RightsState, RosterCall, RosterReply};
 pub use step::{Records, TableFull, step};
 pub use table::RecordTable;
 pub use two_phase::{TwoPhaseCommit, TwoPhaseStep};
@@ -37,6 +37,9 @@ mod idempotency;
 #[cfg(test)]
 mod meter_tests;
 mod record;
+mod renewal;
+#[cfg(test)]
+mod renewal_model;
 mod rights;
 mod step;
 mod table;

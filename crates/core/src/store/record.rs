@@ -4,14 +4,14 @@ use alloc::boxed::Box;
 
 use super::{Basis, COUNT_MAX, Counts, Hold, HoldTerms, Holds, OnExpiry, Operation, Work};
 use crate::{
-    algorithm::{Meter, MeterReading, Rule},
+    algorithm::{Meter, MeterReading, RenewalMark, Rule},
     ids::StoreEpoch,
     rights::RightsAccount,
     time::{Micros, StoreTime, WindowId},
 };
 
 /// The store's record of a key: the counts of a window and of the one before it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Record {
     /// The newest window that was charged or raised to a floor.
     pub label: WindowId,
@@ -62,7 +62,13 @@ impl Record {
             let follows = label == self.label.next();
             self.previous = if follows { self.current } else { Counts::default() };
             self.current = Counts::default();
-            self.account = None;
+            if self.mark().is_some() {
+                let account = self.account.take().filter(|_| follows).unwrap_or_default();
+                self.current.used = account.carried(self.previous.net());
+                // A mark before the term says that the use was carried over.
+                self.set_mark(RenewalMark::default());
+            }
+            self.account = self.mark().map(|_| Box::default());
             self.label = label;
         }
         true

@@ -4,9 +4,10 @@ use alloc::vec::Vec;
 
 use super::Counts;
 use crate::{
+    algorithm::{Renewal, RenewalMark},
     ids::{ConfigEpoch, Key, SessionNumber, StoreEpoch},
     rights::{RightsAccount, Roster, RosterChange},
-    time::{ClusterTime, WindowId},
+    time::{ClusterTime, Micros, WindowId},
 };
 
 /// The rights part of an operation: a key's rights in its window, as the node has them.
@@ -21,7 +22,7 @@ pub struct RightsRequest {
     pub is_first_epoch: bool,
     /// The newest configuration of regions that the node knows its store to have adopted.
     pub config: ConfigEpoch,
-    /// The limit's quantity for this caller. It may be smaller than before, and then less than the region holds.
+    /// The limit's quantity for this caller, or its burst. It may be smaller than before, and then less than the region holds.
     pub quantity: u64,
     /// Units of the region's own part of the quantity.
     pub base: u64,
@@ -31,6 +32,21 @@ pub struct RightsRequest {
     pub window_start: ClusterTime,
     /// Transfers that the node has recorded. The record takes the larger of each number.
     pub account: RightsAccount,
+    /// Set for buckets and sliding windows. The operation's window is then the limit's term.
+    pub renewal: Option<RenewalRequest>,
+}
+
+/// The part of a request that renews used rights.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RenewalRequest {
+    /// How they renew.
+    pub rule: Renewal,
+    /// The length of a term.
+    pub term: Micros,
+    /// The node's time, at most the end of the term. Rights are renewed up to it.
+    pub at: ClusterTime,
+    /// Units that a charge must leave free, so that the region can give them away.
+    pub kept: u64,
 }
 
 /// Whether a store lets a request spend.
@@ -55,9 +71,26 @@ pub struct RightsState {
     pub access: Access,
     /// What the region has transferred.
     pub account: RightsAccount,
+    /// How far its use has been renewed, if its rights renew.
+    pub mark: Option<RenewalMark>,
 }
 
 impl RightsRequest {
+    /// The most that the region may have used after a charge, with an overdraft of `allowance`.
+    pub(super) fn spendable(&self, account: &RightsAccount, allowance: u64) -> u64 {
+        match self.renewal.map_or(0, |renewal| renewal.kept) {
+            0 => self.most(account).saturating_add(allowance),
+            kept => self.most(account).saturating_sub(kept),
+        }
+    }
+
+    /// The start of the earliest window whose use counts. Early in a term, that is the term before.
+    fn counts_from(&self) -> ClusterTime {
+        let start = self.window_start;
+        let carried = self.renewal.filter(|renewal| renewal.at < start + renewal.rule.period());
+        carried.map_or(start, |renewal| start - renewal.term)
+    }
+
     /// The most that the region may use in the window without an overdraft, by what it has transferred.
     pub(crate) fn most(&self, account: &RightsAccount) -> u64 {
         account.held(self.base).min(self.quantity)
@@ -68,7 +101,7 @@ impl RightsRequest {
         let is_current = roster.facts.shares.allows_spending(self.config, self.window_start);
         if self.epoch != epoch || !roster.members.contains(&self.session) || !is_current {
             Access::NotAdmitted
-        } else if roster.is_open(self.window_start) {
+        } else if roster.is_open(self.counts_from()) {
             Access::Open
         } else {
             Access::Closed

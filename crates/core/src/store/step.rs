@@ -56,14 +56,14 @@ pub trait Records {
 pub struct TableFull;
 
 /// A record while the step works on it.
-struct Draft {
+pub(super) struct Draft {
     key: Key,
     /// As it was found; `None` if there was none.
     found: Option<Record>,
     /// Moved to the window and raised to the floors: what is written if the command is refused.
-    lifted: Record,
+    pub(super) lifted: Record,
     /// Also charged: what is written if it is admitted.
-    charged: Record,
+    pub(super) charged: Record,
     /// Whether anything but time has moved its meter.
     moved: bool,
 }
@@ -300,7 +300,7 @@ pub fn step<R: Records>(
         draft.charged.expires = draft.lifted.expires;
         draft.lifted.apply_floor(operation, now);
         draft.moved |= draft.charged.apply_floor(operation, now);
-        let refunded = draft.charged.counts_of(operation.label).refunded;
+        let mut refunded = draft.charged.counts_of(operation.label).refunded;
         let outcome = match (operation.work, &operation.basis) {
             (Work::Settle { hold, keep }, basis) => {
                 Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
@@ -314,6 +314,9 @@ pub fn step<R: Records>(
             (_, Basis::Places) => draft.charged.places(operation, now),
             (_, Basis::Rights(request)) => {
                 let access = request.access(epoch, records.roster());
+                draft.bring_up(operation, request, access);
+                // What was renewed is no refund.
+                refunded = draft.charged.counts_of(operation.label).refunded;
                 let repeats = command.once.map(|once| once.ttl);
                 let passes = spend(draft, operation, request, (access, now, repeats));
                 Outcome { access: Some(access), ..Outcome::new(passes) }
@@ -338,12 +341,14 @@ pub fn step<R: Records>(
         admitted &= passes || !operation.enforce;
         // The rest of the status and of the rights is known when the command is decided.
         reply.status = wait.map(|wait| LimitStatus { wait, ..LimitStatus::default() });
-        let account = RightsAccount::default();
-        reply.rights = access.map(|access| RightsState { epoch, access, account }.into());
+        reply.rights =
+            access.map(|access| RightsState { epoch, access, ..RightsState::default() }.into());
         replies.push(reply);
     }
 
-    let writes = command.operations.iter().any(|o| o.work != Work::Peek);
+    // Nodes bring renewed counts back as floors, so the record must have their mark.
+    let renews = |o: &Operation| o.basis.rights().is_some_and(|request| request.renewal.is_some());
+    let writes = command.operations.iter().any(|o| o.work != Work::Peek || renews(o));
     for draft in drafts.iter_mut().filter(|_| admitted) {
         if !draft.moved {
             // Time alone is not worth a write.
@@ -382,7 +387,8 @@ pub fn step<R: Records>(
         reply.counts = *draft.lifted.counts_of(operation.label);
         if let Some(account) = draft.lifted.account_of(operation.label) {
             let none = || RightsState { epoch, ..RightsState::default() }.into();
-            reply.rights.get_or_insert_with(none).account = account.clone();
+            let state = reply.rights.get_or_insert_with(none);
+            (state.account, state.mark) = (account.clone(), draft.lifted.mark());
         }
         let Some(weighed) = &mut reply.status else { continue };
         (weighed.used, weighed.reset) = draft.lifted.weigh(&operation.basis, now);
@@ -434,8 +440,8 @@ fn current<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> V
         let found = records.get(&operation.key, now).filter(|r| r.label == operation.label);
         let Some(record) = found else { return OperationReply::new(true, Counts::default()) };
         let account = record.account_of(operation.label).cloned().unwrap_or_default();
-        let rights =
-            Some(RightsState { epoch: records.epoch(), access: Access::Open, account }.into());
+        let (epoch, mark) = (records.epoch(), record.mark());
+        let rights = Some(RightsState { epoch, access: Access::Open, account, mark }.into());
         OperationReply { rights, ..OperationReply::new(true, record.current) }
     };
     command.operations.iter().map(reply).collect()
@@ -463,7 +469,7 @@ fn spend(
         Work::Charge { cost, .. } => {
             let after = net.saturating_add(cost);
             let allowance = if after <= operation.max_used { request.allowance } else { 0 };
-            is_open && has_place && after <= request.most(account).saturating_add(allowance)
+            is_open && has_place && after <= request.spendable(account, allowance)
         }
         Work::Transfer { to, total } => {
             if is_open {
@@ -526,6 +532,16 @@ fn draft_for<'a, R: Records>(
         }
     };
     let draft = &mut drafts[at];
+    if let Some(request) = operation.basis.rights()
+        && let Some(renewal) = request.renewal
+        && operation.label == draft.lifted.label.next()
+        && draft.lifted.mark().is_some()
+        && operation.work != Work::Lift
+        && request.access(records.epoch(), records.roster()) == Access::Open
+    {
+        // Only what is still used at the end of the old term is carried over.
+        draft.renew(request, request.window_start - renewal.term, request.window_start);
+    }
     let fits = ends_hold
         || draft.lifted.enter_window(operation.label)
             && draft.charged.enter_window(operation.label);

@@ -7,6 +7,7 @@ use bincode::{Decode, Encode};
 use super::{
     calendar::CalendarWindow,
     codec::{self, FRAME_BYTES_MAX, Malformed},
+    meters::LevelReport,
 };
 use crate::{
     amount::COUNT_MAX,
@@ -33,6 +34,7 @@ const KIND_RIGHTS: u8 = 10;
 const KIND_REGION: u8 = 12;
 const KIND_CALENDAR: u8 = 13;
 const KIND_TRANSFER_REQUESTS: u8 = 15;
+const KIND_LEVELS: u8 = 16;
 
 /// The unit of stamps.
 const STAMP_UNIT: Micros = Micros::new(100);
@@ -291,6 +293,7 @@ pub(crate) enum Section {
     Rights(RightsReport),
     Region(RegionAnnouncement),
     TransferRequests(TransferRequests),
+    Levels(LevelReport),
     /// Slots, third-party slots, rights or transfer requests of a limit with calendar windows.
     Calendar(CalendarWindow, Box<Self>),
 }
@@ -319,6 +322,7 @@ impl Section {
                 memory::of_vec(&rights.entries) + rows.sum::<usize>()
             }
             Self::TransferRequests(requests) => memory::of_vec(&requests.entries),
+            Self::Levels(levels) => memory::of_vec(&levels.entries),
             Self::Calendar(calendar, section) => {
                 calendar.memory_bytes() + size_of::<Self>() + section.memory_bytes()
             }
@@ -460,6 +464,10 @@ impl Section {
                 codec::encode(requests, to);
                 KIND_TRANSFER_REQUESTS
             }
+            Self::Levels(levels) => {
+                codec::encode(levels, to);
+                KIND_LEVELS
+            }
             Self::Calendar(calendar, section) => {
                 codec::encode(calendar, to);
                 let at = to.len();
@@ -484,6 +492,7 @@ impl Section {
             KIND_RIGHTS => Self::Rights(codec::decode_all(payload)?),
             KIND_REGION => Self::Region(codec::decode_all(payload)?),
             KIND_TRANSFER_REQUESTS => Self::TransferRequests(codec::decode_all(payload)?),
+            KIND_LEVELS => Self::Levels(codec::decode_all(payload)?),
             KIND_CALENDAR => {
                 let (calendar, rest) = codec::decode(payload)?;
                 let (kind, payload) = rest.split_first().ok_or(Malformed)?;

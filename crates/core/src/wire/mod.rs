@@ -17,10 +17,12 @@ pub(crate) use frame::{
     TransferRequestEntry, TransferRequests, WireSession, stamp_of,
 };
 pub use hello::{Hello, HelloError};
+pub(crate) use meters::{LevelEntry, LevelReport};
 
 mod calendar;
 mod codec;
 mod frame;
 mod hello;
+mod meters;
 #[cfg(test)]
 mod tests;

@@ -112,13 +112,14 @@ fn served_by(
     config: &NodeConfig,
 ) -> Result<PolicySet, PolicyFileError> {
     let policies = policies.with_ipv6_prefix(config.identity.ipv6_prefix);
+    let policies = if config.cluster.is_some() { policies } else { policies.without_cluster() };
     let spent = policies.policies.iter().flat_map(|policy| {
         let limits = policy.limits.iter().filter(|limit| limit.has_rights());
         limits.map(move |limit| (&**policy, limit))
     });
     let knows_regions = config.cluster.as_ref().is_none_or(|cluster| cluster.regions.is_some());
     let refuse = |(policy, limit): (&Policy, &Limit)| {
-        let (name, consistency) = (&policy.name, limit.consistency.as_str());
+        let (name, consistency) = (&policy.name, limit.consistency_in_words());
         format!(
             "{}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} needs a list of all regions: \
              write cluster.regions = {{ eu = 1, us = 1 }} in the node's configuration",
@@ -131,7 +132,7 @@ fn served_by(
     let has_changed = config.cluster.as_ref().and_then(|cluster| cluster.regions.as_ref());
     let has_changed = has_changed.is_some_and(|regions| regions.epoch() > ConfigEpoch(0));
     let refuse_changed = |(policy, limit): (&Policy, &Limit)| {
-        let (name, consistency) = (&policy.name, limit.consistency.as_str());
+        let (name, consistency) = (&policy.name, limit.consistency_in_words());
         format!(
             "{}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} is not supported if \
              `store.url` is a Redis Cluster and `cluster.config_epoch` is above 0: write consistency = \

@@ -25,7 +25,9 @@ for _, name in ipairs(found[2]) do
     local fine, n = pcall(function() return {cmsgpack.unpack(value)} end)
     if fine and type(n[8]) == 'number' then
       local more = {}
-      for i = 8, #n do
+      -- A mark of renewal and holds may follow the transfers.
+      local received = 9 + 2 * n[8]
+      for i = 8, math.min(received + 2 * (tonumber(n[received]) or 0), #n) do
         if type(n[i]) == 'number' then more[#more + 1] = n[i] end
       end
       for _, part in ipairs({name, n[7], n[2], n[3], n[4], #more}) do reply[#reply + 1] = part end

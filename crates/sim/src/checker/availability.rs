@@ -74,7 +74,7 @@ impl Checker for Availability {
             }
             Observation::NeedlessRefusal { life, charges } => {
                 let region = book.lives[life].region;
-                for charge in charges {
+                for charge in charges.iter().filter(|charge| charge.key < book.facts.followed) {
                     let begun = (charge.window_id, at, at);
                     let alike = (region, charge.key, charge.cost);
                     let refused = self.refused.entry(alike).or_insert(begun);
@@ -89,7 +89,9 @@ impl Checker for Availability {
                         wrong.is_none_or(|wrong| at.since(wrong) > for_long)
                     };
                     // Windows that have begun by then may stay closed until they end.
-                    let closed_for = facts.window.usual_length() + book.facts.reclaim_after + LONG;
+                    let terms = 1 + u64::from(facts.renews());
+                    let closed_for =
+                        facts.window.usual_length().times(terms) + book.facts.reclaim_after + LONG;
                     let window = book.window(charge.key, charge.window_id);
                     let is_asked = at.since(since) > LONG
                         && book.facts.steady

@@ -61,6 +61,8 @@ pub struct RunFacts {
     pub store: StoreSettings,
     /// Whether clocks and configurations never change, and stores carry out every command, if they lose nothing.
     pub steady: bool,
+    /// How many keys, from the first on, are followed through every frame. The book has no windows of others.
+    pub followed: usize,
     /// Each region's weight for limits under rights, by configuration.
     pub weights: Vec<Vec<u32>>,
     /// How long a node waits after its start for regions without any counts from them.
@@ -417,6 +419,9 @@ impl Book {
         window_id: WindowId,
         closed: &mut Vec<WindowBook>,
     ) -> Option<&mut WindowBook> {
+        if key >= self.facts.followed {
+            return None;
+        }
         // The newest window is never closed; almost everything is about it.
         if self.open[key].last().is_some_and(|newest| newest.window_id == window_id) {
             return self.open[key].last_mut();
@@ -586,7 +591,8 @@ impl Book {
     ) {
         self.step_audits.clear();
         let (region, regions) = (self.lives[life].region, self.regions);
-        for step in steps {
+        let followed = self.facts.followed;
+        for step in steps.iter().filter(|step| step.key < followed) {
             self.window_mut(step.key, step.window_id, closed);
             let facts = &self.keys[step.key];
             let (regional, quantity) = (facts.region.is_some(), facts.min_quantity(step.window_id));

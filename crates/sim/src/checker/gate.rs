@@ -65,6 +65,9 @@ impl Checker for GateChecker {
                     ),
                 );
             }
+            if !facts.is_fixed() {
+                continue;
+            }
             let quantity = facts.max_quantity(step.window_id);
             let room = match facts.consistency {
                 Consistency::Bounded { overdraft_per_million } => {

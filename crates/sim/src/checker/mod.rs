@@ -24,6 +24,7 @@ pub use heal_time::HealTime;
 pub use invariants::Invariants;
 pub use liveness::Liveness;
 pub use merge_laws::MergeLaws;
+pub use meter_bound::MeterBound;
 pub use plain_bound::PlainBound;
 pub use rights_bound::RightsBound;
 
@@ -40,6 +41,7 @@ mod heal_time;
 mod invariants;
 mod liveness;
 mod merge_laws;
+mod meter_bound;
 mod plain_bound;
 mod rights_bound;
 #[cfg(test)]
@@ -161,6 +163,22 @@ pub enum Observation<'a> {
         server: ServerChoice,
         /// Its operations.
         steps: &'a [StepOperation],
+    },
+    /// An open store carried out an operation on rights that renew.
+    Renewed {
+        /// Which key.
+        key: usize,
+        /// The time in the command.
+        shows: ClusterTime,
+        /// The number of the request that it charged; 0: none.
+        request: u64,
+    },
+    /// A client was admitted.
+    Admitted {
+        /// The number of its request.
+        request: u64,
+        /// What the request is charged.
+        charges: &'a [Charge],
     },
     /// A request was answered.
     Answered {
@@ -323,6 +341,7 @@ pub struct Checkers {
     gate: GateChecker,
     plain_bound: PlainBound,
     rights_bound: RightsBound,
+    meter_bound: MeterBound,
     availability: Availability,
     liveness: Liveness,
     convergence: Convergence,
@@ -342,6 +361,7 @@ impl Checkers {
             gate: GateChecker::default(),
             plain_bound: PlainBound::default(),
             rights_bound: RightsBound::default(),
+            meter_bound: MeterBound::default(),
             availability: Availability::default(),
             liveness: Liveness::default(),
             convergence,
@@ -379,11 +399,16 @@ impl Checkers {
 
     /// Units admitted beyond what the limit's mode allows.
     pub const fn wrongly_admitted(&self) -> u64 {
-        self.plain_bound.excess() + self.rights_bound.excess()
+        self.plain_bound.excess() + self.rights_bound.excess() + self.meter_bound.excess()
+    }
+
+    /// The checker of buckets and sliding windows, which also measures them.
+    pub const fn meter_bound(&self) -> &MeterBound {
+        &self.meter_bound
     }
 
     /// The book, and every checker.
-    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 10]) {
+    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 11]) {
         let Self {
             book,
             merge_laws,
@@ -391,6 +416,7 @@ impl Checkers {
             gate,
             plain_bound,
             rights_bound,
+            meter_bound,
             availability,
             liveness,
             convergence,
@@ -398,12 +424,13 @@ impl Checkers {
             breaker,
             reunion: _,
         } = self;
-        let checkers: [&mut dyn Checker; 10] = [
+        let checkers: [&mut dyn Checker; 11] = [
             merge_laws,
             conservation,
             gate,
             plain_bound,
             rights_bound,
+            meter_bound,
             availability,
             liveness,
             convergence,
@@ -425,9 +452,22 @@ impl Checkers {
         // Frequent observations are passed only to the checkers that use them.
         let book = &self.book;
         match seen {
-            Observation::Clock { .. } | Observation::Refunded { .. } => return,
+            Observation::Clock { .. } => return,
+            Observation::Refunded { .. } => {
+                self.rights_bound.observe(book, at, seen);
+                return self.meter_bound.observe(book, at, seen);
+            }
+            Observation::Renewed { .. } | Observation::Admitted { .. } => {
+                return self.meter_bound.observe(book, at, seen);
+            }
+            Observation::Sent { .. } => {
+                self.merge_laws.observe(book, at, seen);
+                return self.conservation.observe(book, at, seen);
+            }
+            Observation::Delivered { .. } => return self.reunion.observe(book, at, seen),
             Observation::StoreExecuted { .. } => {
                 self.gate.observe(book, at, seen);
+                self.meter_bound.observe(book, at, seen);
                 return self.rights_bound.observe(book, at, seen);
             }
             Observation::CallStarted { .. } | Observation::CallEnded { .. } => {
@@ -440,6 +480,7 @@ impl Checkers {
                 self.availability.observe(book, at, seen);
                 self.conservation.observe(book, at, seen);
                 self.gate.observe(book, at, seen);
+                self.meter_bound.observe(book, at, seen);
                 self.rights_bound.observe(book, at, seen);
                 return self.liveness.observe(book, at, seen);
             }
@@ -448,6 +489,7 @@ impl Checkers {
         self.merge_laws.observe(book, at, seen);
         self.conservation.observe(book, at, seen);
         self.gate.observe(book, at, seen);
+        self.meter_bound.observe(book, at, seen);
         self.plain_bound.observe(book, at, seen);
         self.rights_bound.observe(book, at, seen);
         self.availability.observe(book, at, seen);

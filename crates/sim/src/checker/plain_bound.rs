@@ -58,7 +58,7 @@ impl Checker for PlainBound {
         let facts = &book.keys[window.key];
         let admitted = window.net().saturating_sub(window.uncounted);
         let bound = bound(book, window);
-        if facts.enforced && !facts.has_rights() && admitted > bound {
+        if facts.enforced && facts.is_fixed() && !facts.has_rights() && admitted > bound {
             let of = facts.show(window.window_id);
             self.excess += admitted - bound;
             self.violations

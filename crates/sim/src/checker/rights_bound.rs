@@ -13,10 +13,13 @@
 //! One case is excluded, as in the guarantee: all regions have lost their stores together with all sessions that had
 //! spent. Then the cluster is new, and the quota of running windows may be spent once more.
 
-use tidegate_core::{policy::Consistency, time::Micros};
+use tidegate_core::{
+    policy::Consistency,
+    time::{Micros, WindowId},
+};
 
-use super::{Book, Checker, LifeFacts, Observation, Violations, WindowBook};
-use crate::{queue::SimTime, store::ServerChoice};
+use super::{Book, Charge, Checker, LifeFacts, Observation, Violations, WindowBook};
+use crate::{queue::SimTime, store::ServerChoice, subjects::CountedKey};
 
 /// How long running sessions may take to report to their store after a loss.
 const REPORTED: Micros = Micros::from_secs(2);
@@ -29,19 +32,21 @@ const ADMITTED: Micros = Micros::from_secs(2);
 pub struct RightsBound {
     violations: Violations,
     excess: u64,
-    memory: Memory,
+    memory: ClusterMemory,
+    /// The net use of keys that the book does not follow, in their newest even and odd window.
+    unfollowed: Vec<[(WindowId, u64); 2]>,
 }
 
 /// Which regions can prove that a cluster exists, and when none could.
 #[derive(Debug, Default)]
-struct Memory {
+pub(super) struct ClusterMemory {
     /// By region: when its store was lost, and whether a session was alive that had reported to it.
     lost: Vec<Option<(SimTime, bool)>>,
     forgotten: Vec<SimTime>,
 }
 
-impl Memory {
-    fn see(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+impl ClusterMemory {
+    pub(super) fn see(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.lost.resize(book.regions, None);
         let mut lives = book.lives.iter().zip(&book.alive);
         match *seen {
@@ -76,6 +81,11 @@ impl Memory {
         }
     }
 
+    /// Whether all regions have lost everything before a time.
+    pub(super) fn was_lost_before(&self, at: SimTime) -> bool {
+        self.forgotten.first().is_some_and(|lost| *lost <= at)
+    }
+
     /// Whether all regions had lost everything while a window was used.
     fn excuses(&self, window: &WindowBook) -> bool {
         let Some((first, last)) = window.used else { return false };
@@ -94,6 +104,49 @@ impl RightsBound {
     pub const fn excess(&self) -> u64 {
         self.excess
     }
+
+    /// The net use in the window of a charge, if its key has rights and the book does not follow it.
+    fn unfollowed_use(&mut self, book: &Book, charge: &Charge) -> Option<&mut u64> {
+        if charge.key < book.facts.followed || !book.keys[charge.key].has_rights() {
+            return None;
+        }
+        self.unfollowed.resize(book.keys.len(), Default::default());
+        let entry = &mut self.unfollowed[charge.key][charge.window_id.0 as usize % 2];
+        if entry.0 < charge.window_id {
+            *entry = (charge.window_id, 0);
+        }
+        (entry.0 == charge.window_id).then_some(&mut entry.1)
+    }
+
+    fn admit_unfollowed(&mut self, book: &Book, at: SimTime, charge: &Charge) {
+        let Some(used) = self.unfollowed_use(book, charge) else { return };
+        *used += charge.cost;
+        let (admitted, facts) = (*used, &book.keys[charge.key]);
+        let exceeded = bound(book, facts, charge.window_id).filter(|bound| admitted > *bound);
+        if let Some(bound) = exceeded.filter(|_| !self.memory.was_lost_before(at)) {
+            let of = facts.show(charge.window_id);
+            self.excess += charge.cost.min(admitted - bound);
+            self.violations
+                .record(at, format_args!("{of}: {admitted} admitted; the bound is {bound}"));
+        }
+    }
+}
+
+/// The most that a window may admit; `None` unless its limit is enforced, and has fixed windows under rights.
+fn bound(book: &Book, facts: &CountedKey, window_id: WindowId) -> Option<u64> {
+    // An existing account keeps its base until its window ends.
+    let quantity = facts.max_quantity(window_id);
+    // The shares of two quantities are rounded separately.
+    let rounded =
+        if facts.min_quantity(window_id) == quantity { 0 } else { book.regions as u64 - 1 };
+    let overdraft = match facts.consistency {
+        Consistency::Strict => 0,
+        Consistency::Bounded { overdraft_per_million } => {
+            overdrafts(book, quantity, overdraft_per_million)
+        }
+        Consistency::Plain | Consistency::Eventual => return None,
+    };
+    (facts.enforced && facts.is_fixed()).then_some(quantity + overdraft + rounded)
 }
 
 /// What all regions together may overdraw: each its share of the quantity, rounded down by itself. If they were
@@ -117,6 +170,19 @@ impl Checker for RightsBound {
 
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.memory.see(book, at, seen);
+        match *seen {
+            Observation::Answered { store: Some(true), charges, .. } => {
+                charges.iter().for_each(|charge| self.admit_unfollowed(book, at, charge));
+            }
+            Observation::Refunded { charges, .. } => {
+                for charge in charges {
+                    if let Some(used) = self.unfollowed_use(book, charge) {
+                        *used = used.saturating_sub(charge.cost);
+                    }
+                }
+            }
+            _ => {}
+        }
         let Observation::Answered { store: None, allowed: true, charges, .. } = *seen else {
             return;
         };
@@ -133,25 +199,10 @@ impl Checker for RightsBound {
 
     fn close(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
         let facts = &book.keys[window.key];
-        // An existing account keeps its base until its window ends.
-        let quantity = facts.max_quantity(window.window_id);
-        // The shares of two quantities are rounded separately.
-        let rounded = if facts.min_quantity(window.window_id) == quantity {
-            0
-        } else {
-            book.regions as u64 - 1
-        };
-        let overdraft = match facts.consistency {
-            Consistency::Strict => 0,
-            Consistency::Bounded { overdraft_per_million } => {
-                overdrafts(book, quantity, overdraft_per_million)
-            }
-            Consistency::Plain | Consistency::Eventual => return,
-        };
+        let Some(bound) = bound(book, facts, window.window_id) else { return };
         // Units admitted without a store are reported already.
         let admitted = window.most().saturating_sub(window.without_store);
-        let bound = quantity + overdraft + rounded;
-        if facts.enforced && admitted > bound && !self.memory.excuses(window) {
+        if admitted > bound && !self.memory.excuses(window) {
             let of = facts.show(window.window_id);
             self.excess += admitted - bound;
             self.violations

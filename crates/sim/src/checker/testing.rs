@@ -31,6 +31,7 @@ pub(super) fn book() -> Book {
         quantity: QUANTITY,
         later: Vec::new(),
         window,
+        meters: Vec::new(),
         region: None,
         consistency: Consistency::Plain,
         enforced: true,
@@ -54,6 +55,7 @@ pub(super) fn book() -> Book {
         roomy: true,
         store: StoreSettings::default(),
         steady: true,
+        followed: usize::MAX,
         weights: vec![vec![1; 2]],
         reclaim_after: Micros::from_secs(30),
     };

@@ -13,7 +13,7 @@ pub(super) use super::file_faults::{
     RestartTable, StoreFaultTable, StoreLossTable,
 };
 pub(super) use super::file_load::{Bursty, CostValue, Distribution, LoadTable, SplitTable};
-use super::{ScenarioError, StoreSettings};
+use super::{RetryTiming, ScenarioError, StoreSettings};
 
 /// A duration as text, such as `"50ms"`.
 #[derive(Debug, Clone, Copy)]
@@ -93,6 +93,7 @@ pub(super) struct ScenarioFile {
     pub(super) reload: Vec<ReloadTable>,
     #[serde(default)]
     pub(super) retries: u32,
+    pub(super) retry: Option<RetryTiming>,
     #[serde(default = "recover_within")]
     pub(super) recover_within: DurationText,
     #[serde(default)]

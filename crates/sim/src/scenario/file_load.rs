@@ -19,6 +19,8 @@ pub(super) struct LoadTable {
     pub(super) caller: Option<String>,
     #[serde(default = "one")]
     pub(super) callers: u64,
+    pub(super) zipf: Option<f64>,
+    pub(super) batch: Option<u32>,
     pub(super) cost: Option<CostValue>,
     pub(super) multiple: Option<f64>,
     pub(super) per_second: Option<f64>,

@@ -7,7 +7,7 @@ use std::{
 
 use tidegate_core::{
     breaker,
-    policy::{Algorithm, PolicySet},
+    policy::PolicySet,
     time::{ClusterTime, Micros, Window},
 };
 
@@ -65,6 +65,19 @@ pub struct Refunds {
     pub share: f64,
     /// The mean time until the refund, exponentially distributed.
     pub after: Micros,
+}
+
+/// When a refused client tries again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RetryTiming {
+    /// After `retry_after_ms` of the answer's body, if that is two seconds at most.
+    #[default]
+    IfSoon,
+    /// After the whole seconds of the header `Retry-After`.
+    RetryAfter,
+    /// After a millisecond, whatever the answer says.
+    AtOnce,
 }
 
 /// The properties of regional stores, and the nodes' settings for them.
@@ -161,8 +174,10 @@ pub struct Scenario {
     pub faults: ScenarioFaults,
     /// How soon after the last fault everything must be normal.
     pub recover_within: Micros,
-    /// How often a refused client retries, if it may do so within two seconds.
+    /// How often a refused client retries.
     pub retries: u32,
+    /// When it does.
+    pub retry: RetryTiming,
     /// The times of the run.
     pub schedule: RunSchedule,
 }
@@ -213,25 +228,12 @@ fn policy_text(source: &str, name: &str, folder: &Path) -> Result<(String, Strin
 }
 
 fn parse_policies(text: &str, called: &str) -> Result<PolicySet, ScenarioError> {
-    let policies = PolicySet::parse(text).map_err(|mistakes| {
+    PolicySet::parse(text).map_err(|mistakes| {
         let line = |m: &tidegate_core::policy::PolicyError| {
             format!("{called}:{}: {}: {}", m.line, m.place, m.message)
         };
         ScenarioError(mistakes.iter().map(line).collect())
-    })?;
-    // The checkers and the central limiter support no other.
-    let limits = policies.policies.iter().flat_map(|p| p.limits.iter().map(move |l| (p, l)));
-    let unknown = limits.filter(|(_, limit)| limit.algorithm != Algorithm::FixedWindow);
-    let unknown = unknown.map(|(policy, limit)| {
-        format!(
-            "{called}: policy \"{}\", limit \"{}\": {} is not built yet in the simulator: leave it out",
-            policy.name,
-            limit.name,
-            limit.algorithm.as_str()
-        )
-    });
-    let unknown: Vec<_> = unknown.collect();
-    if unknown.is_empty() { Ok(policies) } else { Err(ScenarioError(unknown)) }
+    })
 }
 
 /// Reads a file of bounded size.

@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     engine::{Completion, StoreResult},
-    store::{StoreCommand, StoreReply, Work},
+    store::{Access, Basis, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
     time::Micros,
 };
@@ -113,6 +113,7 @@ impl Simulation<'_> {
         let Ok(reply) = self.stores[request.region].apply(server, command, time) else {
             return Err(StoreFailure::Full);
         };
+        self.show_renewals(now, (command, &reply), request.number);
         if let StoreReply::Done { admitted, operations, .. } = &reply {
             self.trace_event(2, request.subject as u64, u64::from(*admitted));
             let subject = &self.subjects.all[request.subject];
@@ -124,11 +125,13 @@ impl Simulation<'_> {
                 holds: reply.counts.net(),
             });
             let mut list = std::mem::take(&mut self.steps);
-            list.extend(steps);
+            list.extend(steps.filter(|step| self.subjects.keys[step.key].has_counts()));
             let Request { life, planned, .. } = request;
             self.panel
                 .observe(now, &Observation::StoreExecuted { life, planned, server, steps: &list });
-            let hold = command.operations.iter().find_map(|operation| match operation.work {
+            let mut counted =
+                command.operations.iter().filter(|operation| operation.basis != Basis::Places);
+            let hold = counted.find_map(|operation| match operation.work {
                 Work::Charge { hold: Some(hold), .. } => Some(hold),
                 _ => None,
             });
@@ -145,6 +148,26 @@ impl Simulation<'_> {
             self.steps = list;
         }
         Ok(reply)
+    }
+
+    /// Shows the checkers up to which times a command has renewed rights. `request` is its check, or 0.
+    pub(super) fn show_renewals(
+        &mut self,
+        now: SimTime,
+        (command, reply): (&StoreCommand, &StoreReply),
+        request: u64,
+    ) {
+        let StoreReply::Done { operations, .. } = reply else { return };
+        for (operation, reply) in command.operations.iter().zip(operations) {
+            if let Basis::Rights(rights) = &operation.basis
+                && let Some(renewal) = rights.renewal
+                && reply.rights.as_ref().is_some_and(|state| state.access == Access::Open)
+                && operation.work != Work::Lift
+                && let Some(key) = self.subjects.key_index(&operation.key, 0)
+            {
+                self.panel.observe(now, &Observation::Renewed { key, shows: renewal.at, request });
+            }
+        }
     }
 
     /// Releases one event's reference to the call; frees the call after the last.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use tidegate_core::{
     FrameError,
-    ids::{RegionNumber, Session},
+    ids::{Key, RegionNumber, Session},
     store::COUNT_MAX,
 };
 
@@ -14,7 +14,29 @@ use crate::{
     frames,
     queue::SimTime,
     scenario::Claims,
+    subjects::Subjects,
 };
+
+/// The keys that a large run follows through every frame, sorted.
+pub(super) struct FollowedKeys(Vec<Key>);
+
+impl FollowedKeys {
+    /// The first `count` keys; `None` if there are no more.
+    pub(super) fn new(subjects: &Subjects, count: usize) -> Option<Self> {
+        let mut keys: Vec<Key> =
+            subjects.keys.get(..count)?.iter().map(|facts| facts.key).collect();
+        keys.sort_unstable();
+        Some(Self(keys))
+    }
+
+    fn has(&self, key: &Key) -> bool {
+        let first = self.0.partition_point(|other| other.caller.0[0] < key.caller.0[0]);
+        self.0[first..]
+            .iter()
+            .take_while(|other| other.caller == key.caller)
+            .any(|other| other == key)
+    }
+}
 
 impl Simulation<'_> {
     /// Sets a node's timer to its engine's next deadline.
@@ -116,7 +138,11 @@ impl Simulation<'_> {
     ) -> Cow<'b, [u8]> {
         let (from, to) = (&self.nodes[node], &self.nodes[peer]);
         let mut bytes = Cow::Borrowed(bytes);
-        let Some(life) = from.life.as_ref().filter(|_| from.region != to.region) else {
+        let Some(life) = from
+            .life
+            .as_ref()
+            .filter(|_| from.region != to.region && self.scenario.faults.is_liar(node, now))
+        else {
             return bytes;
         };
         let own = |slot: &&SentSlot| slot.life == life.number && !slot.third_party;
@@ -152,7 +178,9 @@ impl Simulation<'_> {
     /// Parses a frame for the checkers; `None` if anything in it is unexpected.
     pub(super) fn read(&self, now: SimTime, sender: usize, bytes: &[u8]) -> Option<Vec<SentSlot>> {
         let lives = &self.panel.book().lives;
-        let slots = frames::slots_of(bytes)?;
+        let slots = frames::slots_where(bytes, |key| {
+            self.followed.as_ref().is_none_or(|followed| followed.has(key))
+        })?;
         slots
             .into_iter()
             .map(|slot| {
@@ -192,7 +220,8 @@ impl Simulation<'_> {
         // Counts of a connected peer are accepted only from its own region, from the receiver's region, or during the
         // sender's initial sync.
         let (mut deaf_to, mut walking) = (Vec::new(), false);
-        if self.nodes[flight.from].region != self.nodes[flight.to].region {
+        let has_others = flight.slots.iter().flatten().any(|slot| slot.life != from.number);
+        if has_others && self.nodes[flight.from].region != self.nodes[flight.to].region {
             for peer in to.engine.peers(to.mono(now)).into_iter().filter(|peer| peer.connected) {
                 walking |= peer.session == from.session && !peer.answered;
                 deaf_to.extend(self.sessions.get(&peer.session).copied());

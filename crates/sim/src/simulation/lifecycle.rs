@@ -13,7 +13,7 @@ use crate::{
 
 /// How often stores remove expired records, and how many entries they visit.
 const SWEEP: Micros = Micros::from_millis(100);
-const SWEEP_BUDGET: usize = 4_096;
+const SWEEP_BUDGET: usize = 256;
 
 impl Simulation<'_> {
     pub(super) fn start(&mut self, now: SimTime, node: usize) {

@@ -28,6 +28,7 @@ use crate::{
     trace::TraceHash,
     workload::ArrivalSource,
 };
+use frames::FollowedKeys;
 use leases::{ClientCall, SimClients};
 use reservations::{ClientSettlement, OpenHold, ReservationPlan};
 
@@ -48,6 +49,11 @@ const RECOVERY: Micros = Micros::from_secs(4);
 
 /// Room for the idempotency keys of any run that is judged by how much its stores can hold.
 const IDEMPOTENCY_KEYS_MAX: usize = 500_000;
+
+/// Following a key through every frame costs more than simulating it. A run with more requests than this follows only
+/// some keys. Accuracy, and the bounds of limits under rights, are always measured for all.
+const LARGE_RUN: f64 = 100_000.0;
+const FOLLOWED_IN_LARGE_RUN: usize = 64;
 
 /// A scheduled event.
 #[derive(Debug, Clone, Copy)]
@@ -103,6 +109,8 @@ pub struct RegionCount {
 struct RequestSpec {
     subject: u32,
     cost: u32,
+    /// When its client first sent it.
+    arrived: SimTime,
     /// Whether it came while measuring.
     measured: bool,
     /// When it is refunded, in microseconds after its admission; 0: never.
@@ -120,6 +128,9 @@ struct RequestSpec {
 /// A request at its node.
 #[derive(Debug, Clone, Copy)]
 struct Request {
+    /// Its number among all checks, from 1.
+    number: u64,
+    arrived: SimTime,
     subject: usize,
     cost: u64,
     measured: bool,
@@ -189,6 +200,9 @@ pub struct Simulation<'a> {
     queue: EventQueue<SimEvent>,
     trace: TraceHash,
     events: u64,
+    checks: u64,
+    /// The keys that are followed through every frame, unless all are.
+    followed: Option<FollowedKeys>,
     subjects: Subjects,
     nodes: Vec<SimNode>,
     stores: Vec<SimStore>,
@@ -290,6 +304,8 @@ impl<'a> Simulation<'a> {
             queue: EventQueue::new(),
             trace: TraceHash::new(),
             events: 0,
+            checks: 0,
+            followed: FollowedKeys::new(&subjects, book.facts.followed),
             nodes: topology.nodes().into_iter().map(|(r, id)| SimNode::new(id, r)).collect(),
             stores: stores.collect(),
             network: SimNetwork::new(topology.clone(), seed),
@@ -366,20 +382,28 @@ impl<'a> Simulation<'a> {
         self.queue.push(schedule.load_end, SimEvent::Quiet);
     }
 
-    /// Runs to the scenario's end.
-    pub fn run(mut self) -> RunResult {
-        let end = self.scenario.schedule.end;
+    /// Handles all events before a time.
+    pub fn run_until(&mut self, end: SimTime) {
         while let Some((now, event)) = self.queue.pop_before(end) {
             self.events += 1;
             self.trace.number(now.0);
             self.handle(now, event);
         }
+    }
+
+    /// Runs to the scenario's end.
+    pub fn run(mut self) -> RunResult {
+        let end = self.scenario.schedule.end;
+        self.run_until(end);
         for node in 0..self.nodes.len() {
             if let Some(life) = self.nodes[node].life.take() {
                 self.examine(end, &life);
             }
         }
         self.panel.finish(end);
+        for ((key, window_id), peak) in self.panel.meter_bound().peaks() {
+            self.ledger.record_peak(*key, *window_id, *peak);
+        }
         RunResult {
             trace_hash: self.trace.value(),
             events: self.events,
@@ -509,7 +533,10 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
     let room =
         scenario.store.records.saturating_sub(if has_keys { IDEMPOTENCY_KEYS_MAX } else { 0 });
     let roomy = (0..topology.regions.len()).all(|region| held(region) <= room);
+    let seconds = schedule.load_end.since(schedule.load_start).0 as f64 / 1e6;
+    let requests: f64 = scenario.loads.iter().map(|load| load.per_second() * seconds).sum();
     RunFacts {
+        followed: if requests > LARGE_RUN { FOLLOWED_IN_LARGE_RUN } else { usize::MAX },
         schedule: *schedule,
         disturbed,
         faulty: healed.is_some(),

@@ -51,7 +51,11 @@ impl Simulation<'_> {
         let Some(Refund { by, subject, charges }) = self.refunds.remove(refund) else { return };
         let Some((node, life)) = by else {
             for charge in &charges {
-                self.central.refund(charge);
+                self.central.refund(
+                    &self.subjects,
+                    self.scenario.schedule.cluster_time(now),
+                    charge,
+                );
                 self.ledger.record_central_refund(charge.key, charge.window_id, charge.cost);
             }
             return;
@@ -115,12 +119,10 @@ impl Simulation<'_> {
 
     /// Records refunds in the ledger, and shows them to the checkers.
     pub(super) fn record_refunds(&mut self, now: SimTime, life: usize, refunds: &[RefundedKey]) {
-        for refund in refunds {
-            self.ledger.record_refund(
-                refund.key,
-                refund.window_id,
-                refund.counted + refund.uncounted,
-            );
+        let true_time = self.scenario.schedule.cluster_time(now);
+        for &RefundedKey { key, window_id, counted, uncounted } in refunds {
+            let refund = Charge { key, window_id, cost: counted + uncounted };
+            self.ledger.take_back(&self.subjects.keys[key], true_time, &refund);
         }
         self.show_refunds(now, life, refunds);
     }

@@ -8,17 +8,20 @@ use tidegate_core::{
 };
 
 use super::{
-    PendingCheck, Refund, Request, RequestSpec, SimEvent, Simulation, leases::ClientCall,
-    reservations::RESERVATION_TTL,
+    PendingCheck, Refund, Request, RequestSpec, SimEvent, Simulation,
+    leases::ClientCall,
+    reservations::{RESERVATION_TTL, ReservationPlan},
 };
 use crate::{
     checker::{Charge, Observation},
+    ledger::window_of,
     node::SimNode,
     queue::SimTime,
+    scenario::RetryTiming,
     workload::Arrival,
 };
 
-/// The longest wait after which clients retry.
+/// The longest wait of clients that retry only if they may do so soon.
 const RETRY_MAX: Micros = Micros::from_secs(2);
 /// Mean time in microseconds until a request is sent again with the same idempotency key.
 const REPEATED_AFTER: f64 = 100_000.0;
@@ -35,9 +38,20 @@ impl Simulation<'_> {
     }
 
     pub(super) fn arrive(&mut self, now: SimTime, source: usize) {
+        let mut target = None;
+        while self.sources[source].continues_batch() {
+            let arrival = self.sources[source].arrival();
+            self.sources[source].next(self.scenario.schedule.load_start);
+            self.offer(now, arrival, &mut target);
+        }
         let arrival = self.sources[source].arrival();
-        let Arrival { region, subject, cost } = arrival;
         self.next_arrival(source);
+        self.offer(now, arrival, &mut target);
+    }
+
+    /// Offers a request to the central limiter and to its region. `target` is the node of its batch, once it is drawn.
+    fn offer(&mut self, now: SimTime, arrival: Arrival, target: &mut Option<(usize, usize)>) {
+        let Arrival { region, subject, cost } = arrival;
         self.trace_event(1, (subject as u64) << 32 | cost, region as u64);
         self.counts[region].offered += 1;
 
@@ -55,25 +69,33 @@ impl Simulation<'_> {
         let Self { central, subjects, ledger, .. } = self;
         let measured = ledger.record_request(region, now);
         let mut charged = Vec::new();
-        central.offer(subjects, arrival, true_time, |key, window_id, cost| {
-            ledger.record_central_admission(key, window_id, cost);
-            if refund_after > 0 && refund_cost > 0 {
-                charged.push(Charge { key, window_id, cost: refund_cost.min(cost) });
-            }
-        });
+        central.offer(
+            subjects,
+            arrival,
+            true_time,
+            reserve.map(ReservationPlan::lasts),
+            |key, window_id, cost| {
+                ledger.record_central_admission(key, window_id, cost);
+                if refund_after > 0 && refund_cost > 0 && subjects.keys[key].has_counts() {
+                    charged.push(Charge { key, window_id, cost: refund_cost.min(cost) });
+                }
+            },
+        );
         self.refund_later(now, refund_after, Refund { by: None, subject, charges: charged });
 
         let client = self.draw_client(now, region, subject);
         if client.is_some_and(|client| self.admit_by_lease(now, client, cost, measured)) {
             return;
         }
-        let Some((node, life)) = self.draw_node(region) else {
+        *target = target.or_else(|| self.draw_node(region));
+        let Some((node, life)) = *target else {
             return self.record_unanswered(now, region, None);
         };
         let asked = RequestSpec {
             // A subject and a cost fit: a scenario bounds both.
             subject: subject as u32,
             cost: cost as u32,
+            arrived: now,
             measured,
             refunded,
             again: 0,
@@ -148,7 +170,10 @@ impl Simulation<'_> {
         };
         let planned = self.panel.book().mark();
         let (subject, cost) = (what.subject as usize, u64::from(what.cost));
+        self.checks += 1;
         let request = Request {
+            number: self.checks,
+            arrived: what.arrived,
             subject,
             cost,
             measured: what.measured,
@@ -252,17 +277,30 @@ impl Simulation<'_> {
         self.trace_event(3, (node as u64) << 1 | u64::from(decision.allowed), first);
         // A lease admits no request yet.
         if !request.client.is_some_and(ClientCall::is_lease) {
+            let true_time = self.scenario.schedule.cluster_time(now);
+            let held = request.reserve.map(ReservationPlan::lasts);
             for charge in &charges {
-                self.ledger.record_admission(charge.key, charge.window_id, charge.cost);
+                self.ledger.record_charge(&self.subjects.keys[charge.key], true_time, charge, held);
             }
             if !decision.allowed {
                 self.audit_refusal(now, &request, decision);
-                self.retry(now, &request, decision);
+            }
+            match self.retry_at(now, &request, decision) {
+                Some(at) => self.retry(at, &request),
+                None if request.measured => self.ledger.record_latency(now.since(request.arrived)),
+                None => {}
             }
             self.count_answer(&request, decision.allowed);
             self.counts[region].without_store += u64::from(store.is_none());
         }
+        charges.retain(|charge| self.subjects.keys[charge.key].has_counts());
         let allowed = decision.allowed;
+        if allowed {
+            self.panel.observe(
+                now,
+                &Observation::Admitted { request: request.number, charges: &charges },
+            );
+        }
         let seen = Observation::Answered { life, planned, store, allowed, charges: &charges };
         self.panel.observe(now, &seen);
         if request.refunded > 0 {
@@ -289,15 +327,28 @@ impl Simulation<'_> {
         }
     }
 
-    /// Retries a refused request after its `retry_after`, if that is soon.
-    fn retry(&mut self, now: SimTime, request: &Request, decision: &Decision) {
+    /// When the client of a request tries again, if it was refused and will do so.
+    fn retry_at(&self, now: SimTime, request: &Request, decision: &Decision) -> Option<SimTime> {
+        if decision.allowed || request.again >= self.scenario.retries {
+            return None;
+        }
         let wait = decision.limits.iter().filter_map(|limit| limit.retry_after).max();
-        let wait = wait.filter(|wait| *wait <= RETRY_MAX && request.again < self.scenario.retries);
-        let Some(wait) = wait else { return };
+        let wait = match self.scenario.retry {
+            RetryTiming::IfSoon => wait.filter(|wait| *wait <= RETRY_MAX)?,
+            RetryTiming::RetryAfter => Micros::from_secs(wait?.as_secs_ceil().max(1)),
+            RetryTiming::AtOnce => Micros::ZERO,
+        };
+        // Counts cannot converge while requests go on.
+        Some(now + wait + Micros::from_millis(1)).filter(|at| *at < self.scenario.schedule.load_end)
+    }
+
+    /// Sends a refused request again, to the same node.
+    fn retry(&mut self, at: SimTime, request: &Request) {
         let Request { node, life, measured, refunded, idempotency_key, reserve, .. } = *request;
         let asked = RequestSpec {
             subject: request.subject as u32,
             cost: request.cost as u32,
+            arrived: request.arrived,
             measured,
             refunded,
             again: request.again + 1,
@@ -305,7 +356,7 @@ impl Simulation<'_> {
             idempotency_key,
             reserve,
         };
-        self.queue.push(now + wait + Micros::from_millis(1), SimEvent::Check { node, life, asked });
+        self.queue.push(at, SimEvent::Check { node, life, asked });
     }
 
     /// Records a refusal as needless if one store for all regions would have admitted the request.
@@ -316,22 +367,26 @@ impl Simulation<'_> {
         let enforced = met
             .map(|(met, verdict)| (met.key_in(request.region), verdict))
             .filter(|(key, _)| subjects.keys[*key].enforced);
-        let has_room = |key: usize, verdict: &LimitVerdict| {
-            let truth = ledger.admitted_so_far(key, verdict.label);
+        let true_time = scenario.schedule.cluster_time(now);
+        let has_room = |(key, verdict): (usize, &LimitVerdict)| {
+            let room = ledger.room((key, &subjects.keys[key]), true_time, verdict.label);
             // For a window that is not measured the node's own decision counts.
-            let quantity = subjects.keys[key].min_quantity(verdict.label);
-            truth.map_or(verdict.allowed, |used| used + request.cost <= quantity)
+            room.map_or(verdict.allowed, |room| request.cost <= room)
         };
-        if enforced.clone().all(|(key, verdict)| has_room(key, verdict)) {
+        if enforced.clone().all(has_room) {
             let mut under_rights = Vec::new();
             for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
-                ledger.record_needless(key, verdict.label, request.cost);
-                let used = ledger.admitted_so_far(key, verdict.label).unwrap_or_default();
-                let quantity = subjects.keys[key].min_quantity(verdict.label);
+                let facts = &subjects.keys[key];
+                ledger.record_needless(
+                    key,
+                    window_of(facts, true_time, verdict.label),
+                    request.cost,
+                );
+                let room = ledger.room((key, facts), true_time, verdict.label).unwrap_or_default();
                 // Regions that refuse the last request transfer its units among each other, until its client retries.
                 let wanted =
                     request.cost * if *retries > 0 { 1 } else { panel.book().regions as u64 };
-                let fits = used + *refunds_lost + wanted <= quantity;
+                let fits = *refunds_lost + wanted <= room;
                 // Leases may hold the units that are left.
                 let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
                 if subjects.keys[key].has_rights() && fits && !has_leases {

@@ -33,6 +33,11 @@ pub(super) struct ReservationPlan {
 }
 
 impl ReservationPlan {
+    /// How long the reservation lasts.
+    pub(super) fn lasts(self) -> Micros {
+        if self.settled_after == 0 { RESERVATION_TTL } else { Micros(self.settled_after.into()) }
+    }
+
     /// When the unused part is refunded, in microseconds after the admission, and how much that is.
     pub(super) fn refund(self, cost: u64) -> (u32, u64) {
         match self.settled_after {
@@ -170,7 +175,8 @@ impl Simulation<'_> {
         let may_be_refunded = matches!(settled, Settlement::Charged(_)) || is_unknown;
         let mut refunds = Vec::new();
         for (at, charged) in charged.iter().enumerate() {
-            let Some(key) = self.subjects.key_index(&charged.key, self.nodes[node].region) else {
+            let key = self.subjects.key_index(&charged.key, self.nodes[node].region);
+            let Some(key) = key.filter(|key| self.subjects.keys[*key].has_counts()) else {
                 continue;
             };
             let by_store = if may_be_refunded { charged.cost.saturating_sub(actual) } else { 0 };

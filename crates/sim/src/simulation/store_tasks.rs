@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     engine::{StoreAnswer, StoreRequest, StoreResult, StoreTask},
-    store::{RosterCall, RosterReply, StoreCommand},
+    store::{CallerBucket, RosterCall, RosterReply, StoreCommand},
     store_guard::StoreFailure,
     time::{Micros, MonoTime},
 };
@@ -15,7 +15,7 @@ const READ_EVERY: Micros = Micros::from_secs(1);
 const READ_AGAIN: Micros = Micros::from_millis(50);
 
 impl Simulation<'_> {
-    /// Reads the store's clock for a node, if it is due.
+    /// Reads the store's clock and epoch for a node, if it is due.
     pub(super) fn read_clock(&mut self, now: SimTime, node: usize) {
         let region = self.nodes[node].region;
         if self.nodes[node].life.as_ref().is_none_or(|life| now < life.read_clock_at) {
@@ -23,6 +23,7 @@ impl Simulation<'_> {
         }
         let fate = self.stores[region].draw_timing(now);
         let reading = self.store_time(region, now);
+        let epoch = self.stores[region].epoch_of(self.server_of(now, node));
         let answer = fate.answers[0].filter(|after| *after <= self.scenario.store.timeout);
         let Some(life) = &mut self.nodes[node].life else { return };
         let took = answer.filter(|_| fate.step.is_some());
@@ -31,6 +32,7 @@ impl Simulation<'_> {
             let mono = life.mono(now);
             // As if the call had been made earlier: a later answer would have the same time.
             life.engine.handle_store_clock(MonoTime(mono.0 - took.0), mono, reading);
+            life.engine.handle_epoch(mono, CallerBucket::ALL, epoch);
         }
     }
 
@@ -121,6 +123,9 @@ impl Simulation<'_> {
         let fate = self.stores[region].draw_timing(now);
         let time = self.store_time(region, now);
         let reply = fate.step.map(|_| self.stores[region].apply(server, command, time));
+        if let Some(Ok(reply)) = &reply {
+            self.show_renewals(now, (command, reply), 0);
+        }
         let timeout = self.scenario.store.timeout;
         let took = fate.answers[0].filter(|after| *after <= timeout);
         match (reply, fate.refused) {

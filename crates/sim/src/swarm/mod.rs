@@ -53,6 +53,7 @@ struct SwarmTable {
     recover_within: DurationText,
     converge_within: DurationText,
     modes: Vec<Mode>,
+    meters: bool,
     faults: Option<Vec<FaultKind>>,
 }
 
@@ -99,6 +100,7 @@ impl Default for SwarmTable {
             recover_within: DurationText(Micros::from_secs(8)),
             converge_within: DurationText(Micros::from_millis(2_500)),
             modes: Mode::ALL.to_vec(),
+            meters: false,
             faults: None,
         }
     }
@@ -129,6 +131,8 @@ pub struct Swarm {
     pub converge_within: Micros,
     /// The modes that global limits may have.
     pub modes: Vec<Mode>,
+    /// Whether limits are buckets and sliding windows, instead of fixed windows.
+    pub meters: bool,
     /// The kinds of faults that may be drawn.
     pub kinds: Vec<FaultKind>,
 }
@@ -189,6 +193,7 @@ impl Swarm {
             recover_within: settings.recover_within.0,
             converge_within: settings.converge_within.0,
             modes: settings.modes,
+            meters: settings.meters,
             kinds: settings.faults.unwrap_or_else(|| FaultKind::ALL.to_vec()),
         })
     }

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use tidegate_core::policy::PolicySet;
+
 use super::{Mode, Swarm};
 use crate::rng::RandomStream;
 
@@ -49,6 +51,10 @@ impl RandomWorld {
             scope: "global",
             seconds: [20, 60, 300][pick(3) as usize],
         }];
+        if swarm.meters {
+            // Use should stop counting within the run. Counts converge within 3 s.
+            limits[0].seconds = 3 + pick(3);
+        }
         if pick(2) == 1 {
             limits.push(RandomLimit {
                 name: "here",
@@ -72,13 +78,17 @@ impl RandomWorld {
         let mut overrides = RandomStream::new(seed, "swarm-overrides", 0);
         let percent = [20, 50, 150, 300][overrides.below(4) as usize];
         let special = (overrides.below(2) == 1).then_some(percent);
+        let mut meters = RandomStream::new(seed, "swarm-meters", 0);
         let mut policy = |name: &str, key: &str, shadow: bool, limits: &[(u64, &RandomLimit)]| {
             let mut mode = |limit: &RandomLimit| match limit.scope {
                 "global" => Some(swarm.modes[modes.below(swarm.modes.len() as u64) as usize]),
                 _ => None,
             };
             let with: Vec<Option<Mode>> = limits.iter().map(|(_, limit)| mode(limit)).collect();
-            let rights = with.iter().flatten().any(|mode| mode.has_rights());
+            let rights = with
+                .iter()
+                .flatten()
+                .any(|mode| mode.has_rights() || (swarm.meters && *mode == Mode::Eventual));
             // Admissions without the store would break the guarantee of these modes.
             let failure = if rights && failure == "open" { "closed" } else { failure };
             write!(policies, "[[policy]]\nname = \"{name}\"\nkey = {key}\non_store_failure = \"{failure}\"\nshadow = {shadow}\n")
@@ -97,7 +107,14 @@ impl RandomWorld {
                     }
                     Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
                 };
-                write!(policies, "[[policy.limit]]\nname = \"{name}\"\nquantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\"\nscope = \"{scope}\"\n{consistency}")
+                let size = if swarm.meters {
+                    draw_meter(&mut meters, *quantity, seconds, mode.is_some())
+                } else {
+                    format!(
+                        "quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\""
+                    )
+                };
+                write!(policies, "[[policy.limit]]\nname = \"{name}\"\n{size}\nscope = \"{scope}\"\n{consistency}")
                     .expect("text takes all");
             }
             if let Some(percent) = special.filter(|_| name == "api")
@@ -149,6 +166,12 @@ impl RandomWorld {
         }
 
         let begin = pick(limits[0].seconds * 1_000);
+        // A term of the first limit ends while faults occur.
+        let begin = if swarm.meters && first_renews(&policies) {
+            limits[0].seconds * 60_000 - 1 - pick(swarm.safety.as_millis().min(60_000))
+        } else {
+            begin
+        };
         let gossip = [10, 30, 50, 50, 100, 150][pick(6) as usize];
         let duplication = ["0.0", "0.0", "0.05"][pick(3) as usize];
         let delay = [0, 0, 1, 3, 8][pick(5) as usize];
@@ -185,4 +208,22 @@ impl RandomWorld {
             self.text,
         )
     }
+}
+
+/// Quantity, window and algorithm of a limit with a meter, as in a policy file.
+fn draw_meter(random: &mut RandomStream, quantity: u64, seconds: u64, is_global: bool) -> String {
+    let burst = (quantity * [30, 100, 200][random.below(3) as usize] / 100).max(2);
+    let algorithm = match random.below(if is_global { 4 } else { 6 }) {
+        0 => format!("\"token-bucket\"\nburst = {burst}"),
+        1 => format!("\"leaky-bucket\"\nburst = {burst}"),
+        4 if quantity <= 300 => "\"sliding-log\"".to_owned(),
+        5 if quantity <= 300 => "\"concurrency\"".to_owned(),
+        _ => "\"sliding-window\"".to_owned(),
+    };
+    format!("quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = {algorithm}")
+}
+
+/// Whether the first limit of some policies has rights that renew.
+fn first_renews(policies: &str) -> bool {
+    PolicySet::parse(policies).is_ok_and(|set| set.policies[0].limits[0].renewal().is_some())
 }

@@ -90,13 +90,13 @@ impl Measure {
         };
         let worst = |values: &mut dyn Iterator<Item = f64>| values.fold(0.0, f64::max);
         match self {
-            Self::OverMean => mean(&mut windows().map(|window| window.over_pct)),
+            Self::OverMean => mean(&mut windows().map(|window| window.mean_over_pct)),
             Self::OverWorst => worst(&mut windows().map(|window| window.over_pct)),
             Self::OverFirst => {
                 let first = samples.iter().filter_map(|sample| sample.windows.first());
                 worst(&mut first.map(|window| window.over_pct))
             }
-            Self::UnderMean => mean(&mut windows().map(|window| window.under_pct)),
+            Self::UnderMean => mean(&mut windows().map(|window| window.mean_under_pct)),
             Self::UnderWorst => worst(&mut windows().map(|window| window.under_pct)),
             Self::HealMs => {
                 worst(&mut samples.iter().map(|sample| sample.heal_ms.unwrap_or(f64::INFINITY)))
@@ -197,6 +197,9 @@ mod tests {
             begins: ClusterTime(n as u64),
             over_pct: *over_pct,
             under_pct: *under_pct,
+            mean_over_pct: *over_pct,
+            mean_under_pct: *under_pct,
+            needless_pct: 0.0,
         };
         let windows = windows.iter().enumerate().map(window).collect();
         RunSample { windows, fairness_points: 2.0, ..RunSample::default() }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     explore::catch_panic,
-    scenario::{RequestSource, Scenario},
+    scenario::{Scenario, ScenarioLoad},
 };
 
 /// One run.
@@ -34,14 +34,7 @@ struct Job<'a> {
 /// Estimates the work of a run: requests, and frames between all nodes.
 fn weight(scenario: &Scenario) -> f64 {
     let seconds = scenario.schedule.end.0 as f64 / 1e6;
-    let requests: f64 = scenario
-        .loads
-        .iter()
-        .map(|load| match &load.requests {
-            RequestSource::Random(traffic) => traffic.per_second,
-            RequestSource::Recorded(recording) => recording.per_second(),
-        })
-        .sum();
+    let requests: f64 = scenario.loads.iter().map(ScenarioLoad::per_second).sum();
     let nodes: usize = scenario.topology.regions.iter().map(|region| region.nodes).sum();
     let frames = (nodes * nodes.saturating_sub(1)) as f64 * 1e6 / scenario.gossip.0.max(1) as f64;
     seconds * (requests + frames * 5.0)

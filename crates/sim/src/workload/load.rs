@@ -41,7 +41,7 @@ pub struct LeasingClients {
 /// The callers of a load.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoadCallers {
-    /// This many, named `caller-0` and so on, drawn evenly.
+    /// This many, named `caller-0` and so on.
     Numbered(u64),
     /// Those of a recording.
     Named(Arc<Recording>),
@@ -87,9 +87,22 @@ pub struct RandomTraffic {
     pub bursts: Option<Bursts>,
     /// What they cost.
     pub cost: Cost,
+    /// The exponent of a Zipf distribution: the share of caller `n`, from 1, is in proportion to `n^-zipf`. `None`: all
+    /// have the same share.
+    pub zipf: Option<f64>,
+    /// How many requests a gateway sends to one node at once.
+    pub batch: u32,
 }
 
 impl ScenarioLoad {
+    /// Requests per second of all regions together, on average.
+    pub fn per_second(&self) -> f64 {
+        match &self.requests {
+            RequestSource::Random(traffic) => traffic.per_second,
+            RequestSource::Recorded(recording) => recording.per_second(),
+        }
+    }
+
     /// The demand of all regions together, in units per second on average.
     pub fn units_per_second(&self) -> f64 {
         match &self.requests {

@@ -48,7 +48,12 @@ pub struct RandomArrivals {
     region: usize,
     first_subject: usize,
     callers: u64,
-    /// Mean time between two requests at a pace of 1, in microseconds.
+    /// The summed weights of the callers up to each; empty if all have the same.
+    popularity: Vec<f64>,
+    /// Requests of a batch, and how many of the current one are still to come.
+    batch: u32,
+    batch_left: u32,
+    /// Mean time between two batches at a pace of 1, in microseconds.
     mean_gap: f64,
     pace: RatePattern,
     cost: Cost,
@@ -101,7 +106,12 @@ impl RandomArrivals {
             region,
             first_subject,
             callers: load.callers.count(),
-            mean_gap: 1e6 / rate,
+            popularity: traffic
+                .zipf
+                .map_or_else(Vec::new, |zipf| popularity(load.callers.count(), zipf)),
+            batch: traffic.batch,
+            batch_left: 0,
+            mean_gap: 1e6 * f64::from(traffic.batch) / rate,
             pace: RatePattern { shape, bursts },
             cost: traffic.cost.clone(),
             next: load.start.0 as f64,
@@ -113,6 +123,11 @@ impl RandomArrivals {
 
     /// When the next request comes, in microseconds since the load began.
     fn next(&mut self) -> Option<u64> {
+        if self.batch_left > 0 {
+            self.batch_left -= 1;
+            return Some(self.next as u64);
+        }
+        self.batch_left = self.batch - 1;
         // The wait at a pace of 1; a faster one shortens it.
         let mut wait = self.random.exponential(self.mean_gap);
         while self.next < self.end {
@@ -128,12 +143,28 @@ impl RandomArrivals {
     }
 
     fn arrival(&mut self) -> Arrival {
+        let caller = match self.popularity.last() {
+            None => self.random.below(self.callers) as usize,
+            Some(all) => {
+                let drawn = self.random.fraction() * all;
+                self.popularity.partition_point(|up_to| *up_to < drawn)
+            }
+        };
         Arrival {
             region: self.region,
-            subject: self.first_subject + self.random.below(self.callers) as usize,
+            subject: self.first_subject + caller,
             cost: self.cost.draw(&mut self.costs),
         }
     }
+}
+
+/// The summed weights of the callers up to each, by a Zipf distribution.
+fn popularity(callers: u64, exponent: f64) -> Vec<f64> {
+    let add = |sum: &mut f64, rank: u64| {
+        *sum += libm::pow(rank as f64, -exponent);
+        Some(*sum)
+    };
+    (1..=callers).scan(0.0, add).collect()
 }
 
 /// The properties of a run that a source needs.
@@ -183,6 +214,11 @@ impl ArrivalSource {
             Self::Recorded(replay) => replay.next(),
         };
         at.map(|at| start + Micros(at))
+    }
+
+    /// Whether the next request is in the same batch as the last one.
+    pub const fn continues_batch(&self) -> bool {
+        matches!(self, Self::Random(random) if random.batch_left > 0)
     }
 
     /// The request whose time [`Self::next`] returned last.

@@ -5,7 +5,7 @@ use super::*;
 const SECOND: u64 = 1_000_000;
 
 fn traffic(per_second: f64, shape: TrafficShape) -> RandomTraffic {
-    RandomTraffic { per_second, shape, bursts: None, cost: Cost::Constant(1) }
+    RandomTraffic { zipf: None, batch: 1, per_second, shape, bursts: None, cost: Cost::Constant(1) }
 }
 
 fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {

@@ -21,6 +21,7 @@ use super::{Engine, StoreResult};
 use crate::{
     check::plan::{self, WindowValidity},
     counts::{KnownAccount, LiveUsage},
+    engine::rights::renewal_request,
     guard::{Guard, GuardFamily},
     ids::{Caller, ConfigEpoch, Key, StoreEpoch},
     invariants::Invariant,
@@ -223,6 +224,7 @@ impl<G: GuardFamily> Engine<G> {
                     allowance: 0,
                     window_start: window.start(label),
                     account,
+                    renewal: limit.and_then(|limit| renewal_request(limit, label, cluster)),
                 })),
                 (None, Some(limit)) => bounds.basis(limit, 0),
                 (None, None) => Basis::Count,
@@ -393,7 +395,7 @@ impl<G: GuardFamily> Engine<G> {
 fn heal_write(policies: &PolicySet, share_limits: bool, live: &LiveUsage) -> Option<HealWrite> {
     let known = policies
         .largest_limit(live.key.limit)
-        .filter(|(_, limit)| limit.window == live.shape.window && limit.scope == live.shape.scope);
+        .filter(|(_, limit)| limit.term() == live.shape.window && limit.scope == live.shape.scope);
     if share_limits && known.is_some_and(|(_, limit)| limit.has_rights()) {
         return None;
     }
@@ -404,15 +406,16 @@ fn heal_write(policies: &PolicySet, share_limits: bool, live: &LiveUsage) -> Opt
     (floor != Counts::default()).then_some(HealWrite { key, window, label, floor, account: None })
 }
 
-/// What to write of a record under rights. Windows that are over need no healing.
+/// What to write of a record under rights. Windows whose use no longer counts need no healing.
 fn heal_write_of_account(
     policies: &PolicySet,
     now: ClusterTime,
     known: &KnownAccount,
 ) -> Option<HealWrite> {
-    let window = policies.limit(known.key.limit)?.1.window;
+    let limit = policies.limit(known.key.limit)?.1;
+    let window = limit.term();
     let (key, label, floor) = (known.key, known.label, known.counts);
-    let is_live = label >= window.id_at(now);
+    let is_live = label >= window.id_at(now - limit.carry_time());
     is_live.then(|| HealWrite { key, window, label, floor, account: Some(known.account()) })
 }
 

@@ -10,7 +10,7 @@ use alloc::collections::BTreeMap;
 use super::{Engine, StoreResult};
 use crate::{
     check::plan::{self, WindowValidity},
-    counts::Tick,
+    counts::{CountSource, Tick},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, LimitId, RequestIdHasher},
     policy::{Algorithm, Limit, PolicySet},
@@ -64,7 +64,7 @@ impl ResetStep {
     fn applies_to(self, limit: &Limit) -> bool {
         match limit.algorithm {
             Algorithm::Concurrency => false,
-            Algorithm::SlidingWindow => true,
+            Algorithm::SlidingWindow if limit.renewal().is_none() => true,
             // A refund of everything also empties the meters of buckets and logs.
             _ => !self.is_previous,
         }
@@ -160,7 +160,7 @@ impl<G: GuardFamily> Engine<G> {
         step: ResetStep,
         limit: &Limit,
     ) -> (StoreCommand, ResetTicket) {
-        let current = limit.window.id_at(self.cluster_time(now));
+        let current = limit.term().id_at(self.cluster_time(now));
         let window_id = if step.is_previous { current.previous() } else { current };
         let key = Key { caller: reset.caller, limit: limit.id };
         let known = self.with_shard(key, |shard| shard.known(key, window_id));
@@ -171,7 +171,7 @@ impl<G: GuardFamily> Engine<G> {
         let refund = self.refund_operation(now, limit, (key, window_id), floor, COUNT_MAX);
         let (clock, shows) = self.clock.with(|c| (c.store_offset(now), c.store_time(now)));
         // The previous window takes no more requests, but still counts.
-        let validity = WindowValidity::of(limit.window, current, clock);
+        let validity = WindowValidity::of(limit.term(), current, clock);
         let not_after = validity.until(self.command_deadline(shows)).not_after;
         let step_number = 2 * step.limit as u64 + u64::from(step.is_previous);
         let once = Idempotency {
@@ -183,7 +183,7 @@ impl<G: GuardFamily> Engine<G> {
         };
         let operations = [Operation { not_after, ..refund }].into();
         let command = StoreCommand { once: Some(once), ..StoreCommand::new(operations) };
-        (command, ResetTicket { id: reset.id, step, key, window: limit.window, window_id })
+        (command, ResetTicket { id: reset.id, step, key, window: limit.term(), window_id })
     }
 
     /// Handles the result of a reset's command. One that refunded nothing although something is used is sent again: the
@@ -226,6 +226,10 @@ impl<G: GuardFamily> Engine<G> {
             let refunded = shard.refund_own(key, window_id, COUNT_MAX, tick);
             if departed {
                 shard.refund_departed(key, window_id, &live, tick);
+            }
+            shard.update_mirror(now, (key, window_id), CountSource::OWN);
+            if let Some(mirror) = shard.mirrors.get_mut(&key) {
+                mirror.set_level(now, 0.0);
             }
             if let Some(forecast) = shard.hot_keys.touch(&key, now) {
                 forecast.handle_refund(window_id, refunded);

@@ -68,6 +68,7 @@ fn the_example_says_what_it_shows() {
         algorithm: Algorithm::FixedWindow,
         scope: Scope::Global,
         consistency: Consistency::Plain,
+        meter: None,
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"]),
     };
     assert_eq!(hourly, &expected);
@@ -312,13 +313,24 @@ fn quantities_and_windows_have_ranges() {
 }
 
 #[test]
-fn what_is_not_built_yet_is_refused_by_name() {
-    let others = ["sliding-window", "sliding-log", "token-bucket", "leaky-bucket", "concurrency"];
-    for algorithm in others {
-        let global = format!("window = \"1s\"\nscope = \"global\"\nalgorithm = \"{algorithm}\"");
-        let mistake = of_limit(&global);
-        assert!(mistake.contains(&format!("{algorithm} is not built yet for global")), "{mistake}");
+fn what_cannot_be_global_says_why_and_what_to_take_instead() {
+    for (lines, why, instead) in [
+        ("algorithm = 'sliding-log'", "every request", "sliding-window"),
+        ("algorithm = 'concurrency'", "requests end before", "divide the quantity"),
+        ("algorithm = 'leaky-bucket'\nshaper = true", "one queue", "leave it out"),
+        (
+            "algorithm = 'token-bucket'\nburst = 61\nconsistency = 'strict'",
+            "60 at most",
+            "longer window",
+        ),
+    ] {
+        let mistake = of_limit(&format!("window = '1s'\nscope = 'global'\n{lines}"));
+        assert!(mistake.contains(why) && mistake.contains(instead), "{mistake}");
     }
+}
+
+#[test]
+fn what_is_not_built_yet_is_refused_by_name() {
     assert!(of_policy("key = []\nrequest_limits = true").contains("not built yet"));
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidegate_core::{
     check::{Decision, LimitVerdict, Reason},
     policy::Algorithm,
-    time::Micros,
+    time::{ClusterTime, Micros},
 };
 
 use super::{
@@ -61,12 +61,19 @@ pub(crate) fn of(
 fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micros {
     let window = verdict.limit().window;
     let end = match verdict.limit().algorithm {
+        // Its id is that of a term, so the nearest end of a window is taken.
+        Algorithm::SlidingWindow if verdict.limit().renewal().is_some() && verdict.used > 0 => {
+            let about = ClusterTime(unix_now().as_micros() as u64) + verdict.reset_after;
+            window.start(window.id_at(about + verdict.window_length().divided_by(2)))
+        }
         Algorithm::FixedWindow => window.end(verdict.label),
         // What is used in a sliding window counts until the next one ends.
         Algorithm::SlidingWindow if verdict.reset_after > verdict.window_length() => {
             window.end(verdict.label.next())
         }
-        Algorithm::SlidingWindow => window.end(verdict.label),
+        Algorithm::SlidingWindow if verdict.limit().renewal().is_none() => {
+            window.end(verdict.label)
+        }
         _ => return Micros::new(unix_now().as_micros() as u64) + verdict.reset_after,
     };
     Micros(end.0)

@@ -4,15 +4,15 @@
 
 use redis::{FromRedisValue, Value};
 use tidegate_core::{
-    algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
+    algorithm::{Bucket, LimitStatus, Renewal, RenewalMark, Rule, WindowBounds},
     ids::{Key, LimitId, RegionNumber, StoreEpoch},
     rights::{RegionTotals, RightsAccount},
     store::{
         self, Access, Basis, CallerBucket, CommandAnswer, Counts, HoldTerms, IdempotencyRecord,
-        OnExpiry, Operation, OperationReply, RightsRequest, RightsState, StoreCommand, StoreReply,
-        Work,
+        OnExpiry, Operation, OperationReply, RenewalRequest, RightsRequest, RightsState,
+        StoreCommand, StoreReply, Work,
     },
-    time::{Micros, StoreTime, WindowId},
+    time::{ClusterTime, Micros, StoreTime, WindowId},
 };
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -31,8 +31,8 @@ macro_rules! numbers_of_the_script {
             "\n", include_str!("step/arguments.lua"),
             "\n", include_str!("step/epoch.lua"),
             "\n", include_str!("step/records.lua"),
-            "\n", include_str!("step/rights.lua"),
             "\n", include_str!("step/meters.lua"),
+            "\n", include_str!("step/rights.lua"),
             "\n", include_str!("step/holds.lua"),
             "\n", include_str!("step/drafts.lua"),
             "\n", include_str!("step/step.lua"),
@@ -225,6 +225,10 @@ fn rights_numbers(limit: LimitId, request: &RightsRequest) -> Vec<u64> {
         numbers.push(row.iter().len() as u64);
         numbers.extend(row.iter().flat_map(|(region, amount)| [u64::from(region.0), amount]));
     }
+    if let Some(RenewalRequest { rule, term, at, kept }) = request.renewal {
+        let kind = if matches!(rule, Renewal::Bucket(_)) { BUCKET } else { SLIDING_WINDOW };
+        numbers.extend([kind, rule.period().0, term.0, at.0, kept]);
+    }
     numbers
 }
 
@@ -324,7 +328,9 @@ fn read_operation(epoch: StoreEpoch, numbers: &mut &[u64]) -> Option<OperationRe
         (0..next()?).map(|_| Some((region(next()?)?, next()?))).collect::<Option<RegionTotals>>()
     };
     let account = RightsAccount { given: row()?, received: row()? };
-    Some(OperationReply { rights: Some(Box::new(RightsState { epoch, access, account })), ..reply })
+    let mark = next().zip(next()).map(|(at, rest)| RenewalMark { at: ClusterTime(at), rest });
+    let state = RightsState { epoch, access, account, mark };
+    Some(OperationReply { rights: Some(Box::new(state)), ..reply })
 }
 
 /// Every answer of Redis is parsed or refused.
@@ -380,6 +386,7 @@ mod tests {
         let window = WindowBounds { starts: StoreTime(100), length: Micros(60), before: 4 };
         let bucket = Bucket { capacity: 20, unit: 3, drain: 2, tick: 1, shapes: true };
         let request = RightsRequest {
+            renewal: None,
             session: SessionNumber(11),
             epoch: StoreEpoch(12),
             is_first_epoch: true,

@@ -10,8 +10,9 @@
 //! | 1 | 0: the secret of the records is in the file; 1: it is configured, and a fingerprint of it is here |
 //! | 16 | the secret, or the fingerprint |
 //! | 69 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires; then its meter: |
-//! | 1 or 9 | 0: none; 1: a level, 2: a log; and its latest time, unless there is none |
+//! | 1 or 9 | 0: none; 1: a level, 2: a log, 3: a mark of renewal; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
+//! | 16 | of a mark: its cluster time, and its rest |
 //! | 4, and 16 each | of a log: how many entries; time and cost of each |
 //! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback, 2: charge |
 //! | 4, and 12 each | sent transfers of rights: how many; region and units of each |
@@ -26,11 +27,11 @@ use std::{
 
 use siphasher::sip128::{Hasher128, SipHasher24};
 use tidegate_core::{
-    algorithm::{Level, Meter, MeterState, SlidingLog},
+    algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
     ids::{Caller, CallerHasher, Key, LimitId, RegionNumber, Secret, StoreEpoch},
     rights::{REGIONS_MAX, RegionTotals, RightsAccount},
     store::{COUNT_MAX, Counts, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry, Record},
-    time::{StoreTime, WindowId},
+    time::{ClusterTime, StoreTime, WindowId},
 };
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
@@ -151,6 +152,7 @@ impl<W: Write> SnapshotWriter<W> {
         let kind = match held {
             MeterState::Level(_) => 1,
             MeterState::Log(_) => 2,
+            MeterState::Renewal(_) => 3,
         };
         self.write(&[kind])?;
         self.number(at.0)?;
@@ -158,6 +160,10 @@ impl<W: Write> SnapshotWriter<W> {
             MeterState::Level(Level { units, unit }) => {
                 self.number(*units)?;
                 self.number(*unit)
+            }
+            MeterState::Renewal(RenewalMark { at, rest }) => {
+                self.number(at.0)?;
+                self.number(*rest)
             }
             MeterState::Log(log) => {
                 let entries = log.entries();
@@ -257,12 +263,14 @@ impl<R: Read> SnapshotReader<R> {
         };
         let (meter, holds) = (self.meter()?.map(Box::new), self.holds()?.map(Box::new));
         let account = RightsAccount { given: self.row()?, received: self.row()? };
+        let renews =
+            meter.as_ref().is_some_and(|meter| matches!(meter.held, MeterState::Renewal(_)));
         let record = Record {
             label: WindowId(number(0)),
             current: counts(1)?,
             previous: counts(3)?,
             expires: StoreTime(number(5)),
-            account: (!account.is_empty()).then(|| account.into()),
+            account: (renews || !account.is_empty()).then(|| account.into()),
             meter,
             holds,
         };
@@ -297,6 +305,13 @@ impl<R: Read> SnapshotReader<R> {
                     return Err(SnapshotError::Damaged("a log out of order"));
                 }
                 MeterState::Log(SlidingLog::from_entries(entries))
+            }
+            3 => {
+                let (at, rest) = (self.number()?, self.number()?);
+                if at.max(rest) > COUNT_MAX {
+                    return Err(SnapshotError::Damaged("an impossible mark"));
+                }
+                MeterState::Renewal(RenewalMark { at: ClusterTime(at), rest })
             }
             _ => return Err(SnapshotError::Damaged("an unknown kind of meter")),
         };

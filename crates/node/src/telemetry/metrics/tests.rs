@@ -17,6 +17,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             algorithm: Algorithm::FixedWindow,
             scope: Scope::Global,
             consistency: Consistency::Plain,
+            meter: None,
             id: LimitId::of(&[name, "hourly"]),
         };
         let mut policy = Policy::new(name, vec![limit]);

@@ -4,7 +4,7 @@ use std::{fs, path::Path, sync::Arc};
 
 use tidegate_core::{
     check::LIMITS_MAX,
-    policy::{ATTRIBUTES_MAX, Limit, Policy, PolicySet, Scope},
+    policy::{ATTRIBUTES_MAX, Algorithm, Limit, Policy, PolicySet, Scope},
     time::Micros,
 };
 
@@ -21,6 +21,10 @@ const PER_SECOND_MAX: f64 = 10_000_000.0;
 const GEOMETRIC_MEAN_MAX: f64 = 10_000.0;
 /// The range of a Pareto cost's shape, from the heaviest tail to the lightest.
 const PARETO_SHAPES: std::ops::RangeInclusive<f64> = 0.1..=100.0;
+/// With a larger exponent, the first caller has all requests.
+const ZIPF_MAX: f64 = 10.0;
+/// Checks in one batch, at most, as on a server.
+const BATCH_MAX: u32 = 1_000;
 /// Costs in one list, at most.
 const LIST_MAX: usize = 1_000;
 
@@ -88,6 +92,10 @@ pub(super) fn build(
                     format_args!("`{name}` is a share of requests; it must be 0 to 1"),
                 );
             }
+        }
+        let is_fixed = |limit: &&Limit| limit.algorithm == Algorithm::FixedWindow;
+        if load.leases.is_some() && !matched_limits(file, &load, policies).iter().all(is_fixed) {
+            notes.add(&place, "clients take leases of fixed windows only; leave out `leases`");
         }
         let first = first_attributes(file, &load);
         let first: Vec<_> = first.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
@@ -269,7 +277,17 @@ fn traffic(
     let window = limit.window.usual_length();
     let shape = shapes::build(notes, place, file, topology, window, per_second / once);
     let bursts = file.bursty.as_ref().map(|file| shapes::bursts(notes, place, file));
-    RandomTraffic { per_second, shape, bursts, cost }
+    let (zipf, batch) = (file.zipf, file.batch.unwrap_or(1));
+    if zipf.is_some_and(|zipf| !(0.0..=ZIPF_MAX).contains(&zipf)) {
+        notes.add(
+            place,
+            format_args!("`zipf` is an exponent such as 1.0; it must be 0 to {ZIPF_MAX}"),
+        );
+    }
+    if !(1..=BATCH_MAX).contains(&batch) {
+        notes.add(place, format_args!("`batch` is {batch}; a batch has 1 to {BATCH_MAX} checks"));
+    }
+    RandomTraffic { per_second, shape, bursts, cost, zipf, batch }
 }
 
 fn build_cost(notes: &mut ScenarioMistakes, place: &str, file: Option<&file::CostValue>) -> Cost {

@@ -4,9 +4,9 @@ use std::{fmt::Display, path::Path};
 
 use tidegate_core::{
     ids::{NAME_BYTES_MAX, RegionName, RegionNumber},
-    policy::PolicySet,
+    policy::{Limit, PolicySet},
     rights::RegionWeights,
-    time::{ClusterTime, Micros, Window},
+    time::{ClusterTime, Micros},
 };
 
 use super::{
@@ -76,6 +76,9 @@ pub(super) fn build(
     if !(Micros::from_secs(1)..=Micros::from_secs(3_600)).contains(&file.reclaim_after.0) {
         notes.add("reclaim_after", "must be from 1s to 1h");
     }
+    if file.retry.is_some() && file.retries == 0 {
+        notes.add("retry", "says when clients retry; also say how often, such as `retries = 3`");
+    }
     let mut topology = build_topology(&mut notes, &file.topology);
     let store = store::build(&mut notes, &file.store);
     let loads = loads::build(&mut notes, &file.load, &topology, &policies, folder);
@@ -84,7 +87,7 @@ pub(super) fn build(
     let schedule = limit.and_then(|(load, limit)| {
         let longest = loads::longest_window(&file.load, &loads, &policies);
         let multiple = loads::multiple_of(load, limit);
-        build_schedule(&mut notes, &file, &topology, limit.window, longest, multiple)
+        build_schedule(&mut notes, &file, &topology, limit, longest, multiple)
     });
     // Without a window no times can be validated.
     let Some(schedule) = schedule else { return Err(notes.0) };
@@ -114,6 +117,7 @@ pub(super) fn build(
         reloads,
         recover_within: file.recover_within.0,
         retries: file.retries,
+        retry: file.retry.unwrap_or_default(),
         faults,
         schedule,
     })
@@ -233,10 +237,11 @@ fn build_schedule(
     notes: &mut ScenarioMistakes,
     file: &file::ScenarioFile,
     topology: &Topology,
-    window: Window,
+    limit: &Limit,
     longest: Micros,
     multiple: f64,
 ) -> Option<RunSchedule> {
+    let (window, term) = (limit.window, limit.term());
     let length = window.usual_length();
     if let (Some(_), Some((unit, _))) = (file.windows, window.unit()) {
         let unit = unit.as_str();
@@ -268,8 +273,8 @@ fn build_schedule(
     let from = file.date.map_or(EPOCH, |date| date.0);
     let window_id = window.id_at(from);
     let first = if window.start(window_id) == from { window_id } else { window_id.next() };
-    if begin >= window.length_of(first) {
-        notes.add("begin", "must be shorter than a window: it is how far into one the load begins");
+    if begin >= term.length_of(first) {
+        notes.add("begin", "must be shorter than a window, or than a term where rights renew: it is how far into one the load begins");
         return None;
     }
     let load_start = SimTime(0) + LEAD_IN;

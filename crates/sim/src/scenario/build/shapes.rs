@@ -227,6 +227,8 @@ pub(super) fn unfit_beside_trace(
         ("weights", load.weights.is_some()),
         ("bursty", load.bursty.is_some()),
         ("cost", load.cost.is_some()),
+        ("zipf", load.zipf.is_some()),
+        ("batch", load.batch.is_some()),
     ];
     for (name, _) in given.into_iter().filter(|(_, given)| *given) {
         notes.add(

@@ -34,8 +34,8 @@ pub(super) struct RosterContext {
     pub(super) acting: ConfigEpoch,
     pub(super) founding: Founding,
     pub(super) peers: PeerReports,
-    /// The windows of all limits under rights.
-    windows: Vec<Window>,
+    /// The terms of all limits under rights, and how long their use counts after them.
+    windows: Vec<(Window, Micros)>,
 }
 
 /// Reports of connected nodes about the regions' stores.
@@ -66,7 +66,7 @@ pub(super) enum Founding {
 impl RosterContext {
     /// Whether all windows are over that began before `opens`.
     pub(super) fn is_over(&self, opens: ClusterTime) -> bool {
-        let ends = self.windows.iter().map(|window| window.end(window.id_at(opens)));
+        let ends = self.windows.iter().map(|(term, carry)| term.end(term.id_at(opens)) + *carry);
         ends.max().is_none_or(|ends| ends + KEPT <= self.cluster)
     }
 
@@ -104,7 +104,9 @@ impl<G: GuardFamily> Engine<G> {
                 acting,
                 founding,
                 peers,
-                windows: limits_under_rights(policies).map(|limit| limit.window).collect(),
+                windows: limits_under_rights(policies)
+                    .map(|limit| (limit.term(), limit.carry_time()))
+                    .collect(),
             }
         })
     }

@@ -20,7 +20,8 @@
 --        a rule: start and length of the window, a floor of the previous window's use, of a bucket also capacity, unit,
 --        drain, tick, whether it shapes; or
 --        a request under rights: limit, session, epoch of the request, configuration, base, allowance, start of the
---        window, whether this is the region's first epoch (1 or 0), quantity, transfers sent, transfers received
+--        window, whether this is the region's first epoch (1 or 0), quantity, transfers sent, transfers received;
+--        where rights renew also the rule, its period, the length of a term, the node's time, and units to keep free
 -- reply  {WRONG_WINDOW, now, epoch, each record's newest label or 0}: wrong window, nothing was done
 --        {REPEATED, now, epoch, how many numbers follow: for each operation its record under rights now, as below;
 --        nonce, time and `admitted` of the first run, and for each operation: label, passes, used, refunded, and how
@@ -29,13 +30,13 @@
 --        {admitted (1 or 0), now, epoch, and for each operation: passes (0 or 1; of a refund 1 + its amount), used,
 --        refunded, and how many numbers follow (0: none)}. These are of a meter, or of a fixed window without room
 --        for another hold: what counts as used, how long to wait, how long until nothing counts. Or of a record under
---        rights: access (OPEN, CLOSED or NOT_ADMITTED), transfers sent, transfers received, and a 0, so that
---        there are never three.
+--        rights: access (OPEN, CLOSED or NOT_ADMITTED), transfers sent, transfers received, the mark of rights that
+--        renew, and a 0, so that there are never three.
 --
 -- All times are microseconds; all numbers stay below 2^53, where Lua's doubles count exactly.
 -- A record is a list in MessagePack that begins with its version:
 -- 1       label, used, refunded, previous used, previous refunded
--- 2       as 1, limit, transfers sent, transfers received
+-- 2       as 1, limit, transfers sent, transfers received; where rights renew also their mark: time and rest
 -- 3       as 1, and a meter: when it was last read, the rule, and of a bucket level and unit, of a log a list: how long
 --         before that, and how much, the oldest first
 -- 4 to 6  as 1 to 3, and a list of holds, the first to end at the front: end, hold ID, creation time, label, amount, on

@@ -33,8 +33,8 @@ local function relabel()
 end
 
 -- The draft of a record in window `label`. Returns nil if the window fits neither the clock nor the record, and an
--- error besides if the record cannot be used.
-local function draft(key, label, not_before, not_after, rule, p, settles)
+-- error besides if the record cannot be used. `renews` is the request under rights, if it may renew them.
+local function draft(key, label, not_before, not_after, rule, p, settles, renews)
   if not settles and (now < not_before or now >= not_after) then return nil end
   local d = drafts[key]
   if not d then
@@ -55,6 +55,18 @@ local function draft(key, label, not_before, not_after, rule, p, settles)
     drafts[key] = d
   end
   if settles then return d end
+  local a = d.account
+  if label > d.c[1] and a and a.at then
+    -- Where rights renew, what is still used at the end of the old term is carried over.
+    make_rights()
+    local follows = label == d.c[1] + 1
+    if follows and renews then renew(d, renews, math.max(renews.starts - renews.term, 0), renews.starts) end
+    for _, r in ipairs({d.l, d.c}) do
+      turn(r, label)
+      if follows then r[2] = carried(a, math.max(r[4] - r[5], 0)) end
+    end
+    d.account = {limit = a.limit, given = {}, received = {}, at = 0, rest = 0}
+  end
   -- An account ends with its window.
   if label > d.c[1] then d.account = nil end
   return turn(d.l, label) and turn(d.c, label) and d or nil

@@ -1,10 +1,10 @@
 -- Meters: the translation of crates/core/src/algorithm, file by file. `p` is a rule's numbers. Each call creates
 -- functions anew, so these are created only for commands that need them.
-local meter, lift, refund, used, reset, measure
+local part, meter, lift, refund, used, reset, measure
 local function make_meters()
   if measure then return end
   -- Sliding window: the part of `previous` that counts while `left` of the window remains.
-  local function part(previous, left, length)
+  function part(previous, left, length)
     local tick = math.ceil(length / 1048576)
     local all = math.floor(length / tick)
     left = math.min(math.ceil(left / tick), all)

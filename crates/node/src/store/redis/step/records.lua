@@ -2,7 +2,7 @@
 --
 -- A draft holds two outcomes: `l` raised to the floors, `c` also charged. Each is {label, used, refunded, previous
 -- used, previous refunded}; a label is the number of a window. A record under rights also has its account: limit, given
--- by region, received by region.
+-- by region, received by region; where rights renew also `at` and `rest`, their mark.
 
 local function turn(r, label)
   if label == r[1] or label + 1 == r[1] then return true end
@@ -36,7 +36,8 @@ end
 local function account_of(n)
   local function at(i) return n[i] end
   local given, i = row(at, 8)
-  return {limit = n[7], given = given, received = row(at, i)}
+  local received, mark = row(at, i)
+  return {limit = n[7], given = given, received = received, at = n[mark], rest = n[mark] and n[mark + 1] + 0}
 end
 
 -- The meter at the end of a record of version 3.
@@ -106,7 +107,7 @@ local function sorted(by_region)
   return regions
 end
 
--- Appends the transfers sent and received to a list.
+-- Appends the transfers sent and received to a list, and the mark if there is one.
 local function list_account(a, n)
   for _, amounts in ipairs({a.given, a.received}) do
     local regions = sorted(amounts)
@@ -115,6 +116,10 @@ local function list_account(a, n)
       n[#n + 1] = region
       n[#n + 1] = amounts[region]
     end
+  end
+  if a.at then
+    n[#n + 1] = a.at
+    n[#n + 1] = a.rest
   end
 end
 

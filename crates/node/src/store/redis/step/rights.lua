@@ -1,51 +1,134 @@
--- Rights (bounded counter): the translation of `spend` in crates/core/src/store/step.rs, and of what it calls.
-
-local function total(amounts)
-  local sum = 0
-  for _, amount in pairs(amounts) do sum = math.min(sum + amount, COUNT_MAX) end
-  return sum
-end
-
--- Carries out an operation on a limit under rights; `c` is where its request begins. Returns whether it passes, and
--- whether the store lets the request spend.
-local function spend(d, o, c, has_place)
-  local function n(i) return tonumber(ARGV[c + i]) end
-  local session, made_for, claimed, base, allowance, starts = ARGV[c + 1], n(2), n(3), n(4), n(5), n(6)
-  local access = CLOSED
-  if whole == '1' or (opens ~= '0' and starts >= tonumber(opens) - 1) then access = OPEN end
-  local newest = tonumber(config or 0)
-  local is_current = claimed >= newest or (starts < tonumber(from or 0) and claimed + 1 >= newest)
-  if made_for ~= epoch or not is_current or not string.find(members, ' ' .. session .. ' ', 1, true) then
-    access = NOT_ADMITTED
+-- Rights (bounded counter): the translation of `spend` in crates/core/src/store/step.rs, and of what it calls. Like those
+-- of meters, these functions are created only for commands that need them.
+local request_of, renew, carried, bring_up, spend
+local function make_rights()
+  if spend then return end
+  local function total(amounts)
+    local sum = 0
+    for _, amount in pairs(amounts) do sum = math.min(sum + amount, COUNT_MAX) end
+    return sum
   end
-  if o[4] ~= d.c[1] then return o[2] == PEEK or o[2] == LIFT, access end
-  local a = d.account or {limit = n(0), given = {}, received = {}}
-  d.account = a
-  local given, at = row(n, 9)
-  for known, more in pairs({[a.given] = given, [a.received] = row(n, at)}) do
-    for region, amount in pairs(more) do known[region] = math.max(known[region] or 0, amount) end
+
+  local function held_by(a, base)
+    return math.max(math.min(base + total(a.received), COUNT_MAX) - total(a.given), 0)
   end
-  local net = d.c[2] - d.c[3]
-  local held = math.max(math.min(base + total(a.received), COUNT_MAX) - total(a.given), 0)
-  local passes = access == OPEN
-  if o[2] == CHARGE then
-    if net + o[3] > o[7] then allowance = 0 end
-    passes = passes and has_place and net + o[3] <= math.min(held, n(8)) + allowance
-    if passes then d.c[2] = d.c[2] + o[3] end
-  elseif o[2] == TRANSFER then
-    local before = a.given[o[7]] or 0
-    local more = math.min(math.max(o[3] - before, 0), math.max(held - net, 0))
-    if passes and more > 0 then a.given[o[7]] = before + more end
-  elseif o[2] == REFUND then
-    -- A store that has lost an idempotency record may receive the same refund twice.
-    local kept = math.max(tonumber(ARGV[3]), 0) * 1000
-    local may_be_repeated = n(7) == 0 and ARGV[3] ~= '0' and math.max(now - made_for, 0) < kept
-    if passes and not may_be_repeated then
-      d.c[3] = d.c[3] + math.min(o[3], math.max(net, 0))
+
+  -- Reads the request of `count` numbers that begins at ARGV[c], and decides whether the store lets it spend.
+  function request_of(c, count)
+    local function n(i) return tonumber(ARGV[c + i]) end
+    local q = {limit = n(0), epoch = n(2), base = n(4), allowance = n(5), starts = n(6), first = n(7), quantity = n(8)}
+    local i, counts_from = 9, q.starts
+    q.given, i = row(n, i)
+    q.received, i = row(n, i)
+    if i < count then
+      q.rule, q.period, q.term, q.at, q.kept = n(i), n(i + 1), n(i + 2), n(i + 3), n(i + 4)
+      if q.at < q.starts + q.period then counts_from = math.max(q.starts - q.term, 0) end
     end
-    passes = true
-  else
-    passes = true
+    q.access = CLOSED
+    if whole == '1' or (opens ~= '0' and counts_from >= tonumber(opens) - 1) then q.access = OPEN end
+    local claimed, newest = n(3), tonumber(config or 0)
+    local is_current = claimed >= newest or (q.starts < tonumber(from or 0) and claimed + 1 >= newest)
+    if q.epoch ~= epoch or not is_current or not string.find(members, ' ' .. ARGV[c + 1] .. ' ', 1, true) then
+      q.access = NOT_ADMITTED
+    end
+    return q
   end
-  return passes, access
+
+  -- What counts as used when a term with this account ends.
+  function carried(a, net)
+    return math.min(math.max(net - total(a.received) + total(a.given), 0), COUNT_MAX)
+  end
+
+  -- The use and the rest of a bucket at a later time; see crates/core/src/algorithm/renewal.rs.
+  local function drain(a, net, share, period, to)
+    local progress = share * (to - a.at) + math.min(a.rest, period - 1)
+    local drained = math.floor(progress / period)
+    if drained >= net then return 0, 0 end
+    return net - drained, math.min(math.max(progress - drained * period, 0), period - 1)
+  end
+
+  -- The use and the rest of a sliding window at a later time.
+  local function slide(a, net, length, to)
+    make_meters()
+    local before, elapsed = math.fmod(a.at, length), math.fmod(to, length)
+    local current, previous = math.max(net - part(a.rest, length - before, length), 0), a.rest
+    local passed = (to - elapsed) - (a.at - before)
+    if passed > 0 then current, previous = 0, passed == length and current or 0 end
+    return math.min(net, current + part(previous, length - elapsed, length)), previous
+  end
+
+  -- Renews the used rights of a draft with a mark until `to`, in a term that has begun at `start`.
+  function renew(d, q, start, to)
+    local a, net = d.account, d.l[2] - d.l[3]
+    for _, hold in ipairs(d.h.l) do
+      if hold[4] == d.l[1] and hold[6] == EXPIRY_ROLLBACK then net = net - hold[5] end
+    end
+    net = math.max(net, 0)
+    if a.at < start then a.at, a.rest = start, q.rule == SLIDING_WINDOW and net or 0 end
+    if to <= a.at then return end
+    local left
+    if q.rule == BUCKET then
+      local share = math.max(math.min(held_by(a, q.base), q.quantity), net - q.allowance)
+      left, a.rest = drain(a, net, share, q.period, to)
+    else
+      left, a.rest = slide(a, net, q.period, to)
+    end
+    a.at = to
+    for _, r in ipairs({d.l, d.c}) do r[3] = r[3] + math.min(net - left, math.max(r[2] - r[3], 0)) end
+  end
+
+  local function account(d, q)
+    d.account = d.account or {limit = q.limit, given = {}, received = {}}
+    return d.account
+  end
+
+  -- Raises the use of rights that renew to `least`, and takes all of it as used at `time`.
+  local function restart_renewal(d, q, least, time)
+    local a = account(d, q)
+    a.at, a.rest = math.max(a.at or 0, time), 0
+    d.l[2], d.c[2] = math.max(d.l[2], least), math.max(d.c[2], least)
+  end
+
+  -- Brings rights that renew up to the time of an operation: `Draft::bring_up`.
+  function bring_up(d, o, q)
+    if not q.rule then return end
+    if o[4] ~= d.c[1] then
+      if o[2] == LIFT then restart_renewal(d, q, carried(q, math.max(o[8] - o[9], 0)), q.starts + q.term) end
+    elseif o[2] == LIFT or not account(d, q).at then
+      restart_renewal(d, q, 0, q.at)
+    elseif q.access == OPEN then
+      renew(d, q, q.starts, q.at)
+    end
+  end
+
+  -- Carries out an operation with the request `q`, and returns whether it passes.
+  function spend(d, o, q, has_place)
+    if o[4] ~= d.c[1] then return o[2] == PEEK or o[2] == LIFT end
+    local a, passes = account(d, q), q.access == OPEN
+    for known, more in pairs({[a.given] = q.given, [a.received] = q.received}) do
+      for region, amount in pairs(more) do known[region] = math.max(known[region] or 0, amount) end
+    end
+    local net, held = d.c[2] - d.c[3], held_by(a, q.base)
+    if o[2] == CHARGE then
+      local beyond = net + o[3] <= o[7] and q.allowance or 0
+      if q.rule and q.kept > 0 then beyond = -q.kept end
+      passes = passes and has_place and net + o[3] <= math.min(held, q.quantity) + beyond
+      if passes then d.c[2] = d.c[2] + o[3] end
+    elseif o[2] == TRANSFER then
+      local before = a.given[o[7]] or 0
+      local more = math.min(math.max(o[3] - before, 0), math.max(held - net, 0))
+      if passes and more > 0 then a.given[o[7]] = before + more end
+    elseif o[2] == REFUND then
+      -- A store that has lost an idempotency record may receive the same refund twice.
+      local kept = math.max(tonumber(ARGV[3]), 0) * 1000
+      local may_be_repeated = q.first == 0 and ARGV[3] ~= '0' and math.max(now - q.epoch, 0) < kept
+      if passes and not may_be_repeated then
+        d.c[3] = d.c[3] + math.min(o[3], math.max(net, 0))
+      end
+      passes = true
+    else
+      passes = true
+    end
+    return passes
+  end
 end

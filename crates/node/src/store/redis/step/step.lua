@@ -39,7 +39,7 @@ for i, start in ipairs(starts) do
   local o = {}
   for f = 1, FIELDS do o[f] = tonumber(ARGV[start + f]) end
   local key, work, cost, label = o[1], o[2] % WORKS, o[3], o[4]
-  local rule, p, terms, more = 0, nil, nil, start + FIELDS
+  local rule, p, request, terms, more = 0, nil, nil, nil, start + FIELDS
   if o[2] >= WITH_HOLD then
     terms = {tonumber(ARGV[more + 1]), tonumber(ARGV[more + 2]), tonumber(ARGV[more + 3])}
     o[2], o[12], more = o[2] % WITH_HOLD, o[12] - HOLD_FIELDS, more + HOLD_FIELDS
@@ -51,10 +51,15 @@ for i, start in ipairs(starts) do
     local function n(f) return tonumber(ARGV[more + f]) end
     p = {starts = n(1), length = n(2), before = n(3)}
     p.capacity, p.unit, p.drain, p.tick, p.shapes = n(4), n(5), n(6), n(7), n(8)
+  elseif not places and o[12] > 0 then
+    make_rights()
+    request = request_of(more + 1, o[12])
   end
-  if work ~= PEEK then writes = true end
+  local has_renewal = request and request.rule
+  if work ~= PEEK or has_renewal then writes = true end
 
-  local d, wrong = draft(key, label, o[5], o[6], rule, p, work == SETTLE or work == CONFIRM)
+  local renews = has_renewal and work ~= LIFT and request.access == OPEN and request
+  local d, wrong = draft(key, label, o[5], o[6], rule, p, work == SETTLE or work == CONFIRM, renews)
   if wrong then return wrong end
   -- A charge or peek needs the newest window: the counts before the previous one are lost, and a hold is always in the
   -- newest.
@@ -98,8 +103,11 @@ for i, start in ipairs(starts) do
       local waits
       passes, waits = measure(d, o, work, rule, p, a, has_place, place_wait)
       measured = {waits, rule, p}
-    elseif o[12] > 0 then
-      passes, access = spend(d, o, more + 1, has_place)
+    elseif request then
+      bring_up(d, o, request)
+      -- What was renewed is no refund.
+      refunded = d.c[a + 1]
+      passes, access = spend(d, o, request, has_place), request.access
     elseif work == LIFT or work == PEEK then
       passes = true
     elseif work == CHARGE then

@@ -18,11 +18,13 @@ use crate::{
     replication::TransferRequest,
     rights::{self, RegionShares, RightsAccount, RightsNeed, RightsStock},
     store::{
-        Basis, CallerBucket, Operation, OperationReply, RightsRequest, StoreCommand, StoreReply,
-        Work,
+        Basis, COUNT_MAX, CallerBucket, Operation, OperationReply, RightsRequest, StoreCommand,
+        StoreReply, Work,
     },
     time::{Micros, MonoTime, WindowId},
 };
+
+mod shares;
 
 /// Operations in one command.
 const OPERATIONS_MAX: usize = 64;
@@ -51,6 +53,32 @@ enum Reach {
     Likely,
 }
 
+/// How a node stands with another region that can transfer.
+struct RegionContact {
+    /// How long a message takes to or from there.
+    delay: Micros,
+    /// The age of its newest report.
+    age: Micros,
+    /// Its demand for a key, if that is tracked.
+    demand: Option<RegionDemand>,
+}
+
+/// What a region is about to request.
+struct WantedTransfers {
+    /// Units from each region.
+    amounts: Vec<(RegionNumber, u64)>,
+    /// The cost of a recent large request.
+    unit: u64,
+    /// The delay of the furthest region.
+    furthest: Micros,
+}
+
+impl WantedTransfers {
+    fn arrive_after(&self) -> Micros {
+        self.furthest.times(2) + HANDLING
+    }
+}
+
 /// The requests that a command fulfils.
 #[derive(Debug)]
 pub(super) struct TransferTicket {
@@ -62,6 +90,37 @@ pub(super) struct TransferTicket {
 pub(in crate::engine) type PendingTransfers = BTreeMap<CallerBucket, Vec<TransferRequest>>;
 
 impl<G: GuardFamily> Engine<G> {
+    /// The own region's demand for a key, if that is tracked.
+    fn own_demand(&self, shard: &Shard, key: &Key, sighted: &PeerSnapshot) -> Option<RegionDemand> {
+        let sight = sighted.forecast_peers(self);
+        let siblings = sighted.participants.iter().filter(|p| p.region == RegionIndex::OWN);
+        let siblings = siblings.filter(|p| sight.is_heard(p));
+        shard.hot_keys.get(key).map(|f| f.demand_in(sighted.now, true, siblings))
+    }
+
+    /// How this node stands with another region; `None` if that is unreachable or closed.
+    fn contact(
+        &self,
+        shard: &Shard,
+        of: &LimitWindow<'_>,
+        region: RegionIndex,
+        sighted: &PeerSnapshot,
+        reach: Reach,
+    ) -> Option<RegionContact> {
+        let (sight, start) = (sighted.forecast_peers(self), of.limit.term().start(of.label));
+        let is_open = |p: &&Participant| p.region == region && start >= p.closed_before;
+        let nodes = || sighted.participants.iter().filter(is_open);
+        let is_reached = |p: &&Participant| match reach {
+            Reach::Certain => sight.is_in_touch(p),
+            Reach::Likely => sight.is_reachable(p),
+        };
+        let delay = nodes().filter(is_reached).map(|p| p.delay).max()?;
+        let age = sighted.now.since(nodes().map(|p| p.as_of).max()?);
+        let heard = nodes().filter(|p| sight.is_heard(p));
+        let demand = shard.hot_keys.get(&of.key).map(|f| f.demand_in(sighted.now, false, heard));
+        Some(RegionContact { delay, age, demand })
+    }
+
     /// The stock of the own region: `left` units are left.
     fn own_stock(
         &self,
@@ -70,10 +129,7 @@ impl<G: GuardFamily> Engine<G> {
         left: u64,
         sighted: &PeerSnapshot,
     ) -> RightsStock {
-        let sight = sighted.forecast_peers(self);
-        let siblings = sighted.participants.iter().filter(|p| p.region == RegionIndex::OWN);
-        let siblings = siblings.filter(|p| sight.is_heard(p));
-        let demand = shard.hot_keys.get(&of.key).map(|f| f.demand_in(sighted.now, true, siblings));
+        let demand = self.own_demand(shard, &of.key, sighted);
         let rate = rate(shard, of, RegionIndex::OWN, demand, sighted);
         RightsStock { region: self.own_region, left: left as f64, rate, delay: Micros::ZERO }
     }
@@ -88,25 +144,13 @@ impl<G: GuardFamily> Engine<G> {
         reach: Reach,
         is_for_large: bool,
     ) -> Vec<RightsStock> {
-        let sight = sighted.forecast_peers(self);
-        let start = of.limit.window.start(of.label);
-        let elapsed = sighted.cluster.since(start);
+        let elapsed = sighted.cluster.since(of.limit.term().start(of.label));
         let others = sighted.regions.iter().filter(|(region, _)| self.regions.has_now(*region));
         let stock = |(region, index): &(RegionNumber, RegionIndex)| {
-            let is_open = |p: &&Participant| p.region == *index && start >= p.closed_before;
-            let nodes = || sighted.participants.iter().filter(is_open);
-            let is_reached = |p: &&Participant| match reach {
-                Reach::Certain => sight.is_in_touch(p),
-                Reach::Likely => sight.is_reachable(p),
-            };
-            let delay = nodes().filter(is_reached).map(|p| p.delay).max()?;
-            let as_of = nodes().map(|p| p.as_of).max()?;
-            let heard = nodes().filter(|p| sight.is_heard(p));
-            let demand =
-                shard.hot_keys.get(&of.key).map(|f| f.demand_in(sighted.now, false, heard));
+            let RegionContact { delay, age, demand } =
+                self.contact(shard, of, *index, sighted, reach)?;
             let rate = rate(shard, of, *index, demand, sighted);
-            let age =
-                if is_for_large { Micros::ZERO } else { sighted.now.since(as_of).min(elapsed) };
+            let age = if is_for_large { Micros::ZERO } else { age.min(elapsed) };
             let used_since = rate * age.0 as f64 / 1e6;
             let place = (*region, of.label);
             let left = self.left_in(shard, &of.key, of.limit, place, sighted) as f64;
@@ -118,11 +162,10 @@ impl<G: GuardFamily> Engine<G> {
     /// Units that regions have given away and that no region has received, as far as this node knows: they are on the
     /// way, or their receiver has not reported them.
     fn untraced_units(&self, shard: &Shard, of: &LimitWindow<'_>, own: &RightsAccount) -> u64 {
-        let own_balance = own.received.sum() as i64 - own.given.sum() as i64;
         let balance =
             |region| shard.hot_keys.get(&of.key).map_or(0, |f| f.balance(region, of.label));
         let others = self.regions.iter().filter(|region| *region != self.own_region);
-        let sum = others.map(balance).fold(own_balance, i64::saturating_add);
+        let sum = others.map(balance).fold(own.balance(), i64::saturating_add);
         sum.min(0).unsigned_abs()
     }
 
@@ -135,6 +178,9 @@ impl<G: GuardFamily> Engine<G> {
         reply: &OperationReply,
         sighted: &PeerSnapshot,
     ) -> Option<Micros> {
+        if plan.limit().meter.is_some() {
+            return self.request_shares(plan, reply, sighted);
+        }
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
         let (key, limit, label) = (plan.key, plan.limit(), plan.label);
         let most = request.quantity.saturating_add(request.allowance);
@@ -151,8 +197,8 @@ impl<G: GuardFamily> Engine<G> {
         if refused > 0 && refused <= left {
             return Some(HANDLING);
         }
-        let time_left = limit.window.end(label).since(sighted.cluster);
-        let (furthest, unit, wanted) = self.with_shard(key, |shard| {
+        let time_left = limit.term().end(label).since(sighted.cluster);
+        let wanted = self.with_shard(key, |shard| {
             let of = LimitWindow { key, limit, label };
             let own = self.own_stock(shard, &of, left, sighted);
             let forecast = shard.hot_keys.touch(&key, now);
@@ -180,32 +226,41 @@ impl<G: GuardFamily> Engine<G> {
                 }
             }
             let furthest = others.iter().map(|other| other.delay).max().unwrap_or_default();
-            (!wanted.is_empty()).then_some((furthest, unit, wanted))
+            (!wanted.is_empty()).then_some(WantedTransfers { amounts: wanted, unit, furthest })
         })?;
-        let after = furthest.times(2) + HANDLING;
+        let after = wanted.arrive_after();
+        self.send_requests(now, plan, &state.account, wanted, refused > 0);
+        (refused > 0).then_some(after)
+    }
+
+    /// Sends requests for rights, unless the last ones are too recent. `refused`: a check was refused for lack of them.
+    fn send_requests(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        account: &RightsAccount,
+        wanted: WantedTransfers,
+        refused: bool,
+    ) {
+        let (key, label, shape) = (plan.key, plan.label, plan.shape());
         let may_ask = self.with_shard(key, |shard| {
-            let apart = if refused > 0 { APART } else { after };
+            let apart = if refused { APART } else { wanted.arrive_after() };
             let forecast = shard.hot_keys.touch(&key, now);
             forecast.is_none_or(|forecast| forecast.may_request_transfer(now, apart))
         });
-        if may_ask {
-            let request = |(region, amount)| {
-                let total = state.account.received.of(region) + amount;
-                let (from, shape, refused) = (self.own_region, plan.shape(), refused > 0);
-                let quantity = limit.quantity;
-                (
-                    region,
-                    TransferRequest { from, key, shape, label, quantity, total, unit, refused },
-                )
-            };
-            self.exchange.with(|exchange| {
-                for (region, request) in wanted.into_iter().map(request) {
-                    exchange.send_request(now, region, &request);
-                }
-            });
-            self.pace.want_frames();
+        if !may_ask {
+            return;
         }
-        (refused > 0).then_some(after)
+        let (from, quantity, unit) = (self.own_region, plan.limit().quantity, wanted.unit);
+        self.exchange.with(|exchange| {
+            for (region, amount) in wanted.amounts {
+                let total = (account.received.of(region) + amount).min(COUNT_MAX);
+                let request =
+                    TransferRequest { from, key, shape, label, quantity, total, unit, refused };
+                exchange.send_request(now, region, &request);
+            }
+        });
+        self.pace.want_frames();
     }
 
     /// The next command that gives other regions the rights that they requested.
@@ -241,9 +296,12 @@ impl<G: GuardFamily> Engine<G> {
             // Only the region that asks knows the caller's attributes, and so which tier or override applies. It is
             // believed up to the largest quantity.
             let quantity = request.quantity.min(largest.quantity);
-            let limit = &Limit { quantity, ..largest.clone() };
-            let label = limit.window.id_at(sighted.cluster);
-            let is_current = limit.window == request.shape.window && label == request.label;
+            let Some((_, usual)) = policies.limit(request.key.limit) else { continue };
+            let Ok(limit) = &usual.with_quantity(quantity) else { continue };
+            // The answer begins a slot, which is audited by this number.
+            let request = TransferRequest { quantity: limit.max_per_term(), ..request };
+            let label = limit.term().id_at(sighted.cluster);
+            let is_current = limit.term() == request.shape.window && label == request.label;
             if !limit.has_rights() || !is_current {
                 continue;
             }
@@ -312,17 +370,27 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Option<(RightsRequest, u64)> {
         let (key, limit, label) = (of.key, of.limit, of.label);
         self.with_shard(key, |shard| {
-            let rights = self.rights_request(shard, &key, limit, label, shares);
+            let rights = self.rights_request(shard, &key, limit, (label, sighted.cluster), shares);
+            let before = rights.account.given.of(request.from);
+            let wanted = request.total.saturating_sub(before);
+            if !shard.accounts.has_room(&key, label) {
+                return None;
+            }
+            if limit.meter.is_some() {
+                // Also with nothing to give: the store's answer has the level that the asker lacks.
+                let amount =
+                    self.shares_to_give(shard, (request, wanted), (of, rights.base), sighted)?;
+                return Some((rights, before + amount));
+            }
             let used = shard.accounts.get(&key, label).map_or(0, |known| known.counts.net());
             let left = rights.account.held(rights.base).saturating_sub(used);
             let own = self.own_stock(shard, of, left, sighted);
             let is_for_large = request.refused && request.unit > 1;
             let others = self.other_stocks(shard, of, sighted, Reach::Likely, is_for_large);
-            let time_left = limit.window.end(label).since(sighted.cluster);
-            let before = rights.account.given.of(request.from);
-            let terms = (request.total.saturating_sub(before), request.unit, request.refused);
+            let time_left = limit.term().end(label).since(sighted.cluster);
+            let terms = (wanted, request.unit, request.refused);
             let asker = others.iter().find(|other| other.region == request.from)?;
-            if asker.delay >= time_left || !shard.accounts.has_room(&key, label) {
+            if asker.delay >= time_left {
                 return None;
             }
             let own = RightsStock { delay: asker.delay, ..own };
@@ -344,7 +412,7 @@ impl<G: GuardFamily> Engine<G> {
         rights: RightsRequest,
     ) -> Operation {
         let (clock, shows) = self.clock.with(|c| (c.store_offset(now), c.store_time(now)));
-        let bounds = WindowValidity::of(of.limit.window, of.label, clock).of_limit(of.limit);
+        let bounds = WindowValidity::of(of.limit.term(), of.label, clock).of_limit(of.limit);
         let bounds = bounds.until(self.command_deadline(shows));
         let basis = Basis::Rights(Box::new(rights));
         bounds.operation(of.key, of.label, basis, Work::Transfer { to, total })
@@ -365,8 +433,11 @@ impl<G: GuardFamily> Engine<G> {
         for (request, reply) in ticket.requests.iter().zip(operations) {
             let TransferRequest { from, key, shape, label, .. } = request;
             let answer = core::iter::once((*key, shape.window, *label, reply));
-            let given = reply.rights.as_ref().map_or(0, |state| state.account.given.of(*from));
-            if given == 0 || !self.note_answer(answer) {
+            let has_news = reply
+                .rights
+                .as_ref()
+                .is_some_and(|state| state.account.given.of(*from) > 0 || state.mark.is_some());
+            if !has_news || !self.note_answer(answer) {
                 continue;
             }
             // The slot of a window that is over for this node may be gone. A new slot would show others a count that
@@ -407,7 +478,7 @@ fn rate(
         used.map_or(0, |(_, tally)| tally.counts.used)
     };
     let used = used_in(of.label).saturating_add(used_in(of.label.previous()));
-    let window = of.limit.window;
+    let window = of.limit.term();
     let begun = window.start(of.label.previous());
     let over = sighted.cluster.since(begun).0 as f64 / 1e6;
     demand.per_second.min(used as f64 / over.max(1e-6))

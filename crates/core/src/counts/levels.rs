@@ -1,0 +1,60 @@
+//! What each region has last reported of a key whose rights renew. It decides about transfers, overdrafts and the
+//! numbers in answers. No bound depends on it.
+
+use alloc::vec::Vec;
+
+use super::shard::Shard;
+use crate::{
+    algorithm::renewal::RenewingUse,
+    ids::{Key, RegionNumber},
+    memory,
+    time::{ClusterTime, Window, WindowId},
+};
+
+/// The state of one region's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RegionLevel {
+    pub(crate) region: RegionNumber,
+    /// Its term.
+    pub(crate) label: WindowId,
+    /// Units received less units given in that term.
+    pub(crate) balance: i64,
+    pub(crate) level: RenewingUse,
+}
+
+/// The regions' levels of one key.
+#[derive(Debug, Default)]
+pub(crate) struct RegionLevels {
+    levels: Vec<RegionLevel>,
+    /// When none of them counts any more.
+    pub(crate) ends: ClusterTime,
+    /// The limit's quantity for this caller at the last check; `None` before the first.
+    pub(crate) quantity: Option<u64>,
+    /// Units of the own share that checks leave unused, so that they can be given to a region that has too few.
+    pub(crate) kept: u64,
+}
+
+impl RegionLevels {
+    pub(crate) fn of(&self, region: RegionNumber) -> Option<RegionLevel> {
+        self.levels.iter().find(|level| level.region == region).copied()
+    }
+
+    /// Heap bytes that it owns.
+    pub(super) fn memory_bytes(&self) -> usize {
+        memory::of_vec(&self.levels)
+    }
+}
+
+impl Shard {
+    /// Notes a region's level, unless a later one is known or there is no room.
+    pub(crate) fn note_level(&mut self, key: &Key, term: Window, new: RegionLevel) {
+        let Some(known) = self.levels.entry(key, RegionLevels::default) else { return };
+        known.ends = known.ends.max(term.end(new.label.next()));
+        let time = |of: &RegionLevel| (of.label, of.level.mark.at);
+        match known.levels.iter_mut().find(|level| level.region == new.region) {
+            Some(level) if time(&new) >= time(level) => *level = new,
+            Some(_) => {}
+            None => known.levels.push(new),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! A bounded table of entries by key, which expire.
+
+use crate::{ids::Key, index::Index, partition::key_hash, slab::Slab};
+
+/// Entries by key. A sweep goes round and removes those that are over.
+#[derive(Debug)]
+pub(crate) struct KeyTable<T> {
+    slab: Slab<(Key, T)>,
+    index: Index,
+    entries_max: usize,
+    /// Where the next sweep begins.
+    hand: u32,
+}
+
+impl<T> KeyTable<T> {
+    /// An empty table.
+    pub(crate) const fn new(entries_max: usize) -> Self {
+        Self { slab: Slab::new(), index: Index::new(), entries_max, hand: 0 }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.slab.len() == 0
+    }
+
+    pub(crate) const fn is_full(&self) -> bool {
+        self.slab.len() >= self.entries_max
+    }
+
+    /// Bytes held, with the heap bytes that each entry owns.
+    pub(crate) fn memory_bytes(&self, of_entry: impl Fn(&T) -> usize) -> usize {
+        let entries = (0..self.slab.places()).filter_map(|at| self.slab.get(at));
+        let owned: usize = entries.map(|(_, entry)| of_entry(entry)).sum();
+        self.slab.memory_bytes() + self.index.memory_bytes() + owned
+    }
+
+    fn find(&self, key: &Key) -> Option<u32> {
+        if self.is_empty() {
+            return None;
+        }
+        self.index.find(key_hash(key), |at| self.slab.get(at).is_some_and(|(of, _)| of == key))
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<&T> {
+        Some(&self.slab.get(self.find(key)?)?.1)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &Key) -> Option<&mut T> {
+        Some(&mut self.slab.get_mut(self.find(key)?)?.1)
+    }
+
+    /// The entry of a key, which `new` makes if there is none. `None` if there is no room for it.
+    pub(crate) fn entry(&mut self, key: &Key, new: impl FnOnce() -> T) -> Option<&mut T> {
+        let at = match self.find(key) {
+            Some(at) => at,
+            None if self.is_full() => return None,
+            None => {
+                let at = self.slab.insert((*key, new()));
+                self.index.insert(key_hash(key), at);
+                at
+            }
+        };
+        Some(&mut self.slab.get_mut(at)?.1)
+    }
+
+    /// Removes the entries that are over from the next [part](Slab::sweep_length) of the table.
+    pub(crate) fn sweep(&mut self, is_over: impl Fn(&T) -> bool) {
+        self.sweep_places(self.slab.sweep_length(), is_over);
+    }
+
+    /// Removes the entries that are over from the next `count` places.
+    pub(crate) fn sweep_places(&mut self, count: u32, is_over: impl Fn(&T) -> bool) {
+        let places = self.slab.places();
+        for _ in 0..count.min(places) {
+            let at = self.hand % places;
+            self.hand = at + 1;
+            if self.slab.get(at).is_some_and(|(_, entry)| is_over(entry))
+                && let Some((key, _)) = self.slab.remove(at)
+            {
+                self.index.remove(key_hash(&key), at);
+            }
+        }
+    }
+}

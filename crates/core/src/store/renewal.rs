@@ -1,0 +1,101 @@
+//! The store's part of [renewal](crate::algorithm::Renewal): it frees used rights as time passes, and carries use from
+//! one term into the next.
+
+use alloc::boxed::Box;
+
+use super::{Access, Operation, Record, RenewalRequest, RightsRequest, Work, step::Draft};
+use crate::{
+    algorithm::{Meter, MeterState, RenewalMark, renewal::RenewingUse},
+    time::{ClusterTime, StoreTime},
+};
+
+impl Record {
+    /// How far its use has been renewed, if its rights renew.
+    pub(super) fn mark(&self) -> Option<RenewalMark> {
+        match self.meter.as_deref()?.held {
+            MeterState::Renewal(mark) => Some(mark),
+            _ => None,
+        }
+    }
+
+    pub(super) fn set_mark(&mut self, mark: RenewalMark) {
+        // The store's own clock has no part in it.
+        let meter = Meter { at: StoreTime(0), held: MeterState::Renewal(mark) };
+        match &mut self.meter {
+            Some(known) => **known = meter,
+            None => self.meter = Some(Box::new(meter)),
+        }
+    }
+
+    /// The mark of a record whose use may have happened as late as `at`: after a loss, the true times are unknown.
+    fn restarted_mark(&self, at: ClusterTime) -> RenewalMark {
+        RenewalMark { at: self.mark().map_or(at, |mark| mark.at.max(at)), rest: 0 }
+    }
+
+    /// The units that are renewed until `to`, and the mark then. The record's term has begun at `start`.
+    fn renewed(
+        &self,
+        (request, renewal): (&RightsRequest, &RenewalRequest),
+        start: ClusterTime,
+        to: ClusterTime,
+    ) -> (u64, RenewalMark) {
+        let mark = self.mark().unwrap_or(RenewalMark { at: to, rest: 0 });
+        // A charge that is renewed and then rolled back would be freed twice.
+        let pending = self.holds.as_ref().map_or(0, |holds| holds.uncounted(self.label));
+        let used = self.current.net().saturating_sub(pending);
+        let is_carried = mark.at < start;
+        let from =
+            if is_carried { renewal.rule.carried(used, start) } else { RenewingUse { used, mark } };
+        let held = self.account.as_deref().map_or(request.base, |account| request.most(account));
+        // Use beyond the share is from before the limit was lowered. It drains as fast as it did then.
+        let share = held.max(used.saturating_sub(request.allowance));
+        let after = renewal.rule.advance(from, share, to);
+        (used - after.used, after.mark)
+    }
+}
+
+impl Draft {
+    /// Brings rights that renew up to the time of an operation. This comes before its transfers are merged: they renew
+    /// nothing in the time before they came.
+    pub(super) fn bring_up(
+        &mut self,
+        operation: &Operation,
+        request: &RightsRequest,
+        access: Access,
+    ) {
+        let Some(renewal) = request.renewal else { return };
+        let heals = operation.work == Work::Lift;
+        if operation.label != self.lifted.label {
+            if heals {
+                // The record may have begun its term without the use that is carried over.
+                let carried = request.account.carried(operation.floor.net());
+                self.restart_renewal(carried, request.window_start + renewal.term);
+            }
+        } else if heals || self.lifted.mark().is_none() {
+            self.restart_renewal(0, renewal.at);
+        } else if access == Access::Open {
+            self.renew(request, request.window_start, renewal.at);
+        }
+    }
+
+    /// Renews used rights until `to`, in a term that has begun at `start`. Like a floor, this holds whether the command
+    /// is admitted or not.
+    pub(super) fn renew(&mut self, request: &RightsRequest, start: ClusterTime, to: ClusterTime) {
+        let Some(renewal) = &request.renewal else { return };
+        let (units, mark) = self.lifted.renewed((request, renewal), start, to);
+        for record in [&mut self.lifted, &mut self.charged] {
+            record.current.refunded += units.min(record.current.net());
+            record.set_mark(mark);
+        }
+    }
+
+    /// Raises the use of rights that renew to `used`, and takes all of it as used at `at`.
+    fn restart_renewal(&mut self, used: u64, at: ClusterTime) {
+        let mark = self.lifted.restarted_mark(at);
+        for record in [&mut self.lifted, &mut self.charged] {
+            record.current.used = record.current.used.max(used);
+            record.account.get_or_insert_default();
+            record.set_mark(mark);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The textbook form of every algorithm but the fixed window, for the central limiter, the ledger and the checkers.
+//!
+//! This is a second implementation, on purpose: it judges the core's.
+
+use std::collections::VecDeque;
+
+use tidegate_core::{
+    policy::{Algorithm, Limit},
+    time::{ClusterTime, Micros, Window, WindowId},
+};
+
+/// Less than this is a rounding error of floating point.
+pub const ROUNDING: f64 = 1e-6;
+
+/// How use stops counting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MeterKind {
+    /// It drains at a steady rate.
+    Bucket,
+    /// It fades over the next window.
+    SlidingWindow,
+    /// It ends after a window's length.
+    SlidingLog,
+    /// It ends with its request: a concurrency limit.
+    Places,
+}
+
+/// A limit with a meter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MeterSpec {
+    /// Its algorithm.
+    pub kind: MeterKind,
+    /// Its window, which may be shorter than its term.
+    pub window: Window,
+    /// Units per window.
+    pub quantity: u64,
+    /// Units at a time.
+    pub capacity: u64,
+}
+
+impl MeterSpec {
+    /// The meter of a limit; `None` for fixed windows.
+    pub fn of(limit: &Limit) -> Option<Self> {
+        let kind = match limit.algorithm {
+            Algorithm::FixedWindow => return None,
+            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => MeterKind::Bucket,
+            Algorithm::SlidingWindow => MeterKind::SlidingWindow,
+            Algorithm::SlidingLog => MeterKind::SlidingLog,
+            Algorithm::Concurrency => MeterKind::Places,
+        };
+        Some(Self {
+            kind,
+            window: limit.window,
+            quantity: limit.quantity,
+            capacity: limit.capacity(),
+        })
+    }
+
+    /// Units that its rate allows in a time.
+    pub fn units_in(&self, time: Micros) -> f64 {
+        self.quantity as f64 * time.0 as f64 / self.window.usual_length().0 as f64
+    }
+}
+
+/// The use of one key, in one place and without delay.
+#[derive(Debug, Clone, Default)]
+pub struct IdealMeter {
+    /// The latest time that it was read at.
+    at: ClusterTime,
+    /// The level of a bucket, the sum of a log, or the use in the current window.
+    current: f64,
+    /// Of a sliding window: the use in the window before.
+    previous: f64,
+    /// Of a log or of places: when each use ends, in order.
+    ends: VecDeque<(ClusterTime, f64)>,
+}
+
+impl IdealMeter {
+    /// What counts as used at a time, or at the latest time so far.
+    pub fn level(&mut self, spec: &MeterSpec, now: ClusterTime) -> f64 {
+        let (before, now) = (self.at, now.max(self.at));
+        self.at = now;
+        match spec.kind {
+            MeterKind::Bucket => {
+                self.current = (self.current - spec.units_in(now.since(before))).max(0.0);
+            }
+            MeterKind::SlidingWindow => {
+                let window_id = spec.window.id_at(now);
+                (self.current, self.previous) = match window_id.0 - spec.window.id_at(before).0 {
+                    0 => (self.current, self.previous),
+                    1 => (0.0, self.current),
+                    _ => (0.0, 0.0),
+                };
+                let left = spec.window.end(window_id).since(now).0 as f64;
+                return self.current + self.previous * left / spec.window.usual_length().0 as f64;
+            }
+            MeterKind::SlidingLog | MeterKind::Places => {
+                while let Some((_, cost)) =
+                    self.ends.front().copied().filter(|(ends, _)| *ends <= now)
+                {
+                    self.ends.pop_front();
+                    self.current -= cost;
+                }
+            }
+        }
+        self.current
+    }
+
+    /// Whether a cost fits at a time.
+    pub fn has_room(&mut self, spec: &MeterSpec, now: ClusterTime, cost: u64) -> bool {
+        self.level(spec, now) + cost as f64 <= spec.capacity as f64 + ROUNDING
+    }
+
+    /// Adds use of a time, whether it fits or not. A place is `held` for this long, or else for a window's length.
+    /// Returns by how much the capacity is exceeded then, which is negative if there is room.
+    pub fn charge(
+        &mut self,
+        spec: &MeterSpec,
+        at: ClusterTime,
+        cost: u64,
+        held: Option<Micros>,
+    ) -> f64 {
+        self.level(spec, at);
+        let (cost, length) = (cost as f64, spec.window.usual_length());
+        if let Some(count) = self.count_of(spec, spec.window.id_at(at)) {
+            *count += cost;
+        }
+        if matches!(spec.kind, MeterKind::SlidingLog | MeterKind::Places) {
+            let held = held.filter(|_| spec.kind == MeterKind::Places);
+            let ends = at + held.map_or(length, |held| held.min(length));
+            self.ends.insert(self.ends.partition_point(|(other, _)| *other <= ends), (ends, cost));
+        }
+        self.level(spec, at) - spec.capacity as f64
+    }
+
+    /// Takes back use of a window. Places end by themselves.
+    pub fn refund(&mut self, spec: &MeterSpec, now: ClusterTime, window_id: WindowId, amount: f64) {
+        self.level(spec, now);
+        let Some(count) = self.count_of(spec, window_id).filter(|_| spec.kind != MeterKind::Places)
+        else {
+            return;
+        };
+        *count = (*count - amount).max(0.0);
+        let mut rest = amount;
+        for (_, cost) in &mut self.ends {
+            let less = rest.min(*cost);
+            (*cost, rest) = (*cost - less, rest - less);
+        }
+    }
+
+    /// Lowers the level by an amount, whichever use it is of.
+    pub fn forgive(&mut self, spec: &MeterSpec, amount: f64) {
+        if spec.kind == MeterKind::SlidingWindow {
+            self.current -= amount;
+        } else {
+            self.refund(spec, self.at, WindowId(0), amount);
+        }
+    }
+
+    /// The number that has the use of a window, if that still counts.
+    fn count_of(&mut self, spec: &MeterSpec, window_id: WindowId) -> Option<&mut f64> {
+        match spec.window.id_at(self.at).0.saturating_sub(window_id.0) {
+            _ if spec.kind != MeterKind::SlidingWindow => Some(&mut self.current),
+            0 => Some(&mut self.current),
+            1 => Some(&mut self.previous),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn use_stops_counting_by_its_algorithm() {
+        let levels = |kind| {
+            let window = Window::new(Micros::from_secs(1)).unwrap();
+            let (spec, mut meter) =
+                (MeterSpec { kind, window, quantity: 8, capacity: 10 }, IdealMeter::default());
+            let over =
+                meter.charge(&spec, ClusterTime(500_000), 12, Some(Micros::from_millis(300)));
+            assert_eq!(over, 2.0);
+            [750_000, 1_250_000, 1_500_000, 2_000_000].map(|at| meter.level(&spec, ClusterTime(at)))
+        };
+        assert_eq!(levels(MeterKind::Bucket), [10.0, 6.0, 4.0, 0.0]);
+        assert_eq!(levels(MeterKind::SlidingWindow), [12.0, 9.0, 6.0, 0.0]);
+        assert_eq!(levels(MeterKind::SlidingLog), [12.0, 12.0, 0.0, 0.0]);
+        assert_eq!(levels(MeterKind::Places), [12.0, 0.0, 0.0, 0.0]);
+    }
+}

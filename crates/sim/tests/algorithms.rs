@@ -1,0 +1,164 @@
+//! Every algorithm in the simulator, and what users expect of global buckets and sliding windows.
+
+use std::path::Path;
+
+use tidegate_sim::{report::RunReport, run, scenario::Scenario};
+
+const METERS: [&str; 2] = ["token-bucket", "sliding-window"];
+
+/// A limit of 300 units a second in three regions. `rest` has the other keys of the scenario.
+#[track_caller]
+fn simulate(algorithm: &str, consistency: &str, rest: &str) -> RunReport {
+    let scope = match consistency {
+        "region" => String::new(),
+        "bounded" => "scope = 'global'\nconsistency = 'bounded'\noverdraft = '5%'".into(),
+        _ => format!("scope = 'global'\nconsistency = '{consistency}'"),
+    };
+    let text = format!(
+        r#"
+name = "{consistency} {algorithm}"
+policies = """
+[[policy]]
+name = "api"
+key = ["user"]
+[[policy.limit]]
+name = "second"
+quantity = 300
+window = "1s"
+algorithm = "{algorithm}"
+{scope}
+"""
+topology.regions = ["eu", "us", "ap"]
+{rest}
+"#
+    );
+    let scenario =
+        Scenario::parse(&text, "s.toml", Path::new(".")).unwrap_or_else(|error| panic!("{error}"));
+    let report = run(&scenario, 1).expect("few windows");
+    assert!(report.holds(), "{report}");
+    report
+}
+
+#[test]
+fn regional_limits_admit_what_their_textbook_forms_do() {
+    for algorithm in
+        ["token-bucket", "leaky-bucket", "sliding-window", "sliding-log", "concurrency"]
+    {
+        let report = simulate(
+            algorithm,
+            "region",
+            "duration = '5s'\nload = [{ caller = 'user', per_second = 6000.0 }]",
+        );
+        assert!(report.admitted < report.offered * 9 / 10, "{report}");
+        assert!(report.over.worst_pct < 0.5 && report.under.mean_pct < 1.0, "{report}");
+    }
+}
+
+#[test]
+fn global_limits_follow_the_load_across_the_end_of_a_term() {
+    for (algorithm, consistency) in METERS.into_iter().flat_map(|a| [(a, "bounded"), (a, "strict")])
+    {
+        let load = "begin = '50s'\nduration = '20s'\nload = [{ caller = 'user', multiple = 0.8, split = '80/20' }]";
+        let report = simulate(algorithm, consistency, load);
+        // With fixed shares, 38 % would be refused.
+        assert!(report.under.mean_pct < 4.0, "{report}");
+    }
+}
+
+#[test]
+fn a_mirrored_bucket_repays_what_regions_have_spent_twice() {
+    for consistency in ["plain", "eventual"] {
+        let report = simulate(
+            "token-bucket",
+            consistency,
+            "duration = '30s'\nload = [{ caller = 'user', multiple = 5.0 }]",
+        );
+        assert!(report.admitted.abs_diff(31 * 300) < 150, "{report}");
+    }
+}
+
+#[test]
+fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
+    let cut = "duration = '30s'\nload = [{ caller = 'user', multiple = 3.0 }]\n\
+               cut = [{ from = 'ap', to = '*', both_ways = true, start = '5s', end = '20s' }]";
+    let [plain, eventual] =
+        ["plain", "eventual"].map(|consistency| simulate("token-bucket", consistency, cut));
+    assert!(plain.admitted > 31 * 300 + 3_000, "{plain}");
+    assert!(eventual.admitted.abs_diff(31 * 300) < 600, "{eventual}");
+}
+
+#[test]
+fn an_overloaded_region_returns_shares_to_one_that_begins_later() {
+    let loads = "duration = '30s'\nload = [\
+                 { caller = 'user', multiple = 5.0, weights = { eu = 1.0 } },\
+                 { caller = 'user', per_second = 10.0, weights = { ap = 1.0 }, start = '10s' }]";
+    for algorithm in METERS {
+        let report = simulate(algorithm, "strict", loads);
+        assert!(report.regions["ap"].admitted > report.regions["ap"].offered / 3, "{report}");
+    }
+}
+
+#[test]
+fn light_use_moves_no_shares_and_is_never_refused() {
+    // Had `ap` given its share away, it would refuse during the cut.
+    let loads = "duration = '25s'\nload = [\
+                 { caller = 'user', per_second = 30.0, weights = { eu = 1.0 } },\
+                 { caller = 'user', per_second = 60.0, weights = { ap = 1.0 }, start = '10s', end = '15s' }]\n\
+                 cut = [{ from = 'ap', to = '*', both_ways = true, start = '9s', end = '15s' }]";
+    for algorithm in METERS.into_iter().chain(["fixed-window"]) {
+        let report = simulate(algorithm, "strict", loads);
+        assert_eq!(report.admitted, report.offered, "{report}");
+    }
+}
+
+#[test]
+fn a_strict_limit_opens_again_after_its_store_is_lost() {
+    let loss = "duration = '20s'\nload = [{ caller = 'user', multiple = 3.0 }]\nstore_loss = [{ region = 'eu', at = '5s' }]";
+    for algorithm in METERS {
+        let report = simulate(algorithm, "strict", loss);
+        assert!(report.under.mean_pct < 4.0 && report.over.worst_pct == 0.0, "{report}");
+    }
+}
+
+#[test]
+fn a_cost_beyond_a_share_passes_for_a_client_that_waits_as_it_is_told() {
+    for algorithm in METERS {
+        let part_admitted = |retry: &str| {
+            let load =
+                "duration = '300s'\nload = [{ caller = 'user', per_second = 0.1, cost = 250 }]";
+            let report =
+                simulate(algorithm, "strict", &format!("retries = 3\nretry = '{retry}'\n{load}"));
+            100.0 - report.under.mean_pct
+        };
+        let [soon, header, at_once] = ["if-soon", "retry-after", "at-once"].map(part_admitted);
+        assert!(
+            soon > 90.0 && header > 90.0 && at_once < 60.0,
+            "{algorithm}: {soon}, {header}, {at_once}"
+        );
+    }
+}
+
+#[test]
+fn batches_keep_the_rate_and_wait_for_the_store_once() {
+    let load = "duration = '20s'\nstore.delay = '4ms'\nload = [{ caller = 'user', callers = 50, per_second = 500.0, batch = 10 }]";
+    let report = simulate("token-bucket", "eventual", load);
+    assert!(
+        report.offered.is_multiple_of(10) && report.offered.abs_diff(10_000) < 1_000,
+        "{report}"
+    );
+    assert!((3.9..4.1).contains(&report.latency.p50_ms), "{report}");
+}
+
+#[test]
+fn with_zipf_the_first_callers_reach_their_limit() {
+    let refused = |zipf: f64| {
+        let load = format!(
+            "duration = '10s'\nload = [{{ caller = 'user', callers = 100, per_second = 1000.0, zipf = {zipf:?} }}]"
+        );
+        let report = simulate("fixed-window", "strict", &load);
+        report.offered - report.admitted
+    };
+    assert_eq!(refused(0.0), 0);
+    // The first caller has 61 % of the requests.
+    assert!(refused(2.0).abs_diff(3_100) < 400, "{}", refused(2.0));
+}

@@ -1,0 +1,143 @@
+//! Global buckets and sliding windows on real clusters, with each kind of store.
+
+use std::time::Duration;
+
+use tidegate_tests::{
+    dev::{ClusterBuilder, wait_connected},
+    ensure, eventually,
+    node::NodeClient,
+    open_loop::OpenLoopLoad,
+    redis_cluster::RedisCluster,
+    region::redis_command,
+    replay::GlobalPolicy,
+    site::Site,
+};
+
+const SOON: Duration = Duration::from_secs(60);
+const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+const CALLER: (&str, &str) = ("api_key", "k");
+
+/// Each mechanism, with 60 units in a window.
+fn policies(seconds: u64) -> Vec<GlobalPolicy> {
+    let kinds = [
+        ("token-bucket", "eventual"),
+        ("token-bucket", "strict"),
+        ("leaky-bucket", "plain"),
+        ("sliding-window", "plain"),
+        ("sliding-window", "eventual"),
+        ("sliding-window", "strict"),
+    ];
+    kinds
+        .map(|(algorithm, consistency)| GlobalPolicy::new(algorithm, consistency, 60, seconds))
+        .into()
+}
+
+fn file(policies: &[GlobalPolicy]) -> String {
+    policies.iter().map(|policy| &*policy.text).collect()
+}
+
+/// Requests twice each limit for some windows, most of it at the first node.
+async fn admits_what_one_limiter_would(nodes: &[&NodeClient], policies: &[GlobalPolicy]) {
+    for node in nodes {
+        node.admits(&[("route", &policies[1].route)], SOON).await;
+    }
+    let flows: Vec<_> = policies.iter().map(|policy| policy.flow(CALLER.1, 2.0)).collect();
+    let load = OpenLoopLoad::start_spread(nodes.iter().copied().zip([0.8, 0.1, 0.1]), &flows, 1);
+    load.wait_for_answers(500 * flows.len(), SOON).await;
+    let results = load.stop().await;
+    assert_eq!(results.errors, 0, "{:?}", results.first_error);
+    for policy in policies {
+        let (route, answers) = (&policy.route, &results.answers[&policy.route]);
+        let admitted = answers.iter().filter(|answer| answer.allowed).count();
+        let ratio = admitted as f64 / policy.central(answers) as f64;
+        // Regions that do not share the limit admit 1.4 times as much. With fixed shares it is 0.7.
+        assert!((0.8..1.15).contains(&ratio), "{route}: {ratio}");
+        if route.contains("strict") {
+            assert_eq!(policy.over_admissions(answers), [], "{route}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_admit_what_one_limiter_would_in_memory_and_on_redis() {
+    let policies = policies(2);
+    let builder = || ClusterBuilder::new(&REGIONS, &file(&policies));
+    for builder in [builder(), builder().redis(1)] {
+        let cluster = builder.start().await;
+        admits_what_one_limiter_would(&cluster.nodes().collect::<Vec<_>>(), &policies).await;
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_admit_what_one_limiter_would_on_redis_clusters() {
+    let policies = policies(2);
+    let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
+    let site = Site::new(&file(&policies));
+    let places = [("eu", "eu-0"), ("us", "us-0"), ("us", "us-1")].map(|(r, n)| site.place(r, n));
+    let served = [(0, &eu), (1, &us), (2, &us)]
+        .map(|(at, store)| crate::rights_in_cluster::serve(&site, &places, at, store));
+    let nodes = served.each_ref().map(|served| &served.node);
+    wait_connected(nodes, SOON).await;
+    admits_what_one_limiter_would(&nodes, &policies).await;
+    for served in served {
+        served.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their_stores() {
+    let policies = policies(100 * 86_400);
+    let cluster = ClusterBuilder::new(&REGIONS, &file(&policies)).redis(1).start().await;
+    let passes = async |node: &str, route: &str, cost| {
+        eventually(SOON, &format!("{cost} pass at {node}{route}"), async || {
+            let check = cluster.node(node).check(&[CALLER, ("route", route)], cost).await;
+            ensure(check.allowed, || format!("{check:?}"))
+        })
+        .await;
+    };
+    let all_refuse = async |route: &str, remaining| {
+        for node in cluster.nodes() {
+            let caller = [CALLER, ("route", route)];
+            eventually(SOON, &format!("{} counts the use of {route}", node.name), async || {
+                let usage = node.usage(&caller).await?;
+                ensure(usage["remaining"] == remaining, || usage.to_string())
+            })
+            .await;
+            assert!(!node.check(&caller, remaining + 5).await.allowed, "{route}");
+        }
+    };
+    for GlobalPolicy { route, .. } in &policies {
+        passes("eu-0", route, 50).await;
+        all_refuse(route, 10_u64).await;
+    }
+    for region in REGIONS {
+        redis_command::<()>(&cluster, region, &["FLUSHALL"]).await.unwrap();
+    }
+    for GlobalPolicy { route, .. } in &policies {
+        passes("us-0", route, 8).await;
+        all_refuse(route, 2).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_without_a_cluster_admits_exactly_the_limit() {
+    let policies = policies(100 * 86_400);
+    let site = Site::new(&file(&policies));
+    let place = site.place("eu", "eu-0");
+    let served = site.serve_ready(&place, &site.config_alone(&place, "")).await;
+    for GlobalPolicy { route, .. } in &policies {
+        assert_eq!(served.node.spend(&[CALLER, ("route", route)], 70).await, 60, "{route}");
+    }
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn an_eventual_sliding_window_says_why_it_needs_the_list_of_regions() {
+    let site = Site::new(&GlobalPolicy::new("sliding-window", "eventual", 1_000, 1).text);
+    let place = site.place("eu", "eu-0");
+    let (code, log) = site.refused(&place, &site.config(&place, &[])).await;
+    assert_eq!(code, Some(2), "{log}");
+    assert!(log.contains("cluster.regions") && log.contains("is bounded at 5%"), "{log}");
+}
