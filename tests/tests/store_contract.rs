@@ -396,6 +396,7 @@ async fn every_store_keeps_the_contract() {
             contract(&subject).await;
             accounts::contract_of_rights(&subject).await;
             accounts::contract_of_renewal(&subject).await;
+            accounts::contract_of_renewed_holds(&subject).await;
         }
     }
 }

@@ -279,3 +279,37 @@ pub(super) fn random_change(random: &mut Xoshiro256PlusPlus, base: u64) -> Roste
         _ => RosterChange::Adopt { regions: regions(1), own: own_region(), from },
     }
 }
+
+/// Continues [`contract_of_rights`]: a reservation whose units time has freed refunds no later use.
+pub(super) async fn contract_of_renewed_holds(s: &StoreFixture) {
+    let epoch = s.epoch().await;
+    let hold =
+        HoldTerms { id: HoldId(1), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+    for (caller, rule, left) in
+        [(22, Renewal::Bucket(Micros(10)), 2), (23, Renewal::SlidingWindow(Micros(5)), 10)]
+    {
+        let net_after = async |at, work| {
+            let operation =
+                changed(Operation { work, ..s.spend(caller, 200, 1, epoch) }, |request| {
+                    request.config = ConfigEpoch(1);
+                    request.renewal = Some(RenewalRequest {
+                        rule,
+                        term: Micros(10),
+                        at: ClusterTime(at),
+                        kept: 0,
+                    });
+                });
+            s.outcome(vec![operation]).await.only().1.net()
+        };
+        net_after(2_000, Work::Charge { cost: 10, hold: Some(hold) }).await;
+        net_after(2_006, Work::Charge { cost: 2, hold: None }).await;
+        assert_eq!(net_after(2_006, Work::Settle { hold, keep: 0 }).await, left, "{rule:?}");
+        // After a reset, new use is not taken for that of the window before.
+        assert_eq!(
+            net_after(2_006, Work::Refund { amount: tidegate_core::store::COUNT_MAX }).await,
+            0
+        );
+        net_after(2_006, Work::Charge { cost: 10, hold: None }).await;
+        assert!(net_after(2_009, Work::Peek).await >= 7, "{rule:?}");
+    }
+}

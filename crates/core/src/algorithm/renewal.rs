@@ -56,6 +56,14 @@ impl Renewal {
         RenewingUse { used, mark: RenewalMark { at: start, rest } }
     }
 
+    /// The part of a region's use that a refund can take back. Use of the previous window only fades.
+    pub(crate) fn refundable(self, level: RenewingUse) -> u64 {
+        match self {
+            Self::Bucket(_) => level.used,
+            Self::SlidingWindow(length) => level.by_window(length)[0],
+        }
+    }
+
     /// What is left of a region's use at a later time, if the region holds `share` units meanwhile.
     pub(crate) fn advance(self, from: RenewingUse, share: u64, to: ClusterTime) -> RenewingUse {
         if to <= from.mark.at {

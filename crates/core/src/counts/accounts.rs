@@ -198,9 +198,9 @@ mod tests {
         assert!(accounts.has_room(&key, WindowId(7)) && !accounts.has_room(&key, WindowId(8)));
 
         let end = window.end(WindowId(7));
-        accounts.sweep(end);
+        (0..100).for_each(|_| accounts.sweep(end));
         assert!(accounts.get(&key, WindowId(7)).is_some(), "an answer may still come");
-        accounts.sweep(end + KEPT);
+        (0..100).for_each(|_| accounts.sweep(end + KEPT));
         assert!(accounts.get(&key, WindowId(7)).is_none() && accounts.slab.len() == 0);
     }
 }

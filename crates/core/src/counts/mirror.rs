@@ -57,6 +57,8 @@ impl MirroredCounts {
 #[derive(Debug, Clone)]
 pub(crate) struct BucketMirror {
     pub(crate) size: BucketSize,
+    /// Until then the size is that of this node's last check, whatever peers report.
+    pub(crate) sized_until: MonoTime,
     /// Tokens that are used, as of `at`.
     level: f64,
     at: MonoTime,
@@ -191,6 +193,7 @@ impl Shard {
             let counts = [label, label.previous()].map(|label| self.mirrored_counts(key, label));
             let new = || BucketMirror {
                 size,
+                sized_until: now,
                 level: 0.0,
                 at: now,
                 overflow: size.refill(OVERFLOW_KEPT),

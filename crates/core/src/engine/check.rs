@@ -559,8 +559,11 @@ impl<G: GuardFamily> Engine<G> {
                         self.handle_not_admitted(bucket);
                     }
                     let limit = plan.limit();
-                    let term_ends = limit.term().end(plan.label).since(sighted.cluster);
-                    let wait = verdict.retry_after.map(|wait| wait.max(term_ends));
+                    // The earliest time: when use of the oldest term that still counts has been renewed.
+                    let (term, carry) = (limit.term(), limit.carry_time());
+                    let opens = term.end(term.id_at(sighted.cluster - carry)) + carry;
+                    let wait =
+                        verdict.retry_after.map(|wait| wait.max(opens.since(sighted.cluster)));
                     verdict.retry_after = self.opens_after(bucket, access).or(wait);
                     verdict.remaining = 0;
                     if is_enforced {

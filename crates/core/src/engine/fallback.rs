@@ -41,7 +41,7 @@ impl<G: GuardFamily> Engine<G> {
         let wanted = |plan: &PlannedLimit| FallbackRequest {
             key: plan.key,
             label: plan.label,
-            ends: plan.limit().window.end(plan.label),
+            ends: plan.limit().term().end(plan.label),
             cost: plan.cost,
             ceiling: self.fallback_ceiling(plan, now),
             // A mirror needs no store: siblings then share it as regions do.
@@ -120,7 +120,7 @@ impl<G: GuardFamily> Engine<G> {
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
         let clock = self.clock.with(|clock| clock.store_offset(now));
         let limit = plan.limit();
-        let starts = clock.store_time_of(limit.window.start(plan.label));
+        let starts = clock.store_time_of(limit.term().start(plan.label));
         let shows = clock.store_time_of(self.cluster_time(now));
         let counts = match limit.rule(starts, 0) {
             None | Some(Rule::Bucket(..)) => 0,

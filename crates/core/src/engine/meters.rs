@@ -66,7 +66,7 @@ impl<G: GuardFamily> Engine<G> {
                 let mirror = shard.mirror(now, (key, label), size);
                 plan.countable &= mirror.is_some();
                 mirror.map_or(0, |mirror| {
-                    mirror.pace = 1.0;
+                    (mirror.pace, mirror.sized_until) = (1.0, now + window);
                     mirror.ceiling(now, label, 0.0)
                 })
             }
@@ -204,8 +204,14 @@ impl<G: GuardFamily> Engine<G> {
                 let known = sliding_status(counts, limit, cluster, plan.cost);
                 // The store may have use of siblings that has not arrived here.
                 let unknown = verdict.used.saturating_sub(known.used + 1);
-                let status =
-                    sliding_status([counts[0] + unknown, counts[1]], limit, cluster, plan.cost + 1);
+                // The store and this node each round a part of the previous window up.
+                let rounding = u64::from(before.others > 0 && before.own_region() > 0);
+                let status = sliding_status(
+                    [counts[0] + unknown, counts[1]],
+                    limit,
+                    cluster,
+                    plan.cost + rounding,
+                );
                 Some(LimitStatus { used: verdict.used.max(known.used), ..status })
             }
             GlobalMeter::Rights => {
@@ -239,16 +245,18 @@ pub(super) fn status_of_shares(
         let rounding = used.saturating_sub(sliding_status(counts, limit, now, 0).used);
         return LimitStatus { used, ..sliding_status(counts, limit, now, cost + rounding) };
     };
-    let time_for = |units: u64, share: u64| {
-        Micros(libm::ceil(period.0 as f64 * units as f64 / share.max(units).max(1) as f64) as u64)
+    // `rest` is the part of a unit that has drained already.
+    let time_for = |units: u64, rest: u64, share: u64| {
+        let progress = period.0 as f64 * units as f64 - rest as f64;
+        Micros(libm::ceil(progress / share.max(units).max(1) as f64) as u64)
     };
-    let reset =
-        busy().map(|share| time_for(share.level.used, share.held)).max().unwrap_or_default();
+    let drains = |share: &ShareEstimate, units| time_for(units, share.level.mark.rest, share.held);
+    let reset = busy().map(|share| drains(share, share.level.used)).max().unwrap_or_default();
     let missing = (used + cost).saturating_sub(limit.capacity());
     // Only shares in use drain, and each frees whole units.
-    let wait = time_for(missing, busy().map(|share| share.held).sum());
-    let first_unit = time_for(missing.min(1), busy().map(|share| share.held).max().unwrap_or(0));
-    LimitStatus { used, wait: wait.max(first_unit).min(reset), reset }
+    let first_unit = busy().map(|share| drains(share, missing.min(1))).min().unwrap_or_default();
+    let further = time_for(missing.saturating_sub(1), 0, busy().map(|share| share.held).sum());
+    LimitStatus { used, wait: (first_unit + further).min(reset), reset }
 }
 
 /// The state of a sliding window with these counts of the current and the previous window.

@@ -3,7 +3,6 @@
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{
     iter, mem,
-    ops::RangeInclusive,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
@@ -64,9 +63,9 @@ const SWEEP_BUDGET: usize = 256;
 /// The pause after a round that has left some.
 const SWEEP_PAUSE: Micros = Micros::from_millis(10);
 
-/// Counters that one maintenance round scans for possible over-admission, over all shards: at least and at most.
-const SURVEY_BUDGET: RangeInclusive<u32> = 32..=8_192;
-/// Within these bounds, a scan takes this many rounds: 30 s, about as often as the metric is read.
+/// Counters that one maintenance round scans for possible over-admission, over all shards, at most.
+const SURVEY_BUDGET: u32 = 8_192;
+/// With more counters than this, a scan takes this many rounds: 30 s, about as often as the metric is read.
 const SURVEY_ROUNDS: u32 = 300;
 /// Counters scanned per lock of a shard, since its checks wait meanwhile.
 const SURVEY_AT_ONCE: u32 = 512;
@@ -613,10 +612,11 @@ impl<G: GuardFamily> Engine<G> {
         }
         let (cluster, may_forget) =
             self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
-        let mut places = 0_u32;
+        let (mut places, mut cells) = (0_u32, 0);
         for shard in &self.shards {
             shard.with(|shard| {
                 places = places.saturating_add(shard.places());
+                cells += shard.len();
                 shard.hot_keys.sweep(now);
                 shard.mirrors.sweep(|mirror| mirror.is_over(now));
                 if may_forget {
@@ -625,7 +625,8 @@ impl<G: GuardFamily> Engine<G> {
                 }
             });
         }
-        self.survey(now, cluster, places);
+        let budget = if cells > SURVEY_ROUNDS as usize { places / SURVEY_ROUNDS } else { u32::MAX };
+        self.survey(now, cluster, budget.min(SURVEY_BUDGET));
         let set = self.shard_set();
         self.exchange.with(|exchange| {
             exchange.replicate_departed(now, &set, UPKEEP_BUDGET);
@@ -649,12 +650,10 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Continues the scan of all counters, which have this many `places`, by a bounded part.
-    fn survey(&self, now: MonoTime, cluster: ClusterTime, places: u32) {
+    /// Continues the scan of all counters, by `budget` places.
+    fn survey(&self, now: MonoTime, cluster: ClusterTime, mut budget: u32) {
         let ages = self.views.with(|views| views.ages(now));
         let mut survey = self.upkeep.with(|upkeep| mem::take(&mut upkeep.survey));
-        let mut budget =
-            (places / SURVEY_ROUNDS).clamp(*SURVEY_BUDGET.start(), *SURVEY_BUDGET.end());
         while budget > 0 {
             let (shard, from) = survey.next;
             let next = self.shards[shard].with(|shard| {

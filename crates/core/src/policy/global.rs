@@ -16,8 +16,8 @@ use crate::{
 
 /// A term has this many windows, …
 const TERM_WINDOWS: u64 = 60;
-/// … or as many as fit into this time, and one at least.
-const TERM_MAX: Micros = Micros::from_secs(3_600);
+/// … or as many as fit into this time, and one at least. A store that cannot be healed is closed until its term ends.
+const TERM_MAX: Micros = Micros::from_secs(300);
 
 /// The mechanism of a global bucket or sliding window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,8 +45,8 @@ impl GlobalMeter {
 impl Limit {
     /// The periods that its counts and transfers belong to, and that `label` numbers: usually its windows.
     ///
-    /// Where rights renew, a term has 60 windows, but lasts an hour at most unless one window is longer. Shares stay
-    /// where they were transferred to until the term ends.
+    /// Where rights renew, a term has 60 windows, but lasts five minutes at most unless one window is longer. Shares
+    /// stay where they were transferred to until the term ends.
     pub fn term(&self) -> Window {
         if self.meter != Some(GlobalMeter::Rights) {
             return self.window;

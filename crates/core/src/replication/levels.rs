@@ -107,7 +107,9 @@ impl Replication {
             let key = Key { caller: Caller::from_bytes(*caller), limit: LimitId(report.limit) };
             shards.with(shard_of(key.caller, shards.count()), |shard| match *entry {
                 LevelEntry::Mirror { quantity, burst, used } => {
-                    let size = BucketSize { quantity, window: term.usual_length(), burst };
+                    let reported = BucketSize { quantity, window: term.usual_length(), burst };
+                    let own = shard.mirrors.get(&key).filter(|mirror| now < mirror.sized_until);
+                    let size = own.map_or(reported, |mirror| mirror.size);
                     let mirror = shard.mirror(now, (key, current), size);
                     if let Some(mirror) = mirror.filter(|_| source == CountSource::Backlog) {
                         mirror.set_level(now, mirror.level(now).max(used as f64));

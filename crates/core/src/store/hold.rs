@@ -105,6 +105,17 @@ impl Holds {
         held.fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }
 
+    /// Shrinks the reservations of a window to `most` units together. Those that end first shrink first.
+    pub(super) fn shrink(&mut self, label: WindowId, mut most: u64) {
+        let is_reserved =
+            |hold: &&mut Hold| hold.label == label && hold.on_expiry != OnExpiry::Rollback;
+        for hold in self.0.iter_mut().rev().filter(is_reserved) {
+            hold.amount = hold.amount.min(most);
+            most -= hold.amount;
+        }
+        self.0.sort_unstable();
+    }
+
     pub(super) fn sum(&self) -> u64 {
         self.0.iter().fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }

@@ -3,7 +3,9 @@
 
 use alloc::boxed::Box;
 
-use super::{Access, Operation, Record, RenewalRequest, RightsRequest, Work, step::Draft};
+use super::{
+    Access, COUNT_MAX, Operation, Record, RenewalRequest, RightsRequest, Work, step::Draft,
+};
 use crate::{
     algorithm::{Meter, MeterState, RenewalMark, renewal::RenewingUse},
     time::{ClusterTime, StoreTime},
@@ -32,13 +34,13 @@ impl Record {
         RenewalMark { at: self.mark().map_or(at, |mark| mark.at.max(at)), rest: 0 }
     }
 
-    /// The units that are renewed until `to`, and the mark then. The record's term has begun at `start`.
+    /// The units that are renewed until `to`, and the use then. The record's term has begun at `start`.
     fn renewed(
         &self,
         (request, renewal): (&RightsRequest, &RenewalRequest),
         start: ClusterTime,
         to: ClusterTime,
-    ) -> (u64, RenewalMark) {
+    ) -> (u64, RenewingUse) {
         let mark = self.mark().unwrap_or(RenewalMark { at: to, rest: 0 });
         // A charge that is renewed and then rolled back would be freed twice.
         let pending = self.holds.as_ref().map_or(0, |holds| holds.uncounted(self.label));
@@ -47,10 +49,10 @@ impl Record {
         let from =
             if is_carried { renewal.rule.carried(used, start) } else { RenewingUse { used, mark } };
         let held = self.account.as_deref().map_or(request.base, |account| request.most(account));
-        // Use beyond the share is from before the limit was lowered. It drains as fast as it did then.
+        // Use beyond the share is from before the limit was lowered. At the share's rate, it could take days to drain.
         let share = held.max(used.saturating_sub(request.allowance));
         let after = renewal.rule.advance(from, share, to);
-        (used - after.used, after.mark)
+        (used - after.used, after)
     }
 }
 
@@ -82,11 +84,32 @@ impl Draft {
     /// is admitted or not.
     pub(super) fn renew(&mut self, request: &RightsRequest, start: ClusterTime, to: ClusterTime) {
         let Some(renewal) = &request.renewal else { return };
-        let (units, mark) = self.lifted.renewed((request, renewal), start, to);
+        let (units, after) = self.lifted.renewed((request, renewal), start, to);
         for record in [&mut self.lifted, &mut self.charged] {
             record.current.refunded += units.min(record.current.net());
-            record.set_mark(mark);
+            record.set_mark(after.mark);
+            // A settlement must not free units again that time has freed.
+            if let Some(holds) = &mut record.holds {
+                holds.shrink(record.label, renewal.rule.refundable(after));
+            }
         }
+    }
+
+    /// Refunds up to `amount` of the rights that are used. [`COUNT_MAX`] resets the caller.
+    pub(super) fn refund_rights(&mut self, request: &RightsRequest, amount: u64) {
+        let used = self.charged.current.net();
+        let most = match request.renewal.zip(self.charged.mark()) {
+            Some((_, mark)) if amount == COUNT_MAX => {
+                // Without a rest, all use counts as recent: that is safe even if the command is refused.
+                for record in [&mut self.lifted, &mut self.charged] {
+                    record.set_mark(RenewalMark { rest: 0, ..mark });
+                }
+                used
+            }
+            Some((renewal, mark)) => renewal.rule.refundable(RenewingUse { used, mark }),
+            None => used,
+        };
+        self.charged.current.refunded += amount.min(most);
     }
 
     /// Raises the use of rights that renew to `used`, and takes all of it as used at `at`.

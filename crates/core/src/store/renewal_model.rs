@@ -273,7 +273,7 @@ fn mistakes_in_renewal_are_found() {
     for mistake in [TransfersAreNotCarried, RenewsBeforeArrival, PreviousTermIsLost] {
         let model = RenewalModel {
             mistake: Some(mistake),
-            ..RenewalModel::new(Renewal::Bucket, &[2, 2], 2)
+            ..RenewalModel::new(Renewal::Bucket, &[3, 1], 3)
         };
         let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
         assert!(checker.discovery(BOUND).is_some(), "{mistake:?}");

@@ -259,8 +259,8 @@ impl Draft {
 /// Carries out `command` at `now`: all enforced operations pass, or nothing is charged (INV-4).
 ///
 /// Records are raised to the command's floors whether it is admitted or not, since a floor is a fact and not a request.
-/// In the same way expired holds are ended. A command of peeks alone writes nothing, but its reply is as if it had. A
-/// command with an idempotency key gets its first answer again, if that is still stored.
+/// In the same way expired holds are ended. A command of peeks alone writes nothing unless rights renew, but its reply is
+/// as if it had. A command with an idempotency key gets its first answer again, if that is still stored.
 pub fn step<R: Records>(
     records: &mut R,
     command: &StoreCommand,
@@ -483,7 +483,7 @@ fn spend(
             let may_be_repeated =
                 !request.is_first_epoch && repeats.is_some_and(|kept| epoch_lasts < kept);
             if is_open && !may_be_repeated {
-                draft.charged.current.refunded += amount.min(net);
+                draft.refund_rights(request, amount);
             }
             true
         }
@@ -537,6 +537,7 @@ fn draft_for<'a, R: Records>(
         && operation.label == draft.lifted.label.next()
         && draft.lifted.mark().is_some()
         && operation.work != Work::Lift
+        && !ends_hold
         && request.access(records.epoch(), records.roster()) == Access::Open
     {
         // Only what is still used at the end of the old term is carried over.

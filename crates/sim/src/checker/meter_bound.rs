@@ -119,7 +119,11 @@ impl MeterBound {
             audit.recent.pop_front();
             audit.under_way -= cost;
         }
-        let over = audit.meter.charge(&spec, run.schedule.cluster_time(at), charge.cost, None);
+        let now = run.schedule.cluster_time(at);
+        audit.meter.level(&spec, now);
+        // A node whose clock is a moment behind has counted it in the window before.
+        let counted_at = now.min(spec.window.end(charge.window_id) - Micros(1));
+        let over = audit.meter.charge(&spec, counted_at, charge.cost, None);
         let beyond = audit.excuse(&spec, over - audit.under_way as f64);
         self.report(book, at, (charge.key, charge.window_id), beyond);
     }

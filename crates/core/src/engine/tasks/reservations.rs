@@ -329,7 +329,7 @@ impl<G: GuardFamily> Engine<G> {
         let of_places = reservation.charged.iter().all(is_place);
         let operation = |charged: &LimitCharge| {
             let basis = limit_of(charged).map_or(Basis::Count, |limit| {
-                WindowValidity::of(limit.window, charged.label, clock).basis(limit, 0)
+                WindowValidity::of(limit.term(), charged.label, clock).basis(limit, 0)
             });
             let hold =
                 HoldTerms { id: reservation.id, lasts: Micros::ZERO, on_expiry: OnExpiry::Refund };

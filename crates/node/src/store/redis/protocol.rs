@@ -32,8 +32,8 @@ macro_rules! numbers_of_the_script {
             "\n", include_str!("step/epoch.lua"),
             "\n", include_str!("step/records.lua"),
             "\n", include_str!("step/meters.lua"),
-            "\n", include_str!("step/rights.lua"),
             "\n", include_str!("step/holds.lua"),
+            "\n", include_str!("step/rights.lua"),
             "\n", include_str!("step/drafts.lua"),
             "\n", include_str!("step/step.lua"),
         );

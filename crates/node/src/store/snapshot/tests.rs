@@ -5,10 +5,13 @@ use std::os::unix::fs::PermissionsExt;
 use proptest::prelude::*;
 use tempfile::TempDir;
 use tidegate_core::{
-    algorithm::{Bucket, Rule, WindowBounds},
-    ids::{Caller, Key, LimitId, StoreEpoch},
-    store::{Basis, Operation, StoreCommand, StoreReply, Work},
-    time::{Micros, StoreTime, Window, WindowId},
+    algorithm::{Bucket, Renewal, Rule, WindowBounds},
+    ids::{Caller, ConfigEpoch, Key, LimitId, SessionNumber, StoreEpoch},
+    rights::RightsAccount,
+    store::{
+        Basis, Counts, Operation, RenewalRequest, RightsRequest, StoreCommand, StoreReply, Work,
+    },
+    time::{ClusterTime, Micros, StoreTime, Window, WindowId},
 };
 
 use super::*;
@@ -126,6 +129,43 @@ fn meters_come_back() {
     save(&place.file(), Owner::Alone(OURS), &store).unwrap();
     let (restored, _) = place.restored(None);
     assert!((0..3).all(|n| !charge(&restored, n, 4) && charge(&restored, n, 3)));
+}
+
+#[test]
+fn the_mark_of_renewal_comes_back() {
+    let place = SnapshotDirectory::new();
+    let mark_after = |store: &MemoryStore, work, at| {
+        let (rule, at) = (Renewal::Bucket(Micros(100)), ClusterTime(at));
+        let request = RightsRequest {
+            session: SessionNumber(1),
+            epoch: store.epoch(),
+            is_first_epoch: true,
+            config: ConfigEpoch(0),
+            quantity: 10,
+            base: 10,
+            allowance: 0,
+            window_start: ClusterTime(0),
+            account: RightsAccount::default(),
+            renewal: Some(RenewalRequest { rule, term: Micros(100), at, kept: 0 }),
+        };
+        let (basis, floor) = (Basis::Rights(request.into()), Counts { used: 5, refunded: 0 });
+        let operation = Operation {
+            work,
+            basis,
+            floor,
+            ..operation(place.clock.store_time(), 1, Micros::from_secs(60))
+        };
+        match store.apply(&StoreCommand::new(vec![operation])).unwrap() {
+            StoreReply::Done { operations, .. } => {
+                operations[0].rights.as_ref().unwrap().mark.unwrap()
+            }
+            other => panic!("{other:?}"),
+        }
+    };
+    let store = MemoryStore::new(MAX, place.clock);
+    let mark = mark_after(&store, Work::Lift, 40);
+    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
+    assert_eq!(mark_after(&place.restored(None).0, Work::Peek, 20), mark);
 }
 
 #[test]

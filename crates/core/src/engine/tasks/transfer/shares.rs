@@ -85,6 +85,10 @@ impl<G: GuardFamily> Engine<G> {
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
         let of = LimitWindow { key: plan.key, limit: plan.limit(), label: plan.label };
         let rule = of.limit.renewal()?;
+        if reply.counts.net() > of.limit.capacity() {
+            // No transfer helps, as after the limit was lowered.
+            return None;
+        }
         let refused = if reply.passes { 0 } else { plan.cost };
         let (balance, shares) = self.with_shard(of.key, |shard| {
             let own = self.own_share(shard, &of, (request.base, reply.counts.net()), peers);

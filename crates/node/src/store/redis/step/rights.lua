@@ -57,6 +57,25 @@ local function make_rights()
     return math.min(net, current + part(previous, length - elapsed, length)), previous
   end
 
+  -- The part of the use that a refund can take back.
+  local function refundable(a, q, net)
+    if q.rule ~= SLIDING_WINDOW then return net end
+    make_meters()
+    return math.max(net - part(a.rest, q.period - math.fmod(a.at, q.period), q.period), 0)
+  end
+
+  -- Shrinks the reservations of a window to `most` units together. Both outcomes share holds, so each is replaced.
+  local function shrink(holds, label, most)
+    for i = #holds, 1, -1 do
+      local hold = holds[i]
+      if hold[4] == label and hold[6] ~= EXPIRY_ROLLBACK then
+        if hold[5] > most then holds[i] = {hold[1], hold[2], hold[3], label, most, hold[6]} end
+        most = most - holds[i][5]
+      end
+    end
+    if most == 0 then table.sort(holds, is_before) end
+  end
+
   -- Renews the used rights of a draft with a mark until `to`, in a term that has begun at `start`.
   function renew(d, q, start, to)
     local a, net = d.account, d.l[2] - d.l[3]
@@ -65,15 +84,15 @@ local function make_rights()
     end
     net = math.max(net, 0)
     if a.at < start then a.at, a.rest = start, q.rule == SLIDING_WINDOW and net or 0 end
-    if to <= a.at then return end
-    local left
-    if q.rule == BUCKET then
+    local left = net
+    if to > a.at and q.rule == BUCKET then
       local share = math.max(math.min(held_by(a, q.base), q.quantity), net - q.allowance)
       left, a.rest = drain(a, net, share, q.period, to)
-    else
+    elseif to > a.at then
       left, a.rest = slide(a, net, q.period, to)
     end
-    a.at = to
+    a.at = math.max(a.at, to)
+    for _, holds in pairs(d.h) do shrink(holds, d.l[1], refundable(a, q, left)) end
     for _, r in ipairs({d.l, d.c}) do r[3] = r[3] + math.min(net - left, math.max(r[2] - r[3], 0)) end
   end
 
@@ -123,7 +142,8 @@ local function make_rights()
       local kept = math.max(tonumber(ARGV[3]), 0) * 1000
       local may_be_repeated = q.first == 0 and ARGV[3] ~= '0' and math.max(now - q.epoch, 0) < kept
       if passes and not may_be_repeated then
-        d.c[3] = d.c[3] + math.min(o[3], math.max(net, 0))
+        if q.rule and o[3] == COUNT_MAX then a.rest = 0 end
+        d.c[3] = d.c[3] + math.min(o[3], refundable(a, q, math.max(net, 0)))
       end
       passes = true
     else
