@@ -25,7 +25,7 @@ const PACE_MIN: f64 = 0.05;
 /// The most of a bucket that is kept for requests under way. A full bucket always admits, or its rate would be lost.
 const KEPT_MAX: f64 = 0.5;
 /// An overdraft leaves this many standard deviations of room for requests under way.
-const MARGIN: f64 = 0.62;
+const MARGIN: f64 = 0.67;
 
 /// A region's share of a limit whose rights renew, if it has had no requests since its last report.
 #[derive(Debug, Clone, Copy)]

@@ -17,7 +17,7 @@ const DEAD_BAND: f64 = 0.75;
 /// A region requests up to this multiple of its share, or of what its demand needs.
 const GROWTH: f64 = 1.5;
 /// A measured demand may be too low by this factor.
-const NOISE: f64 = 1.17;
+const NOISE: f64 = 1.13;
 /// A transfer is costly if its way takes this part of a bucket's period.
 const COSTLY: f64 = 0.1;
 /// A region with demand is owed the share that it needs, up to this part of its base.
