@@ -136,33 +136,32 @@ async fn main() -> Result<ExitCode, Failed> {
 
 /// Prints what real and simulated regions admit, in percent of what one central limiter admits of the same requests.
 async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
-    let consistencies = ["plain", "eventual", "bounded", "strict"];
-    let groups =
-        ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"].map(|algorithm| {
-            (
-                algorithm,
-                consistencies.map(|consistency| {
-                    GlobalPolicy::new(algorithm, consistency, arguments.quantity, 1)
-                }),
-            )
-        });
+    let algorithms = ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"];
+    // One consistency runs at a time: beside forecasts, `plain` counts would travel sooner than they do alone.
+    let groups = ["plain", "eventual", "bounded", "strict"].map(|consistency| {
+        (
+            consistency,
+            algorithms
+                .map(|algorithm| GlobalPolicy::new(algorithm, consistency, arguments.quantity, 1)),
+        )
+    });
     let file: String =
         groups.iter().flat_map(|(_, group)| group).map(|policy| &*policy.text).collect();
     let (regions, mut out, mut widest) = (TOPOLOGIES[0], std::io::stdout(), 0.0_f64);
     writeln!(
         out,
-        "| store, load | algorithm | {} |\n|---|---|--:|--:|--:|--:|",
-        consistencies.join(" | ")
+        "| store, load | consistency | {} |\n|---|---|--:|--:|--:|--:|",
+        algorithms.join(" | ")
     )?;
     for (store, spread, multiple) in [("memory", "uniform", 3.0), ("Redis", "80/20", 1.0)] {
         let builder = ClusterBuilder::new(regions, &file).with(&["--wan", "typical"]);
         let cluster = if store == "Redis" { builder.redis(1) } else { builder }.start().await;
         let nodes: Vec<_> =
             regions.iter().map(|region| cluster.node(&format!("{region}-0"))).collect();
-        for (algorithm, policies) in &groups {
+        for (consistency, policies) in &groups {
             let within = Duration::from_secs(30 + 3 * arguments.labels);
             for node in &nodes {
-                node.admits(&[("route", &policies[3].route)], within).await;
+                node.admits(&[("route", &policies[1].route)], within).await;
             }
             let flows = policies.each_ref().map(|policy| policy.flow("k", multiple));
             let load = OpenLoopLoad::start_spread(
@@ -173,7 +172,7 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
             let per_second: f64 = flows.iter().map(|flow| flow.per_second).sum();
             load.wait_for_answers(per_second as usize * arguments.labels as usize, within).await;
             let results = load.stop().await;
-            write!(out, "| {store}, {spread}, {multiple}x | `{algorithm}` |")?;
+            write!(out, "| {store}, {spread}, {multiple}x | `{consistency}` |")?;
             for policy in policies {
                 let answers = &results.answers[&policy.route];
                 let admitted = answers.iter().filter(|answer| answer.allowed).count() as u64;

@@ -316,7 +316,7 @@ impl AdmissionLedger {
                 .map_or_else(|| facts.max_quantity(WindowId(window_id)), |meter| meter.quantity);
             let over =
                 if meter.is_some() { cell.peak } else { cell.admitted.saturating_sub(quantity) };
-            let over_pct = percent(over, quantity);
+            let over_pct = percent(over, meter.map_or(quantity, |meter| meter.capacity));
             let under_pct = percent(cell.central.saturating_sub(cell.admitted), cell.central);
             let is_bucket = meter.is_some_and(|meter| meter.kind == MeterKind::Bucket);
             let too_fast =
@@ -357,7 +357,7 @@ impl AdmissionLedger {
 pub struct WindowDeviation {
     /// When it begins, by true cluster time.
     pub begins: ClusterTime,
-    /// Admitted beyond the quantity, in percent of it.
+    /// Admitted beyond the quantity, or a bucket's burst, in percent of it.
     pub over_pct: f64,
     /// Not admitted although the central limiter admitted it, in percent of that.
     pub under_pct: f64,

@@ -543,13 +543,16 @@ impl<G: GuardFamily> Engine<G> {
             return None;
         }
         let sighted = self.peer_snapshot(now);
+        // Rights are not moved for a request that can never pass.
+        let fits = |plan: &PlannedLimit| plan.cost <= plan.limit().capacity();
+        let can_pass = ticket.planned.iter().all(|plan| fits(plan) || plan.policy.shadow);
         let mut why = None;
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
             let is_enforced = !plan.policy.shadow;
             let access = reply.rights.as_ref().map(|state| state.access);
             match access {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
-                Some(Access::Open) if plan.cost <= plan.limit().capacity() => {
+                Some(Access::Open) if can_pass && fits(plan) => {
                     let after = self.request_transfers(now, plan, reply, &sighted);
                     verdict.retry_after = after.or(verdict.retry_after).filter(|_| !reply.passes);
                 }

@@ -88,6 +88,13 @@ fn change_limits(policies: &str, given: &Table) -> Option<String> {
         if given.contains_key("consistency") {
             limit.remove("overdraft");
         }
+        if given
+            .get("algorithm")
+            .and_then(Value::as_str)
+            .is_some_and(|name| !name.ends_with("-bucket"))
+        {
+            limit.remove("burst");
+        }
         for (key, value) in given {
             limit.insert(key.clone(), value.clone());
         }
