@@ -90,7 +90,7 @@ consistency = "{consistency}"
                 }
                 deadlines.pop();
             }
-            now = now + STEP;
+            now += STEP;
         }
         over
     }

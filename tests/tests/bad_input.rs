@@ -55,19 +55,18 @@ async fn every_mistake_in_a_policy_file_is_reported_at_once() {
 }
 
 #[tokio::test]
-async fn features_that_are_not_built_yet_are_refused_by_name() {
+async fn limits_that_cannot_work_are_refused_by_name() {
     let site = Site::new(POLICIES);
     let limit = "scope = \"global\"\nconsistency = \"plain\"\n";
     for (more, named) in [
         (&format!("{limit}algorithm = \"concurrency\"\n"), "concurrency"),
-        (&format!("{limit}algorithm = \"sliding-window\"\n"), "sliding-window"),
-        (&format!("{limit}algorithm = \"token-bucket\"\n"), "token-bucket"),
+        (&format!("{limit}algorithm = \"sliding-log\"\n"), "sliding-log"),
     ] {
         let file = site.write("later.toml", &format!("{POLICIES}{more}"));
         let output = binary::run(["policy", "check", &file.display().to_string()]);
         let text = String::from_utf8_lossy(&output.stdout);
         assert_eq!(output.status.code(), Some(2), "{more}: {text}");
-        assert!(text.contains(named) && text.contains("not built yet"), "{more}: {text}");
+        assert!(text.contains(named) && text.contains("cannot be global"), "{more}: {text}");
     }
     let zone = "month\"\ntime_zone = \"Europe/Zürich";
     let calendar = site.write("zone.toml", &POLICIES.replace("400d", zone));
