@@ -130,11 +130,14 @@ impl Lab {
         let (mut admitted, mut last) = (0, Instant::now());
         while last.elapsed() < SETTLED {
             for node in (0..3).flat_map(|at| self.nodes(at)) {
-                while node.check(&[("api_key", caller)], 1).await.allowed {
-                    (admitted, last) = (admitted + 1, Instant::now());
+                // The last units go to the region that has refused last. A client retries there.
+                for _ in 0..2 {
+                    while node.check(&[("api_key", caller)], 1).await.allowed {
+                        (admitted, last) = (admitted + 1, Instant::now());
+                    }
+                    time::sleep(Duration::from_millis(10)).await;
                 }
             }
-            time::sleep(Duration::from_millis(10)).await;
         }
         admitted
     }
