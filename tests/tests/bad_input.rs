@@ -122,7 +122,7 @@ async fn malformed_and_oversized_requests_charge_nothing() {
     let attributes = |attributes: Value| json!({ "attributes": attributes }).to_string();
     let batch = |checks: Value| json!({ "checks": checks }).to_string();
     let k = || json!({ "attributes": { "api_key": "k" } });
-    let bad_third = [k(), k(), k(), json!({ "attributes": { "api_key": "k" }, "cost": 0 })];
+    let bad_third = [k(), k(), k(), json!({ "attributes": { "api_key": "k" }, "cost": -1 })];
     for (path, body, status, field) in [
         ("/v1/check", String::new(), 400, "body"),
         ("/v1/check", "{".into(), 400, "body"),
@@ -133,8 +133,13 @@ async fn malformed_and_oversized_requests_charge_nothing() {
         ("/v1/check", attributes(json!({ "api_key": 7 })), 400, "attributes.api_key"),
         ("/v1/check", attributes(json!({ "n".repeat(65): "v" })), 400, "attributes"),
         ("/v1/check", attributes(many), 400, "attributes"),
-        ("/v1/check", r#"{"attributes":{"api_key":"k"},"cost":0}"#.into(), 400, "cost"),
-        ("/v1/check", r#"{"attributes":{"api_key":"k"},"cost":1000001}"#.into(), 400, "cost"),
+        ("/v1/check", r#"{"attributes":{"api_key":"k"},"cost":-1}"#.into(), 400, "cost"),
+        (
+            "/v1/check",
+            r#"{"attributes":{"api_key":"k"},"cost":9007199254740992}"#.into(),
+            400,
+            "cost",
+        ),
         ("/v1/check", r#"{"attributes":{"api_key":"k"},"cost":-1}"#.into(), 400, "cost"),
         ("/v1/check", r#"{"attributes":{"api_key":"k"},"colour":1}"#.into(), 400, "colour"),
         ("/v1/check", " ".repeat(16 * 1024 + 1), 413, ""),
@@ -194,7 +199,7 @@ async fn check_reports_its_result_by_its_exit_code() {
     let answer: Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!((&answer["allowed"], &answer["reason"]), (&json!(false), &json!("limit")));
 
-    for wrong in [&["novalue"][..], &["--cost", "0", "api_key=k"], &["--frobnicate"]] {
+    for wrong in [&["novalue"][..], &["--cost", "many", "api_key=k"], &["--frobnicate"]] {
         let output = check(&url, wrong);
         assert_eq!(output.status.code(), Some(2), "{wrong:?}");
         assert!(output.stdout.is_empty() && !output.stderr.is_empty());

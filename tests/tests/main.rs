@@ -5,6 +5,7 @@ mod api;
 mod bad_input;
 mod bad_peers;
 mod bad_store;
+mod budgets;
 mod calendar;
 mod certificates;
 mod clients;

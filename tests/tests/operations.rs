@@ -152,7 +152,7 @@ impl Lab {
     async fn settle(&self, at: usize, node: usize, reservation: &str, actual: u64) {
         let body = json!({ "reservation": reservation, "actual": actual });
         let answer = self.post(at, node, "/v1/settle", &body).await;
-        assert_eq!(answer, json!({ "settled": true, "charged": actual }));
+        assert_eq!(answer["charged"], actual, "{answer}");
     }
 
     async fn post(&self, at: usize, node: usize, path: &str, body: &Value) -> Value {

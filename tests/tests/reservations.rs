@@ -77,7 +77,12 @@ async fn reserve(node: &NodeClient, cost: u64, ttl_ms: u64) -> String {
 async fn settle(node: &NodeClient, reservation: &str, actual: u64) -> (u16, Value) {
     let body = json!({ "reservation": reservation, "actual": actual });
     let answer = post(node, "/v1/settle", &[], &body).await;
-    (answer.status, answer.json())
+    status_and_charge(&answer)
+}
+
+fn status_and_charge(answer: &HttpResponse) -> (u16, Value) {
+    let body = answer.json();
+    (answer.status, json!({ "settled": body["settled"], "charged": body["charged"] }))
 }
 
 async fn until_used(node: &NodeClient, used: u64) {
@@ -105,7 +110,7 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     assert_eq!(first.used(&TOKENS).await.unwrap(), 1_050);
     // Settled again, by any node: the same answer as the first time.
     assert_eq!(settle(first, &reserved, 99).await, (200, settled.clone()));
-    // Other regions get a refund at once if the reserving node settles, else when the reservation expires.
+    // Other regions get a refund at once if the reserving node settles, else after its next query.
     until_used(far, 50).await;
     assert_eq!(first.used(&TOKENS).await.unwrap(), 50);
     assert_eq!(settle(second, &reserved, 1).await, (200, settled));
@@ -131,7 +136,7 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     for node in [first, second] {
         let refunded = post(node, "/v1/refund", &[("Idempotency-Key", "r")], &body).await;
         let settled = json!({ "settled": true, "charged": 0 });
-        assert_eq!((refunded.status, refunded.json()), (200, settled));
+        assert_eq!(status_and_charge(&refunded), (200, settled));
     }
     assert_eq!(second.used(&TOKENS).await.unwrap(), 75);
     until_used(far, 75).await;

@@ -279,6 +279,30 @@ async fn contract(s: &StoreFixture) {
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 3, 10)]).await));
     assert_eq!(s.used(1, 5).await, 10);
 
+    // A cost of 0 passes while one unit is left. A report is counted beyond the ceiling.
+    for (cost, used, has_room) in [(9, 9, true), (1, 10, false), (1 << 52, (1 << 52) + 10, false)] {
+        assert!(admitted(
+            &s.outcome(vec![Operation { work: Work::Report { cost }, ..s.charge(13, 5, 0, 10) }])
+                .await
+        ));
+        assert_eq!(
+            (admitted(&s.outcome(vec![s.charge(13, 5, 0, 10)]).await), s.used(13, 5).await),
+            (has_room, used)
+        );
+    }
+
+    // A partial settlement keeps its part, whatever the last one says.
+    let hold =
+        HoldTerms { id: HoldId(1), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+    for (work, used) in [
+        (Work::Charge { cost: 8, hold: Some(hold) }, 8),
+        (Work::Extend { hold, keep: 3 }, 8),
+        (Work::Settle { hold, keep: 0 }, 3),
+    ] {
+        assert!(admitted(&s.outcome(vec![Operation { work, ..s.charge(14, 5, 0, 10) }]).await));
+        assert_eq!(s.used(14, 5).await, used);
+    }
+
     // A new window starts at zero, the one before is kept. An older one gets a reply with the newest window of each
     // record.
     assert!(admitted(&s.outcome(vec![s.charge(1, 6, 2, 10)]).await));
@@ -428,7 +452,7 @@ fn random_command(
                     [random.random_range(0..3)],
             };
             Operation {
-                work: match random.random_range(0..14) {
+                work: match random.random_range(0..18) {
                     0 => Work::Peek,
                     1 | 2 => Work::Lift,
                     3 | 4 => Work::Transfer {
@@ -438,8 +462,10 @@ fn random_command(
                     5 => Work::Refund { amount: random.random_range(1..8) },
                     6 => Work::Settle { hold, keep: random.random_range(0..8) },
                     7 => Work::Confirm { hold },
+                    8 => Work::Extend { hold, keep: random.random_range(0..8) },
+                    9 | 10 => Work::Report { cost: random.random_range(0..20) },
                     _ => Work::Charge {
-                        cost: random.random_range(1..8),
+                        cost: random.random_range(0..8),
                         hold: random.random_bool(0.3).then_some(hold),
                     },
                 },
@@ -455,6 +481,7 @@ fn random_command(
                 } else {
                     Counts::default()
                 },
+                max_held: random.random_range(0..100),
                 enforce: random.random_bool(0.8),
                 not_before: if random.random_bool(0.02) {
                     charge.not_after
@@ -477,6 +504,11 @@ async fn a_cluster_answers_as_memory_does() {
     answers_as_memory_does(&StoreFixture::cluster().await.in_bucket(700)).await;
 }
 
+/// The number of random commands: `usual`, or as many as the environment variable `RANDOM_OPERATIONS` has.
+fn random_rounds(usual: u64) -> u64 {
+    std::env::var("RANDOM_OPERATIONS").ok().and_then(|n| n.parse().ok()).unwrap_or(usual)
+}
+
 async fn answers_as_memory_does(redis: &StoreFixture) {
     let memory = StoreFixture::memory().in_bucket(redis.bucket);
     let seed = rand::random::<u64>();
@@ -486,7 +518,7 @@ async fn answers_as_memory_does(redis: &StoreFixture) {
     for store in [&memory, redis] {
         assert!(store.change(&accounts::begin(None, 1_250)).await.0);
     }
-    for round in 0..4_000 {
+    for round in 0..random_rounds(4_000) {
         let base = 100 + round / 40;
         let change = match round {
             2_000 => Some(RosterChange::Open),

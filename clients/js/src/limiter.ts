@@ -18,7 +18,7 @@ export type LimiterOptions<Req, Res> = ClientSource & {
   key?: Callback<Req, Res, Key>;
   /** The name of `key` in express-rate-limit. Its result is always the attribute `api_key`. */
   keyGenerator?: Callback<Req, Res, Value>;
-  /** The units that a request uses, from 1 to 1,000,000. Default: 1. */
+  /** The units that a request uses, from 0 to 2^53 - 1. Default: 1. */
   cost?: number | Callback<Req, Res, number>;
   /** Lets a request pass without a check. */
   skip?: Callback<Req, Res, boolean>;

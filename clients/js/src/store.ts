@@ -5,7 +5,6 @@ import { TidegateError } from "./error.js";
 import { refuseOptions, requireOption } from "./options.js";
 
 const QUANTITY_MIN = 1_000_000_000;
-const COST_MAX = 1_000_000;
 const PLAIN_KEY = /^[ -~]{1,256}$/;
 
 export type StoreOptions = ClientSource<Omit<ClientOptions, "onFailure">> & {
@@ -65,8 +64,8 @@ export class TidegateStore {
   async resetKey(key: string): Promise<void> {
     // Only operators may use `/v1/reset`, so the store refunds the count.
     const { used, label } = await this.read(key);
-    for (let left = used; left > 0; left -= COST_MAX) {
-      await this.client.call(api.refund(this.attributes(key), Math.min(left, COST_MAX), label));
+    if (used > 0) {
+      await this.client.call(api.refund(this.attributes(key), used, label));
     }
   }
 

@@ -18,7 +18,7 @@ def test_each_key_has_its_limit(service, url):
     responses = [SERVICES[service](options, service + key) for key in "aaab"]
     assert [r.status_code for r in responses] == [200, 200, 429, 200]
     assert [r.headers["x-ratelimit-remaining"] for r in responses] == ["1", "0", "0", "1"]
-    assert SERVICES[service](options, service, cost=0).status_code == 500
+    assert SERVICES[service](options, service, cost=-1).status_code == 500
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,8 @@ pub struct Check {
     pub retry_after_ms: Option<u64>,
     /// Why the request was refused, or decided without the store. Otherwise `None`.
     ///
-    /// One of `limit`, `cost_exceeds_limit`, `blocked`, `store_closed`, `store_unavailable` and `overload`.
+    /// One of `limit`, `cost_exceeds_limit`, `reserve_max`, `blocked`, `store_closed`, `store_unavailable` and
+    /// `overload`.
     pub reason: Option<String>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
     pub shadow: bool,
@@ -89,6 +90,9 @@ pub struct Check {
     /// `None` for a check, a refused request, a request without a policy, and one that was admitted without the store.
     #[serde(default)]
     pub reservation: Option<String>,
+    /// Units that the reservation holds: less than the cost if a policy has `reserve = "expected"`.
+    #[serde(default)]
+    pub reserved: Option<u64>,
 }
 
 /// The result of a settlement or a refund.

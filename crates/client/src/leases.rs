@@ -163,6 +163,10 @@ impl Leases {
             Err(error) => return debug!(%error, "a lease could not be reserved"),
         };
         let Some(token) = answer.check.reservation.take() else { return };
+        // A policy may hold less than was requested.
+        let units =
+            answer.check.reserved.take().map_or(request.units, |held| held.min(request.units));
+        let request = LeaseRequest { units, ..request };
         let headroom = self.headroom(request.sent, &answer.check);
         let lease = LeaseReservation {
             token,

@@ -21,6 +21,11 @@ impl Counts {
         self.used.saturating_sub(self.refunded)
     }
 
+    /// Charges as much of `cost` as can be counted exactly.
+    pub(crate) fn charge(&mut self, cost: u64) {
+        self.used = self.used.saturating_add(cost).min(COUNT_MAX);
+    }
+
     /// The CRDT's merge: the maximum of each field.
     pub fn max(self, other: Self) -> Self {
         Self { used: self.used.max(other.used), refunded: self.refunded.max(other.refunded) }

@@ -159,5 +159,6 @@ fn api() -> Result<Api<Limiter>, Failed> {
         reset: ResetStyle::default(),
         is_ready: None,
         tracer: None,
+        token: None,
     })
 }

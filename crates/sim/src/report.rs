@@ -251,7 +251,9 @@ impl fmt::Display for RunReport {
             }
             None => "counted in different windows, since their clocks differed".into(),
         };
-        writeln!(f, "After the load every node {convergence}.")?;
+        if self.followed != Some(0) {
+            writeln!(f, "After the load every node {convergence}.")?;
+        }
         if let Some(ms) = self.normal_ms {
             writeln!(f, "After the last fault everything worked again within {ms:.0} ms.")?;
         }
@@ -262,7 +264,7 @@ impl fmt::Display for RunReport {
                 "The last answer to a request came after {p50_ms:.1} ms (median), {p99_ms:.1} ms (p99), {max_ms:.1} ms at most."
             )?;
         }
-        if let Some(followed) = self.followed {
+        if let Some(followed @ 1..) = self.followed {
             writeln!(
                 f,
                 "This run is large, so only its first {followed} keys were followed through every step and frame."

@@ -313,6 +313,7 @@ pub(crate) mod testing {
             reserve: 0.0,
             retries: 0.0,
             leases: None,
+            streams: None,
         };
         Subjects::new(&policies, &[load("/read", "a"), load("/write", "b"), load("/read", "b")], 2)
     }

@@ -3,7 +3,7 @@
 use tidegate_core::{
     algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
     store::COUNT_MAX,
-    store::{CommandAnswer, Idempotency, RecordTable, RequestId},
+    store::{CommandAnswer, Idempotency, Progress, ProgressChange, RecordTable, RequestId},
     time::Window,
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
@@ -168,6 +168,20 @@ impl RandomCommands {
         })
     }
 
+    /// A change of the progress, for half of the commands. Amounts are few, so that the expected ones are often stored.
+    fn progress(&mut self) -> Option<Box<ProgressChange>> {
+        let random = &mut self.random;
+        let [from, to] = [0, 1].map(|_| Progress {
+            used: random.random_range(0..2),
+            kept: random.random_range(0..2),
+            is_final: random.random_bool(0.1),
+            writer: random.random_range(0..COUNT_MAX),
+        });
+        random
+            .random_bool(0.5)
+            .then(|| Box::new(ProgressChange { from: random.random_bool(0.5).then_some(from), to }))
+    }
+
     /// An answer to record, for one in five commands.
     fn answer(&mut self) -> Option<Box<CommandAnswer>> {
         let random = &mut self.random;
@@ -222,7 +236,7 @@ impl RandomCommands {
             on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
                 [random.random_range(0..3)],
         };
-        let work = match random.random_range(0..12) {
+        let work = match random.random_range(0..15) {
             0 => Work::Peek,
             1 => Work::Lift,
             2 if random.random_bool(0.1) => Work::Refund { amount: COUNT_MAX },
@@ -230,11 +244,15 @@ impl RandomCommands {
             3 if random.random_bool(0.7) => Work::Settle { hold, keep: random.random_range(0..8) },
             3 => Work::Confirm { hold },
             4 if kind == 5 => Work::Restore { hold, amount },
-            _ => Work::Charge { cost: amount, hold: random.random_bool(0.5).then_some(hold) },
+            5 => Work::Extend { hold, keep: random.random_range(0..8) },
+            6 if random.random_bool(0.01) => Work::Report { cost: random.random_range(0..1 << 48) },
+            6 => Work::Report { cost: random.random_range(0..60) },
+            _ => Work::Charge { cost: amount - 1, hold: random.random_bool(0.5).then_some(hold) },
         };
         let key = Key { caller: Caller([random.random_range(0..3), 0]), limit: LimitId(kind) };
         Operation {
             max_used: random.random_range(10..25),
+            max_held: random.random_range(0..60),
             floor: Counts {
                 used: if random.random_bool(0.1) { random.random_range(0..40) } else { 0 },
                 refunded: 0,
@@ -247,7 +265,6 @@ impl RandomCommands {
     }
 }
 
-/// Runs 10,000 commands, or as many as the environment variable `RANDOM_OPERATIONS` has.
 #[tokio::test]
 async fn redis_measures_as_memory_does() {
     let server = SkewedRedis::start().await.expect("redis-server");
@@ -261,16 +278,16 @@ async fn redis_measures_as_memory_does() {
     let mut traffic =
         RandomCommands { random: Xoshiro256PlusPlus::seed_from_u64(seed), now: start };
     let mut clock = server.clock().await;
-    let rounds = std::env::var("RANDOM_OPERATIONS").ok().and_then(|n| n.parse().ok());
     let (mut admitted, mut refused, mut repeated, mut others) = (0, 0, 0, 0);
-    for round in 0..rounds.unwrap_or(10_000) {
+    for round in 0..random_rounds(10_000) {
         traffic.pass();
         clock.set_at(traffic.now.0).await;
         let operations = traffic.random.random_range(1..=3);
         let operations: Vec<_> = (0..operations).map(|_| traffic.operation()).collect();
         let once = traffic.once();
         let answer = traffic.answer();
-        let command = StoreCommand { once, answer, ..StoreCommand::new(operations) };
+        let progress = traffic.progress().filter(|_| once.is_some() && answer.is_none());
+        let command = StoreCommand { once, answer, progress, ..StoreCommand::new(operations) };
         let story = format!("seed {seed}, round {round} at {:?}: {command:?}", traffic.now);
         let expected = table.apply(&command, traffic.now).expect("room");
         let found = redis.store.apply(&command).await.expect("answered");
@@ -285,7 +302,17 @@ async fn redis_measures_as_memory_does() {
                 repeated += 1;
                 let CommandAnswer { admitted, operations } = first.answer;
                 let (labels, replies): (Vec<_>, Vec<_>) = operations.into_iter().unzip();
-                let record = [first.nonce, first.at.0, u64::from(admitted)].map(WindowId);
+                let Progress { used, kept, is_final, writer } = first.progress.unwrap_or_default();
+                let record = [
+                    used,
+                    kept,
+                    is_final.into(),
+                    writer,
+                    first.nonce,
+                    first.at.0,
+                    u64::from(admitted),
+                ]
+                .map(WindowId);
                 (now, replies, Some([&labels[..], &record].concat()))
             }
             StoreReply::IdempotencyMismatch { now, .. } => {

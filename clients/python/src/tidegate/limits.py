@@ -38,7 +38,7 @@ class TidegateStorage(Storage):
         return TidegateError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        if amount == 0:  # A node accepts no check without a cost.
+        if amount == 0:  # A check of cost 0 is refused when the limit is used up.
             return self.get(key)
         rate = _rate_in(key)
         decision = self._checks.check(rate.attributes(key), amount)

@@ -26,7 +26,7 @@ pub(crate) struct SettleOnDrop {
 impl Client {
     /// Decides whether a request may go on, and charges `cost` units if so. It never fails.
     ///
-    /// `attributes` are at most 32 pairs of a name and a value, each name once. `cost` is 1 to 1,000,000.
+    /// `attributes` are at most 32 pairs of a name and a value, each name once. `cost` is 0 to 2^53 - 1.
     pub async fn admit(&self, attributes: &[(&str, &str)], cost: u64) -> Admission {
         // A node rejects a cost of 0, so a lease must not admit it.
         let leases = self.0.leases.as_ref().filter(|_| cost > 0);
@@ -82,9 +82,9 @@ impl Client {
 }
 
 impl SettleOnDrop {
-    /// Sets the actual cost, and drops the reservation, which settles it. A node accepts no more than was reserved.
+    /// Sets the actual cost, and drops the reservation, which settles it.
     pub(crate) fn settle(mut self, actual: u64) {
-        self.actual = self.actual.min(actual);
+        self.actual = actual;
     }
 }
 

@@ -64,7 +64,7 @@ impl Client {
 
     /// Has a node check a request, and charge `cost` units if it is within its limits. It uses no lease.
     ///
-    /// `attributes` are at most 32 pairs of a name and a value, each name once. `cost` is 1 to 1,000,000.
+    /// `attributes` are at most 32 pairs of a name and a value, each name once. `cost` is 0 to 2^53 - 1.
     ///
     /// # Errors
     ///
@@ -113,13 +113,12 @@ impl Client {
 
     /// Settles a reservation: keeps `actual` units of the charge, and refunds the rest.
     ///
-    /// `actual` is 0 to the reserved cost. It is safe to retry after any error, on every node of the region: the first
+    /// `actual` may exceed the reserved cost. It is safe to retry after any error, on every node of the region: the first
     /// settlement counts, and each retry gets its result.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] has the status 400 if `actual` is more than was reserved. It has 404 if the reservation has
-    /// expired or is unknown.
+    /// [`Error::Refused`] has the status 404 if the reservation has expired or is unknown.
     pub async fn settle(&self, reservation: &str, actual: u64) -> Result<Settlement, Error> {
         self.send(&Call::settle(reservation, actual)?).await
     }

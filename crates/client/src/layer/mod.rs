@@ -76,7 +76,7 @@ impl RateLimitLayer {
         Self { key: Arc::new(extractor), ..self }
     }
 
-    /// Sets the cost of a request, 1 to 1,000,000. Any other cost is answered with 500.
+    /// Sets the cost of a request, 0 to 2^53 - 1. Any other cost is answered with 500.
     pub fn cost(self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
         Self { cost: Arc::new(cost), ..self }
     }
@@ -88,7 +88,7 @@ impl RateLimitLayer {
 
     /// Reserves the cost, and settles when the service returns the head of its response. Such requests use no lease.
     ///
-    /// An [`ActualCost`] in the response lowers the charge, but cannot raise it. Without one, or after `ttl` (1 ms to
+    /// An [`ActualCost`] in the response lowers or raises the charge. Without one, or after `ttl` (1 ms to
     /// 24 h), the whole cost stays charged. Settling also releases the places of `concurrency` limits.
     pub fn reserve(self, ttl: Duration) -> Self {
         Self { reserve: Some(ttl), ..self }

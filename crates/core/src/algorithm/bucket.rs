@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The longest time that a full bucket may take to drain.
-pub(crate) const DRAINS_MAX: Micros = Micros::from_secs(4_000 * 86_400);
+pub const DRAINS_MAX: Micros = Micros::from_secs(4_000 * 86_400);
 /// A tick is at most this part of a window.
 const TICKS_MIN: u64 = 1_000;
 
@@ -97,11 +97,13 @@ pub struct Level {
     pub units: u64,
     /// Units of a token, when it was written.
     pub unit: u64,
+    /// Whole tokens that reports have used beyond the capacity. They move into the level as it drains.
+    pub debt: u64,
 }
 
 impl Level {
     pub(crate) const fn empty(bucket: &Bucket) -> Self {
-        Self { units: 0, unit: bucket.unit }
+        Self { units: 0, unit: bucket.unit, debt: 0 }
     }
 
     /// Drains what drains between two times. A level that was written under another quantity is first converted to
@@ -111,9 +113,30 @@ impl Level {
         if self.unit != bucket.unit {
             // The script has no other numbers than these.
             let units = self.units as f64 * bucket.unit as f64 / self.unit as f64;
-            *self = Self { units: libm::ceil(units) as u64, unit: bucket.unit };
+            (self.units, self.unit) = (libm::ceil(units) as u64, bucket.unit);
         }
-        self.units = drained(self.units.min(bucket.full()), bucket, before, at);
+        self.units = self.units.min(bucket.full());
+        if self.debt == 0 {
+            self.units = drained(self.units, bucket, before, at);
+        } else {
+            self.repay(bucket, (at.0 / bucket.tick).saturating_sub(before.0 / bucket.tick));
+        }
+    }
+
+    /// Drains for some ticks, and moves as much of the debt into the level as fits.
+    fn repay(&mut self, bucket: &Bucket, ticks: u64) {
+        // As in the script: exact below 2^53, and good to 16 digits above.
+        let room =
+            bucket.full().saturating_sub(self.units) as f64 + ticks as f64 * bucket.drain as f64;
+        let repaid = libm::floor(room / bucket.unit as f64).min(self.debt as f64);
+        self.debt -= repaid as u64;
+        self.units = bucket.full().saturating_sub((room - repaid * bucket.unit as f64) as u64);
+    }
+
+    /// Charges a cost with or without room. What does not fit becomes a debt.
+    pub(crate) fn report(&mut self, bucket: &Bucket, cost: u64) {
+        self.debt = self.debt.saturating_add(cost).min(COUNT_MAX);
+        self.repay(bucket, 0);
     }
 
     /// Adds tokens that were used at `used_by` or before, less what has drained since, up to the capacity.
@@ -130,7 +153,7 @@ impl Level {
 
     /// Tokens that are used, rounded up.
     pub(crate) const fn used(&self, bucket: &Bucket) -> u64 {
-        self.units.div_ceil(bucket.unit)
+        self.units.div_ceil(bucket.unit) + self.debt
     }
 
     pub(crate) const fn has_room(&self, bucket: &Bucket, cost: u64) -> bool {
@@ -153,6 +176,9 @@ impl Level {
         used_by: StoreTime,
         at: StoreTime,
     ) {
+        let of_debt = amount.min(self.debt);
+        self.debt -= of_debt;
+        let amount = amount - of_debt;
         let still_there = drained(bucket.full(), bucket, used_by, at);
         let refund = (amount.min(bucket.capacity) * bucket.unit).min(still_there);
         self.units = self.units.saturating_sub(refund);
@@ -160,11 +186,22 @@ impl Level {
 
     pub(crate) fn wait(&self, bucket: &Bucket, at: StoreTime, cost: u64) -> Micros {
         let room = bucket.full() - cost.min(bucket.capacity) * bucket.unit;
-        bucket.after(self.units.saturating_sub(room).div_ceil(bucket.drain), at)
+        self.time_until(bucket, at, room)
     }
 
     pub(crate) fn reset(&self, bucket: &Bucket, at: StoreTime) -> Micros {
-        bucket.after(self.units.div_ceil(bucket.drain), at)
+        self.time_until(bucket, at, 0)
+    }
+
+    /// Time until the debt is repaid and the level has fallen to `units`; about [`DRAINS_MAX`] at most.
+    fn time_until(&self, bucket: &Bucket, at: StoreTime, units: u64) -> Micros {
+        let over = self.units.saturating_sub(units);
+        if self.debt == 0 {
+            return bucket.after(over.div_ceil(bucket.drain), at);
+        }
+        let over = over as f64 + self.debt as f64 * bucket.unit as f64;
+        let ticks = libm::ceil(over / bucket.drain as f64) as u64;
+        bucket.after(ticks.min(DRAINS_MAX.0 / bucket.tick), at)
     }
 }
 
@@ -242,7 +279,7 @@ mod tests {
             let Some(bucket) = Bucket::new(quantity, window(micros), capacity) else { return Ok(()) };
             let cost = cost.min(capacity);
             let units = (bucket.full() as f64 * filled) as u64;
-            let level = Level { units, unit: bucket.unit };
+            let level = Level { debt: 0, units, unit: bucket.unit };
             let at = StoreTime(now);
             let wait = level.wait(&bucket, at, cost);
             let then = |now: StoreTime| {
@@ -271,7 +308,7 @@ mod tests {
         let bucket = Bucket::new(10, window(1_000_000), 10).expect("it fits");
         let used_by = StoreTime(1_000_000);
         let left = |after: u64, refund: u64| {
-            let mut level = Level { units: bucket.full(), unit: bucket.unit };
+            let mut level = Level { debt: 0, units: bucket.full(), unit: bucket.unit };
             level.refund(&bucket, refund, used_by, used_by + Micros(after));
             level.used(&bucket)
         };

@@ -15,9 +15,9 @@ use crate::{
     time::{Micros, StoreTime},
 };
 
-pub use bucket::{Bucket, Level};
+pub use bucket::{Bucket, DRAINS_MAX, Level};
 pub use renewal::{Renewal, RenewalMark};
-pub use sliding_log::SlidingLog;
+pub use sliding_log::{QUANTITY_MAX as LOG_QUANTITY_MAX, SlidingLog};
 
 pub(crate) mod bucket;
 pub(crate) mod renewal;
@@ -192,7 +192,7 @@ impl<'a> MeterReading<'a> {
     /// Forgets all that the meter holds. Counts are not part of it.
     pub(crate) fn clear(&mut self) {
         match self.held.as_deref_mut() {
-            Some(MeterState::Level(level)) => level.units = 0,
+            Some(MeterState::Level(level)) => (level.units, level.debt) = (0, 0),
             Some(MeterState::Log(log)) => *log = SlidingLog::default(),
             Some(MeterState::Renewal(_)) | None => {}
         }
@@ -226,8 +226,18 @@ impl<'a> MeterReading<'a> {
     pub(crate) fn charge(&mut self, cost: u64) {
         let now = self.now;
         match (self.rule, self.held.as_deref_mut()) {
-            (_, Some(MeterState::Log(log))) => log.add(now, cost),
+            (_, Some(MeterState::Log(log))) if cost > 0 => log.add(now, cost),
             (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => level.charge(bucket, cost),
+            _ => {}
+        }
+    }
+
+    /// Charges `cost` to the meter, with or without room; the caller updates the counts.
+    pub(crate) fn report(&mut self, cost: u64) {
+        let now = self.now;
+        match (self.rule, self.held.as_deref_mut()) {
+            (_, Some(MeterState::Log(log))) if cost > 0 => log.report(now, cost),
+            (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => level.report(bucket, cost),
             _ => {}
         }
     }

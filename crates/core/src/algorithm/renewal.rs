@@ -30,6 +30,15 @@ pub struct RenewalMark {
     /// Of a bucket: the part of a unit that has drained, in units × µs. Of a sliding window: the use in the window
     /// before that of `at`.
     pub rest: u64,
+    /// Whether reports have raised the use beyond the region's share.
+    pub in_debt: bool,
+}
+
+impl RenewalMark {
+    /// A mark without a debt.
+    pub const fn new(at: ClusterTime, rest: u64) -> Self {
+        Self { at, rest, in_debt: false }
+    }
 }
 
 /// What counts as used in a region, as of a mark.
@@ -53,7 +62,7 @@ impl Renewal {
             Self::Bucket(_) => 0,
             Self::SlidingWindow(_) => used,
         };
-        RenewingUse { used, mark: RenewalMark { at: start, rest } }
+        RenewingUse { used, mark: RenewalMark::new(start, rest) }
     }
 
     /// The part of a region's use that a refund can take back. Use of the previous window only fades.
@@ -73,7 +82,7 @@ impl Renewal {
             Self::Bucket(period) => drain(from, share, period, to),
             Self::SlidingWindow(length) => slide(from, length, to),
         };
-        RenewingUse { used, mark: RenewalMark { at: to, rest } }
+        RenewingUse { used, mark: RenewalMark { at: to, rest, ..from.mark } }
     }
 }
 
@@ -104,7 +113,7 @@ fn slide(from: RenewingUse, length: Micros, to: ClusterTime) -> (u64, u64) {
 impl RenewingUse {
     /// Under a sliding window: the use in the window of the mark, and in the one before.
     pub(crate) fn by_window(self, length: Micros) -> [u64; 2] {
-        let RenewalMark { at, rest: previous } = self.mark;
+        let RenewalMark { at, rest: previous, .. } = self.mark;
         [self.used.saturating_sub(still_counts(previous, length, at)), previous]
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 
 /// The largest quantity that may be logged: a record never has more entries than that, and one more for each floor that
 /// raised it.
-pub(crate) const QUANTITY_MAX: u64 = 1_000;
+pub const QUANTITY_MAX: u64 = 1_000;
 
 /// Times and costs, the oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -52,6 +52,15 @@ impl SlidingLog {
         match self.0.get_mut(place) {
             Some((used, known)) if *used == at => *known = known.saturating_add(cost),
             _ => self.0.insert(place, (at, cost)),
+        }
+    }
+
+    /// Adds use beyond the limit. In a full log, the oldest entry joins the next: the others fill any limit alone.
+    pub(super) fn report(&mut self, at: StoreTime, cost: u64) {
+        self.add(at, cost);
+        if self.0.len() as u64 > QUANTITY_MAX {
+            let (_, oldest) = self.0.remove(0);
+            self.0[0].1 += oldest;
         }
     }
 

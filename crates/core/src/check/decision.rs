@@ -15,8 +15,10 @@ use crate::{
 pub enum Reason {
     /// A limit had no room.
     Limit,
-    /// The cost alone is more than a limit's quantity: waiting does not help.
+    /// The cost alone is more than a limit's quantity, or than its `reserve_max`: waiting does not help.
     CostExceedsLimit,
+    /// The caller's open reservations hold as much as the policy's `reserve_max` allows.
+    ReserveMax,
     /// A tier or an override has set a limit's quantity to 0: every request of this caller is refused.
     Blocked,
     /// The store was unavailable; the policies' `on_store_failure` decided.

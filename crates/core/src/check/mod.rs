@@ -10,6 +10,7 @@ pub use reservation::{LimitCharge, Reservation, TOKEN_CHARS_MAX};
 mod decision;
 mod early_answer;
 pub(crate) mod plan;
+pub(crate) mod refusal;
 mod reservation;
 #[cfg(test)]
 mod tests;

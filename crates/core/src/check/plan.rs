@@ -8,15 +8,18 @@ use alloc::{boxed::Box, sync::Arc, vec::Vec};
 use super::{
     decision::{Decision, LimitVerdict, Reason},
     early_answer::EarlyAnswer,
-    reservation::LimitCharge,
+    reservation::{LimitCharge, Reservation},
 };
 use crate::{
     algorithm::LimitStatus,
     clock::StoreClockOffset,
-    counts::{KnownUsage, LimitShape},
+    counts::{KnownUsage, LimitShape, Shard},
     forecast::Ceiling,
-    ids::Key,
-    policy::{Algorithm, Attributes, Consistency, Limit, OnStoreFailure, Policy, Scope},
+    ids::{Caller, Key, Secret},
+    policy::{
+        Algorithm, Attributes, Consistency, Limit, OnStoreFailure, Policy, PolicySet, RequestLimit,
+        RequestLimitError, Scope,
+    },
     store::{
         Basis, COUNT_MAX, Counts, HoldId, HoldTerms, Idempotency, Operation, RightsRequest, Work,
     },
@@ -25,6 +28,8 @@ use crate::{
 
 /// The most limits of one check.
 pub const LIMITS_MAX: usize = 16;
+/// Most checks have no more limits than this.
+const LIMITS_USUAL: usize = 4;
 
 /// How much longer records of limits under rights are kept. Only the record has all that was spent and transferred, and
 /// a store whose clock is set ahead by no more than this drops none.
@@ -49,7 +54,7 @@ pub(crate) fn floor(policy: &Policy, limit: &Limit, known: &KnownUsage) -> Count
 pub struct CheckSubject<'a> {
     /// The request's attributes.
     pub attributes: &'a Attributes<'a>,
-    /// What it costs, 1 to 1,000,000.
+    /// What it costs, up to [`COUNT_MAX`]. A check of cost 0 passes while one unit is left.
     pub cost: u64,
 }
 
@@ -119,17 +124,21 @@ impl WindowValidity {
 pub enum Purpose {
     /// Decide, and charge if admitted.
     Charge,
-    /// Report usage by region; charge nothing.
+    /// Charge use that has happened. Such plans are made by [`Engine::report`](crate::engine::Engine::report).
+    Report,
+    /// Read usage by region; charge nothing.
     Usage,
 }
 
-/// Options of a check: an idempotency key, and how long to reserve the charge.
+/// Options of a check: an idempotency key, how long to reserve the charge, and limits of its own.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CheckOptions<'a> {
     /// The client's idempotency key, and how long it is stored: checks with the same key are charged once.
     pub idempotency_key: Option<(&'a str, Micros)>,
     /// Reserves the charge, to be settled later.
     pub reserve: Option<ReservationTerms>,
+    /// Limits that come with the request.
+    pub limits: &'a [RequestLimit],
 }
 
 /// The terms of a reservation.
@@ -144,7 +153,7 @@ pub struct ReservationTerms {
 }
 
 /// A check that cannot be planned; nothing was changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// More limits apply than one check may have.
     #[error(
@@ -153,6 +162,17 @@ pub enum PlanError {
     TooManyLimits {
         /// How many apply.
         found: usize,
+    },
+    /// A limit that comes with the request has a mistake.
+    #[error(transparent)]
+    RequestLimit(Box<RequestLimitError>),
+    /// A report meets a concurrency limit.
+    #[error(
+        "the concurrency limit \"{limit}\" applies, and cannot count past use: give it a policy whose `match` leaves reports out"
+    )]
+    ReportOfPlaces {
+        /// The limit's name.
+        limit: Box<str>,
     },
 }
 
@@ -164,6 +184,9 @@ pub(crate) struct PlannedLimit {
     pub(crate) index: usize,
     /// Whether the request has none of the attributes that would name its caller.
     pub(crate) is_anonymous: bool,
+    /// The cost in the request.
+    pub(crate) requested: u64,
+    /// What is charged: less than that, if only the expected use is reserved.
     pub(crate) cost: u64,
     pub(crate) key: Key,
     pub(crate) label: WindowId,
@@ -186,6 +209,100 @@ pub(crate) struct PlannedLimit {
 }
 
 impl PlannedLimit {
+    fn new(
+        policy: &Arc<Policy>,
+        index: usize,
+        (caller, is_anonymous): (Caller, bool),
+        cost: u64,
+    ) -> Self {
+        Self {
+            policy: Arc::clone(policy),
+            index,
+            is_anonymous,
+            requested: cost,
+            cost,
+            key: Key { caller, limit: policy.limit(index).id },
+            label: WindowId(0),
+            others: 0,
+            floor: Counts::default(),
+            before: 0,
+            ceiling: Ceiling::default(),
+            rights: None,
+            countable: true,
+            suspended: false,
+            hold: None,
+        }
+    }
+
+    /// Every limit that applies to some subjects, and whether any policy does.
+    #[inline]
+    pub(crate) fn all(
+        policies: &PolicySet,
+        secret: &Secret,
+        subjects: &[CheckSubject<'_>],
+        of_request: &[RequestLimit],
+    ) -> Result<(Vec<Self>, bool), PlanError> {
+        let (mut planned, mut has_matched) = (Vec::with_capacity(LIMITS_USUAL), false);
+        for &CheckSubject { attributes, cost } in subjects {
+            for policy in policies.matching(attributes) {
+                let caller = policy.identify(secret, attributes);
+                has_matched = true;
+                for index in policy.limits_for(attributes) {
+                    planned.push(Self::new(policy, index, caller, cost));
+                }
+            }
+            if of_request.is_empty() {
+                continue;
+            }
+            let resolved = policies.resolve_limits(attributes, of_request);
+            for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
+                let plan = Self::new(&policy, 0, policy.identify(secret, attributes), cost);
+                match planned.iter_mut().find(|usual| usual.key == plan.key) {
+                    Some(usual) => *usual = plan,
+                    None => planned.push(plan),
+                }
+            }
+        }
+        if planned.len() > LIMITS_MAX {
+            return Err(PlanError::TooManyLimits { found: planned.len() });
+        }
+        Ok((planned, has_matched))
+    }
+
+    /// The limits of a reservation that still exist, without a cost.
+    pub(crate) fn of_reservation(policies: &PolicySet, reservation: &Reservation) -> Vec<Self> {
+        let own: Vec<_> =
+            reservation.limits.iter().filter_map(|limit| policies.resolve_again(limit)).collect();
+        let plan = |LimitCharge { key, quantity, .. }: &LimitCharge| {
+            let own = own.iter().find(|policy| policy.limit(0).id == key.limit);
+            let (policy, index) =
+                own.map(|policy| (policy, 0)).or_else(|| policies.find(key.limit, *quantity))?;
+            Some(Self::new(policy, index, (key.caller, false), 0))
+        };
+        reservation.charged.iter().filter_map(plan).collect()
+    }
+
+    /// Units that must be left for it to pass.
+    pub(crate) fn needed(&self) -> u64 {
+        self.cost.max(1)
+    }
+
+    /// The most that the caller's reservations may hold in the region.
+    pub(crate) fn max_held(&self) -> u64 {
+        match self.policy.reserve.max_per_million {
+            Some(part) if self.limit().algorithm != Algorithm::Concurrency => {
+                (u128::from(self.limit().capacity()) * u128::from(part)).div_ceil(1_000_000) as u64
+            }
+            _ => COUNT_MAX,
+        }
+    }
+
+    /// Whether the node has room to count it in a window.
+    pub(crate) fn can_be_counted(&self, shard: &Shard, label: WindowId) -> bool {
+        shard.has_room(self.key.caller, self.shape(), label)
+            && (!self.has_rights() || shard.accounts.has_room(&self.key, label))
+    }
+
     pub(crate) fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
     }
@@ -234,12 +351,16 @@ impl PlannedLimit {
         let basis = rights.map_or_else(|| bounds.basis(limit, self.before), Basis::Rights);
         let work = match purpose {
             Purpose::Charge => Work::Charge { cost: self.cost, hold: self.hold },
-            Purpose::Usage => Work::Peek,
+            Purpose::Report if basis != Basis::Places => Work::Report { cost: self.cost },
+            Purpose::Report | Purpose::Usage => Work::Peek,
         };
         Operation {
             max_used: if self.suspended { 0 } else { self.ceiling.net },
             floor: self.floor,
-            enforce: !self.policy.shadow,
+            // A two-phase commit holds other charges too.
+            max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
+            // A settlement without further use needs no open store.
+            enforce: !self.policy.shadow && work != Work::Report { cost: 0 },
             ..bounds.until(until).operation(self.key, self.label, basis, work)
         }
     }
@@ -255,20 +376,20 @@ impl PlannedLimit {
     ) -> LimitVerdict {
         let limit = self.limit();
         let in_region = weighed.map_or(counts.net(), |weighed| weighed.used);
-        let used = in_region.saturating_add(self.others);
+        let used = in_region.saturating_add(self.others).min(COUNT_MAX);
         let window_ends = limit.term().end(self.label).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = weighed.filter(|_| !by_window).map_or(window_ends, |w| w.reset);
         let retry_after = match weighed {
             // It waits for a place to be held by; and for the window's end where that is full too.
             Some(LimitStatus { wait, .. }) if by_window => {
-                let is_full = in_region.saturating_add(self.cost) > self.ceiling.net;
+                let is_full = in_region.saturating_add(self.needed()) > self.ceiling.net;
                 if is_full { wait.max(window_ends) } else { wait }
             }
             Some(LimitStatus { wait, .. }) => wait,
             None => window_ends,
         };
-        let may_pass_later = self.cost <= limit.capacity();
+        let may_pass_later = self.needed() <= limit.capacity();
         LimitVerdict {
             policy: Arc::clone(&self.policy),
             index: self.index,
@@ -310,6 +431,23 @@ pub struct CheckTicket {
 }
 
 impl CheckTicket {
+    pub(crate) const fn new(
+        purpose: Purpose,
+        planned: Vec<PlannedLimit>,
+        asked_at: MonoTime,
+    ) -> Self {
+        Self {
+            purpose,
+            planned,
+            asked_at,
+            relabelled: false,
+            reserve: None,
+            once: None,
+            unanswered: false,
+            early: None,
+        }
+    }
+
     /// Lets the client be answered before the store has replied. Call it before the command is sent.
     pub fn allow_early_answer(&mut self, early: EarlyAnswer) {
         self.early = Some(early);

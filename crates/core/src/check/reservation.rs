@@ -3,13 +3,16 @@
 use alloc::{string::String, vec::Vec};
 use core::{fmt::Write as _, hash::Hasher};
 
+use bincode::{config::standard, decode_from_slice, encode_to_vec};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
 use super::LIMITS_MAX;
 use crate::{
     amount::COUNT_MAX,
-    ids::{Caller, HoldId, Key, LimitId, RequestId, RequestIdHasher, Secret},
-    time::{StoreTime, WindowId},
+    ids::{Caller, HoldId, Key, LimitId, RequestIdHasher, Secret},
+    policy::RequestLimit,
+    store::{Idempotency, Progress},
+    time::{Micros, StoreTime, WindowId},
 };
 
 /// What a check was charged by one limit.
@@ -30,36 +33,92 @@ pub struct LimitCharge {
 pub struct Reservation {
     /// The ID of its holds.
     pub id: HoldId,
-    /// When they end, by the store's clock.
+    /// When they end unless they are renewed, by the store's clock.
     pub ends: StoreTime,
+    /// Its time to live. A token keeps whole milliseconds, and whole seconds above 17 minutes. Zero in a token of an
+    /// earlier version.
+    pub lasts: Micros,
+    /// Whether all of it stays charged if it expires.
+    pub charge_on_expiry: bool,
+    /// Units that partial settlements have written, as far as its client knows.
+    pub settled: u64,
+    /// The end after the last partial settlement; zero without one.
+    pub renewed_until: StoreTime,
+    /// The limits that came with its request.
+    pub limits: Vec<RequestLimit>,
     /// What was charged, limit by limit; at least one.
     pub charged: Vec<LimitCharge>,
 }
 
 /// The first byte of a token: the version of its layout.
 const VERSION: u8 = 2;
+/// The version of a token with a [`TokenPrefix`] after that byte.
+const WITH_PREFIX: u8 = 3;
+/// The most bytes of a prefix.
+const PREFIX_MAX: usize = 32 + LIMITS_MAX * 208;
+/// Amounts have this many bits. The rest of the first limit's cost and quantity hold the terms, so that earlier versions
+/// can still settle by the token.
+const AMOUNT_BITS: u32 = COUNT_MAX.count_ones();
+/// Bits of the terms: the time to live below these, whether that is in seconds, and `charge_on_expiry`.
+const IN_SECONDS: u64 = 1 << 20;
+const CHARGES: u64 = 1 << 21;
+/// A reservation of an earlier version is renewed for this time.
+const LASTS_UNKNOWN: Micros = Micros::from_secs(60);
+
+/// `settled`, `renewed_until` and `limits` of a reservation.
+type TokenPrefix = (u64, u64, Vec<RequestLimit>);
+
 /// Bytes before the first limit, of a limit, and of the proof behind the last.
 const HEAD: usize = 1 + 8 + 8;
 const EACH: usize = 16 + 4 + 8 + 8 + 8;
 const PROOF: usize = 16;
 /// The longest token, in characters.
-pub const TOKEN_CHARS_MAX: usize = 2 * (HEAD + LIMITS_MAX * EACH + PROOF);
+pub const TOKEN_CHARS_MAX: usize = 2 * (HEAD + PREFIX_MAX + LIMITS_MAX * EACH + PROOF);
 
 impl Reservation {
+    /// A reservation that was made at a time, and is refunded if it expires.
+    pub fn new(id: HoldId, made: StoreTime, lasts: Micros, charged: Vec<LimitCharge>) -> Self {
+        let (ends, renewed_until) = (made + lasts, StoreTime(0));
+        Self {
+            id,
+            ends,
+            lasts,
+            charge_on_expiry: false,
+            settled: 0,
+            renewed_until,
+            limits: Vec::new(),
+            charged,
+        }
+    }
+
     /// Encodes it as hexadecimal digits, with a proof that a node with this secret made it. Layout, little-endian:
-    /// version, ID, end, then for each limit caller, number, window, cost, quantity. The proof at the end is a 128-bit
-    /// SipHash-2-4 over all before.
+    /// version, any prefix, ID, end, then for each limit caller, number, window, cost, quantity. The proof at the end
+    /// is a 128-bit SipHash-2-4 over all before.
     pub fn to_token(&self, secret: &Secret) -> String {
         let mut bytes = Vec::with_capacity(HEAD + self.charged.len() * EACH + PROOF);
-        bytes.push(VERSION);
+        let prefix: TokenPrefix = (self.settled, self.renewed_until.0, self.limits.clone());
+        if prefix == TokenPrefix::default() {
+            bytes.push(VERSION);
+        } else {
+            bytes.push(WITH_PREFIX);
+            bytes.extend(
+                encode_to_vec(prefix, standard()).expect("numbers and strings are always encoded"),
+            );
+        }
+        let millis = self.lasts.as_millis_ceil();
+        let lasts =
+            if millis < IN_SECONDS { millis } else { IN_SECONDS | self.lasts.as_secs_ceil() };
+        let mut terms = lasts | if self.charge_on_expiry { CHARGES } else { 0 };
         bytes.extend(self.id.0.to_le_bytes());
         bytes.extend(self.ends.0.to_le_bytes());
         for charged in &self.charged {
             bytes.extend(charged.key.caller.to_bytes());
             bytes.extend(charged.key.limit.0.to_le_bytes());
             bytes.extend(charged.label.0.to_le_bytes());
-            bytes.extend(charged.cost.to_le_bytes());
-            bytes.extend(charged.quantity.to_le_bytes());
+            for amount in [charged.cost, charged.quantity] {
+                bytes.extend((amount | terms << AMOUNT_BITS).to_le_bytes());
+                terms >>= u64::BITS - AMOUNT_BITS;
+            }
         }
         bytes.extend(proof(secret, &bytes));
         bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
@@ -87,6 +146,12 @@ impl Reservation {
             return None;
         }
         let (&version, mut rest) = said.split_first()?;
+        let ((settled, renewed_until, own_limits), length): (TokenPrefix, _) = match version {
+            VERSION => Default::default(),
+            WITH_PREFIX => decode_from_slice(rest, standard()).ok()?,
+            _ => return None,
+        };
+        rest = rest.get(length..)?;
         let mut number = || {
             let (head, tail) = rest.split_first_chunk::<8>()?;
             rest = tail;
@@ -94,7 +159,7 @@ impl Reservation {
         };
         let (id, ends) = (HoldId(number()?), StoreTime(number()?));
         let (limits, left) = rest.as_chunks::<EACH>();
-        if version != VERSION || limits.is_empty() || !left.is_empty() {
+        if !left.is_empty() {
             return None;
         }
         let charged = limits.iter().map(|of| {
@@ -109,13 +174,48 @@ impl Reservation {
             let key = Key { caller, limit };
             Some(LimitCharge { key, label: WindowId(label), cost, quantity })
         });
-        Some(Self { id, ends, charged: charged.collect::<Option<_>>()? })
+        let mut charged: Vec<_> = charged.collect::<Option<_>>()?;
+        let LimitCharge { cost, quantity, .. } = charged.first_mut()?;
+        let terms = *cost >> AMOUNT_BITS | *quantity >> AMOUNT_BITS << (u64::BITS - AMOUNT_BITS);
+        (*cost, *quantity) = (*cost & COUNT_MAX, *quantity & COUNT_MAX);
+        let unit = if terms & IN_SECONDS == 0 { Micros::from_millis } else { Micros::from_secs };
+        Some(Self {
+            id,
+            ends,
+            lasts: unit(terms % IN_SECONDS),
+            charge_on_expiry: terms & CHARGES != 0,
+            settled,
+            renewed_until: StoreTime(renewed_until),
+            limits: own_limits,
+            charged,
+        })
     }
 
-    /// The ID under which the store records that it was settled.
-    pub(crate) fn settlement_id(&self) -> RequestId {
+    /// The key under which the store keeps its progress for `ttl`.
+    pub(crate) fn idempotency(&self, ttl: Micros) -> Idempotency {
         let caller = self.charged.first().map_or(Caller([0; 2]), |charged| charged.key.caller);
-        RequestIdHasher::for_settlement(self.id.0, self.ends.0, caller)
+        let id = RequestIdHasher::for_settlement(self.id.0, self.ends.0, caller);
+        Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+    }
+
+    /// When it was made, by the store's clock.
+    pub(crate) fn made(&self) -> StoreTime {
+        self.ends - self.lasts
+    }
+
+    /// How long it lasts after a partial settlement.
+    pub(crate) fn renews_for(&self) -> Micros {
+        if self.lasts == Micros::ZERO { LASTS_UNKNOWN } else { self.lasts }
+    }
+
+    /// Its progress, as far as its client knows.
+    pub(crate) fn progress(&self) -> Progress {
+        Progress { used: self.settled, kept: self.settled.min(self.cost()), ..Progress::default() }
+    }
+
+    /// The least that any limit was charged.
+    pub fn least_cost(&self) -> u64 {
+        self.charged.iter().map(|charged| charged.cost).min().unwrap_or(0)
     }
 
     /// The most that any limit was charged.
@@ -143,11 +243,45 @@ mod tests {
     fn reservation() -> Reservation {
         let key = |n| Key { caller: Caller([n, 7]), limit: LimitId(n as u32) };
         let charged = |n| LimitCharge { key: key(n), label: WindowId(n + 5), cost: 3, quantity: 9 };
-        Reservation {
-            id: HoldId(77),
-            ends: StoreTime(1_700_000_000_000_000),
-            charged: vec![charged(1), charged(2)],
-        }
+        Reservation::new(
+            HoldId(77),
+            StoreTime(1_700_000_000_000_000),
+            Micros::from_millis(2_500),
+            vec![charged(1), charged(2)],
+        )
+    }
+
+    #[test]
+    fn the_longest_token_keeps_everything() {
+        let text = |bytes| Some("x".repeat(bytes));
+        let limit = RequestLimit {
+            policy: text(64),
+            name: "x".repeat(64),
+            quantity: COUNT_MAX,
+            window: text(32),
+            algorithm: text(14),
+            burst: Some(COUNT_MAX),
+        };
+        let longest = Reservation {
+            lasts: Micros::from_secs(86_400),
+            charge_on_expiry: true,
+            settled: COUNT_MAX,
+            renewed_until: StoreTime(COUNT_MAX),
+            limits: vec![limit; LIMITS_MAX],
+            charged: vec![
+                LimitCharge {
+                    cost: COUNT_MAX,
+                    quantity: COUNT_MAX,
+                    ..reservation().charged[0]
+                };
+                LIMITS_MAX
+            ],
+            ..reservation()
+        };
+        assert_eq!(
+            Reservation::from_token(&longest.to_token(&Secret([1; 16])), &Secret([1; 16])),
+            Some(longest)
+        );
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl FallbackShares {
         if let Some((bucket, before)) = bucket {
             let mut level = share.level(at, &bucket, used.saturating_add(before));
             let cost = cost.saturating_mul(nodes.max(1));
-            has_room = level.has_room(&bucket, cost);
+            has_room = level.has_room(&bucket, cost.max(1));
             if has_room {
                 level.charge(&bucket, cost);
             } else if known.is_some() {
@@ -117,7 +117,8 @@ impl FallbackShares {
             (share.level, share.ends) = (Some(level), ends);
         } else {
             let part = ceiling.saturating_sub(share.base) / nodes.max(1);
-            if share.taken.saturating_add(cost) > part || used.saturating_add(cost) > ceiling {
+            let needed = cost.max(1);
+            if share.taken.saturating_add(needed) > part || used.saturating_add(needed) > ceiling {
                 return false;
             }
         }
@@ -132,6 +133,25 @@ impl FallbackShares {
         }
         self.shares.insert(wanted.share_key(), FallbackShare { at, ..share });
         has_room
+    }
+
+    /// Charges a queued report to the node's share, with or without room.
+    pub(crate) fn report(
+        &mut self,
+        at: MonoTime,
+        now: ClusterTime,
+        report: &FallbackRequest,
+        used: u64,
+    ) {
+        // This begins the share, unless nothing is left of it.
+        self.take(at, now, &FallbackRequest { cost: 0, ..*report }, used);
+        let Some(share) = self.shares.get_mut(&report.share_key()) else { return };
+        if let Some((bucket, _)) = &report.bucket {
+            let mut level = share.level(at, bucket, used);
+            level.report(bucket, report.cost.saturating_mul(report.nodes.max(1)));
+            share.level = Some(level);
+        }
+        (share.taken, share.at) = (share.taken.saturating_add(report.cost), at);
     }
 
     /// The level of a token bucket by this node's estimate, and when the requested cost fits into the node's share.
@@ -149,7 +169,7 @@ impl FallbackShares {
         let cost = wanted.cost.saturating_mul(wanted.nodes.max(1));
         Some(LimitStatus {
             used: level.used(&bucket),
-            wait: level.wait(&bucket, node_time(at), cost),
+            wait: level.wait(&bucket, node_time(at), cost.max(1)),
             reset: level.reset(&bucket, node_time(at)),
         })
     }

@@ -34,7 +34,7 @@ impl BucketSize {
         self.quantity as f64 * time.0 as f64 / self.window.0 as f64
     }
 
-    /// The most that one region can have admitted since its last report. This bounds false reports.
+    /// The most that one region can have admitted by checks since its last frame.
     fn report_max(self) -> f64 {
         self.burst as f64 + self.refill(REPORT_SPAN_MAX)
     }
@@ -68,6 +68,8 @@ pub(crate) struct BucketMirror {
     overflowed_at: MonoTime,
     /// The part of the rate that is not left to unreachable regions: above 0, and up to 1.
     pub(crate) pace: f64,
+    /// Whether the store has answered since the mirror was made.
+    has_store_counts: bool,
     /// The newest window.
     label: WindowId,
     /// Of that window, and of the one before.
@@ -92,9 +94,8 @@ impl BucketMirror {
     }
 
     /// Adds use that happened `age` ago, or takes back a refund.
-    fn add(&mut self, now: MonoTime, change: f64, age: Micros) {
+    fn add(&mut self, now: MonoTime, mut change: f64, age: Micros) {
         self.set_level(now, self.level(now));
-        let mut change = change.min(self.size.report_max());
         let since_use = self.size.refill(self.overflowed_at.since(now - age));
         if change > 0.0 && since_use > 0.0 {
             self.overflow = self.overflow.min(since_use);
@@ -199,6 +200,7 @@ impl Shard {
                 overflow: size.refill(OVERFLOW_KEPT),
                 overflowed_at: now,
                 pace: 1.0,
+                has_store_counts: false,
                 label,
                 counts,
             };
@@ -229,7 +231,13 @@ impl Shard {
         let change = mirror.count(label, counts);
         match source {
             CountSource::Recent(age) => mirror.add(now, change, age),
-            CountSource::Store(_) => mirror.add(now, change, Micros::ZERO),
+            CountSource::Store(_) => {
+                // The first answer may bring use of the whole window, most of which has drained.
+                let most =
+                    if mirror.has_store_counts { f64::MAX } else { mirror.size.report_max() };
+                mirror.has_store_counts = true;
+                mirror.add(now, change.min(most), Micros::ZERO);
+            }
             CountSource::Backlog => {}
         }
     }

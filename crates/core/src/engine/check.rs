@@ -12,6 +12,7 @@ use crate::{
         CheckOptions, CheckSubject, CheckTicket, Decision, LimitVerdict, PlanError, Purpose,
         Reason, RegionUse,
         plan::{self, PlannedLimit},
+        refusal,
     },
     counts::{CountSource, KnownUsage, OwnUsage, Shard, Tally, Tick},
     forecast::{Ceiling, ForecastQuery, GossipUrgency, RequestResult},
@@ -28,8 +29,6 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
-/// Most checks have no more limits than this.
-const LIMITS_USUAL: usize = 4;
 /// The least use, in units, from which a key's demand is forecast. For small limits a quarter of the limit is enough.
 const FORECAST_USED_MIN: u64 = 8;
 /// The greatest age of another region's counts in normal operation.
@@ -66,47 +65,13 @@ impl<G: GuardFamily> Engine<G> {
         purpose: Purpose,
         manner: &CheckOptions<'_>,
     ) -> Result<CheckPlan, PlanError> {
-        let (mut planned, mut has_matched) = (Vec::with_capacity(LIMITS_USUAL), false);
-        for subject in subjects {
-            for policy in policies.matching(subject.attributes) {
-                let (caller, is_anonymous) = policy.identify(secret, subject.attributes);
-                has_matched = true;
-                for index in policy.limits_for(subject.attributes) {
-                    planned.push(PlannedLimit {
-                        policy: policy.clone(),
-                        index,
-                        is_anonymous,
-                        cost: subject.cost,
-                        key: Key { caller, limit: policy.limit(index).id },
-                        label: WindowId(0),
-                        others: 0,
-                        floor: Counts::default(),
-                        before: 0,
-                        ceiling: Ceiling::default(),
-                        rights: None,
-                        countable: true,
-                        suspended: false,
-                        hold: None,
-                    });
-                }
-            }
-        }
-        if planned.len() > plan::LIMITS_MAX {
-            return Err(PlanError::TooManyLimits { found: planned.len() });
-        }
+        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, manner.limits)?;
         if planned.is_empty() {
             return Ok(if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched });
         }
-        let mut ticket = CheckTicket {
-            purpose,
-            planned,
-            asked_at: now,
-            relabelled: false,
-            reserve: manner.reserve,
-            once: None,
-            unanswered: false,
-            early: None,
-        };
+        let mut ticket =
+            CheckTicket { reserve: manner.reserve, ..CheckTicket::new(purpose, planned, now) };
+        self.hold_expected(&mut ticket);
         if let Some(name) = manner.idempotency_key {
             let says = ticket.reserve.map_or_else(|| self.hold_id(), |reserve| reserve.id);
             let once = idempotency_of(name, says.0, secret, subjects, &ticket);
@@ -138,7 +103,7 @@ impl<G: GuardFamily> Engine<G> {
     ///
     /// A call that timed out is answered without the store, and a later command's floor charges it. If the store
     /// executed the call after that, it would charge twice. So commands have a deadline.
-    fn build_command(
+    pub(super) fn build_command(
         &self,
         ticket: &mut CheckTicket,
         now: MonoTime,
@@ -172,7 +137,11 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 plan.suspended = suspended && plan.has_rights();
                 if let Some(sighted) = sighted.as_ref().filter(|_| plan.has_forecast()) {
-                    self.forecast(shard, plan, &known, sighted, again);
+                    let kept = self.track_demand(shard, plan, &known, sighted, again);
+                    // Only a cost that can be refused competes with other regions' requests.
+                    if let Some(kept) = kept.filter(|_| charges && plan.cost > 0) {
+                        self.forecast(shard, plan, &known, sighted, kept);
+                    }
                 }
                 if let Some(shares) = shares.as_ref().filter(|_| plan.has_rights()) {
                     let (key, label) = (&plan.key, plan.label);
@@ -185,9 +154,7 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 // Concurrency limits have no counter, only what is held at the moment.
                 if charges && !again && plan.limit().algorithm != Algorithm::Concurrency {
-                    plan.countable &= shard.has_room(plan.key.caller, plan.shape(), plan.label)
-                        && (plan.rights.is_none()
-                            || shard.accounts.has_room(&plan.key, plan.label));
+                    plan.countable &= plan.can_be_counted(shard, plan.label);
                 }
             });
         }
@@ -217,7 +184,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// The state of the other nodes, if a ticket's forecasts need it.
     fn peer_snapshot_for(&self, ticket: &CheckTicket, now: MonoTime) -> Option<PeerSnapshot> {
-        let charges = ticket.purpose == Purpose::Charge;
+        let charges = ticket.purpose != Purpose::Usage;
         (charges && ticket.planned.iter().any(PlannedLimit::has_forecast))
             .then(|| self.peer_snapshot(now))
     }
@@ -280,15 +247,16 @@ impl<G: GuardFamily> Engine<G> {
         self.suspended.store(suspended, Ordering::Relaxed);
     }
 
-    /// Lowers the ceiling of a planned limit by what the other regions are expected to use meanwhile.
-    fn forecast(
+    /// Notes a planned limit's demand, if there is enough of it. If the limit needs a forecast, returns the units that
+    /// are kept for unmet regions.
+    fn track_demand(
         &self,
         shard: &mut Shard,
         plan: &mut PlannedLimit,
         known: &KnownUsage,
         sighted: &PeerSnapshot,
         again: bool,
-    ) {
+    ) -> Option<u64> {
         let Limit { quantity, consistency, meter, .. } = *plan.limit();
         let (window, capacity) = (plan.limit().term(), plan.limit().capacity());
         let (label, now) = (plan.label, sighted.now);
@@ -312,27 +280,39 @@ impl<G: GuardFamily> Engine<G> {
         }
         // Peers need the demand soon only where forecasts use it.
         let is_forecast = !rights || consistency.overdraft() > 0;
-        let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
+        let forecast = shard.hot_keys.touch(&plan.key, now)?;
         if meter.is_some() {
             forecast.set_window(plan.limit().window);
             forecast.note_quantity(quantity.max(capacity));
         }
-        if !again && plan.cost <= capacity && !plan.suspended {
+        if !again && (1..=capacity).contains(&plan.cost) && !plan.suspended {
             let urgency = forecast.handle_request(now, label, plan.cost);
             if is_forecast {
                 self.pace.note_demand(now, self.settings.gossip, urgency);
             }
         }
-        if !is_forecast {
-            return;
-        }
+        is_forecast.then_some(kept)
+    }
+
+    /// Lowers the ceiling of a planned limit by what the other regions are expected to use meanwhile.
+    fn forecast(
+        &self,
+        shard: &mut Shard,
+        plan: &mut PlannedLimit,
+        known: &KnownUsage,
+        sighted: &PeerSnapshot,
+        kept: u64,
+    ) {
+        let Limit { quantity, window, meter, .. } = *plan.limit();
         if meter.is_some() {
             return self.forecast_meter(shard, plan, sighted);
         }
+        let (label, now) = (plan.label, sighted.now);
+        let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
         let regions = 1 + sighted.regions.len();
         let question = ForecastQuery {
             label,
-            elapsed,
+            elapsed: sighted.cluster.since(window.start(label)),
             left: window.end(label).since(sighted.cluster),
             cost: plan.cost,
             quantity,
@@ -344,7 +324,7 @@ impl<G: GuardFamily> Engine<G> {
             chance: self.next_random(),
         };
         let sight = sighted.forecast_peers(self);
-        let urgency = if rights {
+        let urgency = if plan.has_rights() {
             forecast.note_quantity(quantity);
             plan.ceiling = Ceiling::certain(forecast.expected(&question, &sight));
             GossipUrgency::Normal
@@ -378,7 +358,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Follows the store's windows after a mismatch: its clock was set, or the region is further ahead than this node
     /// knew.
-    fn follow_store_windows(
+    pub(super) fn follow_store_windows(
         &self,
         now: MonoTime,
         ticket: &CheckTicket,
@@ -464,7 +444,10 @@ impl<G: GuardFamily> Engine<G> {
                     self.add_rights(now, &ticket, &operations, &mut limits);
                 }
                 let unanswered = self.update_rights(now, &ticket, &operations, &mut limits);
-                let decision = plan::decision(admitted, limits, unanswered.filter(|_| !admitted));
+                let decision = match unanswered {
+                    None if !admitted => refusal::with_holds(&ticket, &operations, limits),
+                    _ => plan::decision(admitted, limits, unanswered.filter(|_| !admitted)),
+                };
                 Completion::Decided(Decision { reservation, ..decision })
             }
             // The policies have changed since: another number of limits applies.
@@ -544,7 +527,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         let sighted = self.peer_snapshot(now);
         // Rights are not moved for a request that can never pass.
-        let fits = |plan: &PlannedLimit| plan.cost <= plan.limit().capacity();
+        let fits = |plan: &PlannedLimit| plan.needed() <= plan.limit().capacity();
         let can_pass = ticket.planned.iter().all(|plan| fits(plan) || plan.policy.shadow);
         let mut why = None;
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
@@ -589,11 +572,12 @@ impl<G: GuardFamily> Engine<G> {
         admitted: bool,
         passes: impl Iterator<Item = (bool, Option<Counts>)>,
     ) {
-        if ticket.purpose != Purpose::Charge {
+        if ticket.purpose == Purpose::Usage {
             return;
         }
         for (plan, (passes, region)) in ticket.planned.iter().zip(passes) {
-            if !plan.countable || plan.limit().algorithm == Algorithm::Concurrency {
+            if plan.cost == 0 || !plan.countable || plan.limit().algorithm == Algorithm::Concurrency
+            {
                 continue;
             }
             let used = if admitted && passes { plan.cost } else { 0 };
@@ -629,8 +613,11 @@ impl<G: GuardFamily> Engine<G> {
                     Tick::of(now),
                 );
                 if plan.limit().meter == Some(GlobalMeter::Mirror) {
-                    let source = region.map_or(CountSource::OWN, CountSource::Store);
-                    shard.update_mirror(now, (plan.key, plan.label), source);
+                    for source in
+                        [CountSource::OWN].into_iter().chain(region.map(CountSource::Store))
+                    {
+                        shard.update_mirror(now, (plan.key, plan.label), source);
+                    }
                 }
                 let own = if watched { shard.known(plan.key, plan.label).own_session } else { 0 };
                 let forecast = shard.hot_keys.touch(&plan.key, now).filter(|_| !plan.suspended)?;
@@ -672,7 +659,7 @@ impl<G: GuardFamily> Engine<G> {
         ticket: &CheckTicket,
         mut limits: Vec<LimitVerdict>,
     ) -> Vec<LimitVerdict> {
-        if ticket.purpose != Purpose::Charge {
+        if ticket.purpose == Purpose::Usage {
             self.add_regions(now, ticket, &mut limits);
         }
         for (verdict, plan) in limits.iter_mut().zip(&ticket.planned) {
@@ -755,7 +742,7 @@ impl<G: GuardFamily> Engine<G> {
 }
 
 /// The replies to a ticket's operations under rights, with their keys and windows.
-fn answers_of<'a>(
+pub(super) fn answers_of<'a>(
     ticket: &'a CheckTicket,
     replies: &'a [OperationReply],
 ) -> impl Iterator<Item = (Key, Window, WindowId, &'a OperationReply)> {

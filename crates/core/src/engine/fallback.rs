@@ -13,7 +13,7 @@ use crate::{
     counts::FallbackRequest,
     guard::{Guard, GuardFamily},
     policy::{GlobalMeter, OnStoreFailure},
-    time::{Micros, MonoTime},
+    time::{ClusterTime, Micros, MonoTime},
 };
 
 impl<G: GuardFamily> Engine<G> {
@@ -37,21 +37,7 @@ impl<G: GuardFamily> Engine<G> {
         };
         let nodes = self.views.with(|views| views.live_nodes);
         let cluster = self.cluster_time(now);
-        let is_mirrored = |plan: &PlannedLimit| plan.limit().meter == Some(GlobalMeter::Mirror);
-        let wanted = |plan: &PlannedLimit| FallbackRequest {
-            key: plan.key,
-            label: plan.label,
-            ends: plan.limit().term().end(plan.label),
-            cost: plan.cost,
-            ceiling: self.fallback_ceiling(plan, now),
-            // A mirror needs no store: siblings then share it as regions do.
-            nodes: if is_mirrored(plan) { 1 } else { nodes },
-            bucket: plan
-                .limit()
-                .bucket()
-                .filter(|_| plan.limit().meter.is_none())
-                .map(|bucket| (bucket, plan.before)),
-        };
+        let wanted = |plan: &PlannedLimit| self.fallback_request(now, plan, nodes);
         let mut taken = Vec::new();
         let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
             let wanted = wanted(plan);
@@ -96,6 +82,40 @@ impl<G: GuardFamily> Engine<G> {
         });
         let limits = self.with_other_regions(now, ticket, verdicts.collect());
         plan::decision(admitted, limits, Some(reason))
+    }
+
+    /// Charges a queued report to this node's shares, so that `degrade` refuses when they are used up.
+    pub(super) fn charge_fallback(
+        &self,
+        (now, cluster): (MonoTime, ClusterTime),
+        ticket: &CheckTicket,
+    ) {
+        let nodes = self.views.with(|views| views.live_nodes);
+        for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.has_rights()) {
+            let report = self.fallback_request(now, plan, nodes);
+            self.with_shard(plan.key, |shard| {
+                let used = shard.known(plan.key, plan.label).own_region();
+                shard.degraded.report(now, cluster, &report, used);
+            });
+        }
+    }
+
+    fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
+        let is_mirrored = plan.limit().meter == Some(GlobalMeter::Mirror);
+        FallbackRequest {
+            key: plan.key,
+            label: plan.label,
+            ends: plan.limit().term().end(plan.label),
+            cost: plan.cost,
+            ceiling: self.fallback_ceiling(plan, now),
+            // A mirror needs no store: siblings then share it as regions do.
+            nodes: if is_mirrored { 1 } else { nodes },
+            bucket: plan
+                .limit()
+                .bucket()
+                .filter(|_| plan.limit().meter.is_none())
+                .map(|bucket| (bucket, plan.before)),
+        }
     }
 
     /// The level of a limit that `degrade` answers for by a bucket.

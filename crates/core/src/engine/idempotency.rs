@@ -142,9 +142,7 @@ impl<G: GuardFamily> Engine<G> {
                 plan.set_known(&known);
             }
         }
-        if let Some(reserve) = &mut ticket.reserve {
-            reserve.id = HoldId(first.nonce);
-        }
+        ticket.set_hold_id(HoldId(first.nonce));
         let replies = || first.answer.operations.iter().map(|(_, reply)| reply);
         let reservation = self.reservation(&ticket, first.at, replies().map(|op| op.passes));
         let reservation = reservation.filter(|_| first.answer.admitted);
@@ -201,7 +199,11 @@ pub(super) fn idempotency_of(
         }
     }
     let lasts = ticket.reserve.map_or(0, |reserve| reserve.lasts.0);
-    let kind = ticket.reserve.map_or(0, |reserve| 1 + u64::from(reserve.charge_on_expiry));
+    let kind = match ticket.reserve {
+        Some(reserve) => 1 + u64::from(reserve.charge_on_expiry),
+        None if ticket.purpose == Purpose::Report => 3,
+        None => 0,
+    };
     let of = hasher.numbers(&[kind, lasts]).finish();
     let id = RequestIdHasher::for_key(secret, name, caller);
     Idempotency { id, fingerprint: of.0[0] >> 11, nonce: says, ttl: kept, refusals: false }

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::{Engine, PeerSnapshot};
 use crate::{
     algorithm::{
-        LimitStatus, Renewal,
+        DRAINS_MAX, LimitStatus, Renewal,
         renewal::{self, RenewingUse},
         sliding_window,
     },
@@ -102,7 +102,7 @@ impl<G: GuardFamily> Engine<G> {
         // If every region took the last tokens, all would take the same ones and then pause together. So each keeps
         // a random part of the demand under way, as in random early detection (Floyd and Jacobson, 1993). All regions
         // then admit the same part of their requests.
-        let room = limit.capacity().saturating_sub(plan.cost) as f64;
+        let room = limit.capacity().saturating_sub(plan.needed()) as f64;
         let spread = outlook.under_way.min(room * load / 2.0);
         if spread >= 1.0 {
             let chance = (self.next_random() >> 11) as f64 / (1_u64 << 53) as f64;
@@ -133,12 +133,13 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 _ => (base, RenewingUse::default()),
             };
+            let drains = if level.mark.in_debt { held } else { held.max(level.used) };
             ShareEstimate {
                 region,
                 base,
                 held,
                 reported: level.used,
-                level: rule.advance(level, held.max(level.used), now),
+                level: rule.advance(level, drains, now),
             }
         };
         self.regions.bases(limit.capacity()).map(estimate).collect()
@@ -196,12 +197,12 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         let (limit, cluster) = (plan.limit(), self.cluster_time(now));
         let status = self.with_shard(plan.key, |shard| match limit.meter? {
-            GlobalMeter::Mirror => Some(shard.mirrors.get(&plan.key)?.status(now, plan.cost)),
+            GlobalMeter::Mirror => Some(shard.mirrors.get(&plan.key)?.status(now, plan.needed())),
             GlobalMeter::WeightedCounts => {
                 let before = shard.known(plan.key, plan.label.previous());
                 let known = shard.known(plan.key, plan.label);
                 let counts = [known, before].map(|known| known.others + known.own_region());
-                let known = sliding_status(counts, limit, cluster, plan.cost);
+                let known = sliding_status(counts, limit, cluster, plan.needed());
                 // The store may have use of siblings that has not arrived here.
                 let unknown = verdict.used.saturating_sub(known.used + 1);
                 // The store and this node each round a part of the previous window up.
@@ -210,13 +211,13 @@ impl<G: GuardFamily> Engine<G> {
                     [counts[0] + unknown, counts[1]],
                     limit,
                     cluster,
-                    plan.cost + rounding,
+                    plan.needed() + rounding,
                 );
                 Some(LimitStatus { used: verdict.used.max(known.used), ..status })
             }
             GlobalMeter::Rights => {
                 let shares = self.estimate_shares(shard, &plan.key, limit, cluster);
-                Some(status_of_shares(&shares, limit, cluster, plan.cost))
+                Some(status_of_shares(&shares, limit, cluster, plan.needed()))
             }
         });
         let LimitStatus { used, wait, reset } = status.unwrap_or_default();
@@ -245,6 +246,19 @@ pub(super) fn status_of_shares(
         let rounding = used.saturating_sub(sliding_status(counts, limit, now, 0).used);
         return LimitStatus { used, ..sliding_status(counts, limit, now, cost + rounding) };
     };
+    let is_in_debt = shares.iter().any(|share| share.level.mark.in_debt);
+    if is_in_debt && used >= limit.capacity() {
+        // The debtor receives all shares.
+        let time_for = |units: u64| {
+            Micros(libm::ceil(period.0 as f64 * units as f64 / limit.capacity() as f64) as u64)
+                .min(DRAINS_MAX)
+        };
+        return LimitStatus {
+            used,
+            wait: time_for(used + cost - limit.capacity()),
+            reset: time_for(used),
+        };
+    }
     // `rest` is the part of a unit that has drained already.
     let time_for = |units: u64, rest: u64, share: u64| {
         let progress = period.0 as f64 * units as f64 - rest as f64;

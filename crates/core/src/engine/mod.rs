@@ -33,14 +33,16 @@ use gossip_pacing::GossipPacing;
 pub use refund::{CallerRefundResult, CallerRefundTicket};
 pub use status::EngineStatus;
 pub use tasks::{
-    CallerReset, HealStatus, RESERVATIONS_MAX, RESET_KEPT, ReserveStats, RosterStatus,
-    SettleTicket, Settlement, StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket,
+    CallerReset, HealStatus, RESERVATIONS_MAX, RESET_KEPT, ReserveStats, RosterStatus, StoreAnswer,
+    StoreCall, StoreRequest, StoreTask, TaskTicket,
 };
+pub use update::{UPDATES_MAX, UpdateAnswer, UpdateError, UpdateStats, UpdateStep, UpdateTicket};
 
 mod check;
 #[cfg(test)]
 mod clock_tests;
 mod config;
+mod expected;
 mod fallback;
 mod gossip_pacing;
 #[cfg(test)]
@@ -53,6 +55,7 @@ mod status;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod update;
 
 /// How often counters and change logs are maintained.
 const UPKEEP: Micros = Micros::from_millis(100);
@@ -205,8 +208,8 @@ pub struct EngineStats {
 ///
 /// 1. [`new`](Self::new), once for each run of the node.
 /// 2. For each check: [`plan`](Self::plan), the store call, [`complete`](Self::complete). Complete every ticket exactly
-///    once, in the task that owns the call and not in a future that may be dropped. Settlements and refunds of clients go
-///    the same way: [`settle`](Self::settle) and [`handle_settled`](Self::handle_settled),
+///    once, in the task that owns the call and not in a future that may be dropped. Other calls of clients go the same
+///    way: [`report`](Self::report) or [`settle`](Self::settle), and [`handle_update`](Self::handle_update);
 ///    [`plan_caller_refund`](Self::plan_caller_refund) and [`handle_caller_refund`](Self::handle_caller_refund).
 /// 3. For background calls to the store: [`poll_store`](Self::poll_store) until `None`, and
 ///    [`handle_store`](Self::handle_store) exactly once for the result of each. Then wait for an answer, or until
@@ -239,6 +242,9 @@ pub struct Engine<G: GuardFamily> {
     member: AtomicU64,
     transfers: G::GuardOf<tasks::PendingTransfers>,
     reserved: G::GuardOf<tasks::OpenReservations>,
+    updates: G::GuardOf<update::UpdateQueue>,
+    used_parts: G::GuardOf<expected::UsedParts>,
+    debts: G::GuardOf<tasks::Debts>,
     resets: G::GuardOf<tasks::Resets>,
     named: Box<[G::GuardOf<idempotency::LocalAnswers>]>,
     pace: GossipPacing,
@@ -412,6 +418,9 @@ impl<G: GuardFamily> Engine<G> {
             member: AtomicU64::new(member.0),
             transfers: Guard::new(tasks::PendingTransfers::new()),
             reserved: Guard::new(tasks::OpenReservations::default()),
+            updates: Guard::new(update::UpdateQueue::default()),
+            used_parts: Guard::new(expected::UsedParts::new()),
+            debts: Guard::new(tasks::Debts::default()),
             resets: Guard::new(tasks::Resets::default()),
             named: idempotency::parts::<G>(),
             pace: GossipPacing::default(),
@@ -481,6 +490,9 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         memory.reserved = self.reserved.with(|reserved| reserved.memory_bytes())
+            + self.updates.with(|updates| updates.memory_bytes())
+            + self.used_parts.with(|parts| parts.memory_bytes())
+            + self.debts.with(|debts| debts.memory_bytes())
             + self.named.iter().map(|part| part.with(|named| named.memory_bytes())).sum::<usize>();
         let (exchange, sessions) = self.exchange.with(|exchange| {
             (memory.sessions, memory.peers) = exchange.memory_bytes();
@@ -610,6 +622,7 @@ impl<G: GuardFamily> Engine<G> {
         if !due {
             return;
         }
+        self.collect_debts(now);
         let (cluster, may_forget) =
             self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
         let (mut places, mut cells) = (0_u32, 0);

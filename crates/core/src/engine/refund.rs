@@ -8,7 +8,7 @@
 
 use alloc::vec::Vec;
 
-use super::{Engine, Settlement, StoreResult, tasks::SentCall};
+use super::{Engine, StoreResult, tasks::SentCall};
 use crate::{
     check::{
         CheckSubject, LimitCharge,
@@ -39,11 +39,14 @@ pub struct CallerRefundTicket {
 impl CallerRefundTicket {
     /// How much of the cost stays charged, under the limit that refunded least. Unknown if no limit still had the
     /// window.
-    fn stays_charged<'a>(&self, replies: impl Iterator<Item = &'a OperationReply>) -> Settlement {
+    fn stays_charged<'a>(
+        &self,
+        replies: impl Iterator<Item = &'a OperationReply>,
+    ) -> CallerRefundResult {
         let refunds = replies.filter(|reply| reply.passes).map(|reply| reply.refund);
         let least = refunds.min();
-        least.map_or(Settlement::Unknown, |refund| {
-            Settlement::Charged(self.cost.saturating_sub(refund))
+        least.map_or(CallerRefundResult::Unknown, |refund| {
+            CallerRefundResult::Charged(self.cost.saturating_sub(refund))
         })
     }
 }
@@ -146,7 +149,7 @@ impl<G: GuardFamily> Engine<G> {
         result: &StoreResult,
     ) -> CallerRefundResult {
         let Ok(reply) = result else {
-            return CallerRefundResult::Settled(Settlement::NoReply);
+            return CallerRefundResult::NoReply;
         };
         self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
         match reply {
@@ -160,13 +163,13 @@ impl<G: GuardFamily> Engine<G> {
                     self.refund_slot(now, *key, *label, reply.refund);
                 }
                 self.pace.note_change(now, self.settings.gossip);
-                CallerRefundResult::Settled(ticket.stays_charged(operations.iter()))
+                ticket.stays_charged(operations.iter())
             }
             StoreReply::Repeated { first, .. } => {
                 let replies = first.answer.operations.iter().map(|(_, reply)| reply);
-                CallerRefundResult::Settled(ticket.stays_charged(replies))
+                ticket.stays_charged(replies)
             }
-            StoreReply::WrongWindow { .. } => CallerRefundResult::Settled(Settlement::Unknown),
+            StoreReply::WrongWindow { .. } => CallerRefundResult::Unknown,
             StoreReply::IdempotencyMismatch { .. } => CallerRefundResult::IdempotencyMismatch,
         }
     }
@@ -175,8 +178,12 @@ impl<G: GuardFamily> Engine<G> {
 /// The result of a client's refund.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallerRefundResult {
-    /// The result, as for a reservation.
-    Settled(Settlement),
+    /// This many units of the cost stay charged. If it was refunded before, this is the first result.
+    Charged(u64),
+    /// No limit has the window any more.
+    Unknown,
+    /// The store did not answer.
+    NoReply,
     /// The idempotency key was used before for another request.
     IdempotencyMismatch,
 }

@@ -2,10 +2,10 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::{ConfigStatus, Engine, HealStatus, ReserveStats, RosterStatus};
+use super::{ConfigStatus, Engine, HealStatus, ReserveStats, RosterStatus, UpdateStats};
 use crate::{
     clock::ClockStatus,
-    guard::GuardFamily,
+    guard::{Guard, GuardFamily},
     ids::NodeId,
     invariants::Invariant,
     time::{Micros, MonoTime},
@@ -24,6 +24,8 @@ pub struct EngineStatus {
     pub roster: RosterStatus,
     /// Reservations that the node tracks.
     pub reservations: ReserveStats,
+    /// Reports and settlements that wait for the store.
+    pub updates: UpdateStats,
     /// Whether spending of `strict` and `bounded` limits is suspended.
     pub rights_suspended: bool,
     /// Nodes that are quarantined, and how much longer.
@@ -42,6 +44,7 @@ impl<G: GuardFamily> Engine<G> {
             heal: self.heal_status(),
             roster: self.roster_status(),
             reservations: self.reserve_stats(),
+            updates: self.updates.with(|updates| updates.stats()),
             rights_suspended: self.rights_are_suspended(now),
             quarantined: self.quarantined(now),
             broken: self.broken(),

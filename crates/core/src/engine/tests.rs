@@ -27,6 +27,7 @@ mod meters;
 mod refund;
 mod reserve;
 mod reset;
+mod update;
 
 const POLICIES: &str = r#"
 [[policy]]

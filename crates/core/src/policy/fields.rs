@@ -13,7 +13,7 @@ use toml::{
 
 use super::{
     error::{ErrorCollector, QuotedText},
-    suggest::{choices, quoted},
+    suggest::choices,
 };
 
 /// One table of the file.
@@ -50,18 +50,16 @@ impl<'a> Fields<'a> {
         None
     }
 
-    /// Notes every field that is neither known nor `later`, and says which are known. `later` are
-    /// fields that this version does not have yet, with what they bring.
-    pub(super) fn allow(&self, known: &[&str], later: &[(&str, &str)]) {
+    /// Notes every field that is not known, and says which are.
+    pub(super) fn allow(&self, known: &[&str]) {
         for (key, _) in self.table.iter() {
             let name: &str = key.get_ref();
-            let note = |message: fmt::Arguments<'_>| {
-                self.notes.add(key.span().start, &self.field_place(name), message);
-            };
-            if let Some((_, what)) = later.iter().find(|(later, _)| *later == name) {
-                note(format_args!("{what} are not built yet: leave it out"));
-            } else if !known.contains(&name) {
-                note(format_args!("unknown; {}", choices(name, known)));
+            if !known.contains(&name) {
+                self.notes.add(
+                    key.span().start,
+                    &self.field_place(name),
+                    format_args!("unknown; {}", choices(name, known)),
+                );
             }
         }
     }
@@ -133,18 +131,13 @@ impl<'a> Field<'a> {
             .or_else(|| self.refuse(format_args!("must be {wanted}")))
     }
 
-    /// A string that stands for one of a few values. `later` are values that this version does not
-    /// have yet.
-    pub(super) fn choice<T: Copy>(&self, known: &[(&str, T)], later: &[&str]) -> Option<T> {
+    /// A string that stands for one of a few values.
+    pub(super) fn choice<T: Copy>(&self, known: &[(&str, T)]) -> Option<T> {
         let text = self.text()?;
         if let Some((_, value)) = known.iter().find(|(name, _)| *name == text) {
             return Some(*value);
         }
         let names: Vec<_> = known.iter().map(|(name, _)| *name).collect();
-        if later.contains(&text) {
-            let now = quoted(&names);
-            return self.refuse(format_args!("{} is not built yet: write {now}", QuotedText(text)));
-        }
         self.refuse(format_args!("unknown value {}; {}", QuotedText(text), choices(text, &names)))
     }
 

@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, format, sync::Arc};
 
-use super::{Adjustment, Adjustments, Condition, Limit, Policy, ValuePattern};
+use super::{Adjustment, Adjustments, Condition, Limit, Policy, ReserveRules, ValuePattern};
 use crate::ids::{CallerHasher, Secret};
 
 /// 16 hex digits over everything that decides.
@@ -21,6 +21,9 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         key,
         on_store_failure,
         shadow,
+        reserve,
+        request_limits,
+        of_request: _,
         limits,
         tiers,
         overrides,
@@ -31,6 +34,15 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     } = &**policy;
     let mut hash = hash.part(name).part(on_store_failure.as_str());
     hash = hash.part(if *shadow { "shadow" } else { "enforced" }).number(u64::from(*ipv6_prefix));
+    // Without these settings, the fingerprint is that of earlier versions.
+    if *request_limits || *reserve != ReserveRules::default() {
+        let max = reserve.max_per_million.map_or(0, u64::from);
+        hash = hash
+            .part("budget")
+            .number((*request_limits).into())
+            .number(reserve.is_expected.into())
+            .number(max);
+    }
     hash = conditions(hash, matches).count(key.len());
     for attributes in key {
         hash = attributes.iter().fold(hash.count(attributes.len()), |hash, name| hash.part(name));

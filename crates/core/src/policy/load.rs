@@ -1,15 +1,12 @@
 //! Parses a whole policy file, or reports every mistake in it.
-//!
-//! Features of later versions are rejected by name, so that a file always means what it
-//! says.
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
 use toml::de::DeTable;
 
 use super::{
-    Algorithm, Consistency, GlobalMeter, Limit, OnStoreFailure, Overrides, Policy, PolicySet,
-    QUANTITY_MAX, Scope,
+    AdjustedLimit, Algorithm, Consistency, GlobalMeter, Limit, OnStoreFailure, Overrides, Policy,
+    PolicySet, QUANTITY_MAX, ReserveRules, Scope,
     error::{ErrorCollector, PolicyError, QuotedText},
     fields::{Field, Fields},
     nesting::{DEPTH_MAX, too_deep},
@@ -76,7 +73,7 @@ struct NamesInUse<'a> {
 }
 
 fn policies(file: &Fields<'_>) -> Vec<Arc<Policy>> {
-    file.allow(&["policy"], &[]);
+    file.allow(&["policy"]);
     let Some(field) = file.get("policy") else { return Vec::new() };
     let tables = field.list("one or more tables, each under its own [[policy]]", POLICIES_MAX);
     let mut seen = NamesInUse::default();
@@ -90,10 +87,19 @@ fn policies(file: &Fields<'_>) -> Vec<Arc<Policy>> {
 }
 
 fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> {
-    fields.allow(
-        &["name", "match", "key", "on_store_failure", "shadow", "limit", "tier", "override"],
-        &[("request_limits", "limits that come with a request")],
-    );
+    fields.allow(&[
+        "name",
+        "match",
+        "key",
+        "on_store_failure",
+        "shadow",
+        "reserve",
+        "reserve_max",
+        "request_limits",
+        "limit",
+        "tier",
+        "override",
+    ]);
     let name = name(fields, "\"public-api\"", &mut seen.policies);
     let matches = fields.get("match").map_or(Some(Vec::new()), |field| conditions(&field, fields));
     let key = fields
@@ -102,30 +108,62 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
     let on_store_failure =
         fields.get("on_store_failure").map_or(Some(OnStoreFailure::Degrade), |field| {
             let known = [OnStoreFailure::Degrade, OnStoreFailure::Open, OnStoreFailure::Closed];
-            field.choice(&known.map(|choice| (choice.as_str(), choice)), &[])
+            field.choice(&known.map(|choice| (choice.as_str(), choice)))
         });
     let shadow = fields.get("shadow").map_or(Some(false), |field| field.boolean());
+    let reserve = reserve(fields);
+    let request_limits = fields.get("request_limits").map_or(Some(false), |field| field.boolean());
     let mistakes = fields.notes.count();
-    let limits = fields
-        .require("limit", "at least one [[policy.limit]] below the policy")
-        .and_then(|field| limits(&field, fields, name, seen));
+    let limits = if request_limits == Some(true) && fields.get("limit").is_none() {
+        Some(Vec::new())
+    } else {
+        let field = fields.require("limit", "at least one [[policy.limit]] below the policy");
+        field.and_then(|field| limits(&field, fields, name, seen))
+    };
     // A limit with a mistake is missing, and each tier that names it would be reported too.
     let limits_are_whole = fields.notes.count() == mistakes;
     if let (Some(limits), Some(on_store_failure)) = (&limits, on_store_failure) {
         check_rights(limits, fields, on_store_failure);
     }
     let limits = limits.filter(|_| limits_are_whole)?;
-    let adjustments = adjustments(fields, &limits)?;
+    let mut adjustments = adjustments(fields, &limits)?;
+    if request_limits? {
+        let largest = |limit: &Limit| AdjustedLimit { limit: limit.largest(), tier: "".into() };
+        adjustments.adjusted.extend(limits.iter().map(largest));
+    }
     Some(Policy {
         matches: matches?,
         key: key?,
         on_store_failure: on_store_failure?,
         shadow: shadow?,
+        reserve: reserve?,
+        request_limits: request_limits?,
         tiers: adjustments.tiers,
         overrides: Overrides::new(adjustments.overrides),
         adjusted: adjustments.adjusted,
         ..Policy::new(name?, limits)
     })
+}
+
+fn reserve(fields: &Fields<'_>) -> Option<ReserveRules> {
+    let is_expected = fields
+        .get("reserve")
+        .map_or(Some(false), |field| field.choice(&[("full", false), ("expected", true)]));
+    let max_per_million =
+        fields.get("reserve_max").map_or(Some(None), |field| percent(&field).map(Some));
+    Some(ReserveRules { is_expected: is_expected?, max_per_million: max_per_million? })
+}
+
+/// Returns what is wrong with the name of a policy or a limit.
+pub(super) fn check_name(name: &str) -> Result<(), String> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if (1..=NAME_CHARS_MAX).contains(&name.len()) && name.chars().all(is_plain) {
+        return Ok(());
+    }
+    Err(format!(
+        "{} is not a name: use 1 to {NAME_CHARS_MAX} letters, digits, \"-\", \"_\" or \".\"",
+        QuotedText(name)
+    ))
 }
 
 /// The name of a policy or limit, which must not be in `seen` yet.
@@ -136,12 +174,8 @@ fn name<'a>(
 ) -> Option<&'a str> {
     let field = fields.require("name", &format!("name = {example}"))?;
     let name = field.text()?;
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if name.is_empty() || name.len() > NAME_CHARS_MAX || !name.chars().all(plain) {
-        return field.refuse(format_args!(
-            "{} is not a name: use 1 to {NAME_CHARS_MAX} letters, digits, \"-\", \"_\" or \".\"",
-            QuotedText(name)
-        ));
+    if let Err(wrong) = check_name(name) {
+        return field.refuse(wrong);
     }
     if let Some(first) = seen.get(name) {
         let line = fields.notes.line(*first);
@@ -209,21 +243,18 @@ fn limit<'a>(
     names: &mut BTreeMap<&'a str, usize>,
     ids: &mut BTreeMap<LimitId, String>,
 ) -> Option<Limit> {
-    fields.allow(
-        &[
-            "name",
-            "quantity",
-            "window",
-            "time_zone",
-            "algorithm",
-            "burst",
-            "shaper",
-            "scope",
-            "consistency",
-            "overdraft",
-        ],
-        &[],
-    );
+    fields.allow(&[
+        "name",
+        "quantity",
+        "window",
+        "time_zone",
+        "algorithm",
+        "burst",
+        "shaper",
+        "scope",
+        "consistency",
+        "overdraft",
+    ]);
     let name = name(fields, "\"hourly\"", names);
     let quantity = fields
         .require("quantity", "how much may be used in one window, such as quantity = 5000")
@@ -231,7 +262,7 @@ fn limit<'a>(
     let window = window::of(fields);
     let algorithm = algorithm(fields, quantity, window);
     let scope = fields.get("scope").map_or(Some(Scope::Region), |field| {
-        field.choice(&[Scope::Region, Scope::Global].map(|scope| (scope.as_str(), scope)), &[])
+        field.choice(&[Scope::Region, Scope::Global].map(|scope| (scope.as_str(), scope)))
     });
     let consistency = consistency(fields, scope);
     let (name, window, algorithm, scope) = (name?, window?, algorithm?, scope?);
@@ -298,7 +329,7 @@ fn algorithm(
     let known =
         [FIXED, "sliding-window", "sliding-log", "token-bucket", "leaky-bucket", CONCURRENCY];
     let word = match fields.get("algorithm") {
-        Some(field) => field.choice(&known.map(|word| (word, word)), &[])?,
+        Some(field) => field.choice(&known.map(|word| (word, word)))?,
         None => FIXED,
     };
     if let Some((unit, _)) = window.and_then(Window::unit)
@@ -363,7 +394,7 @@ fn consistency(fields: &Fields<'_>, scope: Option<Scope>) -> Option<Consistency>
     let known = ["plain", "eventual", "bounded", "strict"];
     let word = fields.get("consistency").filter(|_| scope == Some(Scope::Global));
     let word = match word {
-        Some(field) => field.choice(&known.map(|word| (word, word)), &[])?,
+        Some(field) => field.choice(&known.map(|word| (word, word)))?,
         None => "eventual",
     };
     let overdraft = fields.get("overdraft");

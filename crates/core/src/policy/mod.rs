@@ -22,6 +22,7 @@ pub use nesting::{DEPTH_MAX, too_deep};
 pub use network::{IpNetwork, IpNetworkError};
 pub use overrides::{Override, Overrides};
 pub use quantities::{Adjustment, Adjustments, Tier};
+pub use request::{RequestLimit, RequestLimitError};
 
 use fingerprint::CommonStarts;
 use quantities::AdjustedLimit;
@@ -40,6 +41,7 @@ mod nesting;
 mod network;
 mod overrides;
 mod quantities;
+mod request;
 mod suggest;
 mod warnings;
 
@@ -167,6 +169,15 @@ impl OnStoreFailure {
     }
 }
 
+/// How much of reservations a policy holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReserveRules {
+    /// Whether only the expected use and a margin are held.
+    pub is_expected: bool,
+    /// The most that a caller's reservations may hold in one region, in millionths of each limit's capacity.
+    pub max_per_million: Option<u32>,
+}
+
 /// A quantity per window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limit {
@@ -256,7 +267,13 @@ pub struct Policy {
     pub on_store_failure: OnStoreFailure,
     /// Decide, count and log, but admit.
     pub shadow: bool,
-    /// At least one, in file order.
+    /// How much of reservations is held.
+    pub reserve: ReserveRules,
+    /// Whether requests may bring limits.
+    pub request_limits: bool,
+    /// Set if this is the form of a policy for one limit of one request.
+    pub(crate) of_request: Option<Box<RequestLimit>>,
+    /// In file order; at least one, unless requests bring limits.
     pub limits: Vec<Limit>,
     /// Other quantities by the attribute `tier`, sorted by name.
     pub tiers: Vec<Tier>,
@@ -286,6 +303,9 @@ impl Policy {
             key: Vec::new(),
             on_store_failure: OnStoreFailure::Degrade,
             shadow: false,
+            reserve: ReserveRules::default(),
+            request_limits: false,
+            of_request: None,
             limits,
             tiers: Vec::new(),
             overrides: Overrides::default(),
@@ -450,6 +470,18 @@ impl PolicySet {
         let found =
             self.places.binary_search_by_key(&(id, quantity), |place| (place.id, place.quantity));
         self.at(&self.places[found.ok()?])
+    }
+
+    /// The policy and the place of the limit with this number: with this quantity, or else with its usual one.
+    pub(crate) fn find(&self, id: LimitId, quantity: u64) -> Option<(&Arc<Policy>, usize)> {
+        let place_of = |quantity| {
+            self.places
+                .binary_search_by_key(&(id, quantity), |place| (place.id, place.quantity))
+                .ok()
+        };
+        let place =
+            self.places[place_of(quantity).or_else(|| place_of(self.limit(id)?.1.quantity))?];
+        Some((self.policies.get(place.policy)?, place.limit))
     }
 
     fn at(&self, place: &LimitPlace) -> Option<(&Policy, &Limit)> {

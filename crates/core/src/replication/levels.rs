@@ -57,7 +57,7 @@ fn level_of(
         return Some(LevelEntry::Mirror { quantity, burst, used });
     }
     let RegionLevel { label, balance, level, .. } = shard.levels.get(&slot.key())?.of(own)?;
-    let RenewingUse { used, mark: RenewalMark { at, rest } } = level;
+    let RenewingUse { used, mark: RenewalMark { at, rest, .. } } = level;
     let elapsed = at.since(slot.shape.window.start(label)).0;
     (slot.session == SessionIndex::OWN && label == slot.label).then_some(LevelEntry::Region {
         used,
@@ -116,7 +116,7 @@ impl Replication {
                     }
                 }
                 LevelEntry::Region { used, balance, elapsed, rest } if self.regions.has(region) => {
-                    let mark = RenewalMark { at: term.start(label) + Micros(elapsed), rest };
+                    let mark = RenewalMark::new(term.start(label) + Micros(elapsed), rest);
                     let level = RenewingUse { used, mark };
                     shard.note_level(&key, *term, RegionLevel { region, label, balance, level });
                 }

@@ -12,6 +12,9 @@ use super::{
 };
 use crate::algorithm::{Bucket, Rule};
 
+/// The largest cost of a command that is coalesced, so that the total is exact.
+const COST_MAX: u64 = COUNT_MAX / CoalescedCommands::<()>::COMMANDS_MAX as u64;
+
 /// Commands that are sent as one (request coalescing, single-flight), each with a tag that identifies it.
 #[derive(Debug)]
 pub struct CoalescedCommands<T> {
@@ -87,7 +90,7 @@ impl<T> CoalescedCommands<T> {
         for (at, operation) in joint.operations.iter_mut().enumerate() {
             let each = || all().filter_map(|command| command.operations.get(at));
             let asked = || each().take(self.size);
-            let cost = asked().map(cost_of).sum::<u64>().min(COUNT_MAX);
+            let cost = asked().map(cost_of).sum();
             operation.work = Work::Charge { cost, hold: None };
             operation.max_used = asked().map(|o| o.max_used).min().unwrap_or(operation.max_used);
             // A floor is a fact, also from commands that are not sent now.
@@ -205,7 +208,7 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
             Basis::Places | Basis::Meter(Rule::Bucket(_, Bucket { shapes: true, .. })) => false,
             Basis::Count | Basis::Meter(_) | Basis::Rights(_) => true,
         };
-        let charges = matches!(operation.work, Work::Charge { hold: None, .. });
+        let charges = matches!(operation.work, Work::Charge { hold: None, cost: 1..=COST_MAX });
         by_amount && charges && operation.enforce
     };
     let operations = &command.operations;

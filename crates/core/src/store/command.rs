@@ -4,7 +4,9 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{CommandAnswer, Counts, HoldTerms, Idempotency, RightsRequest};
+use super::{
+    COUNT_MAX, CommandAnswer, Counts, HoldTerms, Idempotency, ProgressChange, RightsRequest,
+};
 use crate::{
     algorithm::Rule,
     ids::{Key, RegionNumber},
@@ -56,10 +58,16 @@ impl Basis {
 pub enum Work {
     /// Charge the cost if there is room for it.
     Charge {
-        /// 1 or more.
+        /// A cost of 0 needs room for one unit, and charges nothing.
         cost: u64,
         /// Terms under which the charge is held, if it is. A place of a concurrency limit always is.
         hold: Option<HoldTerms>,
+    },
+    /// Charge use that has happened, with or without room. Under rights, it passes only while the store is open. Its
+    /// status has the wait until there is room for one more unit.
+    Report {
+        /// 0 or more. Counts end at [`COUNT_MAX`].
+        cost: u64,
     },
     /// Read only.
     Peek,
@@ -87,6 +95,14 @@ pub enum Work {
         /// How much of it stays charged; all, if it is more.
         keep: u64,
     },
+    /// Keep a part of a hold charged for good, and start the time of the rest anew. It passes if there is such a hold,
+    /// whatever the operation's window and its bounds.
+    Extend {
+        /// Names the hold, and says how long it lasts from now on.
+        hold: HoldTerms,
+        /// By how much the hold shrinks; to zero, if it is more.
+        keep: u64,
+    },
     /// Keep the charge of a hold that would roll back. It passes if there is such a hold, whatever the operation's
     /// window and its bounds.
     Confirm {
@@ -108,16 +124,21 @@ impl Work {
     pub const fn hold(&self) -> Option<HoldTerms> {
         match self {
             Self::Charge { hold, .. } => *hold,
-            Self::Settle { hold, .. } | Self::Confirm { hold } | Self::Restore { hold, .. } => {
-                Some(*hold)
-            }
-            Self::Peek | Self::Lift | Self::Refund { .. } | Self::Transfer { .. } => None,
+            Self::Settle { hold, .. }
+            | Self::Extend { hold, .. }
+            | Self::Confirm { hold }
+            | Self::Restore { hold, .. } => Some(*hold),
+            Self::Report { .. }
+            | Self::Peek
+            | Self::Lift
+            | Self::Refund { .. }
+            | Self::Transfer { .. } => None,
         }
     }
 
-    /// Whether it ends or confirms a hold, in whatever window that is.
-    pub(super) const fn ends_hold(&self) -> bool {
-        matches!(self, Self::Settle { .. } | Self::Confirm { .. })
+    /// Whether it ends, extends or confirms a hold, in whatever window that is.
+    pub(super) const fn changes_hold(&self) -> bool {
+        matches!(self, Self::Settle { .. } | Self::Extend { .. } | Self::Confirm { .. })
     }
 
     /// Whether it is skipped if its window does not fit, and the rest of the command carried out.
@@ -136,6 +157,8 @@ pub struct Operation {
     /// Net usage of this region that a charge must not exceed. A bucket has its capacity instead. Under rights, it
     /// bounds the overdraft only.
     pub max_used: u64,
+    /// The most that the record's holds may amount to after a charge with a hold.
+    pub max_held: u64,
     /// What to do.
     pub work: Work,
     /// In which window.
@@ -162,6 +185,7 @@ impl Operation {
             key,
             basis,
             max_used: 0,
+            max_held: COUNT_MAX,
             work,
             label,
             not_before: StoreTime(0),
@@ -188,6 +212,8 @@ pub struct StoreCommand {
     pub once: Option<Idempotency>,
     /// The answer to store, if not its own: in a two-phase commit, that of the whole command.
     pub answer: Option<Box<CommandAnswer>>,
+    /// The progress to store with its answer. It needs `once`, no `answer`, and records in one place.
+    pub progress: Option<Box<ProgressChange>>,
 }
 
 impl StoreCommand {

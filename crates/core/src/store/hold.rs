@@ -12,7 +12,7 @@
 use alloc::vec::Vec;
 
 use crate::{
-    amount::HOLDS_MAX,
+    amount::{COUNT_MAX, HOLDS_MAX},
     ids::HoldId,
     memory,
     time::{Micros, StoreTime, WindowId},
@@ -55,6 +55,15 @@ pub struct Hold {
     pub amount: u64,
     /// How it ends.
     pub on_expiry: OnExpiry,
+}
+
+/// The reservations that stand in the way of a refused charge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HoldStatus {
+    /// Units that they hold.
+    pub amount: u64,
+    /// Time until enough of them have ended for the charge, or all.
+    pub wait: Micros,
 }
 
 /// Holds of one record, those that end first at the front.
@@ -136,6 +145,18 @@ impl Holds {
             |hold: &Hold| hold.id == id && (!undone || hold.on_expiry == OnExpiry::Rollback);
         let at = self.0.iter().position(is_it)?;
         Some(self.0.remove(at))
+    }
+
+    /// The status of the reservations, if there are any, for a charge that lacks `missing` units.
+    pub(super) fn status(&self, now: StoreTime, missing: u64) -> Option<HoldStatus> {
+        let mut status = HoldStatus { amount: 0, wait: Micros::ZERO };
+        for hold in self.0.iter().filter(|hold| hold.on_expiry != OnExpiry::Rollback) {
+            if status.amount < missing {
+                status.wait = hold.ends.since(now);
+            }
+            status.amount = status.amount.saturating_add(hold.amount).min(COUNT_MAX);
+        }
+        (status.amount > 0).then_some(status)
     }
 
     /// Removes the expired holds.

@@ -55,6 +55,38 @@ pub struct IdempotencyRecord {
     pub at: StoreTime,
     /// Its answer.
     pub answer: CommandAnswer,
+    /// Its progress, if it was a report or a settlement.
+    pub progress: Option<Progress>,
+}
+
+/// How far a reservation is settled. A report is like the final settlement of an empty reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Progress {
+    /// Units that the request has used so far.
+    pub used: u64,
+    /// Units of the reservation that stay charged. Use beyond them was charged as a report.
+    pub kept: u64,
+    /// Whether the request has ended.
+    pub is_final: bool,
+    /// A random number by which a node recognizes its own command.
+    pub writer: u64,
+}
+
+/// A compare-and-set of the progress under an idempotency key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProgressChange {
+    /// The command is carried out only if these amounts are stored, and are not final; `None`: only if nothing is stored.
+    /// Otherwise the reply is `Repeated`, or `IdempotencyMismatch` if nothing is stored.
+    pub from: Option<Progress>,
+    /// The new progress.
+    pub to: Progress,
+}
+
+impl Progress {
+    /// Whether a command that expects `expected` may replace it.
+    pub(super) fn is_replaced_from(self, expected: Self) -> bool {
+        !self.is_final && (self.used, self.kept) == (expected.used, expected.kept)
+    }
 }
 
 /// The stored answer to a command.
@@ -67,6 +99,16 @@ pub struct CommandAnswer {
 }
 
 impl IdempotencyRecord {
+    /// The progress of a settlement. Earlier versions stored only the final amount, as the nonce.
+    pub(crate) fn settlement(&self) -> Progress {
+        self.progress.unwrap_or(Progress {
+            used: self.nonce,
+            kept: self.nonce,
+            is_final: true,
+            writer: 0,
+        })
+    }
+
     fn memory_bytes(&self) -> usize {
         memory::of_vec(&self.answer.operations)
     }

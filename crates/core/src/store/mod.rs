@@ -18,8 +18,8 @@ pub use crate::{
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{Basis, Operation, StoreCommand, Work};
-pub use hold::{Hold, HoldTerms, Holds, OnExpiry};
-pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord};
+pub use hold::{Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
+pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord, Progress, ProgressChange};
 pub use record::Record;
 pub use rights::{Access, RenewalRequest, RightsRequest, RightsState, RosterCall, RosterReply};
 pub use step::{Records, TableFull, step};
@@ -40,6 +40,8 @@ mod record;
 mod renewal;
 #[cfg(test)]
 mod renewal_model;
+#[cfg(test)]
+mod report_tests;
 mod rights;
 mod step;
 mod table;
@@ -62,12 +64,19 @@ pub struct OperationReply {
     pub rights: Option<Box<RightsState>>,
     /// The limit's status after the step, unless the counts alone show it.
     pub status: Option<LimitStatus>,
+    /// The record's reservations, if it has any and has refused a charge.
+    pub holds: Option<Box<HoldStatus>>,
 }
 
 impl OperationReply {
     /// The answer to an operation that is not under rights.
     pub const fn new(passes: bool, counts: Counts) -> Self {
-        Self { passes, counts, refund: 0, rights: None, status: None }
+        Self { passes, counts, refund: 0, rights: None, status: None, holds: None }
+    }
+
+    /// The part of it that is stored under an idempotency key.
+    fn to_stored(&self) -> Self {
+        Self { rights: None, holds: None, ..*self }
     }
 }
 

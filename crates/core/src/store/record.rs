@@ -62,11 +62,11 @@ impl Record {
             let follows = label == self.label.next();
             self.previous = if follows { self.current } else { Counts::default() };
             self.current = Counts::default();
-            if self.mark().is_some() {
+            if let Some(mark) = self.mark() {
                 let account = self.account.take().filter(|_| follows).unwrap_or_default();
                 self.current.used = account.carried(self.previous.net());
                 // A mark before the term says that the use was carried over.
-                self.set_mark(RenewalMark::default());
+                self.set_mark(RenewalMark { in_debt: mark.in_debt, ..RenewalMark::default() });
             }
             self.account = self.mark().map(|_| Box::default());
             self.label = label;
@@ -179,9 +179,14 @@ impl Record {
         self.holds.as_ref().map_or(&[], |holds| holds.all())
     }
 
-    /// Time until there is room for one more hold.
-    pub(super) fn place_wait(&self, now: StoreTime) -> Micros {
-        self.holds.as_ref().map_or(Micros::ZERO, |holds| holds.wait(now, 0, u64::MAX))
+    /// Time until there is room for the hold of a charge.
+    pub(super) fn place_wait(&self, operation: &Operation, now: StoreTime) -> Micros {
+        match (operation.work, &self.holds) {
+            (Work::Charge { cost, hold: Some(_) }, Some(holds)) => {
+                holds.wait(now, cost, operation.max_held)
+            }
+            _ => Micros::ZERO,
+        }
     }
 
     /// What counts as used, and how long until nothing does.
@@ -195,7 +200,7 @@ impl Record {
             }),
             Basis::Meter(rule) => {
                 let reading = self.reading(rule, now);
-                (reading.used(), reading.reset())
+                (reading.used().min(COUNT_MAX), reading.reset())
             }
         }
     }
@@ -241,6 +246,15 @@ impl Record {
             self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now);
         }
         true
+    }
+
+    /// Shrinks the hold that the terms name by `keep`, and starts its time anew. Returns whether there is one.
+    pub(super) fn extend(&mut self, terms: &HoldTerms, keep: u64, now: StoreTime) -> bool {
+        let Some(holds) = self.holds.as_mut() else { return false };
+        let Some(hold) = holds.take(terms.id, false) else { return false };
+        let ends = now + terms.lasts;
+        self.expires = self.expires.max(ends);
+        holds.add(Hold { ends, amount: hold.amount.saturating_sub(keep), ..hold })
     }
 
     pub(super) fn forget_no_holds(&mut self) {

@@ -31,7 +31,8 @@ impl Record {
 
     /// The mark of a record whose use may have happened as late as `at`: after a loss, the true times are unknown.
     fn restarted_mark(&self, at: ClusterTime) -> RenewalMark {
-        RenewalMark { at: self.mark().map_or(at, |mark| mark.at.max(at)), rest: 0 }
+        let mark = self.mark().unwrap_or_default();
+        RenewalMark { at: mark.at.max(at), rest: 0, ..mark }
     }
 
     /// The units that are renewed until `to`, and the use then. The record's term has begun at `start`.
@@ -41,7 +42,7 @@ impl Record {
         start: ClusterTime,
         to: ClusterTime,
     ) -> (u64, RenewingUse) {
-        let mark = self.mark().unwrap_or(RenewalMark { at: to, rest: 0 });
+        let mark = self.mark().unwrap_or(RenewalMark::new(to, 0));
         // A charge that is renewed and then rolled back would be freed twice.
         let pending = self.holds.as_ref().map_or(0, |holds| holds.uncounted(self.label));
         let used = self.current.net().saturating_sub(pending);
@@ -49,9 +50,12 @@ impl Record {
         let from =
             if is_carried { renewal.rule.carried(used, start) } else { RenewingUse { used, mark } };
         let held = self.account.as_deref().map_or(request.base, |account| request.most(account));
-        // Use beyond the share is from before the limit was lowered. At the share's rate, it could take days to drain.
-        let share = held.max(used.saturating_sub(request.allowance));
-        let after = renewal.rule.advance(from, share, to);
+        // Without a debt, use beyond the share is from before the limit was lowered. At the share's rate, it could take
+        // days to drain.
+        let share =
+            if mark.in_debt { held } else { held.max(used.saturating_sub(request.allowance)) };
+        let mut after = renewal.rule.advance(from, share, to);
+        after.mark.in_debt = mark.in_debt && after.used > held;
         (used - after.used, after)
     }
 }
@@ -92,6 +96,14 @@ impl Draft {
             if let Some(holds) = &mut record.holds {
                 holds.shrink(record.label, renewal.rule.refundable(after));
             }
+        }
+    }
+
+    /// Notes that a report has used more than the region's share, if its rights renew.
+    pub(super) fn note_debt(&mut self) {
+        let Some(mark) = self.charged.mark() else { return };
+        for record in [&mut self.lifted, &mut self.charged] {
+            record.set_mark(RenewalMark { in_debt: true, ..mark });
         }
     }
 

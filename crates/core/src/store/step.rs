@@ -7,7 +7,7 @@ use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
 use super::{
-    Access, Basis, COUNT_MAX, CommandAnswer, Counts, HOLDS_MAX, Hold, HoldTerms, Holds,
+    Access, Basis, COUNT_MAX, CommandAnswer, Counts, HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds,
     Idempotency, IdempotencyRecord, OnExpiry, Operation, OperationReply, Record, RequestId,
     RightsRequest, RightsState, StoreCommand, StoreReply, Work,
 };
@@ -122,16 +122,20 @@ impl Record {
     fn count(&mut self, operation: &Operation, now: StoreTime) -> Outcome {
         if !self.has_place(operation) {
             // The node computes when its window ends. Only the record shows when there is a place again.
-            return Outcome::with_wait(false, self.place_wait(now));
+            return Outcome::with_wait(false, self.place_wait(operation, now));
         }
         let counts = self.counts_of(operation.label);
         let passes = match operation.work {
             Work::Charge { cost, .. } => {
-                let fits = counts.net().saturating_add(cost) <= operation.max_used;
+                let fits = counts.net().saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
                     counts.used = counts.used.saturating_add(cost);
                 }
                 fits
+            }
+            Work::Report { cost } => {
+                counts.charge(cost);
+                true
             }
             Work::Refund { amount } => {
                 counts.refunded += amount.min(counts.net());
@@ -148,17 +152,23 @@ impl Record {
         let max_used = operation.max_used;
         let has_place = self.has_place(operation);
         let mut is_cleared = false;
+        let countable = COUNT_MAX.saturating_sub(self.counts_of(operation.label).used);
         let mut reading = self.reading(rule, now);
-        let (passes, taken, given, wait) = match operation.work {
-            Work::Charge { cost, .. } if has_place && reading.has_room(cost, max_used) => {
+        let (passes, taken, given, mut wait) = match operation.work {
+            Work::Charge { cost, .. } if has_place && reading.has_room(cost.max(1), max_used) => {
                 let delay = reading.delay();
                 reading.charge(cost);
                 (true, cost, 0, delay)
             }
             Work::Charge { cost, .. } => {
-                let wait = reading.wait(cost, max_used);
-                let place = if has_place { Micros::ZERO } else { self.place_wait(now) };
+                let wait = reading.wait(cost.max(1), max_used);
+                let place = if has_place { Micros::ZERO } else { self.place_wait(operation, now) };
                 (false, 0, 0, wait.max(place))
+            }
+            Work::Report { cost } => {
+                let cost = cost.min(countable).min(COUNT_MAX.saturating_sub(reading.used()));
+                reading.report(cost);
+                (true, cost, 0, Micros::ZERO)
             }
             Work::Refund { amount } => {
                 if amount == COUNT_MAX {
@@ -180,6 +190,9 @@ impl Record {
             let used_by = rule.window().ends().min(now);
             self.reading(rule, now).refund(given, used_by);
         }
+        if let Work::Report { .. } = operation.work {
+            wait = self.reading(rule, now).wait(1, max_used);
+        }
         // A level is to be remembered until it has drained.
         if let Rule::Bucket(..) = rule {
             let drained = now + self.reading(rule, now).reset();
@@ -195,11 +208,11 @@ impl Record {
         let holds = self.holds.as_deref().unwrap_or(&none);
         match operation.work {
             Work::Charge { cost, hold } => {
-                let fits = holds.sum().saturating_add(cost) <= operation.max_used;
-                if fits && hold.is_some() && self.has_place(operation) {
+                let fits = holds.sum().saturating_add(cost.max(1)) <= operation.max_used;
+                if fits && (hold.is_some() || cost == 0) && self.has_place(operation) {
                     Outcome::with_wait(true, Micros::ZERO)
                 } else {
-                    Outcome::with_wait(false, holds.wait(now, cost, operation.max_used))
+                    Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
                 }
             }
             Work::Peek | Work::Lift => Outcome::with_wait(true, Micros::ZERO),
@@ -207,10 +220,40 @@ impl Record {
         }
     }
 
-    /// Whether there is room for the hold of a charge, if it needs one.
+    /// Whether the record can count a charge exactly, and has room for its hold if it needs one.
     fn has_place(&self, operation: &Operation) -> bool {
-        let holds = matches!(operation.work, Work::Charge { hold: Some(_), .. });
-        !holds || self.holds().len() < HOLDS_MAX
+        let Work::Charge { cost, hold } = operation.work else { return true };
+        let held = || self.holds.as_ref().map_or(0, |holds| holds.sum());
+        let counts = if operation.label == self.label { self.current } else { self.previous };
+        // Without refunds, the limit's own ceiling keeps the count exact.
+        let is_exact = counts.refunded == 0 || counts.used.saturating_add(cost) <= COUNT_MAX;
+        is_exact
+            && (hold.is_none()
+                || self.holds().len() < HOLDS_MAX
+                    && held().saturating_add(cost) <= operation.max_held)
+    }
+
+    /// The reservations whose end could make room for a refused charge.
+    fn holds_in_the_way(
+        &mut self,
+        operation: &Operation,
+        cost: u64,
+        now: StoreTime,
+    ) -> Option<HoldStatus> {
+        let held = self.holds.as_ref()?.sum();
+        let ceiling = match &operation.basis {
+            Basis::Places => return None,
+            Basis::Meter(Rule::Bucket(_, bucket)) => bucket.capacity,
+            Basis::Rights(request) => request.most(self.account.as_deref()?),
+            Basis::Count | Basis::Meter(_) => operation.max_used,
+        };
+        let (used, _) = self.weigh(&operation.basis, now);
+        let over_limit = used.saturating_add(cost.max(1)).saturating_sub(ceiling);
+        let over_cap = operation
+            .work
+            .hold()
+            .map_or(0, |_| held.saturating_add(cost).saturating_sub(operation.max_held));
+        self.holds.as_ref()?.status(now, over_limit.max(over_cap).max(1))
     }
 }
 
@@ -268,15 +311,24 @@ pub fn step<R: Records>(
 ) -> Result<StoreReply, TableFull> {
     let epoch = records.epoch();
     let once = command.once.zip(command.operations.first().map(|operation| operation.key));
-    if let Some((once, key)) = once
-        && let Some(first) = records.recall(&key, &once.id, now)
-    {
-        return Ok(if first.fingerprint == once.fingerprint {
-            let current = current(records, command, now);
-            StoreReply::Repeated { now, epoch, first: Box::new(first), current }
-        } else {
-            StoreReply::IdempotencyMismatch { now, epoch }
-        });
+    let expected = command.progress.as_ref().and_then(|change| change.from);
+    if let Some((once, key)) = once {
+        match records.recall(&key, &once.id, now) {
+            Some(first) if first.fingerprint == once.fingerprint => {
+                let both = first.progress.zip(expected);
+                if !both.is_some_and(|(stored, expected)| stored.is_replaced_from(expected)) {
+                    let current = current(records, command, now);
+                    return Ok(StoreReply::Repeated {
+                        now,
+                        epoch,
+                        first: Box::new(first),
+                        current,
+                    });
+                }
+            }
+            None if expected.is_none() => {}
+            _ => return Ok(StoreReply::IdempotencyMismatch { now, epoch }),
+        }
     }
     if let Some(reply) = charge_one(records, command, now) {
         return Ok(reply);
@@ -305,6 +357,9 @@ pub fn step<R: Records>(
             (Work::Settle { hold, keep }, basis) => {
                 Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
             }
+            (Work::Extend { hold, keep }, _) => {
+                Outcome::new(draft.charged.extend(&hold, keep, now))
+            }
             (Work::Confirm { hold }, _) => Outcome::new(draft.confirm(&hold, now)),
             (Work::Restore { hold, amount }, _) => {
                 Outcome::new(draft.restore(&hold, operation.label, amount, now))
@@ -330,7 +385,13 @@ pub fn step<R: Records>(
             Work::Charge { cost, hold: Some(terms) } if passes => {
                 draft.hold(&terms, operation.label, cost, now);
             }
-            Work::Settle { .. } | Work::Confirm { .. } | Work::Restore { .. } => {
+            Work::Charge { cost, .. } if !passes => {
+                reply.holds = draft.charged.holds_in_the_way(operation, cost, now).map(Box::new);
+            }
+            Work::Settle { .. }
+            | Work::Extend { .. }
+            | Work::Confirm { .. }
+            | Work::Restore { .. } => {
                 draft.moved |= passes;
             }
             Work::Refund { .. } => {
@@ -360,7 +421,9 @@ pub fn step<R: Records>(
     // A command that changed nothing may be carried out again. If its answer were stored, a refused client could fill
     // the store with idempotency keys.
     let changed_something = |(operation, reply): (&Operation, &OperationReply)| {
-        reply.passes && (reply.refund > 0 || !matches!(operation.work, Work::Refund { .. }))
+        let may_do_nothing =
+            matches!(operation.work, Work::Refund { .. } | Work::Charge { cost: 0, hold: None });
+        reply.passes && (reply.refund > 0 || !may_do_nothing)
     };
     let acted =
         command.answer.is_some() || command.operations.iter().zip(&replies).any(changed_something);
@@ -369,9 +432,11 @@ pub fn step<R: Records>(
     let wanted = once.filter(|(once, _)| is_remembered(once));
     let fresh = changed().filter(|draft| draft.found.is_none()).count();
     let room = |records: &mut R, more: usize| more == 0 || records.make_room(more, now);
-    let remembers = wanted.filter(|_| room(records, fresh + 1));
+    let remembers = wanted.filter(|_| room(records, fresh + usize::from(expected.is_none())));
     // A settlement is carried out even if its answer cannot be stored, since it makes room.
-    let settles = |o: &Operation| matches!(o.work, Work::Settle { .. });
+    let settles = |o: &Operation| {
+        matches!(o.work, Work::Settle { .. } | Work::Report { cost: 0 } | Work::Peek)
+    };
     let may_forget = command.answer.is_none() && command.operations.iter().all(settles);
     let forgets = wanted.is_some() && remembers.is_none();
     if (forgets && !may_forget) || !room(records, fresh) {
@@ -385,7 +450,8 @@ pub fn step<R: Records>(
         let draft = drafts.iter_mut().find(|draft| draft.key == operation.key);
         let Some(draft) = draft else { continue };
         reply.counts = *draft.lifted.counts_of(operation.label);
-        if let Some(account) = draft.lifted.account_of(operation.label) {
+        // A reply has a status or an account, never both.
+        if let (None, Some(account)) = (reply.status, draft.lifted.account_of(operation.label)) {
             let none = || RightsState { epoch, ..RightsState::default() }.into();
             let state = reply.rights.get_or_insert_with(none);
             (state.account, state.mark) = (account.clone(), draft.lifted.mark());
@@ -395,15 +461,16 @@ pub fn step<R: Records>(
     }
     if let Some((once, key)) = remembers {
         let of_then = |(operation, reply): (&Operation, &OperationReply)| {
-            (operation.label, OperationReply { rights: None, ..reply.clone() })
+            (operation.label, reply.to_stored())
         };
         let own = || CommandAnswer {
             admitted,
             operations: command.operations.iter().zip(&replies).map(of_then).collect(),
         };
         let answer = command.answer.as_deref().cloned().unwrap_or_else(own);
-        let (of, says, at) = (once.fingerprint, once.nonce, now);
-        let remembered = IdempotencyRecord { fingerprint: of, nonce: says, at, answer };
+        let Idempotency { fingerprint, nonce, .. } = once;
+        let progress = command.progress.as_ref().map(|change| change.to);
+        let remembered = IdempotencyRecord { fingerprint, nonce, at: now, answer, progress };
         records.remember(&key, once.id, now + once.ttl, remembered);
     }
     Ok(StoreReply::Done { admitted, now, epoch, operations: replies })
@@ -417,7 +484,7 @@ fn charge_one<R: Records>(
     now: StoreTime,
 ) -> Option<StoreReply> {
     let [operation] = &*command.operations else { return None };
-    let is_charge = matches!(operation.work, Work::Charge { hold: None, .. });
+    let is_charge = matches!(operation.work, Work::Charge { hold: None, cost: 1.. });
     let is_counted = matches!(operation.basis, Basis::Count | Basis::Meter(_));
     if !is_charge || !is_counted || command.once.is_some() || !operation.is_valid_at(now) {
         return None;
@@ -467,9 +534,16 @@ fn spend(
     let held = account.held(request.base);
     let passes = match operation.work {
         Work::Charge { cost, .. } => {
-            let after = net.saturating_add(cost);
+            let after = net.saturating_add(cost.max(1));
             let allowance = if after <= operation.max_used { request.allowance } else { 0 };
             is_open && has_place && after <= request.spendable(account, allowance)
+        }
+        Work::Report { cost } => {
+            if is_open && cost > 0 && net.saturating_add(cost) > held.min(request.quantity) {
+                draft.note_debt();
+            }
+            // Healing takes the maximum of counts, and would swallow a report into a closed store.
+            is_open
         }
         Work::Transfer { to, total } => {
             if is_open {
@@ -488,11 +562,13 @@ fn spend(
             true
         }
         Work::Peek | Work::Lift => true,
-        Work::Settle { .. } | Work::Confirm { .. } | Work::Restore { .. } => false,
+        Work::Settle { .. } | Work::Extend { .. } | Work::Confirm { .. } | Work::Restore { .. } => {
+            false
+        }
     };
     draft.lifted.account.clone_from(&draft.charged.account);
-    if let (true, Work::Charge { cost, .. }) = (passes, operation.work) {
-        draft.charged.current.used = draft.charged.current.used.saturating_add(cost);
+    if let (true, Work::Charge { cost, .. } | Work::Report { cost }) = (passes, operation.work) {
+        draft.charged.current.charge(cost);
     }
     passes
 }
@@ -514,9 +590,9 @@ fn draft_for<'a, R: Records>(
     operation: &Operation,
     now: StoreTime,
 ) -> Option<&'a mut Draft> {
-    let ends_hold = operation.work.ends_hold();
+    let changes_hold = operation.work.changes_hold();
     let rule = operation.basis.rule();
-    if !ends_hold && !operation.is_valid_at(now) {
+    if !changes_hold && !operation.is_valid_at(now) {
         return None;
     }
     let at = match drafts.iter().position(|draft| draft.key == operation.key) {
@@ -537,19 +613,21 @@ fn draft_for<'a, R: Records>(
         && operation.label == draft.lifted.label.next()
         && draft.lifted.mark().is_some()
         && operation.work != Work::Lift
-        && !ends_hold
+        && !changes_hold
         && request.access(records.epoch(), records.roster()) == Access::Open
     {
         // Only what is still used at the end of the old term is carried over.
         draft.renew(request, request.window_start - renewal.term, request.window_start);
     }
-    let fits = ends_hold
+    let fits = changes_hold
         || draft.lifted.enter_window(operation.label)
             && draft.charged.enter_window(operation.label);
     // The record no longer has what counts against the window before the newest, and holds are made in the newest.
     let newest_only = match operation.work {
         Work::Charge { hold: Some(_), .. } | Work::Restore { .. } => true,
-        Work::Charge { .. } | Work::Peek => matches!(rule, Some(Rule::SlidingWindow(_))),
+        Work::Charge { .. } | Work::Report { .. } | Work::Peek => {
+            matches!(rule, Some(Rule::SlidingWindow(_)))
+        }
         _ => false,
     };
     if !fits || newest_only && operation.label != draft.charged.label {

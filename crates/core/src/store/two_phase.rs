@@ -431,7 +431,7 @@ impl TwoPhaseCommit {
     /// The replies with their windows, as they are stored.
     fn labelled(&self, replies: &[OperationReply]) -> Vec<(WindowId, OperationReply)> {
         let each = self.operations.iter().zip(replies);
-        each.map(|(o, reply)| (o.label, OperationReply { rights: None, ..reply.clone() })).collect()
+        each.map(|(o, reply)| (o.label, reply.to_stored())).collect()
     }
 
     /// A command for one place. Its idempotency key is stored beside the part's first operation.

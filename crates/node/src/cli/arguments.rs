@@ -85,6 +85,9 @@ pub(crate) struct Dev {
     /// Nodes in each region; more than one needs `--store redis`.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes_per_region: u16,
+    /// A file with the token of gateways, for reports and for limits that come with a request.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
     /// How far the regions are from each other.
     #[arg(long, value_enum, default_value_t = Wan::None)]
     pub(crate) wan: Wan,
@@ -124,7 +127,7 @@ pub(crate) struct Check {
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     pub(crate) url: String,
     /// The cost of the request.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_node::service::bounds::COST_MAX))]
     pub(crate) cost: u64,
     #[command(flatten)]
     pub(crate) tls: TlsFiles,

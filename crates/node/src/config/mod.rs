@@ -21,7 +21,7 @@ use tidegate_core::{
 use crate::store::RedisUrl;
 pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::CLOCK_ERROR;
-pub use secret::AdminToken;
+pub use secret::BearerToken;
 use variables::Variables;
 
 mod problem;
@@ -77,7 +77,9 @@ pub struct ListenConfig {
     /// The certificate of both addresses; `None`: without TLS. A Unix socket never has TLS.
     pub tls: Option<ListenTls>,
     /// What requests that change something on `admin` must have. `None`: only this machine may send them.
-    pub admin_token: Option<AdminToken>,
+    pub admin_token: Option<BearerToken>,
+    /// The token of gateways, for reports and for limits that come with a request.
+    pub token: Option<BearerToken>,
 }
 
 /// Where clients send checks.

@@ -175,18 +175,15 @@ impl Resolver<'_> {
         if let Some(text) = &raw.grpc {
             self.refuse::<()>("listen.grpc", text, "gRPC is not built yet: leave it out");
         }
-        if let Some(text) = &raw.token_file {
-            let message = "limits that come with a request are not built yet: leave it out, or write \
-                           listen.admin_token_file for operators";
-            self.refuse::<()>("listen.token_file", text, message);
-        }
         let connections_max = self.connections_max(raw);
         let deadline = raw.deadline.as_ref();
         let deadline =
             self.span("listen.deadline", deadline, listen::DEADLINE, listen::DEADLINE_RANGE);
         let drain = raw.drain.as_ref();
         let drain = self.span("listen.drain", drain, listen::DRAIN, listen::DRAIN_RANGE);
-        let (tls, admin_token) = (self.listen_tls(raw), self.admin_token(raw));
+        let tls = self.listen_tls(raw);
+        let token = self.token("listen.token_file", raw.token_file.as_ref());
+        let admin_token = self.token("listen.admin_token_file", raw.admin_token_file.as_ref());
         let (http, admin) = (http?, admin?);
         // The defaults differ, so the file has one of the two if they collide.
         if let (true, Some(text)) =
@@ -205,6 +202,7 @@ impl Resolver<'_> {
             health: raw.health.unwrap_or(false),
             drain: drain?,
             tls: tls?,
+            token: token?,
             admin_token: admin_token?,
         })
     }

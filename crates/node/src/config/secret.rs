@@ -1,4 +1,4 @@
-//! Reads secrets from their files: the one that hashes callers, the token of operators, and the URL of Redis.
+//! Reads secrets from their files: the one that hashes callers, bearer tokens, and the URL of Redis.
 
 use std::{
     fmt::{self, Write},
@@ -19,11 +19,11 @@ const BYTES_MIN: usize = 16;
 /// The most hexadecimal digits of a secret.
 const DIGITS_MAX: usize = 128;
 
-/// The token that operators authenticate with. It is never shown.
+/// A token that operators or gateways authenticate with. It is never shown.
 #[derive(Clone, PartialEq, Eq)]
-pub struct AdminToken(String);
+pub struct BearerToken(String);
 
-impl AdminToken {
+impl BearerToken {
     /// Reads the token from a file; the error says what is wrong with it.
     pub(super) fn read(file: &Path) -> Result<Self, String> {
         read_file(file, Self::from_bytes)
@@ -38,6 +38,12 @@ impl AdminToken {
         Ok(Self(String::from_utf8_lossy(bytes).into_owned()))
     }
 
+    /// The token in the value of an `Authorization` header, if it has one.
+    pub fn in_header(value: &[u8]) -> Option<&[u8]> {
+        let (scheme, token) = value.split_at_checked("Bearer ".len())?;
+        scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
+    }
+
     /// Whether a client has sent this token. The time that this takes does not depend on where the two differ.
     pub fn is(&self, given: &[u8]) -> bool {
         let differences =
@@ -46,9 +52,9 @@ impl AdminToken {
     }
 }
 
-impl fmt::Debug for AdminToken {
+impl fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AdminToken")
+        f.write_str("BearerToken")
     }
 }
 
@@ -147,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_token_is_compared_whole_and_never_shown() {
-        let token = AdminToken::from_bytes(b"correct-horse-battery\n").expect("long enough");
+        let token = BearerToken::from_bytes(b"correct-horse-battery\n").expect("long enough");
         assert!(token.is(b"correct-horse-battery"));
         for wrong in
             [&b""[..], b"correct-horse", b"correct-horse-battery2", b"Correct-horse-battery"]
@@ -158,7 +164,7 @@ mod tests {
         for bad in
             [&b"short"[..], b"correct horse battery", "zw\u{f6}lf Boxk\u{e4}mpfer".as_bytes()]
         {
-            assert!(AdminToken::from_bytes(bad).is_err(), "{bad:?}");
+            assert!(BearerToken::from_bytes(bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -81,6 +81,7 @@ fn the_example_says_what_it_shows() {
             drain: Duration::from_secs(5),
             tls: None,
             admin_token: None,
+            token: None,
         },
         store: StoreBackend::Redis(Box::new(RedisConfig {
             url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
@@ -179,6 +180,7 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
             drain: Duration::from_secs(5),
             tls: None,
             admin_token: None,
+            token: None,
         },
         store: StoreBackend::Memory(MemoryStoreConfig { records_max: 4_000_000, snapshot: None }),
         remember: Duration::from_secs(3_600),
@@ -417,8 +419,8 @@ fn operators_may_have_a_token() {
     let token = parse(&with("secret")).expect("right").listen.admin_token.expect("a token");
     assert!(token.is(b"0123456789abcdef0123456789abcdef"));
     assert!(problem(&with("empty")).contains("is empty: write one with: openssl rand -hex 32"));
-    let problem = problem("[listen]\ntoken_file = \"secret\"");
-    assert!(problem.contains("not built yet"), "{problem}");
+    let gateways = parse("[listen]\ntoken_file = \"secret\"").expect("right").listen;
+    assert_eq!((gateways.token, gateways.admin_token), (Some(token), None));
 }
 
 #[test]

@@ -32,6 +32,7 @@ pub(super) fn write(
     root: &Path,
     regions: &[RegionLayout],
     policies: &Path,
+    token: Option<&Path>,
     wan: Wan,
 ) -> Result<Vec<NodeFiles>, CliError> {
     let ca = root.join("ca");
@@ -45,7 +46,7 @@ pub(super) fn write(
             let home = root.join(node.id.node.as_str());
             made(&home)?;
             commands::certs_node(&ca, &node.id, &home, None)?;
-            let shared = Shared { policies, ca: &ca, secret: &secret, regions };
+            let shared = Shared { policies, token, ca: &ca, secret: &secret, regions };
             let own = NodeFiles {
                 config: home.join("node.toml"),
                 wan: home.join("wan.toml"),
@@ -74,6 +75,7 @@ fn fresh_secret() -> String {
 /// The settings that all nodes share.
 struct Shared<'a> {
     policies: &'a Path,
+    token: Option<&'a Path>,
     ca: &'a Path,
     secret: &'a Path,
     regions: &'a [RegionLayout],
@@ -91,6 +93,9 @@ fn node_toml(node: &NodeLayout, store: &DevStore, home: &Path, shared: &Shared<'
     put(&format!("http = \"{}\"", node.http));
     put(&format!("admin = \"{}\"", node.admin));
     put(&format!("deadline = \"{CHECK_DEADLINE}\""));
+    if let Some(token) = shared.token {
+        put(&format!("token_file = {}", quoted(token)));
+    }
     // No load balancer watches these nodes.
     put("drain = \"0s\"");
     put("\n[store]");
@@ -167,6 +172,7 @@ mod tests {
         let secret = home.path().join("secret");
         fs::write(&secret, fresh_secret()).expect("writes");
         let shared = Shared {
+            token: None,
             policies: Path::new("/etc/a \"b\" ${c}.toml"),
             ca: Path::new("/ca"),
             secret: &secret,

@@ -82,7 +82,10 @@ impl LocalCluster {
         let root = tempfile::Builder::new().prefix("tidegate-dev-").tempdir().map_err(|error| {
             CliError::broken(format_args!("cannot make a temporary directory: {error}"))
         })?;
-        let files = files::write(root.path(), &regions, &policies, asked.wan)?;
+        let token = asked.token_file.as_ref().map(std::fs::canonicalize).transpose();
+        let token =
+            token.map_err(|error| CliError::usage(format_args!("--token-file: {error}")))?;
+        let files = files::write(root.path(), &regions, &policies, token.as_deref(), asked.wan)?;
         for node in &files {
             // A URL of --redis-url may be invalid; better reported before the first child starts.
             commands::validate_config(&node.config)?;

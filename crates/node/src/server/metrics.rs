@@ -256,6 +256,16 @@ impl View {
             "Reserved units whose final charge is not replicated to other regions",
             status.reservations.unsettled,
         );
+        out.gauge(
+            "tidegate_reports_queued",
+            "Reports and settlements that wait for the store",
+            status.updates.queued,
+        );
+        out.counter(
+            "tidegate_reports_dropped",
+            "Queued reports and settlements that were never written",
+            status.updates.dropped,
+        );
         let snapshots = self.snapshots.as_ref();
         let [written, failed] = snapshots.map_or([0; 2], |snapshots| snapshots.counted());
         out.counters(

@@ -392,6 +392,7 @@ impl Server {
             ),
             unix_now: Arc::new(clock::unix_time),
             reset: ResetStyle::default(),
+            token: config.listen.token.clone(),
             is_ready: config.listen.health.then(|| is_ready(&view)),
             tracer: tracer.clone(),
         };

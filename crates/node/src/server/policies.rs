@@ -141,13 +141,25 @@ fn served_by(
             limit.name,
         )
     };
-    let refusals: Vec<_> = if !knows_regions {
+    let mut refusals: Vec<_> = if !knows_regions {
         spent.map(refuse).collect()
     } else if in_cluster && has_changed {
         spent.map(refuse_changed).collect()
     } else {
         Vec::new()
     };
+    let lacks_token = policies
+        .policies
+        .iter()
+        .filter(|policy| policy.request_limits && config.listen.token.is_none());
+    refusals.extend(lacks_token.map(|policy| {
+        format!(
+            "{}: policy \"{}\", field \"request_limits\": needs a token, or any client could choose its limit: \
+             write listen.token_file in the node's configuration",
+            path.display(),
+            policy.name,
+        )
+    }));
     if !refusals.is_empty() {
         return Err(PolicyFileError::Unserved { refusals });
     }

@@ -9,6 +9,7 @@ use tidegate_core::{
     time::Micros,
 };
 use tokio::time;
+use tracing::warn;
 
 use crate::{clock::SystemClock, guard::Mutexes, service::Limiter, store::Store};
 
@@ -18,7 +19,7 @@ const LOOK_EVERY: Micros = Micros::from_millis(100);
 const PAUSE_MIN: Micros = Micros::from_millis(2);
 /// Most calls under way at a time.
 const CALLS_MAX: usize = 256;
-/// How long a node that stops tries to leave the roster.
+/// How long a node that stops tries to write its queue, and then to leave the roster.
 const LEAVE_MAX: Duration = Duration::from_millis(500);
 
 /// The parts of a node that background calls need.
@@ -91,6 +92,16 @@ impl StoreCaller<'_> {
 
     /// Removes a node that stops in order from the roster, so that the store does not wait for it.
     pub(super) async fn leave(self) {
+        let queued = || self.engine.status(self.clock.now()).updates.queued;
+        let _ = time::timeout(LEAVE_MAX, self.run(|| queued() == 0 || !self.store.is_reachable()))
+            .await;
+        let queued = queued();
+        if queued > 0 {
+            warn!(
+                queued,
+                "reports and settlements are lost: the node stops before its store has taken them"
+            );
+        }
         self.engine.leave();
         let has_left = || self.engine.has_left() || !self.store.is_reachable();
         let _ = time::timeout(LEAVE_MAX, self.run(has_left)).await;
@@ -104,6 +115,7 @@ const fn name(task: StoreTask) -> &'static str {
         StoreTask::Roster => "roster",
         StoreTask::Places => "hold",
         StoreTask::Settle => "settle",
+        StoreTask::Update => "report",
         StoreTask::Transfer => "grant",
         StoreTask::Reset => "refund",
     }

@@ -32,7 +32,7 @@ use crate::{
         listener::{Connections, ServerTls, TURNED_AWAY_MAX},
     },
     clock::SystemClock,
-    config::AdminToken,
+    config::BearerToken,
     faults::{FaultInjector, FaultsRequest},
     guard::Mutexes,
     jwt::TokenVerifier,
@@ -80,7 +80,7 @@ pub(super) struct View {
     /// The certificate of both listeners, if they have one.
     pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) listener_certificate_reload: ReloadState,
-    pub(super) admin_token: Option<AdminToken>,
+    pub(super) admin_token: Option<BearerToken>,
     /// Verifies the tokens of clients, if `identity.jwt` is set.
     pub(super) tokens: Option<Arc<TokenVerifier>>,
     pub(super) token_key_reload: ReloadState,
@@ -352,7 +352,7 @@ impl Admin for View {
         }
     }
 
-    fn token(&self) -> Option<&AdminToken> {
+    fn token(&self) -> Option<&BearerToken> {
         self.admin_token.as_ref()
     }
 

@@ -2,6 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use tidegate_core::store::COUNT_MAX;
+
 /// The most attributes of one request.
 pub const ATTRIBUTES_MAX: usize = 32;
 /// The longest name of an attribute, in bytes.
@@ -9,8 +11,8 @@ pub const NAME_BYTES_MAX: usize = 64;
 /// The longest value of an attribute, in bytes: as long as the longest head of a request in HTTP. So a gateway can pass
 /// on any path and any token, and each endpoint accepts the same callers.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
-/// The largest cost of one check.
-pub const COST_MAX: u64 = 1_000_000;
+/// The largest cost of one check: 2^53 - 1.
+pub const COST_MAX: u64 = COUNT_MAX;
 /// The most checks of one batch.
 pub const CHECKS_MAX: usize = 1000;
 /// The longest idempotency key, in bytes.
@@ -20,11 +22,11 @@ pub const RESERVE_MILLIS: RangeInclusive<u64> = 1..=86_400_000;
 
 /// Whether a check may have this `cost`.
 pub fn is_cost(cost: u64) -> bool {
-    (1..=COST_MAX).contains(&cost)
+    cost <= COST_MAX
 }
 
 /// The error message for an invalid cost.
-pub const COST_EXPECTED: &str = "expected a whole number from 1 to 1000000";
+pub const COST_EXPECTED: &str = "expected a whole number from 0 to 9007199254740991";
 
 /// What is wrong with an attribute's name, if anything.
 pub fn name_mistake(name: &str) -> Option<&'static str> {

@@ -1,9 +1,9 @@
 //! Why a call of the limiter fails. A protocol translates these errors, and may add what its clients can do.
 
-use tidegate_core::check::PlanError;
+use tidegate_core::{check::PlanError, engine::UpdateError};
 
 /// Why a check fails. Nothing was charged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
     /// The policies do not fit the request.
     #[error(transparent)]
@@ -27,7 +27,7 @@ pub struct BatchError {
 }
 
 /// A check of a batch that failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedCheck {
     /// Its place in the batch, from 0 on.
     pub index: usize,
@@ -35,18 +35,18 @@ pub struct FailedCheck {
     pub error: CheckError,
 }
 
-/// Why a settlement or a refund fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+/// Why a report, a settlement or a refund fails.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettleError {
-    /// The real cost is more than was reserved.
-    #[error("more than the reserved amount, {reserved}")]
-    ExceedsReservation {
-        /// The reserved cost.
-        reserved: u64,
-    },
+    /// The policies do not fit the report.
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    /// The node has no room to queue or to count it; a later retry may help.
+    #[error("this node has no room for it")]
+    Full,
     /// The reservation or the window is unknown.
     #[error(
-        "there is no such reservation or window: it has expired, never existed, or was lost by this region's store"
+        "there is no such reservation or window in this region: it has expired, or never existed"
     )]
     NotFound,
     /// The idempotency key belongs to another request.
@@ -61,8 +61,18 @@ pub enum SettleError {
     StoreUnavailable,
 }
 
+impl From<UpdateError> for SettleError {
+    fn from(error: UpdateError) -> Self {
+        match error {
+            UpdateError::Expired => Self::NotFound,
+            UpdateError::IdempotencyMismatch => Self::IdempotencyMismatch,
+            UpdateError::Full => Self::Full,
+        }
+    }
+}
+
 /// Why usage cannot be reported.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UsageError {
     /// The policies do not fit the request.
     #[error(transparent)]

@@ -1,6 +1,6 @@
 //! The front door: a rate limiter without a protocol in it.
 //!
-//! [`RateLimiter`] checks requests, settles reservations, refunds charges and reports usage; [`Limiter`] implements it.
+//! [`RateLimiter`] checks requests, records use, settles, refunds and reads usage; [`Limiter`] implements it.
 //! HTTP, gRPC and clients in the same process call it alike. A protocol does three things: it reads a request within
 //! [`bounds`], calls the limiter, and translates the answer or the error.
 //!
@@ -24,8 +24,9 @@ use std::{future::Future, time::Duration};
 
 use tidegate_core::{
     check::{Decision, Reservation},
+    engine::UpdateAnswer,
     ids::Caller,
-    policy::Attributes,
+    policy::{Attributes, RequestLimit},
     time::WindowId,
 };
 
@@ -54,6 +55,8 @@ pub struct CheckRequest<'a> {
     pub reserve: Option<Duration>,
     /// Whether the reservation stays charged if it expires. Otherwise it is refunded.
     pub charge_on_expiry: bool,
+    /// Limits of this request. The protocol must have authenticated a gateway.
+    pub limits: &'a [RequestLimit],
     /// The caller's span, to which that of the check belongs. `None` if it is not traced.
     pub trace: Option<&'a TraceSpan>,
 }
@@ -67,9 +70,34 @@ impl<'a> CheckRequest<'a> {
             idempotency_key: None,
             reserve: None,
             charge_on_expiry: false,
+            limits: &[],
             trace: None,
         }
     }
+}
+
+/// Records use that has happened. The protocol must have authenticated a gateway.
+#[derive(Debug, Clone, Copy)]
+pub struct ReportRequest<'a> {
+    /// What the policies match, and what they count callers by.
+    pub attributes: &'a Attributes<'a>,
+    /// How much was used, within [`bounds::COST_MAX`].
+    pub cost: u64,
+    /// Limits of this request.
+    pub limits: &'a [RequestLimit],
+    /// Reports with the same key are counted once.
+    pub idempotency_key: Option<&'a str>,
+}
+
+/// Says how much a reservation has used.
+#[derive(Debug, Clone, Copy)]
+pub struct SettleRequest<'a> {
+    /// The text from [`RateLimiter::reservation_token`].
+    pub token: &'a str,
+    /// All use so far, within [`bounds::COST_MAX`]: more or less than was reserved.
+    pub actual: u64,
+    /// Whether the reservation ends. Otherwise its time begins anew.
+    pub is_final: bool,
 }
 
 /// Gives back what an admitted check has charged.
@@ -107,13 +135,17 @@ pub trait RateLimiter: Send + Sync + 'static {
     /// The text by which clients settle a reservation.
     fn reservation_token(&self, reservation: &Reservation) -> String;
 
-    /// Settles a reservation by its token: keeps `actual` of the charge, refunds the rest, and returns how much stays
-    /// charged. A repeated call returns the first result.
+    /// Charges use that has happened, also beyond the limits.
+    fn report(
+        &self,
+        request: ReportRequest<'_>,
+    ) -> impl Future<Output = Result<UpdateAnswer, SettleError>> + Send;
+
+    /// Settles a reservation. A call after the final one returns the result of that.
     fn settle(
         &self,
-        token: &str,
-        actual: u64,
-    ) -> impl Future<Output = Result<u64, SettleError>> + Send;
+        request: SettleRequest<'_>,
+    ) -> impl Future<Output = Result<UpdateAnswer, SettleError>> + Send;
 
     /// Refunds a check, and returns how much of the requested `cost` stays charged: 0 if all of it was given back.
     fn refund(

@@ -162,6 +162,8 @@ pub struct WindowBook {
     pub without_store: u64,
     /// Refunds that the store may have made, and that no life has counted.
     pub uncounted: u64,
+    /// Units that late settlements charged without an admission.
+    pub charged_late: u64,
     /// When something was first and last charged or admitted in it.
     pub used: Option<(SimTime, SimTime)>,
     /// By region.
@@ -200,6 +202,7 @@ impl WindowBook {
             counts: Vec::new(),
             without_store: 0,
             uncounted: 0,
+            charged_late: 0,
             used: None,
             last_step: vec![None; regions],
             agreed: vec![0; regions],
@@ -531,6 +534,18 @@ impl Book {
                         window.use_at(at);
                         window.learn(mark, life, life, counts);
                     }
+                }
+            }
+            Observation::ChargedLate { life, charge } => {
+                self.mark += 1;
+                let mark = self.mark;
+                if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
+                    let counts = at_least(&mut window.counts, life);
+                    counts.used += charge.cost;
+                    let counts = *counts;
+                    window.charged_late += charge.cost;
+                    window.use_at(at);
+                    window.learn(mark, life, life, counts);
                 }
             }
             Observation::StoreSaved { region, loss } => {

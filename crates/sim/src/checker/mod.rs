@@ -16,6 +16,7 @@ use tidegate_core::{
 pub use availability::Availability;
 pub use book::{Book, LastStep, LifeFacts, RunFacts, StepAudit, WindowBook};
 pub use breaker::BreakerChecker;
+pub use budget::BudgetChecker;
 pub use clocks::ObservedClocks;
 pub use conservation::Conservation;
 pub use convergence::{Convergence, Losses};
@@ -33,6 +34,7 @@ use crate::{queue::SimTime, store::ServerChoice};
 mod availability;
 mod book;
 mod breaker;
+mod budget;
 mod clocks;
 mod conservation;
 mod convergence;
@@ -216,6 +218,36 @@ pub enum Observation<'a> {
         /// What.
         charges: &'a [Charge],
     },
+    /// A node has counted use of a reservation that expired while its settlement waited for the store.
+    ChargedLate {
+        /// The life.
+        life: usize,
+        /// What.
+        charge: Charge,
+    },
+    /// A region admitted a request whose cost is not known yet.
+    StreamAdmitted {
+        /// The region.
+        region: usize,
+        /// One of its keys.
+        key: usize,
+        /// In which window.
+        window_id: WindowId,
+    },
+    /// A node answered a gateway that further use of a stream is written.
+    UseConfirmed {
+        /// The region.
+        region: usize,
+        /// That use.
+        charge: Charge,
+    },
+    /// All streams of a key have ended, and no store or node has lost anything.
+    StreamsEnded {
+        /// What they have used.
+        used: Charge,
+        /// What all stores have counted.
+        stored: u64,
+    },
     /// A node's cluster time.
     Clock {
         /// The life.
@@ -347,6 +379,7 @@ pub struct Checkers {
     convergence: Convergence,
     invariants: Invariants,
     breaker: BreakerChecker,
+    budget: BudgetChecker,
     reunion: HealTime,
 }
 
@@ -367,6 +400,7 @@ impl Checkers {
             convergence,
             invariants: Invariants::default(),
             breaker: BreakerChecker::default(),
+            budget: BudgetChecker::default(),
             reunion: HealTime::default(),
         }
     }
@@ -408,7 +442,7 @@ impl Checkers {
     }
 
     /// The book, and every checker.
-    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 11]) {
+    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 12]) {
         let Self {
             book,
             merge_laws,
@@ -422,9 +456,10 @@ impl Checkers {
             convergence,
             invariants,
             breaker,
+            budget,
             reunion: _,
         } = self;
-        let checkers: [&mut dyn Checker; 11] = [
+        let checkers: [&mut dyn Checker; 12] = [
             merge_laws,
             conservation,
             gate,
@@ -436,6 +471,7 @@ impl Checkers {
             convergence,
             invariants,
             breaker,
+            budget,
         ];
         (book, checkers)
     }
@@ -453,6 +489,9 @@ impl Checkers {
         let book = &self.book;
         match seen {
             Observation::Clock { .. } => return,
+            Observation::StreamAdmitted { .. } | Observation::UseConfirmed { .. } => {
+                return self.budget.observe(book, at, seen);
+            }
             Observation::Refunded { .. } => {
                 self.rights_bound.observe(book, at, seen);
                 return self.meter_bound.observe(book, at, seen);
@@ -496,6 +535,7 @@ impl Checkers {
         self.liveness.observe(book, at, seen);
         self.convergence.observe(book, at, seen);
         self.invariants.observe(book, at, seen);
+        self.budget.observe(book, at, seen);
         self.breaker.observe(book, at, seen);
         self.reunion.observe(book, at, seen);
     }

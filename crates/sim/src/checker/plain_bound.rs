@@ -56,7 +56,7 @@ impl Checker for PlainBound {
 
     fn close(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
         let facts = &book.keys[window.key];
-        let admitted = window.net().saturating_sub(window.uncounted);
+        let admitted = window.net().saturating_sub(window.uncounted + window.charged_late);
         let bound = bound(book, window);
         if facts.enforced && facts.is_fixed() && !facts.has_rights() && admitted > bound {
             let of = facts.show(window.window_id);

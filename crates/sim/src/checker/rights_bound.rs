@@ -133,7 +133,7 @@ impl RightsBound {
 }
 
 /// The most that a window may admit; `None` unless its limit is enforced, and has fixed windows under rights.
-fn bound(book: &Book, facts: &CountedKey, window_id: WindowId) -> Option<u64> {
+pub(super) fn bound(book: &Book, facts: &CountedKey, window_id: WindowId) -> Option<u64> {
     // An existing account keeps its base until its window ends.
     let quantity = facts.max_quantity(window_id);
     // The shares of two quantities are rounded separately.

@@ -36,6 +36,15 @@ pub(super) struct LoadTable {
     #[serde(default)]
     pub(super) retries: f64,
     pub(super) leases: Option<LeasesTable>,
+    pub(super) streams: Option<StreamsTable>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StreamsTable {
+    pub(super) lasts: DurationText,
+    pub(super) reserve: Option<u64>,
+    pub(super) update_every: Option<DurationText>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -73,10 +73,17 @@ fn changed_limits(policies: &str, limits: &Table, place: &str) -> Result<String,
 }
 
 /// The policies with some keys of every global limit replaced; `None` if there is none. A new mode removes the
-/// overdraft of the old one.
+/// overdraft of the old one. `reserve` is set for every policy.
 fn change_limits(policies: &str, given: &Table) -> Option<String> {
     let mut table: Table = policies.parse().ok()?;
-    let mut changed = false;
+    let mut given = given.clone();
+    let reserve = given.remove("reserve");
+    for policy in
+        table.get_mut("policy")?.as_array_mut()?.iter_mut().filter_map(Value::as_table_mut)
+    {
+        policy.extend(reserve.clone().map(|reserve| ("reserve".to_owned(), reserve)));
+    }
+    let mut changed = given.is_empty();
     let lists = table.get_mut("policy").and_then(Value::as_array_mut).into_iter().flatten();
     let limits = lists
         .filter_map(|policy| policy.get_mut("limit").and_then(Value::as_array_mut))
@@ -95,7 +102,7 @@ fn change_limits(policies: &str, given: &Table) -> Option<String> {
         {
             limit.remove("burst");
         }
-        for (key, value) in given {
+        for (key, value) in &given {
             limit.insert(key.clone(), value.clone());
         }
     }

@@ -31,6 +31,7 @@ use crate::{
 use frames::FollowedKeys;
 use leases::{ClientCall, SimClients};
 use reservations::{ClientSettlement, OpenHold, ReservationPlan};
+use streams::SimStreams;
 
 mod calls;
 mod frames;
@@ -41,6 +42,7 @@ mod refunds;
 mod requests;
 mod reservations;
 mod store_tasks;
+mod streams;
 
 mod sampling;
 
@@ -66,6 +68,7 @@ enum SimEvent {
     Refund { refund: usize },
     Settle { settlement: usize },
     HoldExpires { id: HoldId },
+    Stream { stream: usize },
     LeaseEnds { client: usize },
     Wake { node: usize, life: usize },
     Frame { frame: usize },
@@ -233,6 +236,7 @@ pub struct Simulation<'a> {
     /// Reservations in stores.
     holds: BTreeMap<HoldId, OpenHold>,
     clients: SimClients,
+    streams: SimStreams,
     sessions: BTreeMap<Session, usize>,
     /// The apparent sender of corrupt frames.
     unknown_session: Session,
@@ -327,6 +331,7 @@ impl<'a> Simulation<'a> {
             settlements: EntryPool::default(),
             holds: BTreeMap::new(),
             clients: SimClients::new(seed),
+            streams: SimStreams::default(),
             sessions: BTreeMap::new(),
             unknown_session: unknown_session(),
             counts: vec![RegionCount::default(); regions],
@@ -395,6 +400,7 @@ impl<'a> Simulation<'a> {
     pub fn run(mut self) -> RunResult {
         let end = self.scenario.schedule.end;
         self.run_until(end);
+        self.audit_streams(end);
         for node in 0..self.nodes.len() {
             if let Some(life) = self.nodes[node].life.take() {
                 self.examine(end, &life);
@@ -434,6 +440,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Refund { refund } => self.refund(now, refund),
             SimEvent::Settle { settlement } => self.settle(now, settlement),
             SimEvent::HoldExpires { id } => self.expire_hold(now, id),
+            SimEvent::Stream { stream } => self.update_stream(now, stream),
             SimEvent::LeaseEnds { client } => self.settle_leases(now, client),
             SimEvent::Wake { node, life } => self.wake(now, node, life),
             SimEvent::Frame { frame } => self.deliver(now, frame),
@@ -529,14 +536,22 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
         subjects.keys.iter().filter(|key| key.region.is_none_or(|r| r == region)).count()
     };
     // It stores idempotency keys too.
-    let has_keys = scenario.loads.iter().any(|load| load.retries > 0.0);
+    let has_streams = scenario.loads.iter().any(|load| load.streams.is_some());
+    let has_keys = has_streams || scenario.loads.iter().any(|load| load.retries > 0.0);
     let room =
         scenario.store.records.saturating_sub(if has_keys { IDEMPOTENCY_KEYS_MAX } else { 0 });
     let roomy = (0..topology.regions.len()).all(|region| held(region) <= room);
     let seconds = schedule.load_end.since(schedule.load_start).0 as f64 / 1e6;
     let requests: f64 = scenario.loads.iter().map(|load| load.per_second() * seconds).sum();
     RunFacts {
-        followed: if requests > LARGE_RUN { FOLLOWED_IN_LARGE_RUN } else { usize::MAX },
+        // Streams have a checker of their own.
+        followed: if has_streams {
+            0
+        } else if requests > LARGE_RUN {
+            FOLLOWED_IN_LARGE_RUN
+        } else {
+            usize::MAX
+        },
         schedule: *schedule,
         disturbed,
         faulty: healed.is_some(),

@@ -26,7 +26,7 @@ const RETRY_MAX: Micros = Micros::from_secs(2);
 /// Mean time in microseconds until a request is sent again with the same idempotency key.
 const REPEATED_AFTER: f64 = 100_000.0;
 /// How long idempotency keys are remembered, as by a server.
-const KEYS_REMEMBERED: Micros = Micros::from_secs(3_600);
+pub(super) const KEYS_REMEMBERED: Micros = Micros::from_secs(3_600);
 
 impl Simulation<'_> {
     pub(super) fn next_arrival(&mut self, source: usize) {
@@ -53,6 +53,9 @@ impl Simulation<'_> {
     fn offer(&mut self, now: SimTime, arrival: Arrival, target: &mut Option<(usize, usize)>) {
         let Arrival { region, subject, cost } = arrival;
         self.trace_event(1, (subject as u64) << 32 | cost, region as u64);
+        if let Some(settings) = self.scenario.loads[self.subjects.load_of(subject)].streams {
+            return self.offer_stream(now, arrival, settings);
+        }
         self.counts[region].offered += 1;
 
         let true_time = self.scenario.schedule.cluster_time(now);
@@ -190,6 +193,7 @@ impl Simulation<'_> {
         let ready = life.is_ready(now, peers);
         let key = (what.idempotency_key > 0).then(|| format!("request-{}", what.idempotency_key));
         let options = CheckOptions {
+            limits: &[],
             idempotency_key: key.as_deref().map(|key| (key, KEYS_REMEMBERED)),
             reserve: what
                 .reserve

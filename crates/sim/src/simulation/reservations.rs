@@ -2,9 +2,9 @@
 
 use tidegate_core::{
     check::Reservation,
-    engine::Settlement,
+    engine::{UpdateAnswer, UpdateError, UpdateStep},
     ids::{HoldId, Key},
-    store::{HoldTerms, OnExpiry},
+    store::{HoldTerms, OnExpiry, StoreCommand, Work},
     time::{Micros, WindowId},
 };
 
@@ -159,20 +159,14 @@ impl Simulation<'_> {
         let charged = reservation.charged.clone();
         let places: Vec<_> = charged.iter().map(|charged| (charged.key, charged.label)).collect();
         let policies = self.policies(now, node);
-        let (command, ticket) = here.engine.settle(policies, mono, reservation, actual);
+        let first = here.engine.settle(policies, mono, reservation, actual, true);
         let before = self.refunds_in_slots(node, &places);
-        let mut result = self.run_command(now, node, &command);
-        let is_unknown = result.as_ref().is_err_and(|failure| !failure.was_not_applied());
-        if is_unknown {
-            // As a node does: the command is idempotent.
-            result = self.run_command(now, node, &command);
-        }
-        let Some(here) = &self.nodes[node].life else { return };
-        let settled = here.engine.handle_settled(mono, ticket, &result);
+        let answer = self.run_update(now, node, first).and_then(Result::ok);
         let after = self.refunds_in_slots(node, &places);
-        self.trace_event(26, node as u64, u64::from(matches!(settled, Settlement::Charged(_))));
-        // Without an answer, the store may have refunded the unused part.
-        let may_be_refunded = matches!(settled, Settlement::Charged(_)) || is_unknown;
+        let is_written = answer.as_ref().is_some_and(|answer| !answer.decision.degraded);
+        self.trace_event(26, node as u64, u64::from(is_written));
+        // A queued settlement may refund the unused part at any time.
+        let may_be_refunded = answer.is_some();
         let mut refunds = Vec::new();
         for (at, charged) in charged.iter().enumerate() {
             let key = self.subjects.key_index(&charged.key, self.nodes[node].region);
@@ -184,7 +178,7 @@ impl Simulation<'_> {
             let uncounted = by_store.saturating_sub(counted);
             refunds.push(RefundedKey { key, window_id: charged.label, counted, uncounted });
         }
-        if matches!(settled, Settlement::Charged(_)) {
+        if is_written {
             self.holds.remove(&id);
         } else if let Some(hold) = self.holds.get_mut(&id) {
             // If the store has not settled it, the rest expires.
@@ -195,6 +189,70 @@ impl Simulation<'_> {
         }
         self.record_hold_refunds(now, life, id, &refunds);
         self.schedule_wake(now, node);
+    }
+
+    /// Runs a report or a settlement until it is written or queued.
+    pub(super) fn run_update(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        mut step: UpdateStep,
+    ) -> Option<Result<Box<UpdateAnswer>, UpdateError>> {
+        loop {
+            let (command, ticket) = match step {
+                UpdateStep::Send(command, ticket) => (command, ticket),
+                UpdateStep::Done(answer) => return Some(answer),
+            };
+            let before = self.reported_slots(node, &command);
+            let result = self.run_command(now, node, &command);
+            let life = self.nodes[node].life.as_ref()?;
+            step = life.engine.handle_update(life.mono(now), ticket, &result);
+            self.record_late_charges(now, node, &before);
+        }
+    }
+
+    /// The use that a node has counted in each window that a command may report to. An earlier try may have been in an
+    /// earlier window.
+    pub(super) fn reported_slots(
+        &self,
+        node: usize,
+        command: &StoreCommand,
+    ) -> Vec<(Key, WindowId, u64)> {
+        let reports = command
+            .operations
+            .iter()
+            .filter(|operation| matches!(operation.work, Work::Report { cost: 1.. }));
+        let places = reports.flat_map(|report| {
+            [report.label.previous(), report.label].map(|label| (report.key, label))
+        });
+        places.map(|(key, label)| (key, label, self.used_in_slots(node, key, label))).collect()
+    }
+
+    fn used_in_slots(&self, node: usize, key: Key, window_id: WindowId) -> u64 {
+        let regions =
+            self.nodes[node].life.iter().flat_map(|life| life.engine.regions_of(key, window_id));
+        regions.map(|(_, tally)| tally.counts.used).sum()
+    }
+
+    /// Shows the checkers what a node has counted since [`reported_slots`](Self::reported_slots).
+    pub(super) fn record_late_charges(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        before: &[(Key, WindowId, u64)],
+    ) {
+        let Some(life) = self.nodes[node].life.as_ref().map(|life| life.number) else { return };
+        for &(key, window_id, used) in before {
+            let cost = self.used_in_slots(node, key, window_id) - used;
+            if let Some(key) =
+                self.subjects.key_index(&key, self.nodes[node].region).filter(|_| cost > 0)
+            {
+                self.panel.observe(
+                    now,
+                    &Observation::ChargedLate { life, charge: Charge { key, window_id, cost } },
+                );
+            }
+        }
     }
 
     /// Records refunds that a node has counted after it found out how reservations had ended. `before` are the refunds

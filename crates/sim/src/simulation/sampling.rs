@@ -19,7 +19,8 @@ impl Simulation<'_> {
     /// Samples nodes' counts: a few keys now and then under load, all that are compared often in quiet.
     pub(super) fn sample(&mut self, now: SimTime) {
         let schedule = self.scenario.schedule;
-        let watched = self.subjects.keys.len().min(WATCHED_MAX);
+        let watched =
+            self.subjects.keys.len().min(WATCHED_MAX).min(self.panel.book().facts.followed);
         self.look_at_clocks(now);
         if self.quiet {
             for key in 0..watched {

@@ -52,16 +52,18 @@ impl Simulation<'_> {
                 StoreTask::Places => 24,
                 StoreTask::Settle => 25,
                 StoreTask::Reset => 26,
+                StoreTask::Update => 28,
             };
             // The node learns how reservations have ended, and counts their refunds.
-            let settled: Vec<_> = match (call.task(), &call.request) {
-                (StoreTask::Settle, StoreRequest::Command(command)) => command
-                    .operations
-                    .iter()
-                    .map(|operation| (operation.key, operation.label))
-                    .collect(),
-                _ => Vec::new(),
-            };
+            let (mut settled, mut reported) = (Vec::new(), Vec::new());
+            if let (StoreTask::Settle | StoreTask::Update, StoreRequest::Command(command)) =
+                (call.task(), &call.request)
+            {
+                let holds =
+                    command.operations.iter().filter(|operation| operation.work.hold().is_some());
+                settled.extend(holds.map(|operation| (operation.key, operation.label)));
+                reported = self.reported_slots(node, command);
+            }
             let refunds_before = self.refunds_in_slots(node, &settled);
             let answer = match &call.request {
                 StoreRequest::Command(command) => {
@@ -76,6 +78,7 @@ impl Simulation<'_> {
             let Some(life) = &self.nodes[node].life else { return };
             let policies = self.policies(now, node);
             life.engine.handle_store(policies, life.mono(now), call.ticket, answer);
+            self.record_late_charges(now, node, &reported);
             self.record_counted_refunds(now, node, &settled, &refunds_before);
         }
     }

@@ -54,6 +54,7 @@ struct SwarmTable {
     converge_within: DurationText,
     modes: Vec<Mode>,
     meters: bool,
+    streams: bool,
     faults: Option<Vec<FaultKind>>,
 }
 
@@ -101,6 +102,7 @@ impl Default for SwarmTable {
             converge_within: DurationText(Micros::from_millis(2_500)),
             modes: Mode::ALL.to_vec(),
             meters: false,
+            streams: false,
             faults: None,
         }
     }
@@ -133,6 +135,8 @@ pub struct Swarm {
     pub modes: Vec<Mode>,
     /// Whether limits are buckets and sliding windows, instead of fixed windows.
     pub meters: bool,
+    /// Whether the costs of requests are known only afterwards.
+    pub streams: bool,
     /// The kinds of faults that may be drawn.
     pub kinds: Vec<FaultKind>,
 }
@@ -194,6 +198,7 @@ impl Swarm {
             converge_within: settings.converge_within.0,
             modes: settings.modes,
             meters: settings.meters,
+            streams: settings.streams,
             kinds: settings.faults.unwrap_or_else(|| FaultKind::ALL.to_vec()),
         })
     }

@@ -108,7 +108,7 @@ impl RandomWorld {
                     Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
                 };
                 let size = if swarm.meters {
-                    draw_meter(&mut meters, *quantity, seconds, mode.is_some())
+                    draw_meter(&mut meters, *quantity, seconds, mode.is_some() || swarm.streams)
                 } else {
                     format!(
                         "quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\""
@@ -143,13 +143,28 @@ impl RandomWorld {
         // A third of the worlds have reservations, and another third have repeated requests.
         let mut using = RandomStream::new(seed, "swarm-reservations", 0);
         let (reserve, retries) = match using.below(3) {
+            _ if swarm.streams => (0, 0),
             0 => (5 + using.below(60), 0),
             1 => (0, 5 + using.below(60)),
             _ => (0, 0),
         };
+        let mut streams = String::new();
+        if swarm.streams {
+            let reserved = [
+                String::new(),
+                format!(", reserve = {}", cost / 2),
+                format!(", reserve = {}", 3 * cost),
+            ];
+            let reserved = &reserved[using.below(3) as usize];
+            streams =
+                format!("streams = {{ lasts = \"1s\", update_every = \"400ms\"{reserved} }}\n");
+            if using.below(2) == 0 {
+                policies = policies.replace("[[policy]]\n", "[[policy]]\nreserve = \"expected\"\n");
+            }
+        }
         let mut loads = String::new();
         let mut load = |callers: u64, per_second: u64, split: &str| {
-            write!(loads, "[[load]]\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{split}\n")
+            write!(loads, "[[load]]\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{streams}{split}\n")
                 .expect("text takes all");
         };
         let split = match pick(4) {

@@ -27,6 +27,26 @@ pub struct ScenarioLoad {
     pub retries: f64,
     /// The clients that receive its requests, if they take leases.
     pub leases: Option<LeasingClients>,
+    /// Set if the costs of its requests are known only afterwards.
+    pub streams: Option<StreamSettings>,
+}
+
+/// How gateways handle requests that use their cost evenly over some time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StreamSettings {
+    /// How long a request lasts.
+    pub lasts: Micros,
+    /// Units that a gateway reserves; `None`: it checks with a cost of 0, and reports.
+    pub reserve: Option<u64>,
+    /// How often it settles or reports, up to `lasts`.
+    pub update_every: Micros,
+}
+
+impl StreamSettings {
+    /// How long a reservation lasts without a settlement.
+    pub const fn time_to_live(self) -> Micros {
+        self.update_every.times(3)
+    }
 }
 
 /// Services that decide requests by leases, as the Rust client does with its default settings.

@@ -8,7 +8,9 @@ use tidegate_core::time::Micros;
 
 pub use bursts::Bursts;
 pub use cost::{COST_MAX, Cost};
-pub use load::{LeasingClients, LoadCallers, RandomTraffic, RequestSource, ScenarioLoad};
+pub use load::{
+    LeasingClients, LoadCallers, RandomTraffic, RequestSource, ScenarioLoad, StreamSettings,
+};
 pub use recording::{BYTES_MAX, RecordedRequest, Recording, RecordingError};
 pub use shape::TrafficShape;
 

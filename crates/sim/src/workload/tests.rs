@@ -19,6 +19,7 @@ fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {
         reserve: 0.0,
         retries: 0.0,
         leases: None,
+        streams: None,
     }
 }
 

@@ -1,10 +1,12 @@
 //! The engine's background calls to its store, one way for all of its tasks: healing, the roster of sessions that may
-//! spend rights, reservations, resets, and transfers of rights.
+//! spend rights, queued updates, reservations, resets, and transfers of rights.
 //!
 //! [`Engine::poll_store`] returns the next call that is due. The caller sends it to the store, and passes the result to
 //! [`Engine::handle_store`]. Each task is a module that plans its own calls and handles their results.
 
-use super::{Engine, StoreResult};
+use alloc::boxed::Box;
+
+use super::{Engine, StoreResult, UpdateTicket};
 use crate::{
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
@@ -16,13 +18,13 @@ use crate::{
 
 pub use heal::HealStatus;
 pub(super) use heal::{BucketEpoch, HealProgress};
-pub(super) use reservations::OpenReservations;
-pub use reservations::{RESERVATIONS_MAX, ReserveStats, SettleTicket, Settlement};
+pub(super) use reservations::{BRIEF, OpenReservations, SETTLING_KEPT};
+pub use reservations::{RESERVATIONS_MAX, ReserveStats};
 pub(super) use reset::Resets;
 pub use reset::{CallerReset, RESET_KEPT};
 pub use roster::RosterStatus;
 pub(super) use roster::Rosters;
-pub(super) use transfer::PendingTransfers;
+pub(super) use transfer::{Debts, PendingTransfers};
 
 mod heal;
 mod places;
@@ -67,8 +69,10 @@ pub enum StoreTask {
     Roster,
     /// Restores held places of concurrency limits in a store that has lost them.
     Places,
-    /// Queries the result of a reservation that has expired.
+    /// Queries the result of a reservation.
     Settle,
+    /// Writes a report or a settlement that has waited for the store.
+    Update,
     /// Gives rights to other regions.
     Transfer,
     /// Refunds what a caller has used, since an operator has reset him.
@@ -89,7 +93,8 @@ enum TaskState {
     Heal(heal::HealTicket),
     Roster(roster::RosterTicket),
     Places(places::PlacesTicket),
-    Settle(reservations::PendingSettlement),
+    Settle(reservations::ReservationQuery),
+    Update(Box<UpdateTicket>),
     Transfer(transfer::TransferTicket),
     Reset(reset::ResetTicket),
 }
@@ -110,6 +115,7 @@ impl StoreCall {
             TaskState::Roster(_) => StoreTask::Roster,
             TaskState::Places(_) => StoreTask::Places,
             TaskState::Settle(_) => StoreTask::Settle,
+            TaskState::Update(_) => StoreTask::Update,
             TaskState::Transfer(_) => StoreTask::Transfer,
             TaskState::Reset(_) => StoreTask::Reset,
         }
@@ -165,6 +171,9 @@ impl<G: GuardFamily> Engine<G> {
             // Nobody would handle the results of other calls.
             return None;
         }
+        if let Some((command, ticket)) = self.poll_updates(now) {
+            return Some(self.command_call(now, command, TaskState::Update(ticket)));
+        }
         if let Some((command, state)) = self.poll_reservations(policies, now) {
             return Some(self.command_call(now, command, state));
         }
@@ -201,8 +210,9 @@ impl<G: GuardFamily> Engine<G> {
             }
             TaskState::Settle(ticket) => {
                 self.end_reservation_call(now);
-                self.handle_settlement(now, &ticket, &reply(result));
+                self.handle_query(now, &ticket, &reply(result));
             }
+            TaskState::Update(ticket) => self.handle_queued(now, ticket, &reply(result)),
             TaskState::Transfer(ticket) => self.handle_transferred(now, &ticket, &reply(result)),
             TaskState::Reset(ticket) => self.handle_reset(now, &ticket, &reply(result)),
         }
@@ -217,7 +227,9 @@ impl<G: GuardFamily> Engine<G> {
         if self.wants_transfers() {
             return now;
         }
-        let others = [self.next_heal(now), self.next_reservation_call(now), self.next_reset()];
+        let next_update = self.updates.with(|updates| updates.next_call());
+        let others =
+            [self.next_heal(now), next_update, self.next_reservation_call(now), self.next_reset()];
         others.into_iter().flatten().fold(self.next_roster(now), MonoTime::min).max(now)
     }
 

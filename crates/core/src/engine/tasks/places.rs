@@ -13,9 +13,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     policy::{Algorithm, PolicySet},
-    store::{
-        Basis, HoldId, HoldTerms, Idempotency, OnExpiry, Operation, StoreCommand, StoreReply, Work,
-    },
+    store::{Basis, HoldId, HoldTerms, OnExpiry, Operation, StoreCommand, StoreReply, Work},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
@@ -70,13 +68,7 @@ impl<G: GuardFamily> Engine<G> {
                 }
                 if !operations.is_empty() {
                     // A place that another node has released is not held again.
-                    let once = Idempotency {
-                        id: open.reservation.settlement_id(),
-                        fingerprint: 0,
-                        nonce: 0,
-                        ttl: Micros::ZERO,
-                        refusals: false,
-                    };
+                    let once = open.reservation.idempotency(Micros::ZERO);
                     let command =
                         StoreCommand { once: Some(once), ..StoreCommand::new(operations) };
                     return Some((command, PlacesTicket { id, before }));
@@ -120,7 +112,7 @@ fn restore_operation(
     let (_, limit) = policies.limit(charged.key.limit)?;
     let id = open.reservation.id;
     // A place lasts at most as long as its limit allows.
-    let ends = open.reservation.ends.min(open.made + limit.window.usual_length());
+    let ends = open.reservation.ends.min(open.reservation.made() + limit.window.usual_length());
     if limit.algorithm != Algorithm::Concurrency || ends <= shows {
         return None;
     }

@@ -2,8 +2,8 @@
 //!
 //! A reservation is charged like a check, and counted by the session that admitted it. The unused part is refunded
 //! twice: in the store, when any node settles the reservation or it expires, and in the slot of the session that
-//! counted it, by that session. So each node tracks its reservations, and queries the store for the result after they
-//! expire, since another node may have settled them.
+//! counted it, by that session. So each node tracks its reservations, and queries the store for their results, since
+//! another node may have settled or renewed them.
 //!
 //! A store in a new epoch has lost its holds. Their charges stay until the window ends, since it is unknown what was
 //! used. Places of concurrency limits are restored: each node sends the store those that it was granted and that were
@@ -14,19 +14,16 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{Engine, SentCall, StoreResult, TaskState};
+use super::{Engine, StoreResult, TaskState};
 use crate::{
-    check::{
-        CheckTicket, LimitCharge, Reservation, ReservationTerms,
-        plan::{PlannedLimit, WindowValidity},
-    },
+    check::{CheckTicket, LimitCharge, Reservation, ReservationTerms, plan::PlannedLimit},
+    engine::expected::ExpectedRequest,
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
-    policy::{Algorithm, Limit, PolicySet},
+    policy::{Algorithm, PolicySet},
     store::{
-        Basis, COUNT_MAX, HoldId, HoldTerms, Idempotency, OnExpiry, Operation, StoreCommand,
-        StoreReply, Work,
+        COUNT_MAX, HoldId, HoldTerms, OnExpiry, Operation, Progress, StoreCommand, StoreReply, Work,
     },
     time::{Micros, MonoTime, StoreTime},
 };
@@ -36,13 +33,15 @@ use crate::{
 pub const RESERVATIONS_MAX: usize = 65_536;
 /// Time from a reservation's expiry to the query for its result, since clocks differ.
 const LOOK_AFTER: Micros = Micros::from_secs(1);
+/// If the region has other nodes, an open reservation is queried after half of its age, and this time at least.
+const QUERY_MIN: Micros = Micros::from_secs(2);
 /// How long the query is retried if the store does not answer.
 const LOOK_FOR: Micros = Micros::from_secs(300);
 /// How long a store remembers a settlement after the reservation's expiry: longer than any node queries it.
-const SETTLING_KEPT: Micros = Micros::from_secs(900);
+pub(in crate::engine) const SETTLING_KEPT: Micros = Micros::from_secs(900);
 /// The settlement of a reservation that lasts no longer than this is remembered only this long, where that is safe.
 /// Clients with leases settle many, and their records would fill the store.
-const BRIEF: Micros = Micros::from_secs(60);
+pub(in crate::engine) const BRIEF: Micros = Micros::from_secs(60);
 /// Time between two tries.
 pub(super) const RETRY_AFTER: Micros = Micros::from_secs(1);
 /// Most calls about reservations under way at a time.
@@ -50,32 +49,12 @@ const CALLS_MAX: usize = 16;
 /// How often expired reservations and lost places are looked for.
 const LOOK_EVERY: Micros = Micros::from_millis(100);
 
-/// The result of settling a reservation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Settlement {
-    /// This many units stay charged. If it was settled before, this is the first result.
-    Charged(u64),
-    /// There is no such reservation any more: it has expired, or the store has lost it.
-    Unknown,
-    /// The store did not answer.
-    NoReply,
-}
-
-/// The ticket of a settling command: give it back to [`Engine::handle_settled`], exactly once.
+/// A query for the result of a reservation that this node has made.
 #[derive(Debug)]
-#[must_use = "the refund of a settling command is counted only if the ticket is returned"]
-pub struct SettleTicket {
-    sent: SentCall,
-    settlement: PendingSettlement,
-}
-
-/// A settlement that the store has not confirmed yet.
-#[derive(Debug)]
-pub(super) struct PendingSettlement {
+pub(super) struct ReservationQuery {
     reservation: Reservation,
-    keep: u64,
-    /// Whether it only queries the result after expiry.
-    looks: bool,
+    /// Whether its time is over, unless it was renewed.
+    is_over: bool,
 }
 
 /// Metrics of reservations.
@@ -113,10 +92,12 @@ pub(super) struct OpenReservation {
     pub(super) reservation: Reservation,
     /// The store's epoch for each charge when it was made. For a place, the epoch that it was last restored in.
     pub(super) epochs: Vec<Option<StoreEpoch>>,
-    /// When it was made, by the store's clock.
-    pub(super) made: StoreTime,
+    /// When the next query is due.
     due: MonoTime,
-    until: MonoTime,
+    /// When its time is over for certain, as far as renewals are known.
+    over: MonoTime,
+    /// Set if only its expected use is held.
+    expected: Option<ExpectedRequest>,
     unsettled: IfUnsettled,
     /// Whether it has only places of concurrency limits, which expire by themselves.
     places_only: bool,
@@ -150,7 +131,7 @@ impl OpenReservations {
     }
 
     fn remove(&mut self, reservation: &Reservation) -> Option<OpenReservation> {
-        let same = self.by_id.get(&reservation.id)?.reservation == *reservation;
+        let same = self.by_id.get(&reservation.id)?.reservation.ends == reservation.ends;
         let open = same.then(|| self.by_id.remove(&reservation.id)).flatten()?;
         self.due.remove(&(open.due, reservation.id));
         self.places -= usize::from(open.places_only);
@@ -193,8 +174,8 @@ impl<G: GuardFamily> Engine<G> {
         let (id, lasts) = match (reserve, lease) {
             (Some(reserve), Some(lease)) => (reserve.id, reserve.lasts.min(lease)),
             (Some(reserve), None) => (reserve.id, reserve.lasts),
-            (None, Some(lasts)) => (self.hold_id(), lasts),
-            (None, None) => return None,
+            (None, Some(lasts)) if plan.cost > 0 => (self.hold_id(), lasts),
+            (None, _) => return None,
         };
         Some(HoldTerms { id, lasts, on_expiry })
     }
@@ -211,12 +192,20 @@ impl<G: GuardFamily> Engine<G> {
         at: StoreTime,
         passes: impl Iterator<Item = bool>,
     ) -> Option<Reservation> {
-        let ReservationTerms { id, lasts, .. } = ticket.reserve?;
+        let ReservationTerms { id, lasts, charge_on_expiry } = ticket.reserve?;
         let charged = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
         let charged = charged.map(|(plan, _)| plan.charge());
         let charged: Vec<_> = charged.collect();
-        let ends = at + lasts;
-        (!charged.is_empty()).then_some(Reservation { id, ends, charged })
+        let limits = ticket
+            .planned
+            .iter()
+            .filter_map(|plan| plan.policy.of_request.as_deref().cloned())
+            .collect();
+        (!charged.is_empty()).then(|| Reservation {
+            charge_on_expiry,
+            limits,
+            ..Reservation::new(id, at, lasts, charged)
+        })
     }
 
     /// The store's current epoch for each charge of a reservation.
@@ -239,22 +228,23 @@ impl<G: GuardFamily> Engine<G> {
         }
         let charges = ticket.reserve.is_some_and(|reserve| reserve.charge_on_expiry);
         let unsettled = if charges { IfUnsettled::Charge } else { IfUnsettled::Refund };
-        let open = |reservation: Reservation, lasts: Micros, places_only| {
+        let open = |reservation: Reservation, places_only: bool| {
             let first = ticket.planned.first().map(|plan| self.bucket_of(plan.key.caller));
-            let due = now + lasts + LOOK_AFTER;
+            let over = now + reservation.lasts + LOOK_AFTER;
+            let due = if places_only { over } else { self.next_query(now, Micros::ZERO, over) };
             // The store may have begun a newer epoch since it answered.
             let in_force = reservation.charged.iter().map(|charged| {
                 let bucket = self.bucket_of(charged.key.caller);
                 if Some(bucket) == first { Some(epoch) } else { self.epoch_of(bucket) }
             });
             let epochs = in_force.collect();
-            let (made, until) = (at, due + LOOK_FOR);
-            OpenReservation { reservation, epochs, made, due, until, places_only, unsettled }
+            let expected = ticket.expected_request();
+            OpenReservation { reservation, epochs, due, over, expected, places_only, unsettled }
         };
-        if let Some((reservation, reserve)) = reservation.zip(ticket.reserve) {
+        if let Some(reservation) = reservation {
             let of_places = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
             let places_only = ticket.planned.iter().all(of_places);
-            let open = open(reservation.clone(), reserve.lasts, places_only);
+            let open = open(reservation.clone(), places_only);
             self.reserved.with(|reserved| reserved.add(open));
             return;
         }
@@ -262,8 +252,8 @@ impl<G: GuardFamily> Engine<G> {
         for (plan, _) in taken.filter(|_| ticket.reserve.is_none()) {
             let Some(HoldTerms { id, lasts, .. }) = plan.hold else { continue };
             let charged = plan.charge();
-            let reservation = Reservation { id, ends: at + lasts, charged: [charged].into() };
-            self.reserved.with(|reserved| reserved.add(open(reservation, lasts, true)));
+            let reservation = Reservation::new(id, at, lasts, [charged].into());
+            self.reserved.with(|reserved| reserved.add(open(reservation, true)));
         }
     }
 
@@ -278,159 +268,106 @@ impl<G: GuardFamily> Engine<G> {
             return;
         }
         let epochs = charged.iter().map(|_| None).collect();
-        let (due, made) = (now, StoreTime(0));
-        let reservation = Reservation { id, ends: StoreTime(0), charged };
-        let until = now + lasts + LOOK_FOR;
         let open = OpenReservation {
-            reservation,
+            reservation: Reservation::new(id, StoreTime(0), Micros::ZERO, charged),
             epochs,
-            made,
-            due,
-            until,
+            due: now,
+            over: now + lasts,
+            expected: None,
             places_only: false,
             unsettled: IfUnsettled::SettleInFull,
         };
         self.reserved.with(|reserved| reserved.add(open));
     }
 
-    /// Settles a reservation: `keep` units stay charged, at most what was reserved. Have the store execute the command,
-    /// then call [`handle_settled`](Self::handle_settled). The command is idempotent and may be sent again.
-    pub fn settle(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-        reservation: Reservation,
-        keep: u64,
-    ) -> (StoreCommand, SettleTicket) {
-        let (command, settlement) = self.settle_command(policies, now, reservation, keep, false);
-        let sent = self.sent_call(now, &command);
-        (command, SettleTicket { sent, settlement })
+    /// When a reservation of some age is queried next. Until then, other regions do not learn of a sibling's refund.
+    fn next_query(&self, now: MonoTime, age: Micros, over: MonoTime) -> MonoTime {
+        let has_siblings = self.views.with(|views| views.live_nodes > 1);
+        if has_siblings { over.min(now + age.divided_by(2).max(QUERY_MIN)) } else { over }
     }
 
-    fn settle_command(
+    /// How long the store must remember a final settlement within the reserved amount, after the reservation's end.
+    pub(in crate::engine) fn settlement_kept(
         &self,
-        policies: &PolicySet,
-        now: MonoTime,
-        reservation: Reservation,
-        keep: u64,
-        looks: bool,
-    ) -> (StoreCommand, PendingSettlement) {
-        let (clock, shows) =
-            self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
-        let limit_of = |charged: &LimitCharge| {
-            let LimitCharge { key, quantity, .. } = charged;
-            // The policies may have changed since.
-            let same = policies.limit_with_quantity(key.limit, *quantity);
-            same.or_else(|| policies.limit(key.limit)).map(|(_, limit)| limit)
-        };
-        let is_place = |charged: &LimitCharge| {
-            limit_of(charged).is_some_and(|limit| limit.algorithm == Algorithm::Concurrency)
-        };
-        let of_places = reservation.charged.iter().all(is_place);
-        let operation = |charged: &LimitCharge| {
-            let basis = limit_of(charged).map_or(Basis::Count, |limit| {
-                WindowValidity::of(limit.term(), charged.label, clock).basis(limit, 0)
-            });
-            let hold =
-                HoldTerms { id: reservation.id, lasts: Micros::ZERO, on_expiry: OnExpiry::Refund };
-            Operation {
-                // A place may expire before the reservation does.
-                enforce: of_places || !is_place(charged),
-                ..Operation::new(charged.key, charged.label, basis, Work::Settle { hold, keep })
-            }
-        };
-        let left = shows.map_or(Micros::ZERO, |shows| reservation.ends.since(shows));
+        reservation: &Reservation,
+        limits: &[PlannedLimit],
+    ) -> Micros {
         // A query that finds no record takes the reservation for expired. Under rights, it must not refund used units.
-        let has_rights = reservation
-            .charged
-            .iter()
-            .any(|charged| limit_of(charged).is_none_or(Limit::has_rights));
-        let is_brief = self.reserved.with(|reserved| {
-            reserved.by_id.get(&reservation.id).is_some_and(|open| {
-                reservation.ends.since(open.made) <= BRIEF
-                    && (open.unsettled == IfUnsettled::Charge || !has_rights)
-            })
-        });
-        let once = Idempotency {
-            id: reservation.settlement_id(),
-            fingerprint: 0,
-            nonce: keep,
-            ttl: left + if is_brief { BRIEF } else { SETTLING_KEPT },
-            refusals: false,
-        };
-        let operations = reservation.charged.iter().map(operation).collect();
-        let command = StoreCommand { once: Some(once), ..StoreCommand::new(operations) };
-        (command, PendingSettlement { reservation, keep, looks })
+        let has_rights =
+            limits.len() < reservation.charged.len() || limits.iter().any(PlannedLimit::has_rights);
+        let is_own = self.reserved.with(|reserved| reserved.by_id.contains_key(&reservation.id));
+        let is_brief =
+            is_own && reservation.lasts <= BRIEF && (reservation.charge_on_expiry || !has_rights);
+        if is_brief { BRIEF } else { SETTLING_KEPT }
     }
 
-    /// Handles the result of a settling command. Refunds of units that this session has counted also go into its slot.
-    #[expect(clippy::needless_pass_by_value, reason = "a ticket is returned once")]
-    pub fn handle_settled(
+    /// Ends the tracking of a reservation that is settled for good, if this session has made it.
+    pub(in crate::engine) fn close_reservation(
         &self,
         now: MonoTime,
-        ticket: SettleTicket,
-        result: &StoreResult,
-    ) -> Settlement {
-        if let Ok(reply) = result {
-            self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
+        reservation: &Reservation,
+        progress: Progress,
+    ) {
+        let Some(open) = self.reserved.with(|reserved| reserved.remove(reservation)) else {
+            return;
+        };
+        self.refund_unkept(now, &open.reservation, progress.kept);
+        // A cancelled request says nothing about the size of answers.
+        if let Some(request) = open.expected.filter(|_| progress.used > 0) {
+            self.used_parts.with(|parts| parts.learn(now, request, progress.used));
         }
-        self.handle_settlement(now, &ticket.settlement, result)
     }
 
-    /// Handles the result of a settling command, whose epoch and clock reading are noted already.
-    pub(super) fn handle_settlement(
+    /// Handles the result of a query, whose epoch and clock reading are noted already.
+    pub(super) fn handle_query(
         &self,
         now: MonoTime,
-        ticket: &PendingSettlement,
+        query: &ReservationQuery,
         result: &StoreResult,
-    ) -> Settlement {
-        let settled = match result {
-            Ok(StoreReply::Done { admitted: true, .. }) => Settlement::Charged(ticket.keep),
-            Ok(StoreReply::Repeated { first, .. }) => Settlement::Charged(first.nonce),
-            Ok(_) => Settlement::Unknown,
-            Err(_) => return self.retry_settlement(now, ticket),
-        };
-        // A late client gets this answer. The query after expiry finds the actual result.
-        if settled == Settlement::Unknown && !ticket.looks {
-            return settled;
-        }
-        let open = self.reserved.with(|reserved| reserved.remove(&ticket.reservation));
-        let Some(open) = open else { return settled };
-        if open.unsettled == IfUnsettled::SettleInFull {
-            return settled;
-        }
-        let kept = match settled {
-            Settlement::Charged(kept) => Some(kept),
-            Settlement::Unknown if open.unsettled == IfUnsettled::Charge => return settled,
-            // It had expired, and the store has refunded it.
-            Settlement::Unknown
-                if ticket.looks && open.epochs == self.epochs_of(&open.reservation) =>
-            {
-                Some(0)
-            }
+    ) {
+        let stored = match result {
+            Ok(StoreReply::Repeated { first, .. }) => Some((first.settlement(), first.at)),
             _ => None,
         };
-        match kept {
-            Some(kept) => self.refund_unkept(now, &ticket.reservation, kept),
-            None => self.note_unsettled(&open.reservation),
+        if let Some((progress, _)) = stored.filter(|(progress, _)| progress.is_final) {
+            return self.close_reservation(now, &query.reservation, progress);
         }
-        settled
+        let Some(mut open) = self.reserved.with(|reserved| reserved.remove(&query.reservation))
+        else {
+            return;
+        };
+        match result {
+            Ok(reply) => {
+                let lasts = open.reservation.lasts;
+                let left = stored
+                    .map_or(Micros::ZERO, |(_, renewed)| (renewed + lasts).since(reply.now()));
+                if left > Micros::ZERO {
+                    open.over = now + left.min(lasts) + LOOK_AFTER;
+                } else if query.is_over {
+                    return self.handle_expired(
+                        now,
+                        &open,
+                        stored.map_or(0, |(progress, _)| progress.kept),
+                    );
+                }
+                open.due =
+                    self.next_query(now, reply.now().since(open.reservation.made()), open.over);
+            }
+            Err(_) if now + RETRY_AFTER < open.over + LOOK_FOR => open.due = now + RETRY_AFTER,
+            Err(_) => return self.note_unsettled(&open.reservation),
+        }
+        self.reserved.with(|reserved| reserved.add(open));
     }
 
-    fn retry_settlement(&self, now: MonoTime, ticket: &PendingSettlement) -> Settlement {
-        self.reserved.with(|reserved| {
-            if !ticket.looks {
-                return;
+    /// Counts the end of a reservation of which only `kept` units were settled in time.
+    fn handle_expired(&self, now: MonoTime, open: &OpenReservation, kept: u64) {
+        match open.unsettled {
+            IfUnsettled::Refund if open.epochs == self.epochs_of(&open.reservation) => {
+                self.refund_unkept(now, &open.reservation, kept);
             }
-            let Some(mut open) = reserved.remove(&ticket.reservation) else { return };
-            open.due = now + RETRY_AFTER;
-            if open.due < open.until {
-                reserved.add(open);
-            } else {
-                reserved.unsettled = reserved.unsettled.saturating_add(open.reservation.cost());
-            }
-        });
-        Settlement::NoReply
+            IfUnsettled::Refund => self.note_unsettled(&open.reservation),
+            IfUnsettled::Charge | IfUnsettled::SettleInFull => {}
+        }
     }
 
     fn note_unsettled(&self, reservation: &Reservation) {
@@ -447,7 +384,7 @@ impl<G: GuardFamily> Engine<G> {
         self.pace.note_change(now, self.settings.gossip);
     }
 
-    /// The next command about reservations, if one is due: to restore lost places, or to query the result of an expired
+    /// The next command about reservations, if one is due: to restore lost places, or to query the result of a
     /// reservation.
     pub(super) fn poll_reservations(
         &self,
@@ -490,13 +427,13 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// The next query for the result of an expired reservation, if one is due.
+    /// The next query for the result of a reservation, if one is due.
     pub(super) fn poll_settle(
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> Option<(StoreCommand, PendingSettlement)> {
-        let (reservation, unsettled) = self.reserved.with(|reserved| {
+    ) -> Option<(StoreCommand, ReservationQuery)> {
+        let (reservation, unsettled, is_over) = self.reserved.with(|reserved| {
             loop {
                 let (due, id) = reserved.due.first().copied().filter(|(due, _)| *due <= now)?;
                 reserved.due.pop_first();
@@ -504,22 +441,31 @@ impl<G: GuardFamily> Engine<G> {
                     // Another reservation has the id by now.
                     Some(open) if open.due != due => continue,
                     Some(open) if !open.places_only => {
-                        return Some((open.reservation.clone(), open.unsettled));
+                        let is_over =
+                            open.over <= now || open.unsettled == IfUnsettled::SettleInFull;
+                        return Some((open.reservation.clone(), open.unsettled, is_over));
                     }
                     Some(_) => reserved.forget(id),
                     None => continue,
                 };
             }
         })?;
-        let keep = match unsettled {
-            IfUnsettled::Refund => 0,
-            IfUnsettled::Charge => reservation.cost(),
-            IfUnsettled::SettleInFull => COUNT_MAX,
+        let keep = if unsettled == IfUnsettled::Refund { 0 } else { COUNT_MAX };
+        // No reservation rolls back. So before its time is over, the command only reads the progress.
+        let on_expiry = if is_over { OnExpiry::Refund } else { OnExpiry::Rollback };
+        let work = Work::Settle {
+            hold: HoldTerms { id: reservation.id, lasts: Micros::ZERO, on_expiry },
+            keep,
         };
-        let (command, ticket) = self.settle_command(policies, now, reservation, keep, true);
-        // No client has this reservation, so none settles it again. Its expiry, which the idempotency key needs, is
-        // unknown.
-        let once = command.once.filter(|_| unsettled != IfUnsettled::SettleInFull);
-        Some((StoreCommand { once, ..command }, ticket))
+        let limits = PlannedLimit::of_reservation(policies, &reservation);
+        let operation = |charge: &LimitCharge| {
+            let plan = limits.iter().find(|plan| plan.key == charge.key);
+            Operation { enforce: false, ..self.hold_operation(now, charge, plan, work) }
+        };
+        let command = StoreCommand {
+            once: Some(reservation.idempotency(Micros::ZERO)),
+            ..StoreCommand::new(reservation.charged.iter().map(operation).collect())
+        };
+        Some((command, ReservationQuery { reservation, is_over }))
     }
 }

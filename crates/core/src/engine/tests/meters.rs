@@ -150,7 +150,7 @@ fn a_smaller_quantity_after_a_reload_makes_nobody_wait_for_the_larger_one_to_dra
 
 #[test]
 fn what_callers_refund_late_in_a_window_comes_back() {
-    use crate::engine::{CallerRefundResult, Settlement};
+    use crate::engine::CallerRefundResult;
     each(|algorithm, mut world| {
         let late = world.until_next_label() - 2_000;
         world.run(late, |_, _| true);
@@ -176,8 +176,7 @@ fn what_callers_refund_late_in_a_window_comes_back() {
         };
         // What stays charged of each: nothing; four of six, since no more was used.
         let charged = [3, 6].map(|cost| refund(&mut world, cost));
-        let expected =
-            [0, 4].map(|charged| CallerRefundResult::Settled(Settlement::Charged(charged)));
+        let expected = [0, 4].map(CallerRefundResult::Charged);
         assert_eq!(charged, expected, "{algorithm}");
         let usage = world.ask_with(0, "k", 1, Purpose::Usage, true);
         assert_eq!((usage.limits[0].used, usage.limits[0].remaining), (0, 10), "{algorithm}");

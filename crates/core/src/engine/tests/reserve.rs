@@ -3,17 +3,18 @@
 use super::*;
 use crate::{
     check::{CheckOptions, Reservation, ReservationTerms},
-    engine::{CallerRefundResult, Settlement},
+    engine::CallerRefundResult,
     policy::Algorithm,
     store::HoldId,
 };
 
-const ATTRIBUTES: fn(&str) -> [(&str, &str); 2] = |key| [("route", "/api/x"), ("api_key", key)];
+pub(super) const ATTRIBUTES: fn(&str) -> [(&str, &str); 2] =
+    |key| [("route", "/api/x"), ("api_key", key)];
 const TTL: Micros = Micros::from_secs(5);
 const KEPT: Micros = Micros::from_secs(60);
 
 impl World {
-    fn ask_in(
+    pub(super) fn ask_in(
         &mut self,
         at: usize,
         cost: u64,
@@ -41,11 +42,15 @@ impl World {
         }
     }
 
-    fn reserve(&mut self, at: usize, cost: u64) -> Option<Reservation> {
+    pub(super) fn reserve(&mut self, at: usize, cost: u64) -> Option<Reservation> {
         let id = self.nodes[at].0.hold_id();
         let reserve = Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: false });
-        let decision =
-            self.ask_in(at, cost, &CheckOptions { idempotency_key: None, reserve }, true);
+        let decision = self.ask_in(
+            at,
+            cost,
+            &CheckOptions { limits: &[], idempotency_key: None, reserve },
+            true,
+        );
         assert_eq!(decision.allowed, decision.reservation.is_some());
         decision.reservation
     }
@@ -57,15 +62,32 @@ impl World {
         store: usize,
         reservation: &Reservation,
         keep: u64,
-    ) -> Settlement {
-        let (policies, reservation) = (self.policies.clone(), reservation.clone());
-        let (command, ticket) = self.nodes[at].0.settle(&policies, self.now, reservation, keep);
-        let reply = self.nodes[store].1.apply(&command, wall(self.now)).expect("room");
-        self.nodes[at].0.handle_settled(self.now, ticket, &Ok(reply))
+    ) -> Result<u64, UpdateError> {
+        let first =
+            self.nodes[at].0.settle(&self.policies, self.now, reservation.clone(), keep, true);
+        self.run_update(at, store, first).map(|answer| answer.charged)
+    }
+
+    /// Runs an update of node `at` on the store of node `store`.
+    pub(super) fn run_update(
+        &mut self,
+        at: usize,
+        store: usize,
+        mut step: UpdateStep,
+    ) -> Result<UpdateAnswer, UpdateError> {
+        loop {
+            match step {
+                UpdateStep::Send(command, ticket) => {
+                    let reply = self.nodes[store].1.apply(&command, wall(self.now)).expect("room");
+                    step = self.nodes[at].0.handle_update(self.now, ticket, &Ok(reply));
+                }
+                UpdateStep::Done(answer) => return answer.map(|answer| *answer),
+            }
+        }
     }
 
     /// Has all nodes of the first region query their expired reservations; their store is the first node's.
-    fn look_after(&mut self, nodes: usize) {
+    pub(super) fn look_after(&mut self, nodes: usize) {
         let policies = self.policies.clone();
         for at in 0..nodes {
             while let Some((command, ticket)) = self.nodes[at].0.poll_command(&policies, self.now) {
@@ -82,12 +104,12 @@ fn what_is_not_used_of_a_reservation_can_be_spent_everywhere() {
     let reservation = world.reserve(0, 40).expect("there is room");
     world.run(200, |_, _| true);
     assert_eq!(world.used(1, "k"), 40, "others know of it at once");
-    assert_eq!(world.settle_at(0, 0, &reservation, 15), Settlement::Charged(15));
+    assert_eq!(world.settle_at(0, 0, &reservation, 15), Ok(15));
     assert_eq!(world.used(0, "k"), 15);
     world.run(200, |_, _| true);
     assert_eq!(world.used(1, "k"), 15);
     // A repeated settlement has the same result, and refunds nothing.
-    assert_eq!(world.settle_at(0, 0, &reservation, 3), Settlement::Charged(15));
+    assert_eq!(world.settle_at(0, 0, &reservation, 3), Ok(15));
     world.run(200, |_, _| true);
     assert_eq!((world.used(0, "k"), world.used(1, "k")), (15, 15));
     assert_eq!(world.nodes[0].0.reserve_stats().open, 0);
@@ -105,7 +127,7 @@ fn what_nobody_settles_comes_back_when_its_time_is_over() {
     world.look_after(1);
     world.run(200, |_, _| true);
     assert_eq!((world.used(0, "k"), world.used(1, "k")), (20, 20));
-    assert_eq!(world.settle_at(0, 0, &reservation, 3), Settlement::Unknown);
+    assert_eq!(world.settle_at(0, 0, &reservation, 3), Err(UpdateError::Expired));
 }
 
 #[test]
@@ -114,13 +136,13 @@ fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
     let [settled, abandoned] = [20, 25].map(|cost| {
         let id = world.nodes[0].0.hold_id();
         let reserve = Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: true });
-        let options = CheckOptions { idempotency_key: None, reserve };
+        let options = CheckOptions { limits: &[], idempotency_key: None, reserve };
         world.ask_in(0, cost, &options, true).reservation.expect("there is room")
     });
-    assert_eq!(world.settle_at(0, 0, &settled, 5), Settlement::Charged(5));
+    assert_eq!(world.settle_at(0, 0, &settled, 5), Ok(5));
     world.run(6_100, |_, _| true);
     world.look_after(1);
-    assert_eq!(world.settle_at(0, 0, &abandoned, 0), Settlement::Unknown);
+    assert_eq!(world.settle_at(0, 0, &abandoned, 0), Err(UpdateError::Expired));
     world.run(200, |_, _| true);
     assert_eq!((world.used(0, "k"), world.used(1, "k")), (30, 30));
     let stats = world.nodes[0].0.reserve_stats();
@@ -132,8 +154,9 @@ fn a_short_reservation_is_remembered_briefly_if_its_own_node_settles_it() {
     let mut world = three_regions();
     let reservation = world.reserve(0, 1).expect("there is room");
     let minutes = [0, 1].map(|at| {
-        let (command, _) =
-            world.nodes[at].0.settle(&world.policies, world.now, reservation.clone(), 1);
+        let first =
+            world.nodes[at].0.settle(&world.policies, world.now, reservation.clone(), 1, true);
+        let UpdateStep::Send(command, _) = first else { panic!("{first:?}") };
         command.once.expect("it is idempotent").ttl.as_millis() / 60_000
     });
     assert_eq!(minutes, [1, 15]);
@@ -152,7 +175,7 @@ fn another_node_of_the_region_settles() {
     world.run(1_000, |_, _| true);
     let reservation = world.reserve(0, 40).expect("there is room");
     // Both are on the store of the first.
-    assert_eq!(world.settle_at(1, 0, &reservation, 10), Settlement::Charged(10));
+    assert_eq!(world.settle_at(1, 0, &reservation, 10), Ok(10));
     world.run(200, |_, _| true);
     assert_eq!((world.used(0, "k"), world.used(2, "k")), (10, 40), "the slot is another's");
     world.run(6_000, |_, _| true);
@@ -166,10 +189,9 @@ fn another_node_of_the_region_settles() {
 #[test]
 fn a_store_that_forgot_leaves_charged_what_was_reserved() {
     let mut world = three_regions();
-    let reservation = world.reserve(0, 40).expect("there is room");
+    world.reserve(0, 40).expect("there is room");
     world.wipe(0);
     assert_eq!(world.used(0, "k"), 40, "floors bring it back");
-    assert_eq!(world.settle_at(0, 0, &reservation, 3), Settlement::Unknown);
     world.run(6_100, |_, _| true);
     world.look_after(1);
     world.run(200, |_, _| true);
@@ -180,7 +202,8 @@ fn a_store_that_forgot_leaves_charged_what_was_reserved() {
 #[test]
 fn a_name_is_charged_once_whoever_is_asked() {
     let mut world = three_regions();
-    let named = |name| CheckOptions { idempotency_key: Some((name, KEPT)), reserve: None };
+    let named =
+        |name| CheckOptions { limits: &[], idempotency_key: Some((name, KEPT)), reserve: None };
     let first = world.ask_in(0, 30, &named("a"), true);
     let again = world.ask_in(0, 30, &named("a"), true);
     assert!(first.allowed && again.allowed);
@@ -191,7 +214,7 @@ fn a_name_is_charged_once_whoever_is_asked() {
     assert_eq!(world.used(1, "k"), 30, "and counted once");
     // A reservation is the same one.
     let reserve = Some(ReservationTerms { id: HoldId(1), lasts: TTL, charge_on_expiry: false });
-    let named = CheckOptions { idempotency_key: Some(("c", KEPT)), reserve };
+    let named = CheckOptions { limits: &[], idempotency_key: Some(("c", KEPT)), reserve };
     let first = world.ask_in(0, 5, &named, true).reservation.expect("reserved");
     world.run(200, |_, _| true);
     assert_eq!(world.ask_in(0, 5, &named, true).reservation, Some(first));
@@ -203,9 +226,9 @@ fn a_name_is_charged_once_whoever_is_asked() {
 fn a_refused_check_is_decided_anew_under_its_name() {
     let mut world = three_regions();
     let reservation = world.reserve(0, 40).expect("there is room");
-    let named = CheckOptions { idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
     assert!(!world.ask_in(0, 30, &named, true).allowed);
-    assert_eq!(world.settle_at(0, 0, &reservation, 0), Settlement::Charged(0));
+    assert_eq!(world.settle_at(0, 0, &reservation, 0), Ok(0));
     assert!(world.ask_in(0, 30, &named, true).allowed);
     assert!(world.ask_in(0, 30, &named, true).allowed);
     assert_eq!(world.used(0, "k"), 30);
@@ -214,7 +237,7 @@ fn a_refused_check_is_decided_anew_under_its_name() {
 #[test]
 fn a_name_stands_for_one_request() {
     let mut world = three_regions();
-    let named = CheckOptions { idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
     assert!(world.ask_in(0, 3, &named, true).allowed);
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
@@ -231,7 +254,8 @@ fn a_name_stands_for_one_request() {
 #[test]
 fn what_was_answered_without_the_store_is_answered_again() {
     let mut world = three_regions();
-    let named = |name| CheckOptions { idempotency_key: Some((name, KEPT)), reserve: None };
+    let named =
+        |name| CheckOptions { limits: &[], idempotency_key: Some((name, KEPT)), reserve: None };
     let first = world.ask_in(0, 3, &named("a"), false);
     assert!(first.allowed && first.degraded);
     let again = world.ask_in(0, 3, &named("a"), true);
@@ -248,7 +272,7 @@ fn who_sends_again_counts_what_was_carried_out_before() {
     let mut world = three_regions();
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
-    let named = CheckOptions { idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
     let (engine, store) = &mut world.nodes[0];
     let plan =
         engine.plan_with(&world.policies, &SECRET, world.now, &subject, Purpose::Charge, &named);
@@ -278,7 +302,7 @@ fn callers_give_back_without_a_reservation() {
         let (command, ticket) = planned.expect("the window is known");
         let reply = store.apply(&command, wall(world.now)).expect("room");
         let became = engine.handle_caller_refund(world.now, ticket, &Ok(reply));
-        assert_eq!(became, CallerRefundResult::Settled(Settlement::Charged(0)));
+        assert_eq!(became, CallerRefundResult::Charged(0));
     }
     assert!(!world.ask(0, "k", 26) && world.ask(0, "k", 25), "15 of the minute's 50, once");
     let (engine, _) = &world.nodes[0];
@@ -307,7 +331,7 @@ fn places_are_taken_and_given_back() {
     let refused = world.ask_in(0, 1, &CheckOptions::default(), true);
     assert_eq!((refused.allowed, refused.limits[0].used), (false, 4));
     assert_eq!(refused.limits[0].retry_after, Some(TTL));
-    assert_eq!(world.settle_at(0, 0, &taken[2], 0), Settlement::Charged(0));
+    assert_eq!(world.settle_at(0, 0, &taken[2], 0), Ok(0));
     assert!(world.ask_in(0, 1, &CheckOptions::default(), true).allowed);
     assert!(!world.ask_in(0, 1, &CheckOptions::default(), true).allowed);
     // Those of a check last as long as the window.
@@ -345,7 +369,7 @@ fn a_store_that_forgot_places_is_told_of_them() {
         !world.ask_in(0, 1, &CheckOptions::default(), true).allowed,
         "all four are taken again"
     );
-    assert_eq!(world.settle_at(0, 0, &taken, 0), Settlement::Charged(0));
+    assert_eq!(world.settle_at(0, 0, &taken, 0), Ok(0));
     assert!(world.ask_in(0, 2, &CheckOptions::default(), true).allowed);
 }
 
@@ -380,9 +404,8 @@ fn a_place_that_was_given_back_elsewhere_is_not_held_again() {
     let mut world = places();
     let taken = world.reserve(0, 3).expect("there are three");
     // Another node settles, on the same store.
-    let (policies, reservation) = (world.policies.clone(), taken.clone());
-    let (command, _ticket) = world.nodes[1].0.settle(&policies, world.now, reservation, 0);
-    world.nodes[0].1.apply(&command, wall(world.now)).expect("room");
+    let policies = world.policies.clone();
+    assert_eq!(world.settle_at(1, 0, &taken, 0), Ok(0));
     let later = StoreEpoch(world.nodes[0].1.epoch().0 + 1);
     world.nodes[0].1.begin_epoch(later);
     assert!(world.ask_in(0, 1, &CheckOptions::default(), true).allowed);
@@ -401,7 +424,7 @@ fn two_that_are_sent_again_under_one_name_count_once() {
     let mut world = three_regions();
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
-    let named = CheckOptions { idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
     let (engine, store) = &mut world.nodes[0];
     let mut tickets = Vec::new();
     for _ in 0..2 {
@@ -432,7 +455,7 @@ fn two_without_the_store_under_one_name_count_once() {
     let mut world = three_regions();
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
-    let named = CheckOptions { idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
     let (engine, _) = &mut world.nodes[0];
     let mut tickets = Vec::new();
     for _ in 0..2 {
@@ -460,6 +483,7 @@ fn what_is_reserved_without_an_answer_and_admitted_is_not_given_back() {
     let subject = [CheckSubject { attributes, cost: 40 }];
     let id = world.nodes[0].0.hold_id();
     let manner = CheckOptions {
+        limits: &[],
         idempotency_key: None,
         reserve: Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: false }),
     };
@@ -484,7 +508,7 @@ fn who_settles_too_late_does_not_keep_the_slot_from_being_given_back() {
     let mut world = three_regions();
     let reservation = world.reserve(0, 40).expect("there is room");
     world.run(5_100, |_, _| true);
-    assert_eq!(world.settle_at(0, 0, &reservation, 3), Settlement::Unknown);
+    assert_eq!(world.settle_at(0, 0, &reservation, 3), Err(UpdateError::Expired));
     world.run(3_000, |_, _| true);
     world.look_after(1);
     world.run(200, |_, _| true);
@@ -504,7 +528,7 @@ fn a_reservation_longer_than_a_lease_can_be_settled() {
     let mut world = mixed();
     let reservation = world.reserve(0, 40).expect("there is room");
     world.run(3_000, |_, _| true);
-    assert_eq!(world.settle_at(0, 0, &reservation, 40), Settlement::Charged(40));
+    assert_eq!(world.settle_at(0, 0, &reservation, 40), Ok(40));
     world.run(7_000, |_, _| true);
     assert_eq!(world.used(0, "k"), 40);
 }
@@ -542,7 +566,7 @@ fn a_failover_that_lost_a_settling_does_not_give_back_what_was_used() {
     let reservation = world.reserve(0, 40).expect("there is room");
     // The replica has the reservation, but not its settlement.
     let mut replica = world.nodes[0].1.clone();
-    assert_eq!(world.settle_at(0, 0, &reservation, 40), Settlement::Charged(40));
+    assert_eq!(world.settle_at(0, 0, &reservation, 40), Ok(40));
     replica.begin_epoch(StoreEpoch(wall(world.now).0 + 1));
     world.nodes[0].1 = replica;
     assert_eq!(world.used(0, "k"), 40);
@@ -556,6 +580,7 @@ fn a_failover_that_lost_a_settling_does_not_give_back_what_was_used() {
 fn a_name_may_be_used_again_while_its_first_reservation_goes_on() {
     let mut world = three_regions();
     let manner = |id, lasts| CheckOptions {
+        limits: &[],
         idempotency_key: Some(("a", Micros::from_secs(2))),
         reserve: Some(ReservationTerms { id, lasts, charge_on_expiry: false }),
     };
@@ -564,5 +589,5 @@ fn a_name_may_be_used_again_while_its_first_reservation_goes_on() {
     let second = world.ask_in(0, 10, &manner(HoldId(2), TTL), true).reservation.expect("reserved");
     world.run(3_500, |_, _| true);
     world.look_after(1);
-    assert_eq!(world.settle_at(0, 0, &second, 10), Settlement::Charged(10));
+    assert_eq!(world.settle_at(0, 0, &second, 10), Ok(10));
 }

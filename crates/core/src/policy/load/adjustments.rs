@@ -58,7 +58,7 @@ fn tiers(field: &Field<'_>, policy: &Fields<'_>, builder: &mut Builder<'_>) -> O
         let Some(field) = fields.get(name) else { continue };
         let place = format!("{}, tier \"{name}\"", policy.place);
         let tier = field.table(place, "a table under [policy.tier.NAME]").and_then(|fields| {
-            fields.allow(&["quantity"], &[]);
+            fields.allow(&["quantity"]);
             Some(Tier { name: name.into(), quantities: quantities(&fields, name, builder)? })
         });
         is_whole &= tier.is_some();
@@ -82,7 +82,7 @@ fn overrides(
         let Some(fields) = field.table(place, "a table under [[policy.override]]") else {
             continue;
         };
-        fields.allow(&["match", "quantity"], &[]);
+        fields.allow(&["match", "quantity"]);
         let matches = fields
             .require("match", "whom the override is for, such as match = { tenant = \"acme\" }")
             .and_then(|field| conditions(&field, &fields));
@@ -158,7 +158,7 @@ fn adjustment(
     builder: &mut Builder<'_>,
 ) -> Option<Adjustment> {
     if field.is_text() {
-        return field.choice(&[("unlimited", Adjustment::Unlimited)], &[]);
+        return field.choice(&[("unlimited", Adjustment::Unlimited)]);
     }
     let quantity = field.whole(0, QUANTITY_MAX)?;
     let same = (tier.into(), limit, quantity);

@@ -33,7 +33,7 @@ fn condition(name: &str, fields: &Fields<'_>) -> Option<Condition> {
     let (negated, patterns) = if field.is_table() {
         let place = format!("{}, field \"{name}\"", fields.place);
         let table = field.table(place, PATTERN)?;
-        table.allow(&["in", "not"], &[]);
+        table.allow(&["in", "not"]);
         match (table.get("in"), table.get("not")) {
             (Some(values), None) => (false, patterns(&values)),
             (None, Some(values)) => (true, patterns(&values)),

@@ -331,7 +331,7 @@ fn what_cannot_be_global_says_why_and_what_to_take_instead() {
 
 #[test]
 fn what_is_not_built_yet_is_refused_by_name() {
-    assert!(of_policy("key = []\nrequest_limits = true").contains("not built yet"));
+    assert!(of_policy("key = []\nreserve = 'some'").contains("expected"));
 }
 
 #[test]

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
 
 use crate::{
-    api::listener::{front::RemoteIp, problem::HttpProblem},
-    config::AdminToken,
+    api::listener::{bearer::authenticate, front::RemoteIp, problem::HttpProblem},
+    config::BearerToken,
 };
 
 /// Refuses a request that changes something and does not come from an operator.
 pub(super) fn check(
     request: &Parts,
-    token: Option<&AdminToken>,
+    token: Option<&BearerToken>,
     own_address: IpAddr,
 ) -> Result<(), HttpProblem> {
     if request.method.is_safe() {
@@ -29,22 +29,6 @@ pub(super) fn check(
                       `listen.admin_token_file`";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     };
-    match bearer_token(request) {
-        Some(given) if token.is(given) => Ok(()),
-        given => {
-            let detail = if given.is_some() {
-                "this is not the token in `listen.admin_token_file`"
-            } else {
-                "this request needs the header `Authorization: Bearer …` with the token in `listen.admin_token_file`"
-            };
-            Err(HttpProblem::new(StatusCode::UNAUTHORIZED, detail))
-        }
-    }
-}
-
-/// The token in `Authorization: Bearer …`, if there is one.
-fn bearer_token(request: &Parts) -> Option<&[u8]> {
-    let value = request.headers.get(AUTHORIZATION)?.as_bytes();
-    let (scheme, token) = value.split_at_checked("Bearer ".len())?;
-    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
+    let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());
+    authenticate(header, token, "listen.admin_token_file")
 }

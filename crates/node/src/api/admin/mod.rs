@@ -15,7 +15,7 @@ use tidegate_core::policy::Attributes;
 use super::listener::{
     Connections, HttpService, Listener, connections, method_not_allowed, not_found, response,
 };
-use crate::config::{AdminToken, ListenAddress, UNIX_PEER};
+use crate::config::{BearerToken, ListenAddress, UNIX_PEER};
 
 pub use faults::{Fault, FaultControl, FaultView, UnknownRegion};
 pub use views::{ClusterView, ConnectionState, NodeView, Readiness, RemoteRegionView};
@@ -55,7 +55,7 @@ pub trait Admin: Send + Sync + 'static {
     fn reset(&self, attributes: &Attributes<'_>) -> Option<Vec<String>>;
 
     /// The token that requests must have if they change something. `None`: only this machine may send them.
-    fn token(&self) -> Option<&AdminToken>;
+    fn token(&self) -> Option<&BearerToken>;
 
     /// Fault injection; `None` unless it was enabled at the start.
     fn faults(&self) -> Option<&dyn FaultControl>;

@@ -10,7 +10,7 @@ use crate::api::listener::test_client::{Reply, get, post, send};
 struct FakeAdmin {
     unready: bool,
     faults: Option<Faults>,
-    token: Option<AdminToken>,
+    token: Option<BearerToken>,
 }
 
 /// Knows one other region, `us`, whose baseline is a delay of 40 ms.
@@ -99,7 +99,7 @@ impl Admin for FakeAdmin {
         }
     }
 
-    fn token(&self) -> Option<&AdminToken> {
+    fn token(&self) -> Option<&BearerToken> {
         self.token.as_ref()
     }
 
@@ -229,7 +229,7 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
     }
     assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["cut"], false);
 
-    let token = || AdminToken::from_bytes(b"correct-horse-battery").ok();
+    let token = || BearerToken::from_bytes(b"correct-horse-battery").ok();
     let node = || FakeAdmin { faults: faults(), token: token(), ..FakeAdmin::default() };
     for front in [of_other_machine(node()), self::front(node())] {
         for wrong in [None, Some("Bearer correct-horse"), Some("Basic correct-horse-battery")] {

@@ -1,7 +1,8 @@
 //! The JSON that answers a check.
 
 use tidegate_core::{
-    check::{Decision, LimitVerdict, Reason},
+    check::{Decision, LimitVerdict, Reason, Reservation},
+    engine::UpdateAnswer,
     policy::{Limit, Scope},
     time::Micros,
 };
@@ -144,15 +145,31 @@ pub(crate) fn body(decision: &Decision, cost: u64) -> Vec<u8> {
     buffer
 }
 
-/// The JSON of an answer with its reservation, if it has one.
-pub(crate) fn body_with(decision: &Decision, cost: u64, reservation: Option<&str>) -> Vec<u8> {
+/// The JSON of an answer with further fields at its end.
+fn body_with(decision: &Decision, cost: u64, more: impl FnOnce(&mut JsonWriter<'_>)) -> Vec<u8> {
     let mut buffer = body(decision, cost);
     // Replaces the closing brace.
     buffer.pop();
-    let mut out = JsonWriter(&mut buffer);
-    out.raw(r#","reservation":"#).text(reservation);
-    out.raw("}");
+    more(&mut JsonWriter(&mut buffer));
+    buffer.push(b'}');
     buffer
+}
+
+/// The JSON that answers a request for a reservation. `token` is that of the reservation, if there is one.
+pub(crate) fn of_reservation(decision: &Decision, cost: u64, token: Option<&str>) -> Vec<u8> {
+    body_with(decision, cost, |out| {
+        out.raw(r#","reserved":"#)
+            .number(decision.reservation.as_ref().map(Reservation::least_cost));
+        out.raw(r#","reservation":"#).text(token);
+    })
+}
+
+/// The JSON that answers a settlement. `token` is that of the reservation, if it is still open.
+pub(crate) fn of_settlement(answer: &UpdateAnswer, token: Option<&str>) -> Vec<u8> {
+    body_with(&answer.decision, answer.charged, |out| {
+        out.raw(r#","settled":true,"charged":"#).number(Some(answer.charged));
+        out.raw(r#","reservation":"#).text(token);
+    })
 }
 
 /// The name of a scope in JSON.
@@ -173,6 +190,7 @@ pub(crate) fn reason(reason: Reason) -> &'static str {
     match reason {
         Reason::Limit => "limit",
         Reason::CostExceedsLimit => "cost_exceeds_limit",
+        Reason::ReserveMax => "reserve_max",
         Reason::Blocked => "blocked",
         Reason::StoreUnavailable => "store_unavailable",
         Reason::Overload => "overload",

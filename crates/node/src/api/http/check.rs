@@ -27,8 +27,10 @@ pub(crate) async fn post<L: RateLimiter>(
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&HeaderExtractor(request.headers()));
     let length = AnswerLength::preferred(&request.headers().into());
+    let access = api.authenticate(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
-    api.check(&body, key.as_deref(), length, trace.as_ref()).await
+    api.check(json::check(&body)?.if_allowed(|| access)?, key.as_deref(), length, trace.as_ref())
+        .await
 }
 
 /// Whether a request is for [`answer`].
@@ -43,7 +45,8 @@ pub(super) async fn answer<L: RateLimiter>(
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&request.headers);
     let key = idempotency_key(&request.headers)?;
-    api.check(request.body, key, AnswerLength::preferred(&request.headers), trace.as_ref()).await
+    let body = json::check(request.body)?.if_allowed(|| api.authenticate(&request.headers))?;
+    api.check(body, key, AnswerLength::preferred(&request.headers), trace.as_ref()).await
 }
 
 pub(crate) async fn get<L: RateLimiter>(
@@ -114,14 +117,18 @@ impl<L: RateLimiter> Api<L> {
     /// Runs the check that a body describes.
     async fn check(
         &self,
-        body: &[u8],
+        body: json::CheckBody<'_>,
         idempotency_key: Option<&str>,
         length: AnswerLength,
         trace: Option<&TraceSpan>,
     ) -> Result<RawResponse, HttpProblem> {
-        let (pairs, cost) = json::check(body)?;
-        let attributes = borrowed(&pairs);
-        let check = CheckRequest { idempotency_key, trace, ..CheckRequest::new(&attributes, cost) };
+        let (attributes, limits) = (borrowed(&body.pairs), &body.limits);
+        let check = CheckRequest {
+            idempotency_key,
+            limits,
+            trace,
+            ..CheckRequest::new(&attributes, body.cost)
+        };
         self.decide(check, length).await
     }
 

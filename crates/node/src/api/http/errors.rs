@@ -10,8 +10,14 @@ use crate::{
 
 impl From<PlanError> for HttpProblem {
     fn from(error: PlanError) -> Self {
-        let PlanError::TooManyLimits { .. } = error;
-        Self::field("attributes", error.to_string())
+        match error {
+            PlanError::RequestLimit(error) => {
+                Self::field(format!("limits[{}].{}", error.index, error.field), error.message)
+            }
+            PlanError::TooManyLimits { .. } | PlanError::ReportOfPlaces { .. } => {
+                Self::field("attributes", error.to_string())
+            }
+        }
     }
 }
 
@@ -42,15 +48,15 @@ impl From<BatchError> for HttpProblem {
 impl From<SettleError> for HttpProblem {
     fn from(error: SettleError) -> Self {
         match error {
-            SettleError::ExceedsReservation { reserved } => {
-                let message = format!(
-                    "exceeds the reserved amount, {reserved}: charge the rest with `POST /v1/check`"
-                );
-                Self::field("actual", message)
+            SettleError::Plan(error) => error.into(),
+            SettleError::Full => {
+                let detail = "this node has no room: too many reports wait for its store, or it has `counts_max` \
+                              callers. Try again later, or at another node";
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
             SettleError::NotFound => {
-                let detail = "there is no such reservation or window: it has expired, never existed, or was lost by \
-                              this region's store. An expired reservation was refunded in full";
+                let detail = "there is no such reservation or window in this region: it has expired, or never \
+                              existed. `on_expiry` has applied to an expired reservation";
                 Self::new(StatusCode::NOT_FOUND, detail)
             }
             SettleError::IdempotencyMismatch => {

@@ -14,12 +14,14 @@ fn assert_sound(pairs: &[(std::borrow::Cow<'_, str>, std::borrow::Cow<'_, str>)]
 
 /// The body of one check: the parsed check is valid, and survives a round trip through JSON.
 pub(crate) fn fuzz_check(body: &[u8]) {
-    let Ok((pairs, cost)) = json::check(body) else { return };
+    let Ok(json::CheckBody { pairs, cost, .. }) = json::check(body) else { return };
     assert_sound(&pairs, cost);
     let attributes: serde_json::Map<_, _> =
         pairs.iter().map(|(name, value)| (name.to_string(), value.as_ref().into())).collect();
     let written = serde_json::json!({ "attributes": attributes, "cost": cost }).to_string();
-    let Ok((mut again, same_cost)) = json::check(written.as_bytes()) else {
+    let Ok(json::CheckBody { pairs: mut again, cost: same_cost, .. }) =
+        json::check(written.as_bytes())
+    else {
         panic!("cannot be read again: {written}")
     };
     let mut pairs: AttributePairs<'_> = pairs;

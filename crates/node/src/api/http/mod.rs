@@ -4,16 +4,24 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 
 use axum::{
     Router,
+    http::StatusCode,
     routing::{any, get, post},
 };
 use opentelemetry::propagation::Extractor;
 use tidegate_core::ids::RegionName;
 
 use super::listener::{
-    Connections, HttpService, Listener, connections, direct::DirectEndpoints, method_not_allowed,
-    not_found, request::RawRequest, response::RawResponse,
+    Connections, HttpService, Listener,
+    bearer::authenticate,
+    connections,
+    direct::DirectEndpoints,
+    method_not_allowed, not_found,
+    problem::HttpProblem,
+    request::{HeaderList, RawRequest},
+    response::RawResponse,
 };
 use crate::{
+    config::BearerToken,
     service::RateLimiter,
     telemetry::{TraceSpan, Tracer},
 };
@@ -66,9 +74,20 @@ pub struct Api<L> {
     pub is_ready: Option<IsReady>,
     /// Set if traces are on.
     pub tracer: Option<Tracer>,
+    /// The token of gateways, if there is one.
+    pub token: Option<BearerToken>,
 }
 
 impl<L> Api<L> {
+    /// Refuses a request without the token of gateways.
+    fn authenticate(&self, headers: &HeaderList<'_>) -> Result<(), HttpProblem> {
+        let Some(token) = &self.token else {
+            let detail = "reports and `limits` need a token: write listen.token_file in the node's configuration";
+            return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
+        };
+        authenticate(headers.values("authorization").next(), token, "listen.token_file")
+    }
+
     /// The caller's span, to which those of this request belong. `None` if it is not traced.
     fn trace(&self, headers: &impl Extractor) -> Option<TraceSpan> {
         self.tracer.as_ref()?.caller(headers)
@@ -113,6 +132,7 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .route("/v1/authorize/{*path}", any(authorize::any::<L>))
         .route("/v1/usage", get(usage::get::<L>))
         .route("/v1/reserve", post(reserve::reserve::<L>))
+        .route("/v1/report", post(reserve::report::<L>))
         .route("/v1/settle", post(reserve::settle::<L>))
         .route("/v1/refund", post(reserve::refund::<L>))
         .with_state(api)

@@ -1,11 +1,11 @@
-//! `POST /v1/reserve`, `/v1/settle`, `/v1/refund`: reserves a charge, settles it, and refunds.
+//! `POST /v1/reserve`, `/v1/settle`, `/v1/report`, `/v1/refund`: use that is known only afterwards.
 
 use std::{sync::Arc, time::Duration};
 
 use axum::{
     extract::{Request, State},
     http::StatusCode,
-    response::Response,
+    response::{IntoResponse, Response},
 };
 use opentelemetry_http::HeaderExtractor;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use super::{
     Api, answer,
     attributes::borrowed,
     check::key_and_body,
-    json::{self, ExtraField, ExtraValues},
+    json::{self, CheckBody, ExtraField, ExtraValues},
 };
 use crate::{
     api::listener::{
@@ -25,8 +25,8 @@ use crate::{
         response::{self, RawResponse},
     },
     service::{
-        CheckRequest, RateLimiter, RefundRequest, SettleError,
-        bounds::{COST_MAX, RESERVE_MILLIS},
+        CheckRequest, RateLimiter, RefundRequest, ReportRequest, SettleError, SettleRequest,
+        bounds::{COST_EXPECTED, COST_MAX, RESERVE_MILLIS, is_cost},
     },
     telemetry::TraceSpan,
 };
@@ -57,6 +57,8 @@ const LABEL: ExtraField = ExtraField {
 struct SettleBody {
     reservation: String,
     actual: Value,
+    #[serde(rename = "final")]
+    is_final: Option<bool>,
 }
 
 /// The body that cancels a reservation.
@@ -77,77 +79,121 @@ pub(crate) async fn reserve<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&HeaderExtractor(request.headers()));
+    let access = api.authenticate(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
-    let (pairs, cost, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
+    let (body, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
+    let CheckBody { pairs, cost, limits } = body.if_allowed(|| access)?;
     let check = CheckRequest {
         attributes: &borrowed(&pairs),
         cost,
         idempotency_key: key.as_deref(),
         reserve: Some(Duration::from_millis(ttl)),
         charge_on_expiry: ON_EXPIRY_WORDS[on_expiry as usize] == "charge",
+        limits: &limits,
         trace: trace.as_ref(),
     };
     let decision = api.limiter.check(check).await?;
     let reservation = decision.reservation.as_ref();
     let token = reservation.map(|reservation| api.limiter.reservation_token(reservation));
-    let body = answer::body_with(&decision, cost, token.as_deref());
+    let body = answer::of_reservation(&decision, cost, token.as_deref());
     Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))
+}
+
+pub(crate) async fn report<L: RateLimiter>(
+    State(api): State<Arc<Api<L>>>,
+    request: Request,
+) -> Result<RawResponse, HttpProblem> {
+    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let access = api.authenticate(&request.headers().into());
+    let (key, body) = key_and_body(request).await?;
+    access?;
+    let CheckBody { pairs, cost, limits } = json::check(&body)?;
+    let report = ReportRequest {
+        attributes: &borrowed(&pairs),
+        cost,
+        limits: &limits,
+        idempotency_key: key.as_deref(),
+    };
+    let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;
+    Ok(api.respond(&decision, StatusCode::OK, answer::body(&decision, cost)))
 }
 
 pub(crate) async fn settle<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
-) -> Result<Response, HttpProblem> {
+) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&HeaderExtractor(request.headers()));
     let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
-    let SettleBody { reservation, actual } = read(&body)?;
-    let Some(actual) = actual.as_u64().filter(|actual| *actual <= COST_MAX) else {
-        return Err(HttpProblem::field("actual", "expected a whole number from 0 to 1000000"));
+    let SettleBody { reservation, actual, is_final } = read(&body)?;
+    let Some(actual) = actual.as_u64().filter(|actual| is_cost(*actual)) else {
+        return Err(HttpProblem::field("actual", COST_EXPECTED));
     };
-    let span = trace.and_then(|trace| trace.begin("rate_limit.settle"));
-    answer_settled(api.limiter.settle(&reservation, actual).await, span)
+    let request = SettleRequest { token: &reservation, actual, is_final: is_final.unwrap_or(true) };
+    Ok(traced(trace, "rate_limit.settle", api.settle(request)).await?)
 }
 
 pub(crate) async fn refund<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<Response, HttpProblem> {
+    const SPAN: &str = "rate_limit.refund";
     let trace = api.trace(&HeaderExtractor(request.headers()));
     let (key, body) = key_and_body(request).await?;
-    let begin_span = || trace.and_then(|trace| trace.begin("rate_limit.refund"));
-    let of_reservation = serde_json::from_slice::<Value>(&body)
-        .is_ok_and(|value| value.get("reservation").is_some());
-    let (span, settled) = if of_reservation {
+    if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
+    {
         let CancelBody { reservation } = read(&body)?;
-        (begin_span(), api.limiter.settle(&reservation, 0).await)
-    } else {
-        let (pairs, cost, [label]) = json::check_with(&body, [&LABEL])?;
-        let refund = RefundRequest {
-            attributes: &borrowed(&pairs),
-            cost,
-            window: WindowId(label),
-            idempotency_key: key.as_deref(),
-        };
-        (begin_span(), api.limiter.refund(refund).await)
+        let request = SettleRequest { token: &reservation, actual: 0, is_final: true };
+        return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
+    }
+    let (body, [label]) = json::check_with(&body, [&LABEL])?;
+    let no_limits = || {
+        Err(HttpProblem::field(
+            "limits",
+            "is not supported in a refund: reserve and settle instead",
+        ))
     };
-    answer_settled(settled, span)
+    let CheckBody { pairs, cost, .. } = body.if_allowed(no_limits)?;
+    let refund = RefundRequest {
+        attributes: &borrowed(&pairs),
+        // The largest amount would reset the caller.
+        cost: cost.min(COST_MAX - 1),
+        window: WindowId(label),
+        idempotency_key: key.as_deref(),
+    };
+    let charged = traced(trace, SPAN, api.limiter.refund(refund)).await? + (cost - refund.cost);
+    Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
+}
+
+impl<L: RateLimiter> Api<L> {
+    async fn settle(&self, request: SettleRequest<'_>) -> Result<RawResponse, SettleError> {
+        let settled = self.limiter.settle(request).await?;
+        let token =
+            settled.decision.reservation.as_ref().map(|open| self.limiter.reservation_token(open));
+        Ok(self.respond(
+            &settled.decision,
+            StatusCode::OK,
+            answer::of_settlement(&settled, token.as_deref()),
+        ))
+    }
 }
 
 fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, HttpProblem> {
     serde_json::from_slice(body).map_err(|error| HttpProblem::field("body", error.to_string()))
 }
 
-/// Answers a settlement or a refund, and ends its span.
-fn answer_settled(
-    settled: Result<u64, SettleError>,
-    span: Option<TraceSpan>,
-) -> Result<Response, HttpProblem> {
+/// Runs a call of the limiter in a span of this name, if its request is traced.
+async fn traced<T>(
+    trace: Option<TraceSpan>,
+    name: &'static str,
+    call: impl Future<Output = Result<T, SettleError>>,
+) -> Result<T, SettleError> {
+    let span = trace.and_then(|trace| trace.begin(name));
+    let result = call.await;
     if let Some(span) = span {
-        span.set("rate_limit.status", if settled.is_ok() { "settled" } else { "error" });
-        if settled.is_err() {
+        span.set("rate_limit.status", if result.is_ok() { "settled" } else { "error" });
+        if result.is_err() {
             span.fail();
         }
     }
-    let charged = settled?;
-    Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
+    result
 }

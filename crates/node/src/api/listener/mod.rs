@@ -13,6 +13,7 @@ pub(crate) use socket::is_left_behind;
 
 use problem::HttpProblem;
 
+pub(super) mod bearer;
 pub(super) mod body;
 pub(super) mod connections;
 pub(super) mod direct;

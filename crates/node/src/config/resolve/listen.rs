@@ -6,7 +6,7 @@ use tidegate_core::{policy::IpNetwork, time::Micros};
 
 use super::Resolver;
 use crate::config::{
-    AdminToken, ListenAddress, ListenConfig, ListenTls, RedisConfig, UNIX_PEER,
+    BearerToken, ListenAddress, ListenConfig, ListenTls, RedisConfig, UNIX_PEER,
     raw::{self, SpannedText},
 };
 
@@ -58,14 +58,16 @@ impl Resolver<'_> {
         Some(Some(ListenTls { cert: cert?, key: key?, client_ca: client_ca? }))
     }
 
-    /// The token that operators authenticate with, if there is one.
-    pub(super) fn admin_token(&mut self, raw: &raw::ListenTable) -> Option<Option<AdminToken>> {
-        const FIELD: &str = "listen.admin_token_file";
-        let Some(text) = &raw.admin_token_file else { return Some(None) };
-        let file = self.path(FIELD, text)?;
-        match AdminToken::read(&file) {
+    /// The token in the file that a setting names, if it is set.
+    pub(super) fn token(
+        &mut self,
+        field: &'static str,
+        file: Option<&SpannedText>,
+    ) -> Option<Option<BearerToken>> {
+        let Some(text) = file else { return Some(None) };
+        match BearerToken::read(&self.path(field, text)?) {
             Ok(token) => Some(Some(token)),
-            Err(wrong) => self.refuse(FIELD, text, wrong),
+            Err(wrong) => self.refuse(field, text, wrong),
         }
     }
 

@@ -15,7 +15,9 @@ use tidegate_core::{
         CheckOptions, CheckSubject, CheckTicket, Decision, EarlyAnswer, LIMITS_MAX, PlanError,
         Purpose, Reservation, ReservationTerms,
     },
-    engine::{CallerRefundResult, CheckPlan, Completion, Engine, Settlement, StoreResult},
+    engine::{
+        CallerRefundResult, CheckPlan, Completion, Engine, StoreResult, UpdateAnswer, UpdateStep,
+    },
     ids::{Caller, Secret},
     policy::{Attributes, PolicySet},
     store::{StoreCommand, StoreReply, can_coalesce},
@@ -32,7 +34,7 @@ use coalesce::{CheckCoalescer, CoalesceRole};
 
 use super::{
     BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RecentCheck, RefundRequest,
-    SettleError, UsageError, batch, recent::RecentChecks,
+    ReportRequest, SettleError, SettleRequest, UsageError, batch, recent::RecentChecks,
 };
 use crate::{
     clock::{self, SystemClock},
@@ -201,6 +203,35 @@ impl Limiter {
         answer.map_err(|failure| failure.kind)
     }
 
+    /// Runs a report or a settlement until it is written or queued.
+    async fn run_update(
+        &self,
+        op: &'static str,
+        mut step: UpdateStep,
+    ) -> Result<UpdateAnswer, SettleError> {
+        let limiter = self.clone();
+        // The task owns the ticket, as for a check.
+        let task = tokio::spawn(async move {
+            let inner = &limiter.0;
+            loop {
+                let (command, ticket) = match step {
+                    UpdateStep::Send(command, ticket) => (command, ticket),
+                    UpdateStep::Done(answer) => return Ok(*answer?),
+                };
+                let result = if limiter.has_started() {
+                    inner.call(op, &command).await.map_err(|failure| failure.kind)
+                } else {
+                    Err(StoreFailure::Unreachable)
+                };
+                step = inner.engine.handle_update(inner.clock.now(), ticket, &result);
+                if inner.engine.is_urgent() {
+                    limiter.wake_frames();
+                }
+            }
+        });
+        task.await.unwrap_or(Err(SettleError::StoreUnavailable))
+    }
+
     /// Decides a check that came `now` within the deadline, whatever the store does.
     async fn decide(
         &self,
@@ -293,6 +324,7 @@ impl Limiter {
         }
         let op = match purpose {
             Purpose::Charge => "check",
+            Purpose::Report => "report",
             Purpose::Usage => "usage",
         };
         // Ends when the store has answered, or when the client is answered without it.
@@ -465,14 +497,6 @@ impl LimiterInner {
     }
 }
 
-fn settled(became: Settlement) -> Result<u64, SettleError> {
-    match became {
-        Settlement::Charged(charged) => Ok(charged),
-        Settlement::Unknown => Err(SettleError::NotFound),
-        Settlement::NoReply => Err(SettleError::StoreUnavailable),
-    }
-}
-
 /// No limit applies: the request passes.
 fn without_limits() -> Decision {
     Decision {
@@ -506,7 +530,7 @@ impl RateLimiter for Limiter {
             charge_on_expiry: request.charge_on_expiry,
         });
         let idempotency_key = request.idempotency_key.map(|key| (key, inner.remember));
-        let options = CheckOptions { idempotency_key, reserve };
+        let options = CheckOptions { idempotency_key, reserve, limits: request.limits };
         let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
         let subject = CheckSubject { attributes: request.attributes, cost: request.cost };
         let result = self.decide(started, subject, Purpose::Charge, &options, span.as_ref()).await;
@@ -558,24 +582,29 @@ impl RateLimiter for Limiter {
         reservation.to_token(&self.secret())
     }
 
-    async fn settle(&self, token: &str, actual: u64) -> Result<u64, SettleError> {
-        let inner = &self.0;
-        let reservation = Reservation::from_token(token, &self.secret());
-        let reservation = reservation.ok_or(SettleError::NotFound)?;
-        let reserved = reservation.cost();
-        if actual > reserved {
-            return Err(SettleError::ExceedsReservation { reserved });
-        }
-        let (policies, now) = (self.policies(), inner.clock.now());
-        let (command, ticket) = inner.engine.settle(&policies, now, reservation, actual);
-        let limiter = self.clone();
-        // The task owns the ticket, as for a check.
-        let task = tokio::spawn(async move {
-            let outcome = limiter.run_idempotent("settle", &command).await;
-            let inner = &limiter.0;
-            inner.engine.handle_settled(inner.clock.now(), ticket, &outcome)
-        });
-        settled(task.await.unwrap_or(Settlement::NoReply))
+    async fn report(&self, request: ReportRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+        let (inner, ReportRequest { attributes, cost, limits, idempotency_key }) =
+            (&self.0, request);
+        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
+        let options = CheckOptions { idempotency_key, limits, reserve: None };
+        let subject = CheckSubject { attributes, cost };
+        let first = inner.engine.report(
+            &self.policies(),
+            &self.secret(),
+            inner.clock.now(),
+            subject,
+            &options,
+        )?;
+        self.run_update("report", first).await
+    }
+
+    async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+        let (inner, SettleRequest { token, actual, is_final }) = (&self.0, request);
+        let reservation =
+            Reservation::from_token(token, &self.secret()).ok_or(SettleError::NotFound)?;
+        let first =
+            inner.engine.settle(&self.policies(), inner.clock.now(), reservation, actual, is_final);
+        self.run_update("settle", first).await
     }
 
     async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
@@ -599,11 +628,11 @@ impl RateLimiter for Limiter {
             let inner = &limiter.0;
             inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome)
         });
-        match task.await.unwrap_or(CallerRefundResult::Settled(Settlement::NoReply)) {
-            CallerRefundResult::Settled(Settlement::NoReply) if idempotency_key.is_none() => {
-                Err(SettleError::Uncertain)
-            }
-            CallerRefundResult::Settled(became) => settled(became),
+        match task.await.unwrap_or(CallerRefundResult::NoReply) {
+            CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
+            CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
+            CallerRefundResult::Charged(charged) => Ok(charged),
+            CallerRefundResult::Unknown => Err(SettleError::NotFound),
             CallerRefundResult::IdempotencyMismatch => Err(SettleError::IdempotencyMismatch),
         }
     }

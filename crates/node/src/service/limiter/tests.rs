@@ -92,8 +92,7 @@ async fn an_idempotency_key_charges_once_and_a_reservation_is_settled() {
     assert_eq!(used(&limiter, "a").await, 3);
 
     let token = limiter.reservation_token(&first.reservation.unwrap());
-    let too_much = limiter.settle(&token, 4).await;
-    assert_eq!(too_much, Err(SettleError::ExceedsReservation { reserved: 3 }));
-    assert_eq!(limiter.settle(&token, 1).await, Ok(1));
+    let settled = limiter.settle(SettleRequest { token: &token, actual: 1, is_final: true }).await;
+    assert_eq!(settled.unwrap().charged, 1);
     assert_eq!(used(&limiter, "a").await, 1);
 }

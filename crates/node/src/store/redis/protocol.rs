@@ -4,13 +4,13 @@
 
 use redis::{FromRedisValue, Value};
 use tidegate_core::{
-    algorithm::{Bucket, LimitStatus, Renewal, RenewalMark, Rule, WindowBounds},
+    algorithm::{self, Bucket, LimitStatus, Renewal, RenewalMark, Rule, WindowBounds},
     ids::{Key, LimitId, RegionNumber, StoreEpoch},
     rights::{RegionTotals, RightsAccount},
     store::{
-        self, Access, Basis, CallerBucket, CommandAnswer, Counts, HoldTerms, IdempotencyRecord,
-        OnExpiry, Operation, OperationReply, RenewalRequest, RightsRequest, RightsState,
-        StoreCommand, StoreReply, Work,
+        self, Access, Basis, CallerBucket, CommandAnswer, Counts, HoldStatus, HoldTerms,
+        IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress, ProgressChange,
+        RenewalRequest, RightsRequest, RightsState, StoreCommand, StoreReply, Work,
     },
     time::{ClusterTime, Micros, StoreTime, WindowId},
 };
@@ -44,7 +44,7 @@ numbers_of_the_script! {
     /// Numbers of each operation, before those of its hold terms and its basis.
     FIELDS = 12;
     /// Numbers of hold terms.
-    HOLD_FIELDS = 3;
+    HOLD_FIELDS = 4;
 
     // An operation's second number is its work + WORKS × its basis, + WITH_HOLD if it has hold terms.
     PEEK = 0;
@@ -55,7 +55,9 @@ numbers_of_the_script! {
     SETTLE = 5;
     RESTORE = 6;
     CONFIRM = 7;
-    WORKS = 8;
+    REPORT = 8;
+    EXTEND = 9;
+    WORKS = 16;
     /// Also of limits under rights, which the script knows by the numbers that follow.
     COUNT = 0;
     // Records in Redis have the numbers of these three as well.
@@ -63,7 +65,7 @@ numbers_of_the_script! {
     SLIDING_LOG = 2;
     BUCKET = 3;
     PLACES = 4;
-    WITH_HOLD = 64;
+    WITH_HOLD = 128;
 
     // How a hold ends that is not settled; also in records.
     EXPIRY_REFUND = 0;
@@ -84,12 +86,16 @@ numbers_of_the_script! {
     HOLDS_MAX = 1_000;
     COUNT_MAX = 9_007_199_254_740_991;
     EPOCHS_APART = 1;
+    DRAINS_MAX = 345_600_000_000_000;
+    LOG_ENTRIES_MAX = 1_000;
 }
 
 const _: () = assert!(
     HOLDS_MAX == store::HOLDS_MAX as u64
         && COUNT_MAX == store::COUNT_MAX
-        && EPOCHS_APART == StoreEpoch::APART,
+        && EPOCHS_APART == StoreEpoch::APART
+        && DRAINS_MAX == algorithm::DRAINS_MAX.0
+        && LOG_ENTRIES_MAX == algorithm::LOG_QUANTITY_MAX,
     "the script has other constants than the core"
 );
 
@@ -110,6 +116,9 @@ impl KeyNames {
             let answer = command.answer.as_deref().map_or_else(Vec::new, answer_numbers);
             let fixed = [once.fingerprint, once.nonce, once.refusals.into(), answer.len() as u64];
             numbers.extend(fixed.into_iter().chain(answer));
+            let progress = command.progress.as_deref().map_or_else(Vec::new, progress_numbers);
+            numbers.push(progress.len() as u64);
+            numbers.extend(progress);
         }
         for operation in &command.operations {
             let known = keys.iter().position(|key| *key == operation.key);
@@ -140,6 +149,8 @@ fn add_operation(numbers: &mut Vec<u64>, place: u64, operation: &Operation) {
     let (work, cost) = match operation.work {
         Work::Peek => (PEEK, 0),
         Work::Charge { cost, .. } => (CHARGE, cost),
+        Work::Report { cost } => (REPORT, cost),
+        Work::Extend { keep, .. } => (EXTEND, keep),
         Work::Lift => (LIFT, 0),
         Work::Transfer { total, .. } => (TRANSFER, total),
         Work::Refund { amount } => (REFUND, amount),
@@ -158,7 +169,7 @@ fn add_operation(numbers: &mut Vec<u64>, place: u64, operation: &Operation) {
             OnExpiry::Rollback => EXPIRY_ROLLBACK,
             OnExpiry::Charge => EXPIRY_CHARGE,
         };
-        [id.0, lasts.0, on_expiry]
+        [id.0, lasts.0, on_expiry, operation.max_held]
     });
     let (basis, of_basis) = match &operation.basis {
         Basis::Count => (COUNT, Vec::new()),
@@ -214,6 +225,12 @@ fn answer_numbers(answer: &CommandAnswer) -> Vec<u64> {
     numbers
 }
 
+/// Encodes the new progress of a command, and the amounts that it expects, if any.
+fn progress_numbers(ProgressChange { from, to }: &ProgressChange) -> Vec<u64> {
+    let expected = from.iter().flat_map(|from| [from.used, from.kept]);
+    [to.used, to.kept, to.is_final.into(), to.writer].into_iter().chain(expected).collect()
+}
+
 /// Encodes a request under rights, as the numbers that the script reads.
 fn rights_numbers(limit: LimitId, request: &RightsRequest) -> Vec<u64> {
     let RightsRequest { session, epoch, config, base, allowance, window_start, account, .. } =
@@ -257,6 +274,13 @@ fn read_reply(value: Value, operations: usize) -> Result<StoreReply, StoreError>
                 while !now_numbers.is_empty() {
                     current.push(read_operation(StoreEpoch(epoch), &mut now_numbers)?);
                 }
+                let (progress, rest) = match *rest {
+                    [0, ref rest @ ..] => (None, rest),
+                    [4, used, kept, is_final, writer, ref rest @ ..] => {
+                        (Some(Progress { used, kept, is_final: is_final == 1, writer }), rest)
+                    }
+                    _ => return None,
+                };
                 let [says, at, admitted @ (0 | 1), ref rest @ ..] = *rest else { return None };
                 let (mut rest, mut operations) = (rest, Vec::new());
                 while let Some(window_id) = rest.split_off_first() {
@@ -272,6 +296,7 @@ fn read_reply(value: Value, operations: usize) -> Result<StoreReply, StoreError>
                     nonce: says,
                     at: StoreTime(at),
                     answer,
+                    progress,
                 });
                 let (now, epoch) = (StoreTime(now), StoreEpoch(epoch));
                 Some(StoreReply::Repeated { now, epoch, first, current })
@@ -287,9 +312,10 @@ fn read_reply(value: Value, operations: usize) -> Result<StoreReply, StoreError>
             let mut rest = rest;
             let replies: Option<Vec<_>> =
                 (0..operations).map(|_| read_operation(StoreEpoch(epoch), &mut rest)).collect();
-            let operations = replies.filter(|_| rest.is_empty()).ok_or_else(|| {
-                unreadable(format!("{} numbers for {operations} operations", numbers.len()))
-            })?;
+            let operations =
+                replies.and_then(|replies| with_holds(replies, rest)).ok_or_else(|| {
+                    unreadable(format!("{} numbers for {operations} operations", numbers.len()))
+                })?;
             Ok(StoreReply::Done {
                 admitted: admitted == 1,
                 now: StoreTime(now),
@@ -299,6 +325,16 @@ fn read_reply(value: Value, operations: usize) -> Result<StoreReply, StoreError>
         }
         _ => Err(unreadable(format!("{} numbers for {operations} operations", numbers.len()))),
     }
+}
+
+/// Adds the numbers at the end of a reply to their operations: the reservations in the way of refused charges.
+fn with_holds(mut replies: Vec<OperationReply>, numbers: &[u64]) -> Option<Vec<OperationReply>> {
+    let (statuses, []) = numbers.as_chunks() else { return None };
+    for &[index, amount, wait] in statuses {
+        let reply = replies.get_mut(usize::try_from(index).ok()?)?;
+        reply.holds = Some(Box::new(HoldStatus { amount, wait: Micros(wait) }));
+    }
+    Some(replies)
 }
 
 /// Parses one operation's answer from the front of `numbers`.
@@ -328,7 +364,11 @@ fn read_operation(epoch: StoreEpoch, numbers: &mut &[u64]) -> Option<OperationRe
         (0..next()?).map(|_| Some((region(next()?)?, next()?))).collect::<Option<RegionTotals>>()
     };
     let account = RightsAccount { given: row()?, received: row()? };
-    let mark = next().zip(next()).map(|(at, rest)| RenewalMark { at: ClusterTime(at), rest });
+    let mark = next().zip(next()).map(|(at, rest)| RenewalMark {
+        at: ClusterTime(at),
+        rest,
+        in_debt: next() == Some(1),
+    });
     let state = RightsState { epoch, access, account, mark };
     Some(OperationReply { rights: Some(Box::new(state)), ..reply })
 }
@@ -418,14 +458,14 @@ mod tests {
         ]);
         let expected = [
             "id 8 0",
-            "2 65 3 5 1 9007199254740991 10 2 1 1 7 3 9 6 0",
-            "2 8 0 5 1 9007199254740991 10 0 0 1 7 3 100 60 4",
-            "3 20 2 5 1 9007199254740991 10 0 0 1 7 3 100 60 4",
-            "3 26 0 5 1 9007199254740991 10 0 0 1 7 8 100 60 4 20 3 2 1 1",
+            "2 129 3 5 1 9007199254740991 10 2 1 1 7 4 9 6 0 9007199254740991",
+            "2 16 0 5 1 9007199254740991 10 0 0 1 7 3 100 60 4",
+            "3 36 2 5 1 9007199254740991 10 0 0 1 7 3 100 60 4",
+            "3 50 0 5 1 9007199254740991 10 0 0 1 7 8 100 60 4 20 3 2 1 1",
             "4 3 19 5 1 9007199254740991 17 0 0 1 7 13 3 11 12 13 14 15 16 1 20 1 17 18 0",
-            "4 69 2 5 1 9007199254740991 10 0 0 1 7 3 9 6 1",
-            "5 102 3 5 1 9007199254740991 10 0 0 1 7 3 9 6 0",
-            "5 103 0 5 1 9007199254740991 10 0 0 0 7 3 9 6 0",
+            "4 133 2 5 1 9007199254740991 10 0 0 1 7 4 9 6 1 9007199254740991",
+            "5 198 3 5 1 9007199254740991 10 0 0 1 7 4 9 6 0 9007199254740991",
+            "5 199 0 5 1 9007199254740991 10 0 0 0 7 4 9 6 0 9007199254740991",
         ];
         assert_eq!(arguments(&command), expected.join(" "));
     }
@@ -442,18 +482,19 @@ mod tests {
             refusals: true,
         };
         let with = |ttl, answer| StoreCommand {
+            progress: None,
             once: Some(once(ttl)),
             answer,
             operations: vec![peek.clone()],
         };
         let operation = "2 0 0 5 0 9007199254740991 0 0 0 1 0 0";
         let command = with(Micros::from_secs(2), None);
-        assert_eq!(arguments(&command), format!("id 8 2000 4 5 1 0 {operation}"));
+        assert_eq!(arguments(&command), format!("id 8 2000 4 5 1 0 0 {operation}"));
         let status = LimitStatus { used: 6, wait: Micros(7), reset: Micros(8) };
         let reply = OperationReply::new(true, Counts { used: 3, refunded: 1 });
         let reply = OperationReply { refund: 1, status: Some(status), ..reply };
         let answer = CommandAnswer { admitted: true, operations: vec![(WindowId(9), reply)] };
         let command = with(Micros::ZERO, Some(Box::new(answer)));
-        assert_eq!(arguments(&command), format!("id 8 -1 4 5 1 9 1 9 2 3 1 3 6 7 8 {operation}"));
+        assert_eq!(arguments(&command), format!("id 8 -1 4 5 1 9 1 9 2 3 1 3 6 7 8 0 {operation}"));
     }
 }

@@ -12,6 +12,7 @@
 //! | 69 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires; then its meter: |
 //! | 1 or 9 | 0: none; 1: a level, 2: a log, 3: a mark of renewal; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
+//! | 8 | of a level with a debt (kind 4): the debt. Kind 5 is a mark with a debt |
 //! | 16 | of a mark: its cluster time, and its rest |
 //! | 4, and 16 each | of a log: how many entries; time and cost of each |
 //! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback, 2: charge |
@@ -150,6 +151,8 @@ impl<W: Write> SnapshotWriter<W> {
     fn meter(&mut self, meter: Option<&Meter>) -> io::Result<()> {
         let Some(Meter { at, held }) = meter else { return self.write(&[0]) };
         let kind = match held {
+            MeterState::Level(Level { debt: 1.., .. }) => 4,
+            MeterState::Renewal(RenewalMark { in_debt: true, .. }) => 5,
             MeterState::Level(_) => 1,
             MeterState::Log(_) => 2,
             MeterState::Renewal(_) => 3,
@@ -157,11 +160,12 @@ impl<W: Write> SnapshotWriter<W> {
         self.write(&[kind])?;
         self.number(at.0)?;
         match held {
-            MeterState::Level(Level { units, unit }) => {
+            MeterState::Level(Level { units, unit, debt }) => {
                 self.number(*units)?;
-                self.number(*unit)
+                self.number(*unit)?;
+                if *debt > 0 { self.number(*debt) } else { Ok(()) }
             }
-            MeterState::Renewal(RenewalMark { at, rest }) => {
+            MeterState::Renewal(RenewalMark { at, rest, .. }) => {
                 self.number(at.0)?;
                 self.number(*rest)
             }
@@ -284,9 +288,11 @@ impl<R: Read> SnapshotReader<R> {
         }
         let at = StoreTime(self.number()?);
         let held = match kind {
-            1 => {
-                let level = Level { units: self.number()?, unit: self.number()? };
-                let sound = level.units <= COUNT_MAX && (1..=COUNT_MAX).contains(&level.unit);
+            1 | 4 => {
+                let (units, unit) = (self.number()?, self.number()?);
+                let level = Level { units, unit, debt: if kind == 4 { self.number()? } else { 0 } };
+                let sound =
+                    units.max(level.debt) <= COUNT_MAX && (1..=COUNT_MAX).contains(&level.unit);
                 if !sound {
                     return Err(SnapshotError::Damaged("an impossible level"));
                 }
@@ -306,12 +312,12 @@ impl<R: Read> SnapshotReader<R> {
                 }
                 MeterState::Log(SlidingLog::from_entries(entries))
             }
-            3 => {
+            3 | 5 => {
                 let (at, rest) = (self.number()?, self.number()?);
                 if at.max(rest) > COUNT_MAX {
                     return Err(SnapshotError::Damaged("an impossible mark"));
                 }
-                MeterState::Renewal(RenewalMark { at: ClusterTime(at), rest })
+                MeterState::Renewal(RenewalMark { at: ClusterTime(at), rest, in_debt: kind == 5 })
             }
             _ => return Err(SnapshotError::Damaged("an unknown kind of meter")),
         };

@@ -32,7 +32,8 @@ const BUCKETS: [f64; 15] = [
 ];
 
 /// The operations of the store, by which its response times are labelled.
-const STORE_OPS: [&str; 7] = ["check", "usage", "heal", "grant", "settle", "refund", "hold"];
+const STORE_OPS: [&str; 8] =
+    ["check", "report", "usage", "heal", "grant", "settle", "refund", "hold"];
 
 /// The results of a limit's verdict on a check.
 const RESULTS: [&str; 4] = ["allowed", "refused", "shadow_refused", "error"];

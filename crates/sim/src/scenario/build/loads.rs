@@ -12,7 +12,7 @@ use super::{ScenarioMistakes, file, shapes};
 use crate::{
     scenario::{CALLERS_MAX, LoadCallers, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad},
     topology::Topology,
-    workload::{BYTES_MAX, COST_MAX, Cost, LeasingClients, Recording},
+    workload::{BYTES_MAX, COST_MAX, Cost, LeasingClients, Recording, StreamSettings},
 };
 
 /// Requests per second, at most: more than can be simulated.
@@ -73,7 +73,22 @@ pub(super) fn build(
                 clients: leases.clients,
                 lifetime: leases.lifetime.as_ref().map(|lifetime| lifetime.0),
             }),
+            streams: file.streams.as_ref().map(|streams| StreamSettings {
+                lasts: streams.lasts.0,
+                reserve: streams.reserve,
+                update_every: streams.update_every.unwrap_or(streams.lasts).0,
+            }),
         };
+        if files.iter().any(|file| file.streams.is_some()) {
+            check_streams(notes, &place, &load, &matched_limits(file, &load, policies));
+        } else if (file.reserve > 0.0 || file.leases.is_some())
+            && policies.policies.iter().any(|policy| policy.reserve.is_expected)
+        {
+            notes.add(
+                &place,
+                "a policy has `reserve = \"expected\"`, which is simulated with `streams` only",
+            );
+        }
         if let Some(LeasingClients { clients, .. }) = load.leases {
             if !(1..=1_000).contains(&clients) {
                 notes.add(&place, format!("`leases.clients` is {clients}; expected 1 to 1000"));
@@ -127,6 +142,33 @@ pub(super) fn build(
         );
     }
     loads
+}
+
+fn check_streams(
+    notes: &mut ScenarioMistakes,
+    place: &str,
+    load: &ScenarioLoad,
+    limits: &[&Limit],
+) {
+    let Some(StreamSettings { lasts, reserve, update_every }) = load.streams else {
+        return notes.add(place, "if one load has `streams`, all must have them");
+    };
+    if lasts > Micros::from_secs(3_600) || !(Micros::from_millis(1)..=lasts).contains(&update_every)
+    {
+        notes.add(
+            place,
+            "`streams.lasts` must be 1 ms to 1 h, and `streams.update_every` no longer than that",
+        );
+    }
+    if reserve.is_some_and(|reserve| reserve > COST_MAX) {
+        notes.add(place, format_args!("`streams.reserve` must be 0 to {COST_MAX}"));
+    }
+    if load.reserve > 0.0 || load.retries > 0.0 || load.leases.is_some() {
+        notes.add(place, "a load with `streams` cannot have `reserve`, `retries` or `leases`");
+    }
+    if limits.iter().any(|limit| limit.algorithm == Algorithm::Concurrency) {
+        notes.add(place, "a concurrency limit cannot count the cost of `streams`; leave it out");
+    }
 }
 
 fn check_callers(

@@ -1,7 +1,7 @@
 //! Transfers of a bounded counter (escrow): a region whose rights run short requests some from others, and gives some
 //! on request.
 //!
-//! Nothing here runs by a timer: only an answer to a check makes a node request rights.
+//! Only debts are requested by a timer. Otherwise it takes an answer to a client to make a node request rights.
 
 use alloc::{boxed::Box, collections::BTreeMap, vec::Vec};
 
@@ -24,6 +24,9 @@ use crate::{
     time::{Micros, MonoTime, WindowId},
 };
 
+pub(in crate::engine) use debts::Debts;
+
+mod debts;
 mod shares;
 
 /// Operations in one command.
@@ -42,6 +45,12 @@ struct LimitWindow<'a> {
     key: Key,
     limit: &'a Limit,
     label: WindowId,
+}
+
+impl<'a> LimitWindow<'a> {
+    fn of(plan: &'a PlannedLimit) -> Self {
+        Self { key: plan.key, limit: plan.limit(), label: plan.label }
+    }
 }
 
 /// Which other regions' stocks count.
@@ -178,17 +187,22 @@ impl<G: GuardFamily> Engine<G> {
         reply: &OperationReply,
         sighted: &PeerSnapshot,
     ) -> Option<Micros> {
+        // An admitted check shows that there is no debt.
+        let may_owe = !reply.passes || plan.cost == 0;
+        if may_owe && let Some(request) = self.collect_debt(plan, sighted) {
+            return request.room_after;
+        }
         if plan.limit().meter.is_some() {
             return self.request_shares(plan, reply, sighted);
         }
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
         let (key, limit, label) = (plan.key, plan.limit(), plan.label);
         let most = request.quantity.saturating_add(request.allowance);
-        if !reply.passes && reply.counts.net().saturating_add(plan.cost) > most {
+        if !reply.passes && reply.counts.net().saturating_add(plan.needed()) > most {
             // More units would not help.
             return None;
         }
-        let refused = if reply.passes { 0 } else { plan.cost };
+        let refused = if reply.passes { 0 } else { plan.needed() };
         // Rights may have arrived while the store decided.
         let known =
             self.with_shard(key, |shard| Some(shard.accounts.get(&key, label)?.left(request.base)));
@@ -202,7 +216,8 @@ impl<G: GuardFamily> Engine<G> {
             let of = LimitWindow { key, limit, label };
             let own = self.own_stock(shard, &of, left, sighted);
             let forecast = shard.hot_keys.touch(&key, now);
-            let unit = forecast.map_or(plan.cost, |forecast| forecast.unit().max(refused));
+            let unit =
+                forecast.map_or(plan.needed(), |forecast| forecast.unit().max(refused).max(1));
             let need = RightsNeed { refused, unit, base: request.base, time_left };
             if !rights::is_low(own, &need) {
                 return None;
@@ -383,6 +398,13 @@ impl<G: GuardFamily> Engine<G> {
                 return Some((rights, before + amount));
             }
             let used = shard.accounts.get(&key, label).map_or(0, |known| known.counts.net());
+            // Reservations may have ended since this node's last answer. The store gives only what is free.
+            let slots = shard
+                .by_region(key, label)
+                .into_iter()
+                .find(|(region, _)| *region == RegionIndex::OWN);
+            let slots = slots.map(|(_, tally)| tally.counts).filter(|counts| counts.refunded > 0);
+            let used = slots.map_or(used, |counts| used.min(counts.net()));
             let left = rights.account.held(rights.base).saturating_sub(used);
             let own = self.own_stock(shard, of, left, sighted);
             let is_for_large = request.refused && request.unit > 1;

@@ -83,23 +83,23 @@ impl<G: GuardFamily> Engine<G> {
         peers: &PeerSnapshot,
     ) -> Option<Micros> {
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
-        let of = LimitWindow { key: plan.key, limit: plan.limit(), label: plan.label };
+        let of = LimitWindow::of(plan);
         let rule = of.limit.renewal()?;
         if reply.counts.net() > of.limit.capacity() {
             // No transfer helps, as after the limit was lowered.
             return None;
         }
-        let refused = if reply.passes { 0 } else { plan.cost };
+        let refused = if reply.passes { 0 } else { plan.needed() };
         let (balance, shares) = self.with_shard(of.key, |shard| {
             let own = self.own_share(shard, &of, (request.base, reply.counts.net()), peers);
             let unit = shard
                 .hot_keys
                 .get(&of.key)
-                .map_or(plan.cost, |forecast| forecast.unit().max(refused));
+                .map_or(plan.needed(), |forecast| forecast.unit().max(refused));
             let found = (refused > 0 || own.runs_short(of.limit.refill_time(), unit)).then(|| {
                 let shares = self.estimate_shares(shard, &of.key, of.limit, peers.cluster);
                 let own =
-                    ShareStock { need: own.need.max(plan.cost as f64), is_active: true, ..own };
+                    ShareStock { need: own.need.max(plan.needed() as f64), is_active: true, ..own };
                 (
                     ShareBalance {
                         own,

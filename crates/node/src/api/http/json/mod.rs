@@ -13,6 +13,7 @@ use serde::de::{
     DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
 use serde_json::error::Category;
+use tidegate_core::{check::LIMITS_MAX, policy::RequestLimit};
 
 use super::attributes::{AttributePairs, excerpt};
 use crate::{
@@ -22,7 +23,7 @@ use crate::{
     },
 };
 
-use value::{Leaf, LeafSeed, Text, TextSeed};
+use value::{Leaf, LeafSeed, LimitObject, Text, TextSeed};
 
 mod value;
 
@@ -34,12 +35,32 @@ pub(crate) struct Batch<'a> {
     pub(crate) checks: Vec<(Range<usize>, u64)>,
 }
 
-/// Reads `{"attributes":{…},"cost":1}`; a cost that is not given is 1.
-pub(crate) fn check(body: &[u8]) -> Result<(AttributePairs<'_>, u64), HttpProblem> {
+/// The body of one check.
+#[derive(Debug)]
+pub(crate) struct CheckBody<'a> {
+    pub(crate) pairs: AttributePairs<'a>,
+    pub(crate) cost: u64,
+    pub(crate) limits: Vec<RequestLimit>,
+}
+
+impl CheckBody<'_> {
+    /// Refuses a body with limits, unless its client has `access`.
+    pub(crate) fn if_allowed(
+        self,
+        access: impl FnOnce() -> Result<(), HttpProblem>,
+    ) -> Result<Self, HttpProblem> {
+        if !self.limits.is_empty() {
+            access()?;
+        }
+        Ok(self)
+    }
+}
+
+/// Reads `{"attributes":{…},"cost":1,"limits":[…]}`; a cost that is not given is 1.
+pub(crate) fn check(body: &[u8]) -> Result<CheckBody<'_>, HttpProblem> {
     let mut reader = Reader::default();
     let read = read_all(body, CheckSeed(&mut reader));
-    let pairs = std::mem::take(&mut reader.pairs);
-    reader.finish(read.map(|cost| (pairs, cost)))
+    reader.finish_check(read)
 }
 
 /// An additional field in the body of a check.
@@ -74,11 +95,11 @@ impl ExtraValues {
     }
 }
 
-/// Reads a check with additional fields. Returns its attributes, its cost, and the values of these fields.
+/// Reads a check with additional fields. Also returns the values of these fields.
 pub(crate) fn check_with<'a, const N: usize>(
     body: &'a [u8],
     extras: [&'static ExtraField; N],
-) -> Result<(AttributePairs<'a>, u64, [u64; N]), HttpProblem> {
+) -> Result<(CheckBody<'a>, [u64; N]), HttpProblem> {
     let mut reader =
         Reader { extras: extras.map(|extra| (extra, None)).into(), ..Reader::default() };
     let read = read_all(body, CheckSeed(&mut reader));
@@ -89,8 +110,7 @@ pub(crate) fn check_with<'a, const N: usize>(
         }
         found.unwrap_or_default()
     });
-    let pairs = std::mem::take(&mut reader.pairs);
-    reader.finish(read.map(|cost| (pairs, cost, values)))
+    Ok((reader.finish_check(read)?, values))
 }
 
 /// Reads `{"checks":[…]}`.
@@ -117,6 +137,7 @@ where
 #[derive(Default)]
 struct Reader<'a> {
     pairs: AttributePairs<'a>,
+    limits: Option<Vec<RequestLimit>>,
     mistakes: FieldErrors,
     /// Which check of a batch is being read.
     index: Option<usize>,
@@ -126,7 +147,7 @@ struct Reader<'a> {
     extras: Vec<(&'static ExtraField, Option<u64>)>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
     /// Records a mistake in a member of the check being read.
     fn wrong(&mut self, member: &str, message: impl Into<String>) {
         if !self.mistakes.is_full() {
@@ -165,6 +186,26 @@ impl Reader<'_> {
         if read.is_none() {
             self.wrong(name, format!("{expected}, found {found}"));
         }
+    }
+
+    /// Takes the limits of the check being read.
+    fn set_limits(&mut self, limits: Vec<LimitObject>) {
+        if self.index.is_some() {
+            self.wrong("limits", "is not supported in batches: send such checks one by one");
+        } else if limits.len() > LIMITS_MAX {
+            self.wrong(
+                "limits",
+                format!("{} limits, at most {LIMITS_MAX} are allowed", limits.len()),
+            );
+        } else if self.limits.replace(limits.into_iter().map(Into::into).collect()).is_some() {
+            self.wrong("limits", "given twice");
+        }
+    }
+
+    fn finish_check(mut self, cost: serde_json::Result<u64>) -> Result<CheckBody<'a>, HttpProblem> {
+        let (pairs, limits) =
+            (std::mem::take(&mut self.pairs), self.limits.take().unwrap_or_default());
+        self.finish(cost.map(|cost| CheckBody { pairs, cost, limits }))
     }
 
     /// Returns what was read, or all mistakes.
@@ -228,6 +269,11 @@ impl<'de> Visitor<'de> for CheckSeed<'_, 'de> {
                             1
                         }
                     });
+                }
+                "limits" => {
+                    reader.member = Some("limits");
+                    reader.set_limits(map.next_value()?);
+                    reader.member = None;
                 }
                 other => reader.read_extra(other, &map.next_value_seed(LeafSeed)?),
             }
@@ -388,7 +434,8 @@ mod tests {
 
     #[test]
     fn plain_strings_are_borrowed_and_escapes_are_decoded() {
-        let (pairs, cost) = check(br#"{"attributes":{"api_key":"k","us\u0065r":"a\nb"}}"#).unwrap();
+        let CheckBody { pairs, cost, .. } =
+            check(br#"{"attributes":{"api_key":"k","us\u0065r":"a\nb"}}"#).unwrap();
         assert_eq!(cost, 1);
         assert!(matches!(pairs[0], (Cow::Borrowed("api_key"), Cow::Borrowed("k"))));
         assert_eq!(pairs[1], ("user".into(), "a\nb".into()));
@@ -414,7 +461,7 @@ mod tests {
             cost in 1_u64..=1_000_000,
         ) {
             let body = serde_json::json!({"attributes": attributes, "cost": cost}).to_string();
-            let (pairs, read) = check(body.as_bytes()).unwrap();
+            let CheckBody { pairs, cost: read, .. } = check(body.as_bytes()).unwrap();
             prop_assert_eq!(read, cost);
             prop_assert_eq!(pairs.len(), attributes.len());
             for (name, value) in pairs {

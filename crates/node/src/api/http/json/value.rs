@@ -2,7 +2,29 @@
 
 use std::{borrow::Cow, fmt};
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{
+    Deserialize,
+    de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor},
+};
+use tidegate_core::policy::RequestLimit;
+
+/// An element of `limits`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with `name` and `quantity`")]
+pub(super) struct LimitObject {
+    name: String,
+    quantity: u64,
+    window: Option<String>,
+    algorithm: Option<String>,
+    burst: Option<u64>,
+    policy: Option<String>,
+}
+
+impl From<LimitObject> for RequestLimit {
+    fn from(LimitObject { name, quantity, window, algorithm, burst, policy }: LimitObject) -> Self {
+        Self { policy, name, quantity, window, algorithm, burst }
+    }
+}
 
 /// A string, borrowed where it has no escapes.
 pub(super) struct Text<'a>(pub(super) Cow<'a, str>);

@@ -72,14 +72,17 @@ async fn what_is_no_json_or_no_check_is_refused() {
 }
 
 #[tokio::test]
-async fn a_cost_is_a_whole_number_from_one_to_a_million() {
-    for cost in ["0", "-1", "1000001", "1.0", "1.5", "1e3", r#""1""#, "null", "true", "[1]", "{}"] {
+async fn a_cost_is_a_whole_number_that_is_counted_exactly() {
+    for cost in
+        ["-1", "9007199254740992", "1.0", "1.5", "1e3", r#""1""#, "null", "true", "[1]", "{}"]
+    {
         let body = format!(r#"{{"attributes":{{}},"cost":{cost}}}"#);
         assert_eq!(refused_post("/v1/check", body).await, (400, fields(&["cost"])), "{cost}");
     }
     let huge = r#"{"attributes":{},"cost":18446744073709551616}"#;
     assert_eq!(refused_post("/v1/check", huge).await, (400, fields(&["cost"])));
-    for cost in ["0", "-1", "+1", "1000001", "1.5", "x", "", "99999999999999999999", "1&cost=1"] {
+    for cost in ["-1", "+1", "9007199254740992", "1.5", "x", "", "99999999999999999999", "1&cost=1"]
+    {
         let uri = format!("/check?api_key=k&cost={cost}");
         assert_eq!(refused_get(&uri).await, (400, fields(&["cost"])), "{cost}");
     }
@@ -115,7 +118,7 @@ async fn attributes_have_bounds() {
 
 #[tokio::test]
 async fn several_mistakes_are_told_at_once() {
-    let body = r#"{"attributes":{"":"x","a":5,"b":"1","b":"2","c":null},"cost":0,"foo":1}"#;
+    let body = r#"{"attributes":{"":"x","a":5,"b":"1","b":"2","c":null},"cost":-1,"foo":1}"#;
     let all = ["attributes.", "attributes.a", "attributes.b", "attributes.c", "cost", "foo"];
     assert_eq!(refused_post("/v1/check", body).await, (400, fields(&all)));
     let (_, front) = FakeLimiter::deciding(admitted()).into_front();
@@ -169,7 +172,7 @@ async fn bodies_have_bounds() {
 async fn one_malformed_check_spoils_its_batch_and_is_named() {
     let good = r#"{"attributes":{"api_key":"k"},"cost":1}"#;
     for (bad, field) in [
-        (r#"{"attributes":{},"cost":0}"#, "checks[3].cost"),
+        (r#"{"attributes":{},"cost":-1}"#, "checks[3].cost"),
         (r#"{"attributes":{"a":1}}"#, "checks[3].attributes.a"),
         (r#"{"attributes":5}"#, "checks[3].attributes"),
         (r#"{"cost":1}"#, "checks[3].attributes"),

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tidegate_core::{
     check::{Decision, LimitVerdict, PlanError, Reason, Reservation},
+    engine::UpdateAnswer,
     ids::{Caller, LimitId, RegionName},
     policy::{Algorithm, Attributes, Consistency, Limit, Policy, Scope, attribute},
     time::{Micros, Window, WindowId},
@@ -22,7 +23,7 @@ use crate::{
     config::IdentityConfig,
     service::{
         BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RecentCheck, RefundRequest,
-        SettleError, UsageError,
+        ReportRequest, SettleError, SettleRequest, UsageError,
     },
 };
 
@@ -124,16 +125,24 @@ impl RateLimiter for FakeLimiter {
         format!("token-{}", reservation.id.0)
     }
 
-    async fn settle(&self, token: &str, actual: u64) -> Result<u64, SettleError> {
-        self.settled.lock().push((token.to_owned(), actual));
-        self.settles
+    async fn report(&self, request: ReportRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+        self.remember(request.attributes, request.cost);
+        Ok(UpdateAnswer {
+            charged: request.cost,
+            decision: (self.decide)(request.attributes, request.cost)?,
+        })
+    }
+
+    async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+        self.settled.lock().push((request.token.to_owned(), request.actual));
+        Ok(UpdateAnswer { charged: self.settles.clone()?, decision: (self.decide)(&[], 0)? })
     }
 
     async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
         self.remember(request.attributes, request.cost);
         let refund = format!("{} {:?}", request.window.0, request.idempotency_key);
         self.settled.lock().push((refund, request.cost));
-        self.settles
+        self.settles.clone()
     }
 
     async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
@@ -157,6 +166,7 @@ fn api<L: RateLimiter>(limiter: Arc<L>, reset: ResetStyle) -> Api<L> {
         reset,
         is_ready: None,
         tracer: None,
+        token: None,
     }
 }
 

@@ -11,7 +11,7 @@ async fn named(front: &HttpService, uri: &str, name: &str, body: &'static str) -
 
 #[tokio::test]
 async fn a_reservation_is_answered_as_a_check_and_with_its_token() {
-    let reservation = Reservation { id: HoldId(7), ends: StoreTime(1), charged: Vec::new() };
+    let reservation = Reservation::new(HoldId(7), StoreTime(1), Micros::ZERO, Vec::new());
     let decision = Decision { reservation: Some(reservation), ..admitted() };
     let (limiter, front) = FakeLimiter::deciding(decision).into_front();
     let body = r#"{"attributes":{"api_key":"k"},"cost":3,"ttl_ms":2500}"#;
@@ -58,7 +58,12 @@ async fn settling_says_how_much_stays_charged() {
     let fake = FakeLimiter { settles: Ok(2), ..FakeLimiter::deciding(admitted()) };
     let (limiter, front) = fake.into_front();
     let reply = post(&front, "/v1/settle", r#"{"reservation":"t","actual":2}"#).await;
-    assert_eq!((reply.status.as_u16(), &*reply.body), (200, r#"{"settled":true,"charged":2}"#));
+    assert!(
+        reply.body.ends_with(r#"],"settled":true,"charged":2,"reservation":null}"#),
+        "{}",
+        reply.body
+    );
+    assert_eq!((reply.status.as_u16(), reply.header("x-ratelimit-limit")), (200, Some("5000")));
     let reply = post(&front, "/v1/refund", r#"{"reservation":"t"}"#).await;
     assert_eq!(reply.status, 200);
     let body = r#"{"attributes":{"api_key":"k"},"cost":4,"label":480211}"#;
@@ -73,13 +78,8 @@ async fn what_cannot_be_settled_is_told_why() {
         (
             SettleError::NotFound,
             404,
-            "there is no such reservation or window: it has expired, never existed, or was lost by this region's \
-             store. An expired reservation was refunded in full",
-        ),
-        (
-            SettleError::ExceedsReservation { reserved: 3 },
-            400,
-            "actual: exceeds the reserved amount, 3: charge the rest with `POST /v1/check`",
+            "there is no such reservation or window in this region: it has expired, or never existed. `on_expiry` has \
+             applied to an expired reservation",
         ),
         (
             SettleError::IdempotencyMismatch,
@@ -141,4 +141,17 @@ async fn a_check_may_have_a_name_and_a_batch_may_not() {
     for name in ["", long] {
         assert_eq!(named(&front, "/v1/check", name, body).await.problem(), wrong);
     }
+}
+
+#[tokio::test]
+async fn a_node_without_a_token_takes_no_reports_and_no_limits() {
+    let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
+    for (uri, body) in [
+        ("/v1/report", r#"{"attributes":{}}"#),
+        ("/v1/check", r#"{"attributes":{},"limits":[{"name":"l","quantity":9}]}"#),
+    ] {
+        let reply = post(&front, uri, body).await;
+        assert!(reply.status == 403 && reply.body.contains("listen.token_file"), "{}", reply.body);
+    }
+    assert!(limiter.asked.lock().is_empty());
 }

@@ -268,7 +268,7 @@ async fn our_client_reads_what_we_answer() {
     assert!(answer.allowed);
     assert_eq!(answer.check.remaining, Some(4187));
     assert_eq!(answer.check.limits[0].consistency, None);
-    let mistake = client.check(&[("api_key", "k")], 0).await.unwrap_err();
+    let mistake = client.check(&[("api_key", "k")], u64::MAX).await.unwrap_err();
     let tidegate_client::Error::Refused(problem) = &mistake else { panic!("{mistake:?}") };
     assert_eq!((problem.status, &*problem.errors[0].field), (400, "cost"));
 }

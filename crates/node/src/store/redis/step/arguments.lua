@@ -9,14 +9,15 @@
 --           kept, but a command that has one is not repeated)
 --        with an idempotency key also its fingerprint, its nonce, whether a refusal is recorded (1 or 0), and how many
 --        numbers follow (0: the command's own answer is recorded): the answer to record instead, as in the reply
---        REPEATED from `admitted` on
+--        REPEATED from `admitted` on. Then how many numbers of a progress follow (0, 4 or 6): used, kept, final (1 or 0),
+--        writer; and the used and kept that must be stored
 --        for each operation FIELDS numbers:
 --        1  index into KEYS
---        2  work (PEEK to CONFIRM) + WORKS × basis (COUNT to PLACES) + WITH_HOLD if it has hold terms
---        3  cost (settle: the amount to keep; transfer: the region's new total)
+--        2  work (PEEK to EXTEND) + WORKS × basis (COUNT to PLACES) + WITH_HOLD if it has hold terms
+--        3  cost (settle, extend: the amount to keep; transfer: the region's new total)
 --        4  label, the number of the window; 5 not_before; 6 not_after; 7 max_used (transfer: the region)
 --        8  floor used; 9 floor refunded; 10 enforce (1 or 0); 11 expires; 12 how many numbers follow (0: none):
---        hold terms: hold ID, duration, on expiry (EXPIRY_REFUND to EXPIRY_CHARGE); then either
+--        hold terms: hold ID, duration, on expiry (EXPIRY_REFUND to EXPIRY_CHARGE), max_held; then either
 --        a rule: start and length of the window, a floor of the previous window's use, of a bucket also capacity, unit,
 --        drain, tick, whether it shapes; or
 --        a request under rights: limit, session, epoch of the request, configuration, base, allowance, start of the
@@ -24,6 +25,7 @@
 --        where rights renew also the rule, its period, the length of a term, the node's time, and units to keep free
 -- reply  {WRONG_WINDOW, now, epoch, each record's newest label or 0}: wrong window, nothing was done
 --        {REPEATED, now, epoch, how many numbers follow: for each operation its record under rights now, as below;
+--        how many numbers of a progress follow (0 or 4);
 --        nonce, time and `admitted` of the first run, and for each operation: label, passes, used, refunded, and how
 --        many numbers follow (0 or 3), of a meter}: the command was carried out before
 --        {IDEMPOTENCY_MISMATCH, now, epoch}: the idempotency key was used for another request
@@ -31,25 +33,28 @@
 --        refunded, and how many numbers follow (0: none)}. These are of a meter, or of a fixed window without room
 --        for another hold: what counts as used, how long to wait, how long until nothing counts. Or of a record under
 --        rights: access (OPEN, CLOSED or NOT_ADMITTED), transfers sent, transfers received, the mark of rights that
---        renew, and a 0, so that there are never three.
+--        renew, and a 0, so that there are never three. At the end, for each refused charge with reservations in its
+--        way: its place from 0 on, their amount, and the wait for them.
 --
 -- All times are microseconds; all numbers stay below 2^53, where Lua's doubles count exactly.
 -- A record is a list in MessagePack that begins with its version:
 -- 1       label, used, refunded, previous used, previous refunded
--- 2       as 1, limit, transfers sent, transfers received; where rights renew also their mark: time and rest
--- 3       as 1, and a meter: when it was last read, the rule, and of a bucket level and unit, of a log a list: how long
---         before that, and how much, the oldest first
+-- 2       as 1, limit, transfers sent, transfers received; where rights renew also their mark: time, rest, and
+--         1 if in debt
+-- 3       as 1, and a meter: when it was last read, the rule, and of a bucket level, unit and any debt, of a log a list:
+--         how long before that, and how much, the oldest first
 -- 4 to 6  as 1 to 3, and a list of holds, the first to end at the front: end, hold ID, creation time, label, amount, on
 --         expiry
 -- Instead of version 1, small counts without refunds are a decimal number: label, four digits of `used`, four of
 -- `previous used`. Redis stores such a string in the place of a pointer to one.
--- An idempotency record is a list in MessagePack: version 1, fingerprint, number of operations, and the reply
+-- An idempotency record is a list in MessagePack: version 1, fingerprint, number of operations or progress, and the reply
 -- REPEATED from the nonce on.
 -- The marker is text, see marker.rs. This script reads the members, and writes the marker when an epoch begins.
 -- Every read comes before the first write, so that an error leaves nothing half done.
 
--- Where a recorded answer begins, if one is given; how many arguments come before the operations.
-local TOLD = 8
-local FIXED = (ARGV[3] or '0') == '0' and 3 or 7 + tonumber(ARGV[7])
+-- Where a given answer begins and ends; how many arguments come before the operations.
+local ANSWER = 8
+local ANSWER_ENDS = (ARGV[3] or '0') == '0' and 3 or 7 + tonumber(ARGV[7])
+local FIXED = ANSWER_ENDS == 3 and 3 or ANSWER_ENDS + 1 + tonumber(ARGV[ANSWER_ENDS + 1])
 local time = redis.call('TIME')
 local now = tonumber(time[1]) * 1000000 + tonumber(time[2])

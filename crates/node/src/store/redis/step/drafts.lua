@@ -65,7 +65,7 @@ local function draft(key, label, not_before, not_after, rule, p, settles, renews
       turn(r, label)
       if follows then r[2] = carried(a, math.max(r[4] - r[5], 0)) end
     end
-    d.account = {limit = a.limit, given = {}, received = {}, at = 0, rest = 0}
+    d.account = {limit = a.limit, given = {}, received = {}, at = 0, rest = 0, in_debt = a.in_debt}
   end
   -- An account ends with its window.
   if label > d.c[1] then d.account = nil end

@@ -17,6 +17,18 @@ local function waits_for(holds, cost, ceiling)
   return 0
 end
 
+-- The amount of the reservations, and the wait until `missing` units of them have ended, or all.
+local function status_of(holds, missing)
+  local amount, wait = 0, 0
+  for _, hold in ipairs(holds) do
+    if hold[6] ~= EXPIRY_ROLLBACK then
+      if amount < missing then wait = math.max(hold[1] - now, 0) end
+      amount = math.min(amount + hold[5], COUNT_MAX)
+    end
+  end
+  return amount, wait
+end
+
 -- Whether one hold sorts before another.
 local function is_before(one, other)
   for f = 1, 6 do
@@ -102,17 +114,33 @@ local function settle(d, terms, keep, rule, p)
   return false
 end
 
--- Confirms a hold: it ends and stays charged, or goes on under other terms. Returns whether it exists. Its record may
--- have to live longer, and never lives shorter.
+-- Puts a hold back with a new end. Its record may have to live longer, and never lives shorter.
+local function prolong(d, hold, key)
+  add_hold(d.h.c, hold)
+  if not d.expires then d.expires = now + math.max(redis.call('PTTL', KEYS[key]), 0) * 1000 end
+  d.expires = math.max(d.expires, hold[1])
+end
+
+-- Shrinks the hold that the terms name by `keep`, and starts its time anew. Returns whether it exists.
+local function extend(d, terms, keep, key)
+  for i, hold in ipairs(d.h.c) do
+    if hold[2] == terms[1] then
+      table.remove(d.h.c, i)
+      prolong(d, {now + terms[2], hold[2], hold[3], hold[4], math.max(hold[5] - keep, 0), hold[6]}, key)
+      d.moved = true
+      return true
+    end
+  end
+  return false
+end
+
+-- Confirms a hold: it ends and stays charged, or goes on under other terms. Returns whether it exists.
 local function confirm(d, terms, key)
   for i, hold in ipairs(d.h.c) do
     if hold[2] == terms[1] and hold[6] == EXPIRY_ROLLBACK then
       table.remove(d.h.c, i)
       if terms[3] ~= EXPIRY_ROLLBACK then
-        local kept = {now + terms[2], hold[2], hold[3], hold[4], hold[5], terms[3]}
-        add_hold(d.h.c, kept)
-        if not d.expires then d.expires = now + math.max(redis.call('PTTL', KEYS[key]), 0) * 1000 end
-        d.expires = math.max(d.expires, kept[1])
+        prolong(d, {now + terms[2], hold[2], hold[3], hold[4], hold[5], terms[3]}, key)
       end
       d.moved = true
       return true

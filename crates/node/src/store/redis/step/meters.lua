@@ -40,6 +40,21 @@ local function make_meters()
     return math.max(ticks * p.tick - time % p.tick, 0)
   end
 
+  -- Drains for some ticks, and moves as much of the debt into the level as fits.
+  local function repay(m, p, ticks)
+    local full = p.capacity * p.unit
+    local room = math.max(full - m.units, 0) + ticks * p.drain
+    local repaid = math.min(math.floor(room / p.unit), m.debt)
+    m.debt, m.units = m.debt - repaid, math.max(full - math.max(room - repaid * p.unit, 0), 0)
+  end
+
+  -- The time until the debt is repaid and the level has fallen to `units`.
+  local function time_until(m, p, units)
+    local ticks = math.ceil((math.max(m.units - units, 0) + m.debt * p.unit) / p.drain)
+    if m.debt > 0 then ticks = math.min(ticks, math.floor(DRAINS_MAX / p.tick)) end
+    return after(ticks, p, m.at)
+  end
+
   -- Sliding log.
   local function forget(log, time, length)
     local old = 0
@@ -70,7 +85,7 @@ local function make_meters()
     if not m then return nil end
     local log = m.log and {} or nil
     for i, entry in ipairs(m.log or {}) do log[i] = {entry[1], entry[2]} end
-    return {at = m.at, units = m.units, unit = m.unit, log = log}
+    return {at = m.at, units = m.units, unit = m.unit, debt = m.debt, log = log}
   end
 
   -- The current meter of a draft's outcome `l` or `c`. Sliding windows need none. If the clock was set back, the size
@@ -80,7 +95,7 @@ local function make_meters()
     local m = d.meters[which] or copy(d.stored)
     if not m then
       m = {at = now}
-      if rule == BUCKET then m.units, m.unit = 0, p.unit end
+      if rule == BUCKET then m.units, m.unit, m.debt = 0, p.unit, 0 end
       if rule == SLIDING_LOG then m.log = {} end
     end
     d.meters[which] = m
@@ -93,7 +108,12 @@ local function make_meters()
       m.log = forget(m.log, now, p.length)
     elseif rule == BUCKET then
       if m.unit ~= p.unit then m.units, m.unit = math.ceil(m.units * p.unit / m.unit), p.unit end
-      m.units = drained(math.min(m.units, p.capacity * p.unit), p, math.min(before, now), math.max(before, now))
+      m.units = math.min(m.units, p.capacity * p.unit)
+      if m.debt == 0 then
+        m.units = drained(m.units, p, math.min(before, now), math.max(before, now))
+      else
+        repay(m, p, math.abs(math.floor(now / p.tick) - math.floor(before / p.tick)))
+      end
     end
     return m
   end
@@ -112,6 +132,8 @@ local function make_meters()
   -- Refunds use from before some instant: of a bucket only what can still be in it.
   function refund(m, rule, p, amount, used_by)
     if rule == BUCKET then
+      local of_debt = math.min(amount, m.debt)
+      m.debt, amount = m.debt - of_debt, amount - of_debt
       local still_there = drained(p.capacity * p.unit, p, used_by, now)
       m.units = math.max(m.units - math.min(math.min(amount, p.capacity) * p.unit, still_there), 0)
     elseif rule == SLIDING_LOG then
@@ -128,7 +150,7 @@ local function make_meters()
   -- What counts as used; `r` are the counts, `m` the meter.
   function used(r, m, rule, p)
     if rule == SLIDING_LOG then return sum(m.log) end
-    if rule == BUCKET then return math.ceil(m.units / p.unit) end
+    if rule == BUCKET then return math.ceil(m.units / p.unit) + m.debt end
     return r[2] - r[3] + part(r[4] - r[5], left_of(p, m.at), p.length)
   end
 
@@ -151,7 +173,7 @@ local function make_meters()
     end
     if rule == BUCKET then
       local room = p.capacity * p.unit - math.min(cost, p.capacity) * p.unit
-      return after(math.ceil(math.max(m.units - room, 0) / p.drain), p, m.at)
+      return time_until(m, p, room)
     end
     local current, rest = r[2] - r[3], left_of(p, m.at)
     if current + cost <= ceiling then
@@ -166,7 +188,7 @@ local function make_meters()
       local last = m.log[#m.log]
       return last and math.max(last[1] + p.length - m.at, 0) or 0
     end
-    if rule == BUCKET then return after(math.ceil(m.units / p.drain), p, m.at) end
+    if rule == BUCKET then return time_until(m, p, 0) end
     local rest = left_of(p, m.at)
     if r[2] - r[3] > 0 then return rest + p.length end
     return r[4] - r[5] > 0 and rest or 0
@@ -178,19 +200,33 @@ local function make_meters()
     local m, r, cost = meter(d, 'c', rule, p), d.c, o[3]
     local passes, wait = work ~= TRANSFER, 0
     if work == CHARGE then
-      passes = has_place and has_room(r, m, rule, p, cost, o[7])
+      passes = has_place and has_room(r, m, rule, p, math.max(cost, 1), o[7])
       if passes then
         if rule == BUCKET and p.shapes == 1 then wait = reset(r, m, rule, p) end
-        if rule == SLIDING_LOG then add(m.log, m.at, cost) end
+        if rule == SLIDING_LOG and cost > 0 then add(m.log, m.at, cost) end
         if rule == BUCKET then m.units = m.units + cost * p.unit end
-        r[a], d.moved = r[a] + cost, true
+        r[a], d.moved = r[a] + cost, d.moved or cost > 0
       else
-        wait = math.max(waits(r, m, rule, p, cost, o[7]), place_wait)
+        wait = math.max(waits(r, m, rule, p, math.max(cost, 1), o[7]), place_wait)
       end
+    elseif work == REPORT then
+      cost = math.max(math.min(cost, COUNT_MAX - r[a], COUNT_MAX - used(r, m, rule, p)), 0)
+      if rule == BUCKET then
+        m.debt = m.debt + cost
+        repay(m, p, 0)
+      elseif rule == SLIDING_LOG and cost > 0 then
+        add(m.log, m.at, cost)
+        if #m.log > LOG_ENTRIES_MAX then
+          local oldest = table.remove(m.log, 1)
+          m.log[1][2] = m.log[1][2] + oldest[2]
+        end
+      end
+      r[a], d.moved = r[a] + cost, d.moved or cost > 0
+      wait = waits(r, m, rule, p, 1, o[7])
     elseif work == REFUND then
       if cost == COUNT_MAX then
         -- A caller that is reset starts anew, whatever was used in earlier windows.
-        if rule == BUCKET then m.units = 0 elseif rule == SLIDING_LOG then m.log = {} end
+        if rule == BUCKET then m.units, m.debt = 0, 0 elseif rule == SLIDING_LOG then m.log = {} end
         d.moved = true
       end
       local given = math.min(cost, math.max(r[a] - r[a + 1], 0))

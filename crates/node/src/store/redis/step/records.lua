@@ -2,7 +2,7 @@
 --
 -- A draft holds two outcomes: `l` raised to the floors, `c` also charged. Each is {label, used, refunded, previous
 -- used, previous refunded}; a label is the number of a window. A record under rights also has its account: limit, given
--- by region, received by region; where rights renew also `at` and `rest`, their mark.
+-- by region, received by region; where rights renew also `at`, `rest` and `in_debt`, their mark.
 
 local function turn(r, label)
   if label == r[1] or label + 1 == r[1] then return true end
@@ -37,14 +37,16 @@ local function account_of(n)
   local function at(i) return n[i] end
   local given, i = row(at, 8)
   local received, mark = row(at, i)
-  return {limit = n[7], given = given, received = received, at = n[mark], rest = n[mark] and n[mark + 1] + 0}
+  local a = {limit = n[7], given = given, received = received}
+  if n[mark] then a.at, a.rest, a.in_debt = n[mark], n[mark + 1] + 0, n[mark + 2] == 1 end
+  return a
 end
 
 -- The meter at the end of a record of version 3.
 local function meter_of(n)
   local m = {at = n[7]}
   if n[8] == BUCKET then
-    m.units, m.unit = n[9], n[10]
+    m.units, m.unit, m.debt = n[9], n[10], n[11] or 0
   elseif n[8] == SLIDING_LOG then
     m.log = {}
     for i = 1, #n[9], 2 do m.log[#m.log + 1] = {n[7] - n[9][i], n[9][i + 1]} end
@@ -120,6 +122,7 @@ local function list_account(a, n)
   if a.at then
     n[#n + 1] = a.at
     n[#n + 1] = a.rest
+    if a.in_debt then n[#n + 1] = 1 end
   end
 end
 
@@ -132,7 +135,10 @@ end
 -- The bytes of a record without holds; `more` if holds will follow.
 local function packed(r, a, m, more)
   if m then
-    if m.units then return cmsgpack.pack(3, r[1], r[2], r[3], r[4], r[5], m.at, BUCKET, m.units, m.unit) end
+    if m.units then
+      local level = cmsgpack.pack(3, r[1], r[2], r[3], r[4], r[5], m.at, BUCKET, m.units, m.unit)
+      return m.debt > 0 and level .. cmsgpack.pack(m.debt) or level
+    end
     if not m.log then return cmsgpack.pack(3, r[1], r[2], r[3], r[4], r[5], m.at, SLIDING_WINDOW) end
     local list = {}
     for _, entry in ipairs(m.log) do

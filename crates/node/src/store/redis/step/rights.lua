@@ -1,6 +1,6 @@
 -- Rights (bounded counter): the translation of `spend` in crates/core/src/store/step.rs, and of what it calls. Like those
 -- of meters, these functions are created only for commands that need them.
-local request_of, renew, carried, bring_up, spend
+local held_by, request_of, renew, carried, bring_up, spend
 local function make_rights()
   if spend then return end
   local function total(amounts)
@@ -9,7 +9,7 @@ local function make_rights()
     return sum
   end
 
-  local function held_by(a, base)
+  function held_by(a, base)
     return math.max(math.min(base + total(a.received), COUNT_MAX) - total(a.given), 0)
   end
 
@@ -84,14 +84,14 @@ local function make_rights()
     end
     net = math.max(net, 0)
     if a.at < start then a.at, a.rest = start, q.rule == SLIDING_WINDOW and net or 0 end
-    local left = net
+    local left, held = net, math.min(held_by(a, q.base), q.quantity)
     if to > a.at and q.rule == BUCKET then
-      local share = math.max(math.min(held_by(a, q.base), q.quantity), net - q.allowance)
+      local share = a.in_debt and held or math.max(held, net - q.allowance)
       left, a.rest = drain(a, net, share, q.period, to)
     elseif to > a.at then
       left, a.rest = slide(a, net, q.period, to)
     end
-    a.at = math.max(a.at, to)
+    a.at, a.in_debt = math.max(a.at, to), a.in_debt and left > held
     for _, holds in pairs(d.h) do shrink(holds, d.l[1], refundable(a, q, left)) end
     for _, r in ipairs({d.l, d.c}) do r[3] = r[3] + math.min(net - left, math.max(r[2] - r[3], 0)) end
   end
@@ -129,10 +129,15 @@ local function make_rights()
     end
     local net, held = d.c[2] - d.c[3], held_by(a, q.base)
     if o[2] == CHARGE then
-      local beyond = net + o[3] <= o[7] and q.allowance or 0
+      local after = net + math.max(o[3], 1)
+      local beyond = after <= o[7] and q.allowance or 0
       if q.rule and q.kept > 0 then beyond = -q.kept end
-      passes = passes and has_place and net + o[3] <= math.min(held, q.quantity) + beyond
+      passes = passes and has_place and after <= math.min(held, q.quantity) + beyond
       if passes then d.c[2] = d.c[2] + o[3] end
+    elseif o[2] == REPORT then
+      -- Healing takes the maximum of counts, and would swallow a report into a closed store.
+      if passes then d.c[2] = math.min(d.c[2] + o[3], COUNT_MAX) end
+      if passes and a.at and o[3] > 0 and net + o[3] > math.min(held, q.quantity) then a.in_debt = true end
     elseif o[2] == TRANSFER then
       local before = a.given[o[7]] or 0
       local more = math.min(math.max(o[3] - before, 0), math.max(held - net, 0))

@@ -1,14 +1,22 @@
--- A repeated request receives its first answer.
-local once = FIXED > 3
+-- A repeated request receives its first answer, unless it replaces the stored progress (compare-and-set).
+local once, progress = FIXED > 3, nil
 if once then
-  local value = redis.call('GET', KEYS[#KEYS])
-  if value then
-    local fine, n = pcall(cmsgpack.unpack, value)
-    if not fine or type(n) ~= 'table' or n[1] ~= 1 then
-      return redis.error_reply('TIDEGATE record ' .. KEYS[#KEYS] .. ' is not an answer that Tidegate stored')
-    end
+  local change = {}
+  for i = ANSWER_ENDS + 2, FIXED do change[#change + 1] = tonumber(ARGV[i]) end
+  if change[1] then progress = {unpack(change, 1, 4)} end
+  local value, fine, n = redis.call('GET', KEYS[#KEYS]), true, nil
+  if value then fine, n = pcall(cmsgpack.unpack, value) end
+  if value and (not fine or type(n) ~= 'table' or n[1] ~= 1) then
+    return redis.error_reply('TIDEGATE record ' .. KEYS[#KEYS] .. ' is not an answer that Tidegate stored')
+  end
+  if (n and n[2] ~= tonumber(ARGV[4])) or (not n and change[5]) then
     begin()
-    if n[2] ~= tonumber(ARGV[4]) then return {IDEMPOTENCY_MISMATCH, now, epoch} end
+    return {IDEMPOTENCY_MISMATCH, now, epoch}
+  end
+  local stored = n and type(n[3]) == 'table' and n[3] or {}
+  local replaces = stored[3] == 0 and stored[1] == change[5] and stored[2] == change[6]
+  if n and not replaces then
+    begin()
     local reply = {REPEATED, now, epoch, 0}
     -- A node that acts on a repeated answer must first record what the region has used.
     for _, start in ipairs(is_under_rights() and starts or {}) do
@@ -24,14 +32,17 @@ if once then
       for _, number in ipairs(list) do reply[#reply + 1] = number end
     end
     reply[4] = #reply - 4
+    reply[#reply + 1] = #stored
+    for _, number in ipairs(stored) do reply[#reply + 1] = number end
     for i = 4, #n do reply[#reply + 1] = n[i] end
     return reply
   end
 end
 
 -- Whether anything was changed. If not, no idempotency record is written, unless the command brings its answer.
-local acted = FIXED >= TOLD
-local replies = {}
+local has_answer = ANSWER_ENDS >= ANSWER
+local acted = has_answer
+local replies, in_the_way = {}, {}
 local admitted = true
 local writes = false
 
@@ -41,7 +52,7 @@ for i, start in ipairs(starts) do
   local key, work, cost, label = o[1], o[2] % WORKS, o[3], o[4]
   local rule, p, request, terms, more = 0, nil, nil, nil, start + FIELDS
   if o[2] >= WITH_HOLD then
-    terms = {tonumber(ARGV[more + 1]), tonumber(ARGV[more + 2]), tonumber(ARGV[more + 3])}
+    terms = {tonumber(ARGV[more + 1]), tonumber(ARGV[more + 2]), tonumber(ARGV[more + 3]), tonumber(ARGV[more + 4])}
     o[2], o[12], more = o[2] % WITH_HOLD, o[12] - HOLD_FIELDS, more + HOLD_FIELDS
   end
   local places = o[2] >= PLACES * WORKS
@@ -59,11 +70,12 @@ for i, start in ipairs(starts) do
   if work ~= PEEK or has_renewal then writes = true end
 
   local renews = has_renewal and work ~= LIFT and request.access == OPEN and request
-  local d, wrong = draft(key, label, o[5], o[6], rule, p, work == SETTLE or work == CONFIRM, renews)
+  local changes_hold = work == SETTLE or work == EXTEND or work == CONFIRM
+  local d, wrong = draft(key, label, o[5], o[6], rule, p, changes_hold, renews)
   if wrong then return wrong end
   -- A charge or peek needs the newest window: the counts before the previous one are lost, and a hold is always in the
   -- newest.
-  local newest_only = rule == SLIDING_WINDOW and (work == CHARGE or work == PEEK)
+  local newest_only = rule == SLIDING_WINDOW and (work == CHARGE or work == REPORT or work == PEEK)
   if terms and (work == CHARGE or work == RESTORE) then newest_only = true end
   if d and newest_only and label ~= d.c[1] then d = nil end
   if d then
@@ -74,16 +86,25 @@ for i, start in ipairs(starts) do
     raise(d.c, a, o, d, 'c', rule, p)
     -- A record lives as long as its newest window or its last hold requires; an operation on the window before changes
     -- nothing.
-    if label == d.l[1] and work ~= SETTLE and work ~= CONFIRM then
+    if label == d.l[1] and not changes_hold then
       local last = d.h.c[#d.h.c]
       d.expires = last and math.max(o[11], last[1]) or o[11]
     end
 
     local passes, access, measured, refunded = true, nil, nil, d.c[a + 1]
-    local has_place, place_wait = not (terms and work == CHARGE and #d.h.c >= HOLDS_MAX), 0
-    if not has_place then place_wait = waits_for(d.h.c, 0, COUNT_MAX) end
+    local needed, has_place, place_wait, over_cap = math.max(cost, 1), true, 0, 0
+    if work == CHARGE then
+      has_place = d.c[a + 1] == 0 or d.c[a] + cost <= COUNT_MAX
+      if terms then
+        over_cap = sum_of(d.h.c) - terms[4] + cost
+        has_place = has_place and #d.h.c < HOLDS_MAX and over_cap <= 0
+        if not has_place then place_wait = waits_for(d.h.c, cost, terms[4]) end
+      end
+    end
     if work == SETTLE then
       passes = settle(d, terms, cost, rule, p)
+    elseif work == EXTEND then
+      passes = extend(d, terms, cost, o[1])
     elseif work == CONFIRM then
       passes = confirm(d, terms, o[1])
     elseif work == RESTORE then
@@ -95,8 +116,8 @@ for i, start in ipairs(starts) do
       passes = work == PEEK or work == LIFT
       local waits = 0
       if work == CHARGE then
-        passes = terms ~= nil and has_place and sum_of(d.h.c) + cost <= o[7]
-        if not passes then waits = waits_for(d.h.c, cost, o[7]) end
+        passes = (terms ~= nil or cost == 0) and has_place and sum_of(d.h.c) + needed <= o[7]
+        if not passes then waits = waits_for(d.h.c, needed, o[7]) end
       end
       measured = {waits}
     elseif rule > 0 then
@@ -111,9 +132,11 @@ for i, start in ipairs(starts) do
     elseif work == LIFT or work == PEEK then
       passes = true
     elseif work == CHARGE then
-      passes = has_place and d.c[a] - d.c[a + 1] + cost <= o[7]
+      passes = has_place and d.c[a] - d.c[a + 1] + needed <= o[7]
       if passes then d.c[a] = d.c[a] + cost end
       if not has_place then measured = {place_wait, false} end
+    elseif work == REPORT then
+      d.c[a] = math.min(d.c[a] + cost, COUNT_MAX)
     elseif work == REFUND then
       passes = true
       d.c[a + 1] = d.c[a + 1] + math.min(cost, math.max(d.c[a] - d.c[a + 1], 0))
@@ -121,10 +144,19 @@ for i, start in ipairs(starts) do
       passes = false
     end
     if passes and work == CHARGE and terms then hold_by(d, o, terms, cost) end
+    if not passes and work == CHARGE and #d.h.c > 0 and not places and (d.account or not request) then
+      -- The reservations whose end could make room: `Record::holds_in_the_way`.
+      local ceiling, net = rule == BUCKET and p.capacity or o[7], math.max(d.c[2] - d.c[3], 0)
+      if request then ceiling = math.min(held_by(d.account, request.base), request.quantity) end
+      if rule > 0 then net = math.min(used(d.c, meter(d, 'c', rule, p), rule, p), COUNT_MAX) end
+      local amount, wait = status_of(d.h.c, math.max(net - ceiling + needed, over_cap, 1))
+      for _, number in ipairs(amount > 0 and {i - 1, amount, wait} or {}) do in_the_way[#in_the_way + 1] = number end
+    end
     if not passes and o[10] == 1 then admitted = false end
     -- Settling a hold raises the same count, but is no refund.
     local given = work == REFUND and d.c[a + 1] - refunded or 0
-    acted = acted or passes and (work ~= REFUND or given > 0)
+    local may_do_nothing = work == REFUND or (work == CHARGE and cost == 0 and not terms)
+    acted = acted or passes and (given > 0 or not may_do_nothing)
     replies[i] = {key, label, passes, access, measured, given}
   elseif work == LIFT or work == REFUND or work == RESTORE then
     -- A window that is over needs no healing.
@@ -172,9 +204,9 @@ for _, o in ipairs(replies) do
     local waits, rule, p = unpack(o[5])
     if rule then
       local m = meter(drafts[o[1]], 'l', rule, p)
-      list = {used(r, m, rule, p), waits, reset(r, m, rule, p)}
+      list = {math.min(used(r, m, rule, p), COUNT_MAX), waits, reset(r, m, rule, p)}
     elseif rule == false then
-      list = {math.max(r[a] - r[a + 1], 0), waits, 0}
+      list = {math.max(r[2] - r[3], 0), waits, 0}
     else
       local holds = drafts[o[1]].h.l
       local last = holds[#holds]
@@ -189,11 +221,11 @@ for _, o in ipairs(replies) do
   for _, number in ipairs(list) do reply[#reply + 1] = number end
 end
 if once and ARGV[3] ~= '-1' and (admitted and acted or ARGV[6] == '1') then
-  local n = {1, tonumber(ARGV[4]), #starts, tonumber(ARGV[5]), now}
-  for i = TOLD, FIXED do n[#n + 1] = tonumber(ARGV[i]) end
+  local n = {1, tonumber(ARGV[4]), progress or #starts, tonumber(ARGV[5]), now}
+  for i = ANSWER, ANSWER_ENDS do n[#n + 1] = tonumber(ARGV[i]) end
   local from = 4
-  if FIXED < TOLD then n[#n + 1] = reply[1] end
-  for i, start in ipairs(FIXED < TOLD and starts or {}) do
+  if not has_answer then n[#n + 1] = reply[1] end
+  for i, start in ipairs(has_answer and {} or starts) do
     local o = replies[i]
     n[#n + 1] = tonumber(ARGV[start + 4])
     for f = from, from + 2 do n[#n + 1] = reply[f] end
@@ -205,4 +237,5 @@ if once and ARGV[3] ~= '-1' and (admitted and acted or ARGV[6] == '1') then
   end
   redis.call('SET', KEYS[#KEYS], cmsgpack.pack(n), 'PX', ARGV[3])
 end
+for _, number in ipairs(in_the_way) do reply[#reply + 1] = number end
 return reply

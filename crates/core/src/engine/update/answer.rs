@@ -1,0 +1,127 @@
+//! The answer to an update: what stays charged, and whether there is room for more.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use super::{UpdateAnswer, UpdateError, UpdateTicket, reserved_of};
+use crate::{
+    check::{CheckTicket, Decision, LimitVerdict, Reason, Reservation, plan},
+    engine::Engine,
+    guard::{Guard, GuardFamily},
+    ids::Key,
+    policy::Algorithm,
+    store::{Access, OperationReply, Progress},
+    time::MonoTime,
+};
+
+impl<G: GuardFamily> Engine<G> {
+    /// The verdicts on one more unit, after a part is written. Requests rights if they run short.
+    pub(super) fn verdicts_after(
+        &self,
+        now: MonoTime,
+        check: &mut CheckTicket,
+        replies: &[OperationReply],
+    ) -> Vec<LimitVerdict> {
+        check.planned.iter_mut().for_each(|plan| plan.cost = 0);
+        let peers = self.peer_snapshot(now);
+        let each = || check.planned.iter().zip(replies);
+        // As refusals, so that they have a waiting time.
+        let verdicts = each()
+            .map(|(plan, reply)| plan.verdict(false, reply.counts, reply.status, peers.cluster));
+        let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
+        for ((plan, reply), verdict) in each().zip(&mut verdicts) {
+            if reply.rights.as_ref().is_none_or(|state| state.access == Access::Open) {
+                self.request_transfers(now, plan, reply, &peers);
+            }
+            verdict.allowed =
+                reply.passes && verdict.remaining > 0 && self.can_get_rights(plan, &peers);
+        }
+        verdicts
+    }
+
+    /// Ends an update whose parts are all written.
+    pub(super) fn finish_update(
+        &self,
+        now: MonoTime,
+        mut ticket: UpdateTicket,
+    ) -> Box<UpdateAnswer> {
+        if !ticket.known.is_final {
+            let kept = ticket.parts.iter().map(|part| part.result.0.kept).max().unwrap_or(0);
+            ticket.known = Progress { kept, ..ticket.goal };
+        }
+        if let Some(reservation) = ticket.reservation.as_ref().filter(|_| ticket.known.is_final) {
+            self.close_reservation(now, reservation, ticket.known);
+        }
+        self.updates.with(|updates| updates.remember(now, &ticket));
+        let verdicts = ticket.parts.iter_mut().flat_map(|part| part.result.1.drain(..)).collect();
+        ticket.answer(verdicts, None)
+    }
+
+    /// Puts an update into the queue, and answers it by the policies' `on_store_failure`.
+    pub(super) fn queue_update(
+        &self,
+        now: MonoTime,
+        mut ticket: Box<UpdateTicket>,
+        reason: Reason,
+    ) -> Result<Box<UpdateAnswer>, UpdateError> {
+        self.updates.with(|updates| updates.check_room(&ticket))?;
+        let (progress, cluster) = (ticket.next_progress(), self.cluster_time(now));
+        let before =
+            ticket.queued.map_or(ticket.known, |before| Progress { kept: progress.kept, ..before });
+        let mut verdicts = Vec::new();
+        for (index, part) in ticket.parts.iter_mut().enumerate() {
+            if index < ticket.written {
+                verdicts.append(&mut part.result.1);
+                continue;
+            }
+            part.set_costs(progress, before);
+            if index > ticket.written {
+                // This finds its windows and ceilings.
+                self.build_command(&mut part.check, now, None);
+            }
+            self.charge_fallback((now, cluster), &part.check);
+            part.check.planned.iter_mut().for_each(|plan| plan.cost = 0);
+            verdicts.extend(self.answer_fallback(now, &part.check, reason).limits);
+        }
+        if let Some(shows) =
+            self.clock.with(|clock| clock.store_time(now)).filter(|_| !progress.is_final)
+        {
+            ticket.renew(shows);
+        }
+        let answer = ticket.answer(verdicts, Some(reason));
+        ticket.queued = Some(ticket.goal);
+        self.updates.with(|updates| {
+            updates.remember(now, &ticket);
+            updates.put_back(now, ticket);
+        });
+        Ok(answer)
+    }
+}
+
+impl UpdateTicket {
+    /// The answer, from the limits' verdicts on one more unit. `queued` is why the update waits, if it does.
+    fn answer(&self, mut verdicts: Vec<LimitVerdict>, queued: Option<Reason>) -> Box<UpdateAnswer> {
+        let used = self.goal.used.max(self.known.used);
+        let open = self.reservation.as_ref().filter(|_| !self.goal.is_final);
+        let key_of =
+            |verdict: &LimitVerdict| Key { caller: verdict.caller, limit: verdict.limit().id };
+        verdicts.sort_by_key(|verdict| self.keys.iter().position(|key| *key == key_of(verdict)));
+        for verdict in &mut verdicts {
+            // A request may go on with what it holds.
+            let is_place = verdict.limit().algorithm == Algorithm::Concurrency;
+            verdict.allowed |= open
+                .is_some_and(|open| is_place || used < reserved_of(&open.charged, key_of(verdict)));
+            verdict.retry_after = verdict.retry_after.filter(|_| !verdict.allowed);
+        }
+        let allowed = verdicts.iter().all(|verdict| verdict.allowed || verdict.policy.shadow);
+        let decision = Decision {
+            degraded: queued.is_some(),
+            reservation: open.map(|open| Reservation {
+                settled: self.known.used,
+                renewed_until: self.ends,
+                ..open.clone()
+            }),
+            ..plan::decision(allowed, verdicts, queued)
+        };
+        Box::new(UpdateAnswer { charged: used.max(self.known.kept), decision })
+    }
+}

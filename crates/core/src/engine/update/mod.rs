@@ -1,0 +1,398 @@
+//! Updates: use that is known only afterwards. An update is a report, or a settlement of a reservation in part or whole.
+//!
+//! The store keeps the [`Progress`] of each request, and a command changes it by compare-and-set. A command charges only
+//! the difference to the stored progress. So an update may be repeated at any node, and in any order with others.
+//!
+//! An update needs no room, and so no two-phase commit: each server of the store gets its own command. While the store
+//! does not answer, the update waits in a queue.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use super::{Engine, idempotency::idempotency_of, tasks::SETTLING_KEPT};
+use crate::{
+    check::{
+        CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict, PlanError,
+        Purpose, Reservation,
+        plan::{PlannedLimit, WindowValidity},
+    },
+    guard::{Guard, GuardFamily},
+    ids::{Key, Secret},
+    policy::{Algorithm, PolicySet},
+    store::{
+        Basis, CallerBucket, HoldTerms, Idempotency, OnExpiry, Operation, Progress, ProgressChange,
+        RequestId, StoreCommand, Work,
+    },
+    time::{Micros, MonoTime, StoreTime},
+};
+
+pub(super) use queue::UpdateQueue;
+pub use queue::{UPDATES_MAX, UpdateStats};
+
+mod answer;
+mod queue;
+mod reply;
+
+/// How long the store remembers a report without an idempotency key, so that its node can send it again.
+const UNNAMED_KEPT: Micros = Micros::from_secs(60);
+
+/// What to do next for a report or a settlement.
+#[derive(Debug)]
+pub enum UpdateStep {
+    /// Send the command to the store, then call [`Engine::handle_update`].
+    Send(StoreCommand, Box<UpdateTicket>),
+    /// Answer the client.
+    Done(Result<Box<UpdateAnswer>, UpdateError>),
+}
+
+/// The answer to a report or a settlement.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpdateAnswer {
+    /// Units that stay charged for the request so far.
+    pub charged: u64,
+    /// The state of the limits afterwards. It is `allowed` if there is room for more, and `degraded` if the update waits
+    /// in the queue. It has the reservation, if that is still open.
+    pub decision: Decision,
+}
+
+/// Why a report or a settlement was not accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateError {
+    /// The reservation has expired, or belongs to another region.
+    Expired,
+    /// The idempotency key was used before for another request.
+    IdempotencyMismatch,
+    /// The node has no room to queue the update, or to count its caller.
+    Full,
+}
+
+/// The state of an update: return it with the store's result, exactly once.
+#[derive(Debug)]
+#[must_use = "an update is counted only if its ticket is returned"]
+pub struct UpdateTicket {
+    once: Idempotency,
+    /// Whether the client can repeat it under the same ID.
+    is_repeatable: bool,
+    reservation: Option<Reservation>,
+    /// The progress that the client has sent. Each part finds its own `kept`.
+    goal: Progress,
+    /// The progress that was charged before, as far as the node knows. The store may have lost it.
+    known: Progress,
+    /// The latest known end of the reservation.
+    ends: StoreTime,
+    arrived: MonoTime,
+    /// The last goal with which it was queued, and its client answered.
+    queued: Option<Progress>,
+    /// How often it has found the store closed.
+    closed: u64,
+    /// The keys in the order of the answer.
+    keys: Vec<Key>,
+    parts: Vec<UpdatePart>,
+    /// How many parts are written.
+    written: usize,
+    /// Commands for the next part, since the update last left the queue.
+    tries: u8,
+}
+
+/// The limits of an update whose records are on one server.
+#[derive(Debug)]
+struct UpdatePart {
+    bucket: CallerBucket,
+    check: CheckTicket,
+    /// The reservation's charges, also of limits that no longer exist.
+    holds: Vec<LimitCharge>,
+    /// The progress that the store is expected to have.
+    stored: Option<Progress>,
+    /// Whether the store has shown that progress.
+    is_read: bool,
+    /// Set if the store no longer has the holds: units of them that stay charged.
+    kept_without_hold: Option<u64>,
+    /// Whether a command got no reply. If the store has carried it out, no node has counted it.
+    is_unanswered: bool,
+    /// The progress and the verdicts, once it is written.
+    result: (Progress, Vec<LimitVerdict>),
+}
+
+impl UpdatePart {
+    fn plan_of(&self, key: Key) -> Option<&PlannedLimit> {
+        self.check.planned.iter().find(|plan| plan.key == key)
+    }
+
+    fn is_place(&self, key: Key) -> bool {
+        self.plan_of(key).is_some_and(|plan| plan.limit().algorithm == Algorithm::Concurrency)
+    }
+
+    /// Sets each limit's cost: its use beyond the reservation, as far as that is not charged yet.
+    fn set_costs(&mut self, progress: Progress, known: Progress) {
+        let stored = self.stored.unwrap_or_default();
+        for plan in &mut self.check.planned {
+            let reserved = reserved_of(&self.holds, plan.key);
+            let beyond =
+                |progress: Progress| progress.used.saturating_sub(progress.kept.min(reserved));
+            plan.cost = match plan.limit().algorithm {
+                Algorithm::Concurrency => 0,
+                _ => beyond(progress).saturating_sub(beyond(stored).max(beyond(known))),
+            };
+        }
+    }
+}
+
+fn reserved_of(holds: &[LimitCharge], key: Key) -> u64 {
+    holds.iter().find(|hold| hold.key == key).map_or(0, |hold| hold.cost)
+}
+
+impl UpdateTicket {
+    fn reserved(&self) -> u64 {
+        self.reservation.as_ref().map_or(0, Reservation::cost)
+    }
+
+    /// Takes over the goal of another update of the same request.
+    fn absorb(&mut self, other: &Self) {
+        self.arrived = self.arrived.min(other.arrived);
+        self.ends = self.ends.max(other.ends);
+        if !self.goal.is_final {
+            self.goal.used = self.goal.used.max(other.goal.used);
+            self.goal.is_final = other.goal.is_final;
+            self.written = 0;
+        }
+        if !self.is_unanswered() && other.known.used > self.known.used {
+            self.known = other.known;
+        }
+    }
+
+    fn is_unanswered(&self) -> bool {
+        self.parts.iter().any(|part| part.is_unanswered)
+    }
+
+    /// The progress that the next part's command stores. Use only grows, so a late update takes nothing back.
+    fn next_progress(&self) -> Progress {
+        let part = &self.parts[self.written];
+        let used =
+            self.goal.used.max(self.known.used).max(part.stored.map_or(0, |stored| stored.used));
+        let kept = part.kept_without_hold.unwrap_or(used.min(self.reserved()));
+        Progress { used, kept, ..self.goal }
+    }
+
+    /// Whether a command fails without this hold. A place may expire before the rest of its reservation.
+    fn needs_hold(&self, key: Key) -> bool {
+        let has_only_places =
+            |part: &UpdatePart| part.holds.iter().all(|hold| part.is_place(hold.key));
+        let part = &self.parts[self.written];
+        part.kept_without_hold.is_none()
+            && (!part.is_place(key) || self.parts.iter().all(has_only_places))
+    }
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Begins a report: a subject's cost is charged to every limit that applies, with or without room.
+    pub fn report(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        subject: CheckSubject<'_>,
+        options: &CheckOptions<'_>,
+    ) -> Result<UpdateStep, PlanError> {
+        let (planned, _) = PlannedLimit::all(policies, secret, &[subject], options.limits)?;
+        if let Some(plan) =
+            planned.iter().find(|plan| plan.limit().algorithm == Algorithm::Concurrency)
+        {
+            return Err(PlanError::ReportOfPlaces { limit: plan.limit().name.clone() });
+        }
+        let check = CheckTicket::new(Purpose::Report, planned, now);
+        let once = match options.idempotency_key {
+            Some(key) => idempotency_of(key, 0, secret, &[subject], &check),
+            None => Idempotency {
+                id: RequestId([self.next_random(), self.next_random()]),
+                fingerprint: 0,
+                nonce: 0,
+                // A store without a timeout loses no reply.
+                ttl: self.settings.call_max.map_or(Micros::ZERO, |_| UNNAMED_KEPT),
+                refusals: false,
+            },
+        };
+        let mut ticket = self.update_ticket(now, once, check.planned, None);
+        ticket.is_repeatable = options.idempotency_key.is_some();
+        let has_room = |plan: &PlannedLimit| {
+            let label = plan.limit().term().id_at(self.cluster_time(now));
+            self.with_shard(plan.key, |shard| plan.can_be_counted(shard, label))
+        };
+        if !ticket.parts.iter().flat_map(|part| &part.check.planned).all(has_room) {
+            return Ok(UpdateStep::Done(Err(UpdateError::Full)));
+        }
+        Ok(self.begin_update(now, ticket, subject.cost, true))
+    }
+
+    /// Begins a settlement: the request has used `actual` units so far, more or less than were reserved. Unless it
+    /// `is_final`, the reservation stays open and its time begins anew.
+    pub fn settle(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        reservation: Reservation,
+        actual: u64,
+        is_final: bool,
+    ) -> UpdateStep {
+        let planned = PlannedLimit::of_reservation(policies, &reservation);
+        let is_simple = is_final && reservation.charged.iter().all(|charge| actual <= charge.cost);
+        let kept =
+            if is_simple { self.settlement_kept(&reservation, &planned) } else { SETTLING_KEPT };
+        let once = reservation.idempotency(reservation.renews_for() + kept);
+        self.begin_update(
+            now,
+            self.update_ticket(now, once, planned, Some(reservation)),
+            actual,
+            is_final,
+        )
+    }
+
+    /// A ticket without a goal.
+    fn update_ticket(
+        &self,
+        now: MonoTime,
+        once: Idempotency,
+        mut planned: Vec<PlannedLimit>,
+        reservation: Option<Reservation>,
+    ) -> Box<UpdateTicket> {
+        let holds = reservation.as_ref().map_or(&[][..], |reservation| &reservation.charged);
+        let keys: Vec<Key> =
+            holds.iter().map(|hold| hold.key).chain(planned.iter().map(|plan| plan.key)).collect();
+        let mut parts: Vec<UpdatePart> = Vec::new();
+        for bucket in keys.iter().map(|key| self.bucket_of(key.caller)) {
+            if parts.iter().any(|part| part.bucket == bucket) {
+                continue;
+            }
+            let is_here = |key: Key| self.bucket_of(key.caller) == bucket;
+            parts.push(UpdatePart {
+                bucket,
+                check: CheckTicket::new(
+                    Purpose::Report,
+                    planned.extract_if(.., |plan| is_here(plan.key)).collect(),
+                    now,
+                ),
+                holds: holds.iter().copied().filter(|hold| is_here(hold.key)).collect(),
+                stored: None,
+                is_read: false,
+                kept_without_hold: None,
+                is_unanswered: false,
+                result: Default::default(),
+            });
+        }
+        Box::new(UpdateTicket {
+            once,
+            is_repeatable: true,
+            goal: Progress::default(),
+            known: reservation.as_ref().map(Reservation::progress).unwrap_or_default(),
+            ends: reservation
+                .as_ref()
+                .map_or(StoreTime(0), |open| open.ends.max(open.renewed_until)),
+            reservation,
+            arrived: now,
+            queued: None,
+            closed: 0,
+            keys,
+            parts,
+            written: 0,
+            tries: 0,
+        })
+    }
+
+    fn begin_update(
+        &self,
+        now: MonoTime,
+        mut ticket: Box<UpdateTicket>,
+        used: u64,
+        is_final: bool,
+    ) -> UpdateStep {
+        self.updates.with(|updates| updates.recall(now, &mut ticket));
+        let (known, writer) = (ticket.known, self.hold_id().0);
+        ticket.goal = if known.is_final {
+            Progress { writer, ..known }
+        } else {
+            Progress { used, kept: 0, is_final, writer }
+        };
+        for part in &mut ticket.parts {
+            part.stored = (known.used > 0 && !known.is_final).then_some(known);
+        }
+        // An update must not overtake one that waits: that one may have a write to count.
+        if let Some(earlier) = self.updates.with(|updates| updates.take_earlier(&ticket)) {
+            let later = core::mem::replace(&mut ticket, earlier);
+            ticket.absorb(&later);
+        }
+        self.continue_update(now, ticket, None)
+    }
+
+    /// The command for the next part, or the answer if all are written. `reading` is the store's clock, if just read.
+    fn continue_update(
+        &self,
+        now: MonoTime,
+        mut ticket: Box<UpdateTicket>,
+        reading: Option<StoreTime>,
+    ) -> UpdateStep {
+        if ticket.written == ticket.parts.len() {
+            return UpdateStep::Done(Ok(self.finish_update(now, *ticket)));
+        }
+        ticket.tries += 1;
+        let progress = ticket.next_progress();
+        let mut operations = self.hold_operations(now, &ticket, progress);
+        let part = &mut ticket.parts[ticket.written];
+        part.set_costs(progress, ticket.known);
+        operations.extend(self.build_command(&mut part.check, now, reading).operations);
+        // Further commands are no new demand.
+        part.check.relabelled = true;
+        let command = StoreCommand {
+            once: Some(Idempotency { nonce: progress.used, ..ticket.once }),
+            progress: Some(Box::new(ProgressChange { from: part.stored, to: progress })),
+            ..StoreCommand::new(operations)
+        };
+        UpdateStep::Send(command, ticket)
+    }
+
+    /// The operations that end or extend the holds of the next part.
+    fn hold_operations(
+        &self,
+        now: MonoTime,
+        ticket: &UpdateTicket,
+        progress: Progress,
+    ) -> Vec<Operation> {
+        let Some(reservation) = &ticket.reservation else { return Vec::new() };
+        let part = &ticket.parts[ticket.written];
+        let keep = progress.kept.saturating_sub(part.stored.map_or(0, |stored| stored.kept));
+        let hold = HoldTerms {
+            id: reservation.id,
+            lasts: reservation.renews_for(),
+            on_expiry: OnExpiry::Refund,
+        };
+        let operation = |charge: &LimitCharge| {
+            let plan = part.plan_of(charge.key);
+            let work = match plan.filter(|_| part.is_place(charge.key)) {
+                _ if progress.is_final => Work::Settle { hold, keep },
+                None => Work::Extend { hold, keep },
+                // A place stays taken, for as long as its limit allows at a time.
+                Some(place) => {
+                    let lasts = hold.lasts.min(place.limit().window.usual_length());
+                    Work::Extend { hold: HoldTerms { lasts, ..hold }, keep: 0 }
+                }
+            };
+            Operation {
+                enforce: ticket.needs_hold(charge.key),
+                ..self.hold_operation(now, charge, plan, work)
+            }
+        };
+        part.holds.iter().map(operation).collect()
+    }
+
+    /// An operation on the hold of a charge. `plan` has its limit, if that still exists.
+    pub(super) fn hold_operation(
+        &self,
+        now: MonoTime,
+        charge: &LimitCharge,
+        plan: Option<&PlannedLimit>,
+        work: Work,
+    ) -> Operation {
+        let clock = self.clock.with(|clock| clock.store_offset(now));
+        let basis = plan.map_or(Basis::Count, |plan| {
+            WindowValidity::of(plan.limit().term(), charge.label, clock).basis(plan.limit(), 0)
+        });
+        Operation::new(charge.key, charge.label, basis, work)
+    }
+}

@@ -1,0 +1,215 @@
+//! Updates that wait for the store, and the progress of recent ones.
+
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+};
+
+use super::{UpdateError, UpdatePart, UpdateStep, UpdateTicket};
+use crate::{
+    check::plan::PlannedLimit,
+    engine::Engine,
+    guard::{Guard, GuardFamily},
+    memory,
+    store::{Progress, RequestId, StoreCommand},
+    time::{Micros, MonoTime, StoreTime},
+};
+
+/// The most reports and reservations whose updates wait at a node. It remembers the progress of as many.
+pub const UPDATES_MAX: usize = 65_536;
+/// An update is dropped after it has waited this long.
+const WAIT_MAX: Micros = Micros::from_secs(86_400);
+/// The shortest and the longest time between two tries of an update. It grows while the store stays closed.
+const RETRY_MIN: Micros = Micros::from_millis(20);
+const RETRY_MAX: Micros = Micros::from_secs(10);
+/// The pause of all updates after a call has failed.
+const PAUSE: Micros = Micros::from_millis(20);
+/// The most calls under way at a time.
+const CALLS_MAX: usize = 16;
+
+/// Metrics of reports and settlements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct UpdateStats {
+    /// Those that wait for the store now.
+    pub queued: usize,
+    /// Those that were queued and never written: they waited for a day, or the store rejected them.
+    pub dropped: u64,
+}
+
+/// What a node remembers of an update, in case its store loses the progress.
+#[derive(Debug, Clone, Copy)]
+struct RecentUpdate {
+    fingerprint: u64,
+    progress: Progress,
+    ends: StoreTime,
+    until: MonoTime,
+}
+
+/// A node's waiting and recent updates, by request.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct UpdateQueue {
+    waiting: BTreeMap<RequestId, (MonoTime, Box<UpdateTicket>)>,
+    due: BTreeSet<(MonoTime, RequestId)>,
+    calls: usize,
+    not_before: MonoTime,
+    dropped: u64,
+    recent: BTreeMap<RequestId, RecentUpdate>,
+    /// The keys of `recent`, the oldest first.
+    oldest: VecDeque<RequestId>,
+}
+
+impl UpdateQueue {
+    pub(in crate::engine) fn stats(&self) -> UpdateStats {
+        UpdateStats { queued: self.waiting.len() + self.calls, dropped: self.dropped }
+    }
+
+    pub(in crate::engine) fn memory_bytes(&self) -> usize {
+        let usual_ticket = size_of::<(UpdateTicket, UpdatePart, [PlannedLimit; 4])>();
+        memory::of_tree(&self.waiting)
+            + self.waiting.len() * usual_ticket
+            + memory::of_set(&self.due)
+            + memory::of_tree(&self.recent)
+            + self.oldest.capacity() * size_of::<RequestId>()
+    }
+
+    /// Adds what this node knows of earlier updates of the same request to a ticket.
+    pub(super) fn recall(&self, now: MonoTime, ticket: &mut UpdateTicket) {
+        let is_same = |recent: &&RecentUpdate| {
+            recent.fingerprint == ticket.once.fingerprint && now < recent.until
+        };
+        let Some(recent) = self.recent.get(&ticket.once.id).filter(is_same) else { return };
+        ticket.ends = ticket.ends.max(recent.ends);
+        if order(recent.progress) > order(ticket.known) {
+            ticket.known = recent.progress;
+        }
+    }
+
+    /// Remembers the progress that is written of a ticket.
+    pub(super) fn remember(&mut self, now: MonoTime, ticket: &UpdateTicket) {
+        if !ticket.is_repeatable {
+            return;
+        }
+        let (id, fingerprint) = (ticket.once.id, ticket.once.fingerprint);
+        let new = RecentUpdate {
+            fingerprint,
+            progress: ticket.known,
+            ends: ticket.ends,
+            until: now + ticket.once.ttl,
+        };
+        match self.recent.get_mut(&id) {
+            // Another update of the same reservation was faster.
+            Some(old) if now < old.until && order(old.progress) > order(new.progress) => {}
+            Some(old) => *old = new,
+            None => {
+                if self.oldest.len() >= UPDATES_MAX
+                    && let Some(oldest) = self.oldest.pop_front()
+                {
+                    self.recent.remove(&oldest);
+                }
+                self.recent.insert(id, new);
+                self.oldest.push_back(id);
+            }
+        }
+    }
+
+    /// Fails unless an update may wait.
+    pub(super) fn check_room(&self, ticket: &UpdateTicket) -> Result<(), UpdateError> {
+        // A client repeats a refused update. Without an ID, what is written of it would count twice.
+        let may_be_written = ticket.written > 0 || ticket.is_unanswered();
+        let most = if may_be_written { UPDATES_MAX + UPDATES_MAX / 8 } else { UPDATES_MAX };
+        match self.waiting.get(&ticket.once.id) {
+            Some((_, first)) if first.once.fingerprint != ticket.once.fingerprint => {
+                Err(UpdateError::IdempotencyMismatch)
+            }
+            None if ticket.queued.is_none() && self.waiting.len() >= most => Err(UpdateError::Full),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the waiting update of the same request, if there is one.
+    pub(super) fn take_earlier(&mut self, later: &UpdateTicket) -> Option<Box<UpdateTicket>> {
+        let id = later.once.id;
+        self.waiting
+            .get(&id)
+            .filter(|(_, first)| first.once.fingerprint == later.once.fingerprint)?;
+        let (due, earlier) = self.waiting.remove(&id)?;
+        self.due.remove(&(due, id));
+        Some(earlier)
+    }
+
+    /// Lets an update wait for its next try.
+    pub(super) fn put_back(&mut self, now: MonoTime, mut ticket: Box<UpdateTicket>) {
+        let age = now.since(ticket.arrived);
+        if age > WAIT_MAX {
+            return self.note_dropped();
+        }
+        ticket.tries = 0;
+        self.insert(now + RETRY_MIN.times(ticket.closed).clamp(RETRY_MIN, RETRY_MAX), ticket);
+    }
+
+    /// Lets an update send its next command before all others.
+    pub(super) fn put_first(&mut self, ticket: Box<UpdateTicket>) {
+        self.insert(MonoTime(0), ticket);
+    }
+
+    /// Updates of one request wait as one, so a stream takes one place however often it settles.
+    fn insert(&mut self, due: MonoTime, mut ticket: Box<UpdateTicket>) {
+        let id = ticket.once.id;
+        let Some((_, first)) = self.waiting.get_mut(&id) else {
+            self.due.insert((due, id));
+            self.waiting.insert(id, (due, ticket));
+            return;
+        };
+        // Only its own ticket recognizes a write without a reply.
+        if (!ticket.is_unanswered(), ticket.arrived) < (!first.is_unanswered(), first.arrived) {
+            core::mem::swap(first, &mut ticket);
+        }
+        first.absorb(&ticket);
+    }
+
+    pub(super) fn end_call(&mut self, now: MonoTime, is_answered: bool) {
+        self.calls = self.calls.saturating_sub(1);
+        if !is_answered {
+            self.not_before = now + PAUSE;
+        }
+    }
+
+    pub(super) const fn note_dropped(&mut self) {
+        self.dropped += 1;
+    }
+
+    /// When the next call is due; `None` if none is, or not before an answer comes.
+    pub(in crate::engine) fn next_call(&self) -> Option<MonoTime> {
+        let (due, _) = self.due.first().filter(|_| self.calls < CALLS_MAX)?;
+        Some(self.not_before.max(*due))
+    }
+}
+
+/// Orders the progress of one request from earlier to later.
+const fn order(progress: Progress) -> (bool, u64) {
+    (progress.is_final, progress.used)
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// The next command of a waiting update, if one is due.
+    pub(in crate::engine) fn poll_updates(
+        &self,
+        now: MonoTime,
+    ) -> Option<(StoreCommand, Box<UpdateTicket>)> {
+        let ticket = self.updates.with(|updates| {
+            updates.next_call().filter(|due| *due <= now)?;
+            let (_, id) = updates.due.pop_first()?;
+            let (_, mut ticket) = updates.waiting.remove(&id)?;
+            updates.calls += 1;
+            if !ticket.is_unanswered() {
+                // A later update may have overtaken it.
+                updates.recall(now, &mut ticket);
+            }
+            Some(ticket)
+        })?;
+        match self.continue_update(now, ticket, None) {
+            UpdateStep::Send(command, ticket) => Some((command, ticket)),
+            UpdateStep::Done(_) => unreachable!("a waiting update has a part that is not written"),
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! What the store's reply to an update means: written, to be sent again, or to be queued.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use super::{UpdateError, UpdateStep, UpdateTicket};
+use crate::{
+    check::Reason,
+    engine::{Engine, StoreResult, check::answers_of, idempotency::aged_to, tasks::BRIEF},
+    guard::{Guard, GuardFamily},
+    ids::StoreEpoch,
+    store::{Access, IdempotencyRecord, OperationReply, Progress, StoreReply},
+    store_guard::StoreFailure,
+    time::{Micros, MonoTime, StoreTime},
+};
+
+/// The most commands for one part in a row. Only a race with other updates of the reservation needs more.
+const TRIES_MAX: u8 = 8;
+
+/// How an update goes on after a reply.
+enum NextMove {
+    /// With this part again, or with the next one.
+    Continue,
+    Queue(Reason),
+    Fail(UpdateError),
+}
+
+/// When the store has carried out a step, and in which epoch.
+#[derive(Clone, Copy)]
+struct StepTime {
+    at: StoreTime,
+    epoch: StoreEpoch,
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Handles the store's result for a report or a settlement, and counts what was charged.
+    pub fn handle_update(
+        &self,
+        now: MonoTime,
+        mut ticket: Box<UpdateTicket>,
+        result: &StoreResult,
+    ) -> UpdateStep {
+        match self.next_move(now, &mut ticket, result) {
+            NextMove::Continue => {
+                self.continue_update(now, ticket, result.as_ref().ok().map(StoreReply::now))
+            }
+            NextMove::Queue(reason) => UpdateStep::Done(self.queue_update(now, ticket, reason)),
+            NextMove::Fail(error) => UpdateStep::Done(Err(error)),
+        }
+    }
+
+    /// Handles the store's result for an update from the queue.
+    pub(in crate::engine) fn handle_queued(
+        &self,
+        now: MonoTime,
+        mut ticket: Box<UpdateTicket>,
+        result: &StoreResult,
+    ) {
+        self.updates.with(|updates| updates.end_call(now, result.is_ok()));
+        match self.next_move(now, &mut ticket, result) {
+            NextMove::Continue if ticket.written == ticket.parts.len() => {
+                self.finish_update(now, *ticket);
+            }
+            NextMove::Continue => self.updates.with(|updates| updates.put_first(ticket)),
+            NextMove::Queue(_) => self.updates.with(|updates| updates.put_back(now, ticket)),
+            NextMove::Fail(_) => self.updates.with(|updates| updates.note_dropped()),
+        }
+    }
+
+    fn next_move(
+        &self,
+        now: MonoTime,
+        ticket: &mut UpdateTicket,
+        result: &StoreResult,
+    ) -> NextMove {
+        let part = &mut ticket.parts[ticket.written];
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(StoreFailure::Overload) => return NextMove::Queue(Reason::Overload),
+            Err(failure) => {
+                part.is_unanswered |= !failure.was_not_applied();
+                return NextMove::Queue(Reason::StoreUnavailable);
+            }
+        };
+        let step = StepTime { at: reply.now(), epoch: reply.epoch() };
+        self.handle_epoch(now, part.bucket, step.epoch);
+        self.handle_store_clock(part.check.asked_at, now, step.at);
+        let next = match reply {
+            StoreReply::Done { admitted, operations, .. } => {
+                self.handle_done(now, ticket, step, *admitted, operations)
+            }
+            StoreReply::Repeated { first, current, .. } => {
+                let step_then = StepTime { at: first.at, ..step };
+                self.handle_stored(now, ticket, step_then, &aged_to(first, step.at), current)
+            }
+            StoreReply::WrongWindow { newest, .. } => {
+                self.follow_store_windows(
+                    now,
+                    &part.check,
+                    step.at,
+                    newest.get(part.holds.len()..).unwrap_or_default(),
+                );
+                NextMove::Continue
+            }
+            // The store has lost the progress.
+            StoreReply::IdempotencyMismatch { .. } if part.stored.take().is_some() => {
+                NextMove::Continue
+            }
+            StoreReply::IdempotencyMismatch { .. } => {
+                NextMove::Fail(UpdateError::IdempotencyMismatch)
+            }
+        };
+        match next {
+            NextMove::Continue if ticket.tries >= TRIES_MAX => {
+                NextMove::Queue(Reason::StoreUnavailable)
+            }
+            next => next,
+        }
+    }
+
+    fn handle_done(
+        &self,
+        now: MonoTime,
+        ticket: &mut UpdateTicket,
+        step: StepTime,
+        admitted: bool,
+        replies: &[OperationReply],
+    ) -> NextMove {
+        let part = &ticket.parts[ticket.written];
+        let (of_holds, of_limits) = replies.split_at(part.holds.len().min(replies.len()));
+        if !self.note_answer(answers_of(&part.check, of_limits)) {
+            // A replaced server has answered. What it has charged under rights is lost with it.
+            return NextMove::Queue(Reason::StoreUnavailable);
+        }
+        if admitted {
+            self.clock.with(|clock| clock.settle());
+            self.count_check(
+                now,
+                &part.check,
+                true,
+                of_limits.iter().map(|reply| (reply.passes, Some(reply.counts))),
+            );
+            return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
+        }
+        if part
+            .holds
+            .iter()
+            .zip(of_holds)
+            .any(|(hold, reply)| !reply.passes && ticket.needs_hold(hold.key))
+        {
+            return ticket.handle_missing_hold(now, step);
+        }
+        if of_limits
+            .iter()
+            .filter_map(|reply| reply.rights.as_ref())
+            .any(|state| state.access == Access::NotAdmitted)
+        {
+            self.handle_not_admitted(part.bucket);
+        }
+        ticket.closed += 1;
+        NextMove::Queue(Reason::StoreClosed)
+    }
+
+    /// Handles a reply with another progress than the command expected.
+    fn handle_stored(
+        &self,
+        now: MonoTime,
+        ticket: &mut UpdateTicket,
+        step: StepTime,
+        record: &IdempotencyRecord,
+        current: &[OperationReply],
+    ) -> NextMove {
+        let (stored, part) = (record.settlement(), &mut ticket.parts[ticket.written]);
+        if !self.note_answer(answers_of(
+            &part.check,
+            current.get(part.holds.len()..).unwrap_or_default(),
+        )) {
+            return NextMove::Queue(Reason::StoreUnavailable);
+        }
+        // The policies may have changed since, and with them the number of replies.
+        let then = record
+            .answer
+            .operations
+            .get(part.holds.len()..)
+            .filter(|then| then.len() == part.check.planned.len());
+        let mut replies = Vec::new();
+        for (plan, (label, reply)) in part.check.planned.iter_mut().zip(then.unwrap_or_default()) {
+            plan.label = *label;
+            plan.set_known(&self.known(plan.key, *label));
+            replies.push(reply.clone());
+        }
+        if core::mem::take(&mut part.is_unanswered) && stored.writer == ticket.goal.writer {
+            part.set_costs(stored, ticket.known);
+            self.count_check(
+                now,
+                &part.check,
+                true,
+                replies.iter().map(|reply| (reply.passes, Some(reply.counts))),
+            );
+        }
+        if stored.is_final {
+            return self.finish_part(now, ticket, step, stored, &replies);
+        }
+        (part.stored, part.is_read) = (Some(stored), true);
+        ticket.renew(step.at);
+        NextMove::Continue
+    }
+
+    fn finish_part(
+        &self,
+        now: MonoTime,
+        ticket: &mut UpdateTicket,
+        step: StepTime,
+        mut progress: Progress,
+        replies: &[OperationReply],
+    ) -> NextMove {
+        // The first part's amount holds everywhere.
+        ticket.goal = Progress { writer: ticket.goal.writer, ..progress };
+        ticket.renew(step.at);
+        let part = &mut ticket.parts[ticket.written];
+        (part.stored, part.is_unanswered) = (Some(progress), false);
+        if let Some(reservation) = &ticket.reservation
+            && (reservation.made().0 + 1..=step.at.0).contains(&step.epoch.0)
+            && progress.is_final
+            && part.check.planned.iter().any(|plan| plan.rights.is_some())
+        {
+            // Under rights, the store refunds no hold of an earlier epoch.
+            progress.kept = reservation.cost();
+        }
+        part.result = (progress, self.verdicts_after(now, &mut part.check, replies));
+        (ticket.written, ticket.tries) = (ticket.written + 1, 0);
+        NextMove::Continue
+    }
+}
+
+impl UpdateTicket {
+    /// Notes that the time of the reservation has begun anew.
+    pub(super) fn renew(&mut self, at: StoreTime) {
+        if let Some(reservation) = &self.reservation {
+            self.ends = self.ends.max(at + reservation.renews_for());
+        }
+    }
+
+    /// Decides whether a settlement goes on without its hold. It does if it has reached the node in time.
+    fn handle_missing_hold(&mut self, now: MonoTime, step: StepTime) -> NextMove {
+        let part = &mut self.parts[self.written];
+        let Some(reservation) = &self.reservation else {
+            return NextMove::Fail(UpdateError::Expired);
+        };
+        if !part.is_read && part.stored.take().is_some() {
+            // Only the stored progress shows when the reservation was last renewed.
+            return NextMove::Continue;
+        }
+        let is_lost = reservation.made().0 < step.epoch.0;
+        let ends = match (part.stored, is_lost) {
+            // It may have been renewed just before the loss.
+            (None, true) => self.ends.max(StoreTime(step.epoch.0) + reservation.lasts),
+            // This store never had it, or had no room to remember its settlement.
+            (None, false) if step.at < reservation.ends => StoreTime(0),
+            _ => self.ends,
+        };
+        // Renewals may wait in the queue of another node.
+        let grace = if self.queued.is_some() { BRIEF } else { Micros::ZERO };
+        if self.written == 0 && step.at - now.since(self.arrived) >= ends + grace {
+            return NextMove::Fail(UpdateError::Expired);
+        }
+        let stays_charged = is_lost || reservation.charge_on_expiry;
+        let kept = if stays_charged {
+            reservation.cost()
+        } else {
+            part.stored.map_or(0, |stored| stored.kept)
+        };
+        part.kept_without_hold = Some(kept);
+        NextMove::Continue
+    }
+}

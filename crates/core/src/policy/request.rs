@@ -1,0 +1,253 @@
+//! Limits that come with a request: what a gateway's own database says about this caller.
+//!
+//! Such a limit either sets the quantity of a policy's limit of the same name, or is a regional limit of its own. Only
+//! the policy file can define a global limit, since all regions must know it.
+
+use alloc::{
+    borrow::ToOwned,
+    format,
+    string::{String, ToString},
+    sync::Arc,
+    vec::Vec,
+};
+
+use bincode::{Decode, Encode};
+
+use super::{
+    Algorithm, Attributes, Consistency, Limit, Policy, PolicySet, QUANTITY_MAX, Scope,
+    error::QuotedText, load::check_name, suggest::choices,
+};
+use crate::{
+    algorithm::Bucket,
+    ids::LimitId,
+    time::{CalendarUnit, Micros, Window, Zone},
+};
+
+/// The longest text of a window, in bytes. Tokens of reservations contain it.
+const WINDOW_BYTES_MAX: usize = 32;
+
+/// A limit as a request describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+pub struct RequestLimit {
+    /// The policy that identifies the caller. It is needed only if several could be meant.
+    pub policy: Option<String>,
+    /// The name of one of the policy's limits, or a new name.
+    pub name: String,
+    /// Units per window, up to [`QUANTITY_MAX`]; 0 blocks the caller.
+    pub quantity: u64,
+    /// As in a policy file; calendar windows of a new limit are in UTC. A new limit needs it.
+    pub window: Option<String>,
+    /// As in a policy file.
+    pub algorithm: Option<String>,
+    /// As in a policy file.
+    pub burst: Option<u64>,
+}
+
+/// A mistake in a limit of a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("limits[{index}].{field}: {message}")]
+pub struct RequestLimitError {
+    /// The limit's place in the request, from 0 on.
+    pub index: usize,
+    /// The name of its field.
+    pub field: &'static str,
+    /// What is wrong, and what to write instead.
+    pub message: String,
+}
+
+/// A field of a limit, and what is wrong with it.
+type FieldMistake = (&'static str, String);
+
+impl PolicySet {
+    /// Each limit of a request as a policy with this one limit. A quantity that an override sets is left out.
+    pub(crate) fn resolve_limits(
+        &self,
+        attributes: &Attributes<'_>,
+        limits: &[RequestLimit],
+    ) -> Result<Vec<Arc<Policy>>, RequestLimitError> {
+        let mut resolved: Vec<Arc<Policy>> = Vec::new();
+        for (index, limit) in limits.iter().enumerate() {
+            let error = |(field, message)| RequestLimitError { index, field, message };
+            let policy = self.policy_for(attributes, limit).map_err(error)?;
+            let is_same = |other: &Arc<Policy>| {
+                other.name == policy.name && *other.limits[0].name == limit.name
+            };
+            if resolved.iter().any(is_same) {
+                return Err(error(("name", "given twice".into())));
+            }
+            let own = policy.with_only(limit).map_err(error)?;
+            let is_overridden = policy
+                .place_of(&limit.name)
+                .zip(policy.overrides.find(attributes))
+                .is_some_and(|(place, (_, found))| found.quantities.of(place).is_some());
+            resolved.extend((!is_overridden).then_some(own));
+        }
+        Ok(resolved)
+    }
+
+    /// Resolves a limit of an earlier request again. `None` if its policy no longer accepts it.
+    pub(crate) fn resolve_again(&self, limit: &RequestLimit) -> Option<Arc<Policy>> {
+        let name = limit.policy.as_deref()?;
+        self.policies.iter().find(|policy| *policy.name == *name)?.with_only(limit).ok()
+    }
+
+    fn policy_for<'a>(
+        &'a self,
+        attributes: &'a Attributes<'_>,
+        limit: &RequestLimit,
+    ) -> Result<&'a Policy, FieldMistake> {
+        let is_meant = |policy: &&Arc<Policy>| {
+            policy.request_limits
+                && limit.policy.as_deref().is_none_or(|name| *name == *policy.name)
+        };
+        let mut policies: Vec<_> = self.matching(attributes).filter(is_meant).collect();
+        let has_limit = |policy: &&Arc<Policy>| policy.place_of(&limit.name).is_some();
+        if policies.iter().any(has_limit) {
+            policies.retain(has_limit);
+        }
+        let message = match (&*policies, &limit.policy) {
+            ([policy], _) => return Ok(policy),
+            ([], None) => "no policy that applies to this request has request_limits = true".into(),
+            ([], Some(name)) => {
+                format!(
+                    "no policy {} applies to this request and has request_limits = true",
+                    QuotedText(name)
+                )
+            }
+            ([one, other, ..], _) => {
+                format!(
+                    "missing; policies \"{}\" and \"{}\" could both be meant",
+                    one.name, other.name
+                )
+            }
+        };
+        Err(("policy", message))
+    }
+}
+
+impl Policy {
+    fn place_of(&self, name: &str) -> Option<usize> {
+        self.limits.iter().position(|limit| *limit.name == *name)
+    }
+
+    /// This policy with a request's limit in place of its own. It identifies the same callers.
+    fn with_only(&self, wanted: &RequestLimit) -> Result<Arc<Self>, FieldMistake> {
+        if wanted.quantity > QUANTITY_MAX {
+            return Err(("quantity", format!("must be a whole number from 0 to {QUANTITY_MAX}")));
+        }
+        let shape = match self.place_of(&wanted.name) {
+            Some(place) => wanted.same_shape(&self.limits[place])?,
+            None => wanted.new_shape(&self.name)?,
+        };
+        let limit = shape.with_quantity(wanted.quantity).map_err(|wrong| ("quantity", wrong))?;
+        let source = RequestLimit { policy: Some(self.name.to_string()), ..wanted.clone() };
+        Ok(Arc::new(Self {
+            key: self.key.clone(),
+            on_store_failure: self.on_store_failure,
+            shadow: self.shadow,
+            reserve: self.reserve,
+            ipv6_prefix: self.ipv6_prefix,
+            of_request: Some(source.into()),
+            ..Self::new(&self.name, [wanted.with_burst(limit)?].into())
+        }))
+    }
+}
+
+impl RequestLimit {
+    /// A policy's limit, unless this one has another window or algorithm.
+    fn same_shape(&self, limit: &Limit) -> Result<Limit, FieldMistake> {
+        let differs = || {
+            "differs from the policy's limit of this name: leave it out, or choose another name"
+                .to_owned()
+        };
+        let without_zone = |window: Window| (window.length(), window.unit().map(|(unit, _)| unit));
+        if self.window.is_some() && without_zone(self.window()?) != without_zone(limit.window) {
+            return Err(("window", differs()));
+        }
+        if self.algorithm.as_deref().is_some_and(|word| word != limit.algorithm.as_str()) {
+            return Err(("algorithm", differs()));
+        }
+        Ok(limit.clone())
+    }
+
+    /// A regional limit with this name, window and algorithm, and a quantity of 1.
+    fn new_shape(&self, policy: &str) -> Result<Limit, FieldMistake> {
+        check_name(&self.name).map_err(|wrong| ("name", wrong))?;
+        let window = self.window()?;
+        let mut known = Vec::from([Algorithm::FixedWindow]);
+        // Calendar windows have no rate.
+        if let Some(bucket) = Bucket::new(1, window, 1) {
+            known.extend([Algorithm::SlidingWindow, Algorithm::SlidingLog, Algorithm::Concurrency]);
+            known.extend([Algorithm::TokenBucket(bucket), Algorithm::LeakyBucket(bucket)]);
+        }
+        let word = self.algorithm.as_deref().unwrap_or(Algorithm::FixedWindow.as_str());
+        let Some(algorithm) = known.iter().copied().find(|algorithm| algorithm.as_str() == word)
+        else {
+            let words: Vec<_> = known.iter().map(|algorithm| algorithm.as_str()).collect();
+            let message = format!(
+                "{} is no algorithm for this window; {}",
+                QuotedText(word),
+                choices(word, &words)
+            );
+            return Err(("algorithm", message));
+        };
+        Ok(Limit {
+            name: self.name.as_str().into(),
+            quantity: 1,
+            window,
+            algorithm,
+            scope: Scope::Region,
+            consistency: Consistency::Plain,
+            meter: None,
+            id: LimitId::of(&[policy, &self.name, word, &window.shape(), Scope::Region.as_str()]),
+        })
+    }
+
+    fn window(&self) -> Result<Window, FieldMistake> {
+        let Some(text) = self.window.as_deref() else {
+            return Err((
+                "window",
+                "missing; the policy has no limit of this name, and a new one needs a window"
+                    .into(),
+            ));
+        };
+        let window = match CalendarUnit::of(text) {
+            Some(unit) => Zone::named("UTC").map(|zone| Window::calendar(unit, zone)),
+            None => text.parse::<Micros>().ok().and_then(Window::new),
+        };
+        let expected =
+            "expected \"day\", \"week\", \"month\", or a length from \"1ms\" to \"400d\"";
+        window.filter(|_| text.len() <= WINDOW_BYTES_MAX).ok_or_else(|| ("window", expected.into()))
+    }
+
+    fn with_burst(&self, mut limit: Limit) -> Result<Limit, FieldMistake> {
+        let Some(burst) = self.burst.filter(|_| self.quantity > 0) else { return Ok(limit) };
+        let wrong = |message: &str| ("burst", message.to_owned());
+        if limit.has_rights() && burst != limit.capacity() {
+            return Err(wrong("follows the quantity in a strict or bounded limit: leave it out"));
+        }
+        let (Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket)) =
+            &mut limit.algorithm
+        else {
+            return Err(wrong(
+                "is for buckets: leave it out, or use the algorithm \"token-bucket\"",
+            ));
+        };
+        let sized = Bucket::new(self.quantity, limit.window, burst).filter(|_| burst > 0);
+        let sized = sized
+            .ok_or_else(|| wrong("must be 1 or more, and small enough to be counted exactly"))?;
+        *bucket = Bucket { shapes: bucket.shapes, ..sized };
+        Ok(limit)
+    }
+}
+
+impl Limit {
+    /// This limit with about the largest quantity that a request may give it. Peers are believed up to that.
+    pub(super) fn largest(&self) -> Self {
+        let doubled = (1..u64::BITS)
+            .rev()
+            .map(|times| self.quantity.saturating_mul(1 << times).min(QUANTITY_MAX));
+        let largest = doubled.filter_map(|quantity| self.with_quantity(quantity).ok()).next();
+        largest.unwrap_or_else(|| self.clone())
+    }
+}

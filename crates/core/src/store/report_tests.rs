@@ -1,0 +1,55 @@
+//! Reports in the store's step: debts of buckets, and logs that stay small.
+
+use alloc::vec;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    algorithm::{Bucket, LOG_QUANTITY_MAX, MeterState, Rule, WindowBounds},
+    ids::{Caller, Key, LimitId},
+    time::{Micros, Window},
+};
+
+const KEY: Key = Key { caller: Caller([1, 0]), limit: LimitId(1) };
+const MINUTE: WindowBounds =
+    WindowBounds { starts: StoreTime(0), length: Micros::from_secs(60), before: 0 };
+
+fn apply(table: &mut RecordTable, rule: Rule, work: Work, now: StoreTime) -> (bool, LimitStatus) {
+    let operation = Operation::new(KEY, WindowId(0), Basis::Meter(rule), work);
+    let command =
+        StoreCommand::new(vec![Operation { max_used: 10, expires: MINUTE.ends(), ..operation }]);
+    let Ok(StoreReply::Done { admitted, operations, .. }) = table.apply(&command, now) else {
+        panic!("not done")
+    };
+    (admitted, operations[0].status.expect("a meter"))
+}
+
+proptest! {
+    #[test]
+    fn a_debt_drains_at_the_rate_of_its_bucket(quantity in 1_u64..100_000, burst in 1_u64..1_000, debt in 1_u64..1_000_000) {
+        let bucket = Bucket::new(quantity, Window::new(MINUTE.length).unwrap(), burst).unwrap();
+        let (mut table, rule) = (RecordTable::new(1, StoreEpoch(1)), Rule::Bucket(MINUTE, bucket));
+        let (_, status) = apply(&mut table, rule, Work::Report { cost: burst + debt }, StoreTime(0));
+        let wait = ((debt + 1) * MINUTE.length.0).div_ceil(quantity);
+        prop_assert_eq!((status.used, status.wait), (burst + debt, Micros(wait)));
+        for (at, passes) in [(wait / 2, false), (wait - 1, false), (wait, true)] {
+            let look = Work::Charge { cost: 0, hold: None };
+            prop_assert_eq!(apply(&mut table, rule, look, StoreTime(at)).0, passes);
+        }
+    }
+}
+
+#[test]
+fn reports_do_not_grow_a_log_without_bound() {
+    let mut table = RecordTable::new(1, StoreEpoch(1));
+    for count in 1..=1_500 {
+        let (_, status) =
+            apply(&mut table, Rule::SlidingLog(MINUTE), Work::Report { cost: 1 }, StoreTime(count));
+        assert_eq!(status.used, count);
+    }
+    let meter = table.get(&KEY, StoreTime(0)).and_then(|record| record.meter).expect("a meter");
+    assert!(
+        matches!(meter.held, MeterState::Log(log) if log.entries().len() as u64 == LOG_QUANTITY_MAX)
+    );
+}

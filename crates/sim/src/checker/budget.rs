@@ -1,0 +1,111 @@
+//! Budgets: the promises for use that is known only afterwards, in fixed windows under rights.
+//!
+//! > Σ over regions of the use that was written there before the region's last admission ≤ L + overdraft
+//!
+//! All other use was under way at that admission. And stores that lose nothing count each unit exactly once.
+
+use std::collections::BTreeMap;
+
+use tidegate_core::time::WindowId;
+
+use super::{
+    Book, Checker, Observation, Violations,
+    rights_bound::{ClusterMemory, bound},
+};
+use crate::queue::SimTime;
+
+/// Use that nodes have confirmed to the gateways of one region.
+#[derive(Debug, Clone, Copy, Default)]
+struct ConfirmedUse {
+    now: u64,
+    at_last_admission: u64,
+}
+
+/// Checks the bound of budgets, and that their use is counted once.
+#[derive(Debug, Default)]
+pub struct BudgetChecker {
+    violations: Violations,
+    memory: ClusterMemory,
+    /// By key and window, and by region.
+    confirmed: BTreeMap<(usize, WindowId), Vec<ConfirmedUse>>,
+}
+
+impl BudgetChecker {
+    fn of(&mut self, book: &Book, key: usize, window_id: WindowId) -> &mut [ConfirmedUse] {
+        self.confirmed
+            .entry((key, window_id))
+            .or_insert_with(|| vec![ConfirmedUse::default(); book.regions])
+    }
+}
+
+impl Checker for BudgetChecker {
+    fn name(&self) -> &'static str {
+        "budget"
+    }
+
+    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+        self.memory.see(book, at, seen);
+        match *seen {
+            Observation::UseConfirmed { region, charge } => {
+                self.of(book, charge.key, charge.window_id)[region].now += charge.cost;
+            }
+            Observation::StreamAdmitted { region, key, window_id } => {
+                let regions = self.of(book, key, window_id);
+                regions[region].at_last_admission = regions[region].now;
+                let used: u64 = regions.iter().map(|region| region.at_last_admission).sum();
+                let exceeded =
+                    bound(book, &book.keys[key], window_id).filter(|bound| used > *bound);
+                if let Some(bound) = exceeded.filter(|_| !self.memory.was_lost_before(at)) {
+                    let of = book.keys[key].show(window_id);
+                    self.violations.record(
+                        at,
+                        format_args!("{of}: admitted after {used} were used; the bound is {bound}"),
+                    );
+                }
+            }
+            Observation::StreamsEnded { used, stored } if used.cost != stored => {
+                let of = book.keys[used.key].show(used.window_id);
+                self.violations.record(
+                    at,
+                    format_args!("{of}: streams used {}, but stores have {stored}", used.cost),
+                );
+            }
+            _ => {}
+        }
+    }
+
+    fn violations(&self) -> &Violations {
+        &self.violations
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidegate_core::policy::Consistency;
+
+    use super::{
+        super::{Charge, testing::book},
+        *,
+    };
+
+    #[test]
+    fn only_use_before_an_admission_counts_against_the_bound() {
+        let (mut book, mut checker) = (book(), BudgetChecker::default());
+        book.keys[0].consistency = Consistency::Strict;
+        let (key, window_id) = (0, WindowId(1));
+        let charge = Charge { key, window_id, cost: 6 };
+        let mut violations_after = |seen| {
+            checker.observe(&book, SimTime(0), &seen);
+            checker.violations.count
+        };
+        for (region, expected) in [(0, 0), (1, 1)] {
+            assert_eq!(violations_after(Observation::UseConfirmed { region, charge }), 0);
+            assert_eq!(
+                violations_after(Observation::StreamAdmitted { region, key, window_id }),
+                expected,
+                "of 10"
+            );
+        }
+        assert_eq!(violations_after(Observation::StreamsEnded { used: charge, stored: 7 }), 2);
+    }
+}

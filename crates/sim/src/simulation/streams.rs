@@ -1,0 +1,302 @@
+//! Streams: requests whose cost is known only afterwards, as an AI gateway has them. The gateway reserves and settles, or
+//! it checks with a cost of 0 and reports. Each call goes to a random node of the region.
+
+use std::collections::BTreeMap;
+
+use tidegate_core::{
+    check::{CheckOptions, CheckSubject, Decision, Reservation, ReservationTerms},
+    engine::{CheckPlan, Completion, UpdateError, UpdateStep},
+    ids::Key,
+    store::{Basis, Operation, StoreCommand, StoreReply, Work},
+    store_guard::StoreFailure,
+    time::Micros,
+};
+
+use super::{SimEvent, Simulation, requests::KEYS_REMEMBERED};
+use crate::{
+    checker::{Charge, Observation},
+    ledger::window_of,
+    pool::EntryPool,
+    queue::SimTime,
+    store::ServerChoice,
+    subjects::SECRET,
+    workload::{Arrival, StreamSettings},
+};
+
+/// A gateway that reaches no node tries again after this time.
+const RETRY_AFTER: Micros = Micros::from_millis(100);
+/// A gateway sends this share of its updates twice, as if it had missed the answer.
+const REPEATED: f64 = 0.1;
+
+/// A request whose answer is streaming.
+struct OpenStream {
+    number: u64,
+    arrival: Arrival,
+    settings: StreamSettings,
+    began: SimTime,
+    reservation: Option<Reservation>,
+    /// Its keys, in the windows of its admission.
+    charges: Vec<Charge>,
+    /// Units that a node has accepted, and of those the units that are known to be written.
+    accepted: u64,
+    confirmed: u64,
+}
+
+/// The streams of a run.
+#[derive(Default)]
+pub(super) struct SimStreams {
+    open: EntryPool<OpenStream>,
+    /// By key: the use of all its streams, with the window of the first.
+    totals: BTreeMap<usize, (Key, Charge)>,
+}
+
+impl Simulation<'_> {
+    /// Offers a stream to its region, and to the central limiter, which knows its cost in advance.
+    pub(super) fn offer_stream(
+        &mut self,
+        now: SimTime,
+        arrival: Arrival,
+        settings: StreamSettings,
+    ) {
+        let Arrival { region, subject, cost } = arrival;
+        if now + settings.lasts + settings.time_to_live() >= self.scenario.schedule.load_end {
+            return;
+        }
+        self.counts[region].offered += 1;
+        let true_time = self.scenario.schedule.cluster_time(now);
+        let Self { central, subjects, ledger, .. } = self;
+        let is_measured = ledger.record_request(region, now);
+        central.offer(subjects, arrival, true_time, None, |key, window_id, cost| {
+            ledger.record_central_admission(key, window_id, cost);
+        });
+        let node = self.draw_running_node(now, region);
+        let Some(decision) =
+            node.and_then(|node| self.ask_for_stream(now, node, subject, settings))
+        else {
+            return self.record_unanswered(now, region, None);
+        };
+        self.counts[region].admitted += u64::from(decision.allowed);
+        self.counts[region].refused += u64::from(!decision.allowed);
+        self.counts[region].without_store += u64::from(decision.degraded);
+        let mut charges = Vec::new();
+        for (met, verdict) in self.subjects.all[subject].limits.iter().zip(&decision.limits) {
+            let (key, window_id) = (met.key_in(region), verdict.label);
+            let (facts, charge) = (&self.subjects.keys[key], Charge { key, window_id, cost });
+            if decision.allowed {
+                self.ledger.record_charge(facts, true_time, &charge, None);
+                self.panel.observe(now, &Observation::StreamAdmitted { region, key, window_id });
+                let in_store = Key { caller: verdict.caller, limit: verdict.limit().id };
+                self.streams
+                    .totals
+                    .entry(key)
+                    .or_insert((in_store, Charge { cost: 0, ..charge }))
+                    .1
+                    .cost += cost;
+                charges.push(charge);
+            } else if !verdict.allowed
+                && self.ledger.room((key, facts), true_time, window_id) >= Some(cost)
+            {
+                self.ledger.record_needless(key, window_of(facts, true_time, window_id), cost);
+            }
+        }
+        if !decision.allowed {
+            return;
+        }
+        if is_measured {
+            self.ledger.record_passed(region);
+        }
+        self.checks += 1;
+        // A reservation that was admitted without the store stays charged in full.
+        let accepted =
+            if decision.reservation.is_none() { settings.reserve.unwrap_or(0) } else { 0 };
+        let (number, reservation) = (self.checks, decision.reservation);
+        let open = OpenStream {
+            number,
+            arrival,
+            settings,
+            began: now,
+            reservation,
+            charges,
+            accepted,
+            confirmed: 0,
+        };
+        let stream = self.streams.open.insert(open);
+        self.queue.push(now + settings.update_every, SimEvent::Stream { stream });
+    }
+
+    fn draw_running_node(&mut self, now: SimTime, region: usize) -> Option<usize> {
+        let (node, _) = self.draw_node(region)?;
+        self.nodes[node].life.as_ref().filter(|life| life.paused_until <= now).map(|_| node)
+    }
+
+    /// Has a node decide whether a stream may begin.
+    fn ask_for_stream(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        subject: usize,
+        settings: StreamSettings,
+    ) -> Option<Decision> {
+        let (policies, peers) = (self.policies(now, node), self.nodes.len() - 1);
+        let life = self.nodes[node].life.as_mut()?;
+        let (id, lasts) = (life.engine.hold_id(), settings.time_to_live());
+        let reserve =
+            settings.reserve.map(|_| ReservationTerms { id, lasts, charge_on_expiry: false });
+        let options = CheckOptions { reserve, ..CheckOptions::default() };
+        let is_ready = life.is_ready(now, peers);
+        let mut next = match life.plan(
+            policies,
+            &self.subjects.all[subject],
+            settings.reserve.unwrap_or(0),
+            now,
+            &options,
+        ) {
+            CheckPlan::Send(command, ticket) if is_ready => Completion::Retry(command, ticket),
+            CheckPlan::Send(_, ticket) | CheckPlan::Full(ticket) => {
+                life.engine.complete(life.mono(now), ticket, Err(StoreFailure::Unreachable))
+            }
+            _ => return None,
+        };
+        while let Completion::Retry(command, ticket) = next {
+            let result = self.run_command(now, node, &command);
+            let life = self.nodes[node].life.as_ref()?;
+            next = life.engine.complete(life.mono(now), ticket, result);
+        }
+        let Completion::Decided(decision) = next else { return None };
+        let (life, allowed) = (self.nodes[node].life.as_ref()?.number, decision.allowed);
+        let store = (!decision.degraded).then_some(allowed);
+        self.panel.observe(
+            now,
+            &Observation::Answered { life, planned: 0, store, allowed, charges: &[] },
+        );
+        self.trace_event(27, node as u64, allowed.into());
+        self.schedule_wake(now, node);
+        Some(decision)
+    }
+
+    /// Has a gateway send what a stream has used so far.
+    pub(super) fn update_stream(&mut self, now: SimTime, stream: usize) {
+        let Some(mut open) = self.streams.open.remove(stream) else { return };
+        let StreamSettings { lasts, update_every, .. } = open.settings;
+        let age = now.since(open.began).min(lasts);
+        let used = open.arrival.cost * age.0 / lasts.0;
+        let is_accepted = self.send_use(now, &mut open, used, age == lasts).is_some();
+        if is_accepted {
+            if self.repeating.chance(REPEATED) {
+                self.send_use(now, &mut open, used, age == lasts);
+            }
+            open.accepted = open.accepted.max(used);
+        }
+        if !is_accepted || age < lasts {
+            let next = if is_accepted {
+                (now + update_every).min(open.began + lasts)
+            } else {
+                now + RETRY_AFTER
+            };
+            let stream = self.streams.open.insert(open);
+            self.queue.push(next, SimEvent::Stream { stream });
+        }
+    }
+
+    /// Sends one settlement or report. `None` if no node has accepted it.
+    fn send_use(
+        &mut self,
+        now: SimTime,
+        open: &mut OpenStream,
+        used: u64,
+        is_final: bool,
+    ) -> Option<()> {
+        let region = open.arrival.region;
+        let node = self.draw_running_node(now, region)?;
+        let first = self.begin_stream_update(now, node, open, used, is_final)?;
+        let answer = self.run_update(now, node, first)?;
+        self.schedule_wake(now, node);
+        if answer == Err(UpdateError::Expired) {
+            // The rest is reported.
+            open.reservation = None;
+        }
+        let decision = answer.ok()?.decision;
+        if !decision.degraded {
+            // A report confirms only itself.
+            let before = if open.reservation.is_some() {
+                open.confirmed
+            } else {
+                open.confirmed.max(open.accepted)
+            };
+            for charge in &open.charges {
+                let key = self.streams.totals[&charge.key].0;
+                if decision
+                    .limits
+                    .iter()
+                    .any(|limit| limit.limit().id == key.limit && limit.label == charge.window_id)
+                {
+                    let charge = Charge { cost: used.saturating_sub(before), ..*charge };
+                    self.panel.observe(now, &Observation::UseConfirmed { region, charge });
+                }
+            }
+            open.confirmed = used;
+        }
+        open.reservation = decision.reservation.or(open.reservation.take());
+        Some(())
+    }
+
+    fn begin_stream_update(
+        &self,
+        now: SimTime,
+        node: usize,
+        open: &OpenStream,
+        used: u64,
+        is_final: bool,
+    ) -> Option<UpdateStep> {
+        let (life, policies) = (self.nodes[node].life.as_ref()?, self.policies(now, node));
+        if let Some(reservation) = open.reservation.clone() {
+            return Some(life.engine.settle(policies, life.mono(now), reservation, used, is_final));
+        }
+        let attributes = &self.subjects.all[open.arrival.subject].attributes;
+        let attributes: Vec<_> =
+            attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let subject =
+            CheckSubject { attributes: &attributes, cost: used.saturating_sub(open.accepted) };
+        let key = format!("stream-{}-{}-{used}", open.number, open.accepted);
+        let options = CheckOptions {
+            idempotency_key: Some((&key, KEYS_REMEMBERED)),
+            ..CheckOptions::default()
+        };
+        life.engine.report(policies, &SECRET, life.mono(now), subject, &options).ok()
+    }
+
+    /// Shows the checkers what the stores have counted, of budgets whose window covers a run without losses.
+    pub(super) fn audit_streams(&mut self, now: SimTime) {
+        let faults = &self.scenario.faults;
+        let may_lose = !(faults.store_losses.is_empty()
+            && faults.restarts.is_empty()
+            && faults.clocks.is_empty());
+        if may_lose || !faults.configs.is_empty() || !self.panel.book().facts.roomy {
+            return;
+        }
+        for (key, used) in std::mem::take(&mut self.streams.totals).into_values() {
+            let facts = &self.subjects.keys[used.key];
+            let is_current =
+                facts.window.id_at(self.scenario.schedule.cluster_time(now)) == used.window_id;
+            if !(is_current && facts.is_fixed() && facts.has_rights() && facts.enforced) {
+                continue;
+            }
+            let peek = StoreCommand::new(vec![Operation::new(
+                key,
+                used.window_id,
+                Basis::Count,
+                Work::Peek,
+            )]);
+            let mut stored = 0;
+            for region in 0..self.stores.len() {
+                let time = self.store_time(region, now);
+                if let Ok(StoreReply::Done { operations, .. }) =
+                    self.stores[region].apply(ServerChoice::Current, &peek, time)
+                {
+                    stored += operations[0].counts.net();
+                }
+            }
+            self.panel.observe(now, &Observation::StreamsEnded { used, stored });
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Use that is known only afterwards: reports, partial settlements, and expected reservations.
+
+use std::path::{Path, PathBuf};
+
+use tidegate_sim::{
+    compare::compare,
+    explore::explore,
+    run,
+    scenario::{Scenario, Variants},
+    source::ScenarioSource,
+};
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios").join(name)
+}
+
+#[test]
+fn expected_reservations_leave_less_of_a_budget_unused() {
+    let comparison =
+        compare(&Variants::load(&file("budgets.toml")).unwrap(), 1, 2, |_| {}).unwrap();
+    let [full, expected] = [0, 1].map(|at| &comparison.variants[at].report);
+    assert!(comparison.holds() && full.over.worst_pct == 0.0, "{comparison}");
+    assert!(expected.under.mean_pct < full.under.mean_pct / 2.0, "{comparison}");
+}
+
+#[test]
+fn reports_in_one_region_use_the_budget_of_all_and_little_more() {
+    for algorithm in ["fixed-window", "token-bucket", "sliding-window"] {
+        for consistency in ["plain", "eventual", "strict"] {
+            let text = format!(
+                r#"
+name = "{consistency} {algorithm}"
+duration = "60s"
+policies = """
+[[policy]]
+name = "tokens"
+key = []
+limit = [{{ name = "l", quantity = 100000, window = "10s", algorithm = "{algorithm}", scope = "global", consistency = "{consistency}" }}]
+"""
+topology.regions = ["eu", "us", "ap"]
+load = [{{ multiple = 2.0, split = "80/20", cost = {{ uniform = [100, 900] }}, streams = {{ lasts = "200ms" }} }}]
+"#
+            );
+            let report =
+                run(&Scenario::parse(&text, "s.toml", Path::new(".")).unwrap(), 1).unwrap();
+            assert!(
+                report.holds() && report.over.mean_pct < 8.0 && report.under.mean_pct < 5.0,
+                "{report}"
+            );
+        }
+    }
+}
+
+#[test]
+fn forty_worlds_of_streams_hold() {
+    let swarm = ScenarioSource::load(&file("swarm-streams.toml")).unwrap();
+    let replay =
+        |seed| format!("tidegate-sim run config/scenarios/swarm-streams.toml --seed {seed}");
+    let result = explore(&swarm, 0..40, 1, &replay, |_, _| {});
+    assert!(result.holds() && result.without_store > 50, "{result}");
+}

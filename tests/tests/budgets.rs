@@ -1,0 +1,287 @@
+//! Use that is known only afterwards, on real nodes: reports, settlements, and limits that come with a request.
+
+use std::time::Duration;
+
+use hyper::Method;
+use serde_json::{Value, json};
+use tidegate_core::store::COUNT_MAX;
+use tidegate_tests::{
+    binary,
+    dev::{ClusterBuilder, DevCluster},
+    ensure, eventually,
+    http::HttpResponse,
+    node::NodeClient,
+    ports::Ports,
+    redis_cluster::RedisCluster,
+    redis_server::RedisServer,
+    replay::GlobalPolicy,
+    site::{Site, TestNode, store_with_long_timeout},
+};
+
+const SOON: Duration = Duration::from_secs(30);
+const TOKEN: &str = "the-token-of-gateways";
+const POLICIES: &str = r#"
+[[policy]]
+name = "key"
+key = ["api_key"]
+request_limits = true
+limit = [{ name = "budget", quantity = 1000, window = "400d", scope = "global", consistency = "strict" }]
+override = [{ match = { api_key = "blocked" }, quantity = { budget = 0 } }]
+
+[[policy]]
+name = "team"
+match = { team = "*" }
+key = ["team"]
+limit = [{ name = "shared", quantity = 5000, window = "400d", algorithm = "token-bucket" }]
+"#;
+
+async fn post(node: &NodeClient, path: &str, body: Value) -> HttpResponse {
+    node.request(
+        Method::POST,
+        path,
+        &[("authorization", &format!("Bearer {TOKEN}"))],
+        body.to_string(),
+    )
+    .await
+}
+
+/// The answer to a request that must have the status 200.
+async fn accepted(node: &NodeClient, path: &str, body: Value) -> Value {
+    let response = post(node, path, body).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()
+}
+
+/// Repeats a check until it has this status.
+async fn until_status(node: &NodeClient, check: &Value, status: u16) -> Value {
+    eventually(SOON, &format!("{status} for {check} at {}", node.name), async || {
+        let response = post(node, "/v1/check", check.clone()).await;
+        ensure(response.status == status, || response.text()).map(|()| response.json())
+    })
+    .await
+}
+
+async fn serve(site: &Site, name: &str, store: &str) -> TestNode {
+    let (place, token) = (site.place("eu", name), site.write("token", TOKEN));
+    let listen = format!("[listen]\ntoken_file = '{}'\n", token.display());
+    site.serve_ready(&place, &site.config_alone(&place, store).replace("[listen]\n", &listen)).await
+}
+
+async fn cluster(policies: &str) -> DevCluster {
+    let site = Site::new("");
+    let token = site.write("token", TOKEN).display().to_string();
+    ClusterBuilder::new(&["eu", "us", "ap"], policies)
+        .redis(1)
+        .with(&["--token-file", &token])
+        .start()
+        .await
+}
+
+#[tokio::test]
+async fn a_report_beyond_the_limit_closes_every_region_also_after_a_cut() {
+    let policies: Vec<_> = ["fixed-window", "sliding-window", "token-bucket"]
+        .into_iter()
+        .flat_map(|algorithm| {
+            ["plain", "eventual", "bounded", "strict"]
+                .map(|mode| GlobalPolicy::new(algorithm, mode, 600, 400 * 86_400))
+        })
+        .collect();
+    let cluster = cluster(&policies.iter().map(|policy| &*policy.text).collect::<String>()).await;
+    let request = |policy: &GlobalPolicy, cost: u64| json!({ "attributes": { "api_key": "k", "route": policy.route }, "cost": cost });
+    for policy in &policies {
+        for node in cluster.nodes() {
+            until_status(node, &request(policy, 0), 200).await;
+        }
+    }
+    cluster.cut_off("ap").await;
+    for policy in &policies {
+        let answer = accepted(cluster.node("eu-0"), "/v1/report", request(policy, 2_000)).await;
+        assert!(answer["allowed"] == false && answer["limits"][0]["used"] == 2_000, "{answer}");
+        until_status(cluster.node("us-0"), &request(policy, 0), 429).await;
+    }
+    cluster.heal().await;
+    for policy in &policies {
+        let answer = until_status(cluster.node("ap-0"), &request(policy, 0), 429).await;
+        assert!(answer["reason"] == "limit" && answer["remaining"] == 0, "{answer}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn one_region_spends_the_whole_quantity_of_a_request() {
+    let cluster = cluster(POLICIES).await;
+    let request = |cost: u64, quantity: u64| json!({ "attributes": { "api_key": "k" }, "cost": cost, "limits": [{ "name": "budget", "quantity": quantity }] });
+    until_status(cluster.node("eu-0"), &request(9_000_000_000, 9_000_000_000), 200).await;
+    assert_eq!(
+        post(cluster.node("us-0"), "/v1/check", request(1, 9_000_000_000)).await.status,
+        429
+    );
+    // A larger budget resets nothing.
+    until_status(cluster.node("us-0"), &request(300, 9_000_000_300), 200).await;
+    assert_eq!(
+        post(cluster.node("ap-0"), "/v1/check", request(1, 9_000_000_300)).await.status,
+        429
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_stream_is_settled_for_key_and_team_by_any_node_of_a_redis_cluster() {
+    let (site, redis) = (Site::new(POLICIES), RedisCluster::start(3, 0).await);
+    let store = store_with_long_timeout(&redis.url());
+    let nodes = [serve(&site, "eu-0", &store).await, serve(&site, "eu-1", &store).await];
+    let attributes = json!({ "api_key": "k", "team": "t" });
+    let limits = json!([{ "name": "model", "quantity": 300, "window": "400d", "algorithm": "token-bucket", "burst": 400 }]);
+    let used = |answer: &Value| [0, 1, 2].map(|at| answer["limits"][at]["used"].clone());
+    for served in &nodes {
+        until_status(&served.node, &json!({ "attributes": attributes, "cost": 0 }), 200).await;
+    }
+    let reserve =
+        json!({ "attributes": attributes, "limits": limits, "cost": 100, "ttl_ms": 60_000 });
+    let token =
+        accepted(&nodes[0].node, "/v1/reserve", reserve.clone()).await["reservation"].take();
+    for (at, actual, is_final, counted) in
+        [(1, 40, false, 100), (0, 150, false, 150), (1, 350, true, 350), (0, 9, true, 350)]
+    {
+        let response = post(
+            &nodes[at].node,
+            "/v1/settle",
+            json!({ "reservation": token, "actual": actual, "final": is_final }),
+        )
+        .await;
+        assert_eq!(used(&response.json()), [counted; 3], "{}", response.text());
+        assert!(
+            response
+                .header("ratelimit")
+                .unwrap()
+                .contains(&format!("\"model\";r={}", 400 - counted))
+        );
+    }
+    assert_eq!(post(&nodes[1].node, "/v1/reserve", reserve).await.status, 429);
+    let answer = accepted(
+        &nodes[1].node,
+        "/v1/report",
+        json!({ "attributes": attributes, "limits": limits, "cost": 100 }),
+    )
+    .await;
+    assert!(
+        used(&answer) == [450; 3] && answer["limit"] == "model" && answer["allowed"] == false,
+        "{answer}"
+    );
+}
+
+#[tokio::test]
+async fn use_during_an_outage_is_written_once_when_the_store_returns_empty() {
+    let (site, mut redis) = (Site::new(POLICIES), RedisServer::start().await.unwrap());
+    let served = serve(&site, "eu-0", &store_with_long_timeout(&redis.url())).await;
+    let (node, attributes) = (&served.node, json!({ "api_key": "k" }));
+    until_status(node, &json!({ "attributes": attributes, "cost": 0 }), 200).await;
+    let token = accepted(
+        node,
+        "/v1/reserve",
+        json!({ "attributes": attributes, "cost": 100, "ttl_ms": 60_000 }),
+    )
+    .await["reservation"]
+        .take();
+    accepted(node, "/v1/settle", json!({ "reservation": token, "actual": 120, "final": false }))
+        .await;
+    redis.kill().unwrap();
+    let last = json!({ "reservation": token, "actual": 200 });
+    for (path, body) in [
+        ("/v1/report", json!({ "attributes": attributes, "cost": 7 })),
+        ("/v1/settle", last.clone()),
+    ] {
+        assert_eq!(accepted(node, path, body).await["degraded"], true);
+    }
+    redis.restart().await.unwrap();
+    eventually(SOON, "the queue is written", async || {
+        let used = node.used(&[("api_key", "k")]).await?;
+        ensure(used == 207, || used.to_string())
+    })
+    .await;
+    assert_eq!(accepted(node, "/v1/settle", last).await["charged"], 200);
+    assert_eq!(node.used(&[("api_key", "k")]).await, Ok(207));
+}
+
+#[tokio::test]
+async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
+    let site = Site::new(POLICIES);
+    let place = site.place("eu", "eu-1");
+    let (code, log) = site.refused(&place, &site.config_alone(&place, "")).await;
+    assert!(code == Some(2) && log.contains("listen.token_file"), "{log}");
+    let served = serve(&site, "eu-0", "").await;
+    let with =
+        |key: &str, limit: Value| json!({ "attributes": { "api_key": key }, "limits": [limit] });
+    let larger = json!({ "name": "budget", "quantity": COUNT_MAX });
+    let reserve = json!({ "attributes": {}, "limits": [larger], "ttl_ms": 1 });
+    for (path, body) in [
+        ("/v1/check", with("k", larger.clone())),
+        ("/v1/reserve", reserve),
+        ("/v1/report", json!({ "attributes": {} })),
+    ] {
+        for headers in [&[][..], &[("authorization", "Bearer another")]] {
+            assert_eq!(
+                served.node.request(Method::POST, path, headers, body.to_string()).await.status,
+                401,
+                "{path}"
+            );
+        }
+    }
+    assert_eq!(served.node.batch(&json!([with("k", larger.clone())])).await.status, 400);
+    assert_eq!(
+        post(&served.node, "/v1/check", with("blocked", larger)).await.json()["reason"],
+        "blocked"
+    );
+    for (limit, field) in [
+        (json!({ "name": "budget", "quantity": 1, "window": "1m" }), "limits[0].window"),
+        (json!({ "name": "new", "quantity": 1 }), "limits[0].window"),
+        (json!({ "name": "a b", "quantity": 1, "window": "1m" }), "limits[0].name"),
+        (
+            json!({ "name": "new", "quantity": 1, "window": "month", "algorithm": "token-bucket" }),
+            "limits[0].algorithm",
+        ),
+        (json!({ "name": "new", "quantity": 1, "window": "1m", "burst": 2 }), "limits[0].burst"),
+        (json!({ "name": "shared", "quantity": 1, "policy": "team" }), "limits[0].policy"),
+        (json!({ "name": "new", "quantity": 1, "window": "1m", "scope": "global" }), "limits"),
+        (
+            json!({ "name": "new", "quantity": 1, "window": "1m", "algorithm": "concurrency" }),
+            "attributes",
+        ),
+    ] {
+        let response = post(&served.node, "/v1/report", with("k", limit)).await;
+        assert!(
+            response.status == 400 && response.json()["errors"][0]["field"] == field,
+            "{}",
+            response.text()
+        );
+    }
+    assert_eq!(served.node.used(&[("api_key", "k")]).await, Ok(0));
+    for _ in 0..2 {
+        let answer = accepted(
+            &served.node,
+            "/v1/report",
+            json!({ "attributes": { "team": "t" }, "cost": COUNT_MAX }),
+        )
+        .await;
+        assert!(
+            answer["limits"][0]["used"] == COUNT_MAX && answer["limits"][1]["used"] == COUNT_MAX,
+            "{answer}"
+        );
+    }
+}
+
+#[test]
+fn the_example_keeps_its_promises() {
+    let ports = Ports::claim();
+    let output = std::process::Command::new("python3")
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/llm-gateway/story.py"))
+        .args(["--short", "--base-port", &ports.base().to_string(), "--tidegate"])
+        .arg(binary::tidegate())
+        .output()
+        .expect("python3");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+    );
+}
