@@ -6,6 +6,7 @@ Exit code 0 means that no customer received more than docs/budgets.md states, an
 
 import argparse
 import json
+import os
 import queue
 import random
 import secrets
@@ -194,6 +195,8 @@ def main():
     parser.add_argument("--base-port", type=int, default=18000)
     parser.add_argument("--short", action="store_true", help="with 20 customers instead of 100")
     arguments = parser.parse_args()
+    # The nodes would warn of every failure in the story.
+    os.environ.setdefault("RUST_LOG", "off")
     contracts = {
         f"customer-{number}": {"plan": ["prepaid", "postpaid"][number % 2], "budget": 40_000 + 10_000 * (number % 5)}
         for number in range(20 if arguments.short else 100)

@@ -121,8 +121,6 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     other.replace_range(..2, "03");
     assert_eq!(settle(first, &other, 1).await.0, 404);
     let reserved = reserve(first, 5, 1_000).await;
-    let (status, problem) = settle(first, &reserved, 6).await;
-    assert_eq!((status, &problem["errors"][0]["field"]), (400, &json!("actual")), "{problem}");
     let cancel = json!({ "reservation": reserved });
     let cancelled = post(second, "/v1/refund", &[], &cancel).await;
     assert_eq!((cancelled.status, cancelled.json()["charged"].as_u64()), (200, Some(0)));

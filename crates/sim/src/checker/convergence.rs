@@ -156,8 +156,10 @@ impl Checker for Convergence {
     fn finish(&mut self, book: &Book, at: SimTime) {
         let watched: Vec<usize> = self.watched().collect();
         watched.into_iter().for_each(|key| self.count_losses(book, key));
-        // Nodes whose clocks differ count in other windows: there is nothing to compare.
-        let incomparable = self.watched().next().is_none() && book.clocks.were_apart();
+        // Nodes whose clocks differ count in other windows, and a run of streams follows no key: there is nothing to
+        // compare.
+        let has_reason = book.clocks.were_apart() || book.facts.followed == 0;
+        let incomparable = self.watched().next().is_none() && has_reason;
         if self.since.is_some() || incomparable {
             return;
         }
