@@ -58,7 +58,7 @@ test("the breaker opens after 5 failures, probes once a second, and closes after
 
 test("invalid checks do not open the breaker", async (t) => {
   const client = connect((await startNode(t, policies)).url);
-  for (const cost of [0, -1, 1.5, NaN, "1", 2e6]) assert.equal((await client.check({}, cost)).outcome, "invalid");
+  for (const cost of [-2, -1, 1.5, NaN, "1", 2 ** 53]) assert.equal((await client.check({}, cost)).outcome, "invalid");
   assert.equal((await client.check({ api_key: "\ud800" })).outcome, "invalid");
   assert.equal(await check(client), "admitted");
 });
