@@ -126,6 +126,43 @@ async fn one_region_spends_the_whole_quantity_of_a_request() {
 }
 
 #[tokio::test]
+async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
+    let cluster = cluster(POLICIES).await;
+    let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
+    let request = |key: &str, cost: u64, quantity: u64| json!({ "attributes": { "api_key": key }, "cost": cost, "limits": [{ "name": "budget", "quantity": quantity }] });
+    // The others give `eu` more than their parts of the later quantity.
+    let mut large = request("unspent", 25_000_000, 30_000_000);
+    large["ttl_ms"] = json!(60_000);
+    let reserved = eventually(SOON, "the reservation is admitted", async || {
+        let response = post(eu, "/v1/reserve", large.clone()).await;
+        ensure(response.status == 200, || response.text()).map(|()| response.json())
+    })
+    .await;
+    accepted(
+        eu,
+        "/v1/settle",
+        json!({ "reservation": reserved["reservation"], "actual": 1_000_000 }),
+    )
+    .await;
+    for node in [us, ap, eu] {
+        until_status(node, &request("unspent", 1_000, 6_000_000), 200).await;
+    }
+
+    until_status(eu, &request("spent", 6_000, 30_000), 200).await;
+    for node in [eu, us, ap] {
+        until_status(node, &request("spent", 0, 6_000), 429).await;
+    }
+
+    cluster.cut_off("ap").await;
+    eventually(SOON, "the wait is that of a cut", async || {
+        let answer = post(ap, "/v1/check", request("cut", 20_000, 30_000)).await.json();
+        ensure(answer["retry_after_ms"] == 10_000, || answer.to_string())
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_stream_is_settled_for_key_and_team_by_any_node_of_a_redis_cluster() {
     let (site, redis) = (Site::new(POLICIES), RedisCluster::start(3, 0).await);
     let store = store_with_long_timeout(&redis.url());

@@ -537,7 +537,8 @@ impl<G: GuardFamily> Engine<G> {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
                 Some(Access::Open) if can_pass && fits(plan) => {
                     let after = self.request_transfers(now, plan, reply, &sighted);
-                    verdict.retry_after = after.or(verdict.retry_after).filter(|_| !reply.passes);
+                    let after = after.or_else(|| self.wait_for_stranded(plan, verdict, &sighted));
+                    verdict.retry_after = after.filter(|_| !reply.passes);
                 }
                 Some(access @ (Access::Closed | Access::NotAdmitted)) => {
                     let bucket = self.bucket_of(plan.key.caller);

@@ -19,6 +19,8 @@ use crate::{
 
 /// How long until a session is admitted, or a store that waits for running sessions opens.
 const SOON: Micros = Micros::from_secs(1);
+/// The longest wait of a caller whose units are in a region that cannot be reached. A cut may heal at any time.
+const STRANDED_WAIT_MAX: Micros = Micros::from_secs(10);
 
 impl<G: GuardFamily> Engine<G> {
     /// The region's parts of the quantity, as its store has them.
@@ -247,6 +249,22 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         uses
+    }
+
+    /// A verdict's wait, which is short if the request fits into the limit and unreachable regions hold units.
+    pub(super) fn wait_for_stranded(
+        &self,
+        plan: &PlannedLimit,
+        verdict: &LimitVerdict,
+        peers: &PeerSnapshot,
+    ) -> Option<Micros> {
+        let usual = verdict.retry_after?;
+        let stranded =
+            |shard: &mut Shard| self.stranded(shard, &plan.key, plan.limit(), plan.label, peers);
+        let is_shortened = usual > STRANDED_WAIT_MAX
+            && verdict.remaining >= plan.needed()
+            && self.with_shard(plan.key, stranded) > 0;
+        Some(if is_shortened { STRANDED_WAIT_MAX } else { usual })
     }
 
     /// Unspent units of other regions that cannot be transferred, because the regions are unreachable, or closed until

@@ -69,7 +69,10 @@ impl<G: GuardFamily> Engine<G> {
         let (request, known) =
             plan.rights.as_ref().zip(shard.accounts.get(&plan.key, plan.label))?;
         let share = self.share_of(shard, &plan.key, plan.limit(), self.own_region, peers.cluster);
-        let used = share.map_or(known.counts.net(), |share| share.level.used);
+        // After a quantity was lowered, a region may have given away more than its part.
+        let overgiven =
+            known.account().balance().saturating_add_unsigned(request.base).min(0).unsigned_abs();
+        let used = share.map_or(known.counts.net() + overgiven, |share| share.level.used);
         let beyond = used
             .checked_sub(known.held(request.base))
             .filter(|beyond| *beyond >= request.allowance)?;
