@@ -115,8 +115,8 @@ pub struct ReadyLine {
     pub node: String,
     /// The address for checks.
     pub http: String,
-    /// The address for gRPC, once there is one.
-    pub grpc: Option<String>,
+    /// The address for gRPC.
+    pub grpc: String,
     /// The address for operators.
     pub admin: String,
     /// The address for peers.

@@ -47,6 +47,8 @@ pub enum Gateway {
     Nginx,
     /// Envoy, with `ext_authz` over HTTP.
     Envoy,
+    /// Envoy, with a filter that calls over gRPC.
+    EnvoyGrpc,
     /// Caddy, with `forward_auth`.
     Caddy,
     /// HAProxy, with a Lua script.
@@ -61,6 +63,7 @@ impl Gateway {
         match self {
             Self::Nginx => "nginx",
             Self::Envoy => "envoy",
+            Self::EnvoyGrpc => "envoy-grpc",
             Self::Caddy => "caddy",
             Self::HaProxy => "haproxy",
             Self::Kong => "kong",
@@ -74,6 +77,7 @@ impl Gateway {
                 return None;
             }
             Self::Nginx | Self::Kong => "nginx",
+            Self::EnvoyGrpc => "envoy",
             other => other.page(),
         };
         // `scripts/test` installs Envoy beside the build's profiles: target/envoy.
@@ -111,7 +115,7 @@ impl Gateway {
                     "stderr".into(),
                 ]
             }
-            Self::Envoy => {
+            Self::Envoy | Self::EnvoyGrpc => {
                 let page = ["-c", "envoy.yaml", "--file-flush-interval-msec", "500"];
                 let test = ["--use-dynamic-base-id", "--concurrency", "1", "-l", "warning"];
                 page.into_iter().chain(test).map(OsString::from).collect()
@@ -183,6 +187,8 @@ pub struct GatewaySetup {
     site: Site,
     place: TestNodeSpec,
     port: u16,
+    /// Where the gateway sends checks.
+    node_port: u16,
     config: String,
     service: JoinHandle<()>,
     clients: AtomicU8,
@@ -235,7 +241,7 @@ impl GatewaySetup {
                 // The service that Debian's package starts uses the port of this interface.
                 *file = file.replacen("{\n", "{\n\tadmin off\n", 1);
             }
-            Gateway::Envoy | Gateway::HaProxy => {}
+            Gateway::Envoy | Gateway::EnvoyGrpc | Gateway::HaProxy => {}
         }
         let home = site.home().display().to_string();
         for (name, text) in files {
@@ -257,6 +263,7 @@ impl GatewaySetup {
         Self {
             process,
             node: Some(node),
+            node_port: if gateway == Gateway::EnvoyGrpc { ports[4] } else { place.http },
             site,
             place,
             port: ports[0],
@@ -365,7 +372,7 @@ impl GatewaySetup {
         let connections = table.lines().skip(1).filter_map(|line| {
             let mut fields = line.split_whitespace().skip(1);
             let (local, remote, state) = (fields.next()?, fields.next()?, fields.next()?);
-            (port_of(remote)? == self.place.http && state == ESTABLISHED).then(|| port_of(local))?
+            (port_of(remote)? == self.node_port && state == ESTABLISHED).then(|| port_of(local))?
         });
         connections.collect()
     }

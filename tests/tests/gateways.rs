@@ -52,13 +52,17 @@ const SAME_REQUEST: [&str; 12] = [
 ];
 
 /// Everything that a page promises of a gateway with one node.
-async fn keeps_its_promises(gateway: Gateway) {
+async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
     if !gateway.is_installed() {
         return;
     }
-    let mut setup = GatewaySetup::start(gateway, &[]).await;
+    let mut setup = GatewaySetup::start(gateway, changes).await;
     refuses_the_fourth_request(gateway, &setup).await;
-    clients_cannot_choose_their_limit(gateway, &setup).await;
+    clients_cannot_choose_their_limit(&setup).await;
+    // Kong's plug-in and the filter `ratelimit` send no keys.
+    if !matches!((gateway, changes), (Gateway::Kong | Gateway::EnvoyGrpc, [])) {
+        clients_have_one_key(&setup).await;
+    }
     keeps_connections_to_the_node(&setup).await;
     answers_without_the_node(&mut setup).await;
 }
@@ -95,16 +99,16 @@ async fn refuses_the_fourth_request(gateway: Gateway, setup: &GatewaySetup) {
     assert_eq!(setup.four("GET /free", &[]).await, [200; 4], "no limit applies");
 }
 
-async fn clients_cannot_choose_their_limit(gateway: Gateway, setup: &GatewaySetup) {
+async fn clients_cannot_choose_their_limit(setup: &GatewaySetup) {
     for header in FORGED {
         assert_eq!(setup.four("GET /login", &[header]).await, REFUSED, "{header}");
     }
     for request in SAME_REQUEST {
         assert_eq!(setup.four(request, &[]).await, REFUSED, "{request}");
     }
-    if gateway == Gateway::Kong {
-        return; // It sends no keys.
-    }
+}
+
+async fn clients_have_one_key(setup: &GatewaySetup) {
     // The node and the service must not see two different keys. With 99, HAProxy has as many headers as it accepts.
     for number in [2, 99, 100] {
         let keys: Vec<_> = (0..number).map(|key| format!("X-API-Key: {key}")).collect();
@@ -227,7 +231,7 @@ async fn caddy_refuses_long_heads() {
 
 #[tokio::test]
 async fn nginx() {
-    keeps_its_promises(Gateway::Nginx).await;
+    keeps_its_promises(Gateway::Nginx, &[]).await;
 }
 
 #[tokio::test]
@@ -239,7 +243,7 @@ async fn nginx_variants() {
 
 #[tokio::test]
 async fn envoy() {
-    keeps_its_promises(Gateway::Envoy).await;
+    keeps_its_promises(Gateway::Envoy, &[]).await;
 }
 
 #[tokio::test]
@@ -250,8 +254,40 @@ async fn envoy_variants() {
 }
 
 #[tokio::test]
+async fn envoy_with_the_rate_limit_service() {
+    keeps_its_promises(Gateway::EnvoyGrpc, &[]).await;
+    let closed = ("failure_mode_deny: false", "failure_mode_deny: true");
+    can_refuse_without_the_node(Gateway::EnvoyGrpc, closed, [503; 2]).await;
+}
+
+#[tokio::test]
+async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
+    if !Gateway::EnvoyGrpc.is_installed() {
+        return;
+    }
+    let setup = GatewaySetup::start(Gateway::EnvoyGrpc, &[("# hits_addend", "hits_addend")]).await;
+    assert_eq!(setup.four("GET /login", &[]).await, [200, 429, 429, 429]);
+    let answer = setup.get("/login").await;
+    let headers =
+        ["limit", "remaining", "reset"].map(|name| answer.header(&format!("x-ratelimit-{name}")));
+    assert_eq!(headers, [r#"3, 3;w=60;name="per-minute""#, "1", "40"].map(Some));
+}
+
+#[tokio::test]
+async fn envoy_with_authorization_over_grpc() {
+    let files = files_of("envoy-grpc");
+    let (_, filters) = files["envoy.yaml"].split_once("http_filters:\n").unwrap();
+    let (rate_limit, _) =
+        filters.split_once("          - name: envoy.filters.http.router").unwrap();
+    for more in ["", "              encode_raw_headers: true\n"] {
+        let filter = files["ext_authz"].clone() + more;
+        keeps_its_promises(Gateway::EnvoyGrpc, &[(rate_limit, &filter)]).await;
+    }
+}
+
+#[tokio::test]
 async fn caddy() {
-    keeps_its_promises(Gateway::Caddy).await;
+    keeps_its_promises(Gateway::Caddy, &[]).await;
 }
 
 #[tokio::test]
@@ -265,7 +301,7 @@ async fn caddy_variants() {
 
 #[tokio::test]
 async fn haproxy() {
-    keeps_its_promises(Gateway::HaProxy).await;
+    keeps_its_promises(Gateway::HaProxy, &[]).await;
 }
 
 #[tokio::test]
@@ -277,7 +313,7 @@ async fn haproxy_variants() {
 
 #[tokio::test]
 async fn the_plug_in_for_kong() {
-    keeps_its_promises(Gateway::Kong).await;
+    keeps_its_promises(Gateway::Kong, &[]).await;
 }
 
 /// Gateways that cannot be installed here: the node of their page receives requests as they send them.

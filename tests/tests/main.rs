@@ -13,6 +13,7 @@ mod drain;
 mod gateways;
 mod global;
 mod global_algorithms;
+mod grpc;
 mod heal;
 mod modes;
 mod monitoring;

@@ -70,6 +70,8 @@ pub struct LimitVerdict {
     pub policy: Arc<Policy>,
     /// Which of the policy's limits, for [`Policy::limit`].
     pub index: usize,
+    /// The place of its subject in the check, from 0 on. Verdicts are in this order.
+    pub subject: usize,
     /// Whom the request is counted for.
     pub caller: Caller,
     /// Whether the request has none of the attributes that would name its caller.
@@ -134,4 +136,35 @@ pub struct Decision {
     pub limits: Vec<LimitVerdict>,
     /// The reservation, if one was requested and the store has made it.
     pub reservation: Option<Reservation>,
+}
+
+impl Decision {
+    /// The limit that describes the answer for one subject of the check; `None` if no limit applies to it.
+    pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
+        let mut by_subject = self.limits.chunk_by(|one, next| one.subject == next.subject);
+        let limits = by_subject.find(|limits| limits[0].subject == subject)?;
+        let has_room = limits.iter().all(|verdict| verdict.allowed || verdict.policy.shadow);
+        limits.get(binding(limits, has_room)?)
+    }
+}
+
+/// The limit that describes a decision: when refused, the refusing one with the longest wait (never is
+/// longest); else the one with the smallest remaining part. Shadow limits describe it only when there are
+/// no others.
+pub(super) fn binding(limits: &[LimitVerdict], admitted: bool) -> Option<usize> {
+    let some_enforced = limits.iter().any(|verdict| !verdict.policy.shadow);
+    let speaks = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
+    let candidates = limits.iter().enumerate().filter(|(_, verdict)| speaks(verdict));
+    if admitted {
+        // remaining_a / quantity_a < remaining_b / quantity_b, without division.
+        let scale = |v: &LimitVerdict, by: &LimitVerdict| {
+            u128::from(v.remaining) * u128::from(by.limit().quantity)
+        };
+        let least = candidates.min_by(|(_, a), (_, b)| scale(a, b).cmp(&scale(b, a)));
+        return least.map(|(at, _)| at);
+    }
+    let wait = |verdict: &LimitVerdict| verdict.retry_after.map_or(u64::MAX, |wait| wait.0);
+    let refusing = candidates.filter(|(_, verdict)| !verdict.allowed);
+    // The first of several equals: `max_by_key` would take the last.
+    refusing.rev().max_by_key(|(_, verdict)| wait(verdict)).map(|(at, _)| at)
 }

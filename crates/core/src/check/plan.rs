@@ -6,7 +6,7 @@
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::{
-    decision::{Decision, LimitVerdict, Reason},
+    decision::{Decision, LimitVerdict, Reason, binding},
     early_answer::EarlyAnswer,
     reservation::{LimitCharge, Reservation},
 };
@@ -182,6 +182,8 @@ pub(crate) struct PlannedLimit {
     pub(crate) policy: Arc<Policy>,
     /// As in [`Policy::limit`].
     pub(crate) index: usize,
+    /// The place of its subject in the check.
+    pub(crate) subject: usize,
     /// Whether the request has none of the attributes that would name its caller.
     pub(crate) is_anonymous: bool,
     /// The cost in the request.
@@ -218,6 +220,7 @@ impl PlannedLimit {
         Self {
             policy: Arc::clone(policy),
             index,
+            subject: 0,
             is_anonymous,
             requested: cost,
             cost,
@@ -243,12 +246,12 @@ impl PlannedLimit {
         of_request: &[RequestLimit],
     ) -> Result<(Vec<Self>, bool), PlanError> {
         let (mut planned, mut has_matched) = (Vec::with_capacity(LIMITS_USUAL), false);
-        for &CheckSubject { attributes, cost } in subjects {
+        for (subject, &CheckSubject { attributes, cost }) in subjects.iter().enumerate() {
             for policy in policies.matching(attributes) {
                 let caller = policy.identify(secret, attributes);
                 has_matched = true;
                 for index in policy.limits_for(attributes) {
-                    planned.push(Self::new(policy, index, caller, cost));
+                    planned.push(Self { subject, ..Self::new(policy, index, caller, cost) });
                 }
             }
             if of_request.is_empty() {
@@ -256,7 +259,8 @@ impl PlannedLimit {
             }
             let resolved = policies.resolve_limits(attributes, of_request);
             for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
-                let plan = Self::new(&policy, 0, policy.identify(secret, attributes), cost);
+                let caller = policy.identify(secret, attributes);
+                let plan = Self { subject, ..Self::new(&policy, 0, caller, cost) };
                 match planned.iter_mut().find(|usual| usual.key == plan.key) {
                     Some(usual) => *usual = plan,
                     None => planned.push(plan),
@@ -393,6 +397,7 @@ impl PlannedLimit {
         LimitVerdict {
             policy: Arc::clone(&self.policy),
             index: self.index,
+            subject: self.subject,
             caller: self.key.caller,
             is_anonymous: self.is_anonymous,
             cost: self.cost,
@@ -517,25 +522,4 @@ pub(crate) fn decision(
         limits,
         reservation: None,
     }
-}
-
-/// The limit that describes a decision: when refused, the refusing one with the longest wait (never is
-/// longest); else the one with the smallest remaining part. Shadow limits describe it only when there are
-/// no others.
-fn binding(limits: &[LimitVerdict], admitted: bool) -> Option<usize> {
-    let some_enforced = limits.iter().any(|verdict| !verdict.policy.shadow);
-    let speaks = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
-    let candidates = limits.iter().enumerate().filter(|(_, verdict)| speaks(verdict));
-    if admitted {
-        // remaining_a / quantity_a < remaining_b / quantity_b, without division.
-        let scale = |v: &LimitVerdict, by: &LimitVerdict| {
-            u128::from(v.remaining) * u128::from(by.limit().quantity)
-        };
-        let least = candidates.min_by(|(_, a), (_, b)| scale(a, b).cmp(&scale(b, a)));
-        return least.map(|(at, _)| at);
-    }
-    let wait = |verdict: &LimitVerdict| verdict.retry_after.map_or(u64::MAX, |wait| wait.0);
-    let refusing = candidates.filter(|(_, verdict)| !verdict.allowed);
-    // The first of several equals: `max_by_key` would take the last.
-    refusing.rev().max_by_key(|(_, verdict)| wait(verdict)).map(|(at, _)| at)
 }

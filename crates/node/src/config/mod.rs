@@ -64,6 +64,10 @@ pub struct NodeConfig {
 pub struct ListenConfig {
     /// Checks.
     pub http: ListenAddress,
+    /// Envoy's services over gRPC; `None`: they are off.
+    pub grpc: Option<SocketAddr>,
+    /// How long a connection to `grpc` lasts: 1 s to 24 h.
+    pub grpc_connection_age: Duration,
     /// Health, metrics, state; not for the public. With port 0 the system chooses one.
     pub admin: SocketAddr,
     /// Client connections that may be open at a time: 1 to 1,000,000.
@@ -74,7 +78,7 @@ pub struct ListenConfig {
     pub health: bool,
     /// How long a node still answers checks after SIGTERM, so that clients can connect to others: 0 to 10 m.
     pub drain: Duration,
-    /// The certificate of both addresses; `None`: without TLS. A Unix socket never has TLS.
+    /// The certificate of all addresses; `None`: without TLS. A Unix socket never has TLS.
     pub tls: Option<ListenTls>,
     /// What requests that change something on `admin` must have. `None`: only this machine may send them.
     pub admin_token: Option<BearerToken>,

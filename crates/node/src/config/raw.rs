@@ -35,6 +35,7 @@ pub(super) struct ConfigFile {
 pub(super) struct ListenTable {
     pub(super) http: Option<SpannedText>,
     pub(super) grpc: Option<SpannedText>,
+    pub(super) grpc_connection_age: Option<SpannedText>,
     pub(super) admin: Option<SpannedText>,
     pub(super) connections_max: Option<Spanned<i64>>,
     pub(super) deadline: Option<SpannedText>,
@@ -44,7 +45,6 @@ pub(super) struct ListenTable {
     pub(super) key: Option<SpannedText>,
     pub(super) client_ca: Option<SpannedText>,
     pub(super) admin_token_file: Option<SpannedText>,
-    /// Not a setting yet.
     pub(super) token_file: Option<SpannedText>,
 }
 

@@ -172,9 +172,9 @@ impl Resolver<'_> {
             Some(text) => self.address("listen.admin", text),
             None => Some(ADMIN),
         };
-        if let Some(text) = &raw.grpc {
-            self.refuse::<()>("listen.grpc", text, "gRPC is not built yet: leave it out");
-        }
+        let grpc = self.grpc_address(raw, http.as_ref(), admin);
+        let age = raw.grpc_connection_age.as_ref();
+        let age = self.span("listen.grpc_connection_age", age, listen::AGE, listen::AGE_RANGE);
         let connections_max = self.connections_max(raw);
         let deadline = raw.deadline.as_ref();
         let deadline =
@@ -196,6 +196,8 @@ impl Resolver<'_> {
         }
         Some(ListenConfig {
             http,
+            grpc: grpc?,
+            grpc_connection_age: age?,
             admin,
             connections_max: connections_max?,
             deadline: deadline?,

@@ -74,6 +74,8 @@ fn the_example_says_what_it_shows() {
         counts_max: 4_000_000,
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),
+            grpc: None,
+            grpc_connection_age: Duration::from_secs(300),
             admin: address("127.0.0.1:9090"),
             connections_max: 10_000,
             deadline: Duration::from_millis(100),
@@ -173,6 +175,8 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
         counts_max: 4_000_000,
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),
+            grpc: None,
+            grpc_connection_age: Duration::from_secs(300),
             admin: address("127.0.0.1:9090"),
             connections_max: 10_000,
             deadline: Duration::from_millis(100),
@@ -311,7 +315,7 @@ fn all_contradictions_are_told_at_once() {
 policies = ""
 [listen]
 http = "localhost"
-grpc = "127.0.0.1:8081"
+grpc = "127.0.0.1:9090"
 [store]
 kind = "redis"
 timeout = "6s"
@@ -327,7 +331,7 @@ trusted_proxies = ["10.0.0.1/8", "10.0.0.1"]
         "1: field \"region\"",
         "2: field \"policies\"",
         "4: field \"listen.http\"",
-        "5: field \"listen.grpc\": gRPC is not built yet",
+        "5: field \"listen.grpc\": 127.0.0.1:9090 overlaps with listen.admin",
         "7: field \"store.url\": is missing",
         "8: field \"store.timeout\": \"6s\" is not within 1ms to 5s",
         "9: field \"store.namespace\"",

@@ -21,7 +21,7 @@ const REGIONS_MAX: usize = 10;
 pub(super) struct NodeLayout {
     pub(super) id: NodeId,
     pub(super) http: SocketAddrV4,
-    /// Kept free for gRPC, which nodes do not serve yet.
+    /// For Envoy's services.
     pub(super) grpc: SocketAddrV4,
     pub(super) admin: SocketAddrV4,
     /// UDP.

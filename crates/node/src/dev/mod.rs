@@ -163,12 +163,13 @@ impl LocalCluster {
         let (id, http, admin, cluster) =
             (node.id.clone(), node.http.to_string(), node.admin.to_string(), node.cluster);
         let (store, config) = (region.store.name(), files.config.clone());
+        let grpc = node.grpc.to_string();
         let announce = move |pid, restarts| {
             output::json(&ReadyMessage {
                 region: id.region.as_str(),
                 node: id.node.as_str(),
                 http: &http,
-                grpc: None,
+                grpc: &grpc,
                 admin: &admin,
                 cluster: &cluster.to_string(),
                 pid,
@@ -187,8 +188,7 @@ struct ReadyMessage<'a> {
     region: &'a str,
     node: &'a str,
     http: &'a str,
-    /// `None` until nodes serve gRPC.
-    grpc: Option<&'a str>,
+    grpc: &'a str,
     admin: &'a str,
     cluster: &'a str,
     pid: u32,
@@ -253,7 +253,7 @@ mod tests {
             region: "eu",
             node: "eu-0",
             http: "127.0.0.1:18000",
-            grpc: None,
+            grpc: "127.0.0.1:18001",
             admin: "127.0.0.1:18002",
             cluster: "127.0.0.1:18003",
             pid: 4711,
@@ -264,7 +264,7 @@ mod tests {
         let text = serde_json::to_string(&line).expect("is JSON");
         assert_eq!(
             text,
-            r#"{"region":"eu","node":"eu-0","http":"127.0.0.1:18000","grpc":null,"admin":"127.0.0.1:18002","cluster":"127.0.0.1:18003","pid":4711,"store":"memory","config":"/tmp/eu-0/node.toml","restarts":0}"#
+            r#"{"region":"eu","node":"eu-0","http":"127.0.0.1:18000","grpc":"127.0.0.1:18001","admin":"127.0.0.1:18002","cluster":"127.0.0.1:18003","pid":4711,"store":"memory","config":"/tmp/eu-0/node.toml","restarts":0}"#
         );
     }
 

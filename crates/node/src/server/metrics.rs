@@ -94,8 +94,11 @@ impl View {
                 tls.validity().not_after.as_secs(),
             );
         }
-        let listeners =
-            [("http", self.listeners.http.stats()), ("admin", self.listeners.admin.stats())];
+        let listeners = [
+            ("http", self.listeners.http.stats()),
+            ("grpc", self.listeners.grpc.stats()),
+            ("admin", self.listeners.admin.stats()),
+        ];
         let each = |count: fn(&ConnectionStats) -> u64| {
             listeners.map(|(listener, stats)| ([("listener", listener)], count(&stats)))
         };

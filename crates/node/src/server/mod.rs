@@ -61,6 +61,7 @@ pub use view::CONNECTIONS_BESIDE_CALLERS_MAX;
 pub use wan::{WanError, WanLinks};
 
 mod advertise;
+mod callers;
 mod certificates;
 mod check;
 mod clocks;
@@ -191,6 +192,7 @@ pub enum ServerError {
 /// A node that has reserved its addresses, and does not serve requests yet.
 pub struct Server {
     http: HttpAddress,
+    grpc: Option<ReservedAddress>,
     admin: TcpListener,
     limiter: Limiter,
     store: Arc<Store>,
@@ -217,6 +219,11 @@ impl Server {
             None => None,
         };
         let http = HttpAddress::reserve(&config.listen.http, tls.clone()).await?;
+        let grpc = config
+            .listen
+            .grpc
+            .map(|address| ReservedAddress::new("listen.grpc", address))
+            .transpose()?;
         let admin = listen("listen.admin", config.listen.admin).await?;
 
         let clock = SystemClock::start();
@@ -316,7 +323,7 @@ impl Server {
             tokens,
             token_key_reload: ReloadState::new("keys for tokens"),
             snapshots: Snapshots::new(&config, lock),
-            listeners: Listeners::new(config.listen.connections_max),
+            listeners: Listeners::new(&config.listen),
             draining: watch::Sender::new(false),
             secret_agreed: watch::Sender::new(config.cluster.is_some()),
             callers: watch::Sender::new(CallerAccess::Refused),
@@ -325,7 +332,7 @@ impl Server {
             region_names,
             present_regions,
         });
-        Ok(Self { http, admin, limiter, store, view, peers, tracer, config, clock })
+        Ok(Self { http, grpc, admin, limiter, store, view, peers, tracer, config, clock })
     }
 
     /// The address for checks. Connections are refused until the node can decide. An error if it is a Unix socket.
@@ -367,7 +374,7 @@ impl Server {
         stop: impl Future<Output = ()>,
         reload: impl AsyncFnMut() -> bool,
     ) -> Result<(), ServerError> {
-        let Self { http, admin, limiter, store, view, peers, tracer, config, clock } = self;
+        let Self { http, grpc, admin, limiter, store, view, peers, tracer, config, clock } = self;
         info!(
             region = %config.id.region, node = %config.id.node, boot = view.engine.session().boot.0,
             http = %http.shown()?, admin = %admin.local_addr()?, store = ?store,
@@ -396,21 +403,8 @@ impl Server {
             is_ready: config.listen.health.then(|| is_ready(&view)),
             tracer: tracer.clone(),
         };
-        let Listeners { http: callers, admin: operators } = view.listeners.clone();
-        let http = Box::pin(async {
-            let mut may_open = view.callers.subscribe();
-            tokio::select! {
-                _ = may_open.wait_for(|callers| *callers >= CallerAccess::Due) => {}
-                () = until(http_stopped.clone()) => return Ok(()),
-            }
-            let listener = http.listen().await?;
-            info!(http = %listener.address()?, "checks are accepted");
-            view.callers.send_replace(CallerAccess::Accepted);
-            let served =
-                tokio::spawn(api::http::serve(listener, api, callers, until(http_stopped)));
-            task_result(served.await)
-                .map_err(|error| unexpected_end("the HTTP server for checks", Err(error)))
-        });
+        let http = Box::pin(callers::serve(http, grpc, api, &view, http_stopped));
+        let operators = Arc::clone(&view.listeners.admin);
         let rest = until(rest_stopped.clone());
         let admin = Listener::tcp(admin, view.tls.clone());
         let admin = tokio::spawn(api::admin::serve(admin, view.clone(), operators, rest));

@@ -32,7 +32,7 @@ use crate::{
         listener::{Connections, ServerTls, TURNED_AWAY_MAX},
     },
     clock::SystemClock,
-    config::BearerToken,
+    config::{BearerToken, ListenConfig},
     faults::{FaultInjector, FaultsRequest},
     guard::Mutexes,
     jwt::TokenVerifier,
@@ -52,16 +52,22 @@ const OPERATORS_MAX: usize = 256;
 /// refused on both listeners.
 pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWAY_MAX;
 
-/// The connections of both listeners.
+/// The connections of all listeners.
 #[derive(Clone)]
 pub(super) struct Listeners {
     pub(super) http: Arc<Connections>,
+    pub(super) grpc: Arc<Connections>,
     pub(super) admin: Arc<Connections>,
 }
 
 impl Listeners {
-    pub(super) fn new(callers_max: usize) -> Self {
-        Self { http: Connections::new(callers_max), admin: Connections::new(OPERATORS_MAX) }
+    pub(super) fn new(config: &ListenConfig) -> Self {
+        let http = Connections::new(config.connections_max);
+        Self {
+            grpc: http.beside(config.grpc_connection_age),
+            http,
+            admin: Connections::new(OPERATORS_MAX),
+        }
     }
 }
 

@@ -20,10 +20,10 @@
 //! }
 //! ```
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, iter, time::Duration};
 
 use tidegate_core::{
-    check::{Decision, Reservation},
+    check::{CheckSubject, Decision, Reservation},
     engine::UpdateAnswer,
     ids::Caller,
     policy::{Attributes, RequestLimit},
@@ -49,6 +49,10 @@ pub struct CheckRequest<'a> {
     pub attributes: &'a Attributes<'a>,
     /// How much the request charges, within [`bounds::COST_MAX`].
     pub cost: u64,
+    /// Further subjects of the same check, within [`bounds::SUBJECTS_MAX`]. All are charged, or none.
+    pub further: &'a [CheckSubject<'a>],
+    /// How long the check may wait for the store, if that is less than [`LimiterSettings::deadline`].
+    pub deadline: Option<Duration>,
     /// Checks with the same key are charged once, and get the first one's decision.
     pub idempotency_key: Option<&'a str>,
     /// Reserves the charge for this long, to be [settled](RateLimiter::settle).
@@ -67,12 +71,19 @@ impl<'a> CheckRequest<'a> {
         Self {
             attributes,
             cost,
+            further: &[],
+            deadline: None,
             idempotency_key: None,
             reserve: None,
             charge_on_expiry: false,
             limits: &[],
             trace: None,
         }
+    }
+
+    fn subjects(&self) -> impl Iterator<Item = CheckSubject<'a>> {
+        let first = CheckSubject { attributes: self.attributes, cost: self.cost };
+        iter::once(first).chain(self.further.iter().copied())
     }
 }
 

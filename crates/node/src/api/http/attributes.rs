@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use crate::service::bounds::NAME_BYTES_MAX;
 
 /// Names and values as they were read: borrowed from the request where nothing had to be decoded.
-pub(super) type AttributePairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
+pub(crate) type AttributePairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// The pairs as the limiter takes them.
-pub(super) fn borrowed<'p>(pairs: &'p AttributePairs<'_>) -> Vec<(&'p str, &'p str)> {
+pub(crate) fn borrowed<'p>(pairs: &'p AttributePairs<'_>) -> Vec<(&'p str, &'p str)> {
     pairs.iter().map(|(name, value)| (&**name, &**value)).collect()
 }
 

@@ -24,10 +24,8 @@ pub(crate) fn of(
     style: ResetStyle,
     unix_now: impl FnOnce() -> Duration,
 ) -> HeaderLines {
-    let mut lines = HeaderLines::with_capacity(256 + 96 * decision.limits.len());
+    let mut lines = without_legacy(decision);
     if let Some(binding) = binding(decision) {
-        write_policies(lines.field("ratelimit-policy"), decision);
-        write_states(lines.field("ratelimit"), decision);
         lines.field("x-ratelimit-limit").number(binding.limit().quantity);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
         let reset = match style {
@@ -35,6 +33,16 @@ pub(crate) fn of(
             ResetStyle::UnixSeconds => reset_at(binding, unix_now),
         };
         lines.field("x-ratelimit-reset").number(reset.as_secs_ceil());
+    }
+    lines
+}
+
+/// The headers of an answer, except `X-RateLimit-*`.
+pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
+    let mut lines = HeaderLines::with_capacity(256 + 96 * decision.limits.len());
+    if binding(decision).is_some() {
+        write_policies(lines.field("ratelimit-policy"), decision);
+        write_states(lines.field("ratelimit"), decision);
     }
     let never_passes = matches!(decision.reason, Some(Reason::CostExceedsLimit | Reason::Blocked));
     if !decision.allowed && !never_passes {

@@ -32,14 +32,14 @@ pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};
 pub use health::IsReady;
 
 mod answer;
-mod attributes;
-mod authorize;
+pub(super) mod attributes;
+pub(super) mod authorize;
 mod batch;
 mod check;
 mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
-mod headers;
+pub(super) mod headers;
 mod health;
 mod json;
 mod query;
@@ -89,7 +89,7 @@ impl<L> Api<L> {
     }
 
     /// The caller's span, to which those of this request belong. `None` if it is not traced.
-    fn trace(&self, headers: &impl Extractor) -> Option<TraceSpan> {
+    pub(super) fn trace(&self, headers: &impl Extractor) -> Option<TraceSpan> {
         self.tracer.as_ref()?.caller(headers)
     }
 }
@@ -145,11 +145,11 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
 /// Answers callers until `shutdown` completes and the requests under way are answered.
 pub async fn serve<L: RateLimiter>(
     listener: Listener,
-    api: Api<L>,
+    api: impl Into<Arc<Api<L>>>,
     connections: Arc<Connections>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let api = Arc::new(api);
+    let api = api.into();
     let direct = DirectChecks(Arc::clone(&api));
-    connections::serve(listener, service(api), direct, connections, shutdown).await
+    connections::serve(listener, service::<L>(api), direct, connections, shutdown).await
 }

@@ -84,6 +84,8 @@ pub(crate) async fn reserve<L: RateLimiter>(
     let (body, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
     let CheckBody { pairs, cost, limits } = body.if_allowed(|| access)?;
     let check = CheckRequest {
+        further: &[],
+        deadline: None,
         attributes: &borrowed(&pairs),
         cost,
         idempotency_key: key.as_deref(),

@@ -19,8 +19,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::problem::HttpProblem;
 
-/// The largest body of anything but a batch.
+/// The largest body in JSON of anything but a batch.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
+/// The largest message in gRPC. It has room for the longest head that Envoy accepts by default, four times.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// The largest body of a batch.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How much of a refused body is read and dropped all the same. A client that is cut off while it writes often misses
@@ -118,7 +120,7 @@ impl BodyBudget {
 
     /// An empty permit, for a body of which at most `bytes_max` are read.
     fn place(&self, bytes_max: usize) -> BodyPermit<'_> {
-        let is_batch = bytes_max > BODY_BYTES_MAX;
+        let is_batch = bytes_max > MESSAGE_BYTES_MAX;
         BodyPermit {
             of_all: self.all.nothing(),
             of_batches: is_batch.then(|| self.of_batches.nothing()),

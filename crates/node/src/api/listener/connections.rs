@@ -34,7 +34,7 @@ use hyper_util::{
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncWriteExt as _,
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::{Semaphore, watch},
     time::{self, Instant, MissedTickBehavior},
 };
 use tower::Service as _;
@@ -83,6 +83,10 @@ const ACCEPT_LOG_EVERY: Duration = Duration::from_secs(10);
 pub struct Connections {
     places: Arc<Semaphore>,
     max: usize,
+    /// How many of the places this listener has taken.
+    open: AtomicU64,
+    /// After about this time, a client is asked to use a new connection.
+    age_max: Option<Duration>,
     look_every: Duration,
     outgoing: Arc<PendingResponses>,
     refusals: OverflowResponder,
@@ -98,6 +102,7 @@ pub struct Connections {
 struct WatchedConnection {
     progress: Weak<Progress>,
     last: Option<ActivityTracker>,
+    ends_at: Option<Instant>,
 }
 
 /// Numbers about a listener's connections.
@@ -119,9 +124,27 @@ impl Connections {
 
     /// Like [`new`](Self::new), with another time between inspections and another bound on bytes of waiting answers.
     pub(crate) fn with(look_every: Duration, waiting_max: u64, max: usize) -> Arc<Self> {
+        Arc::new(Self::unshared(look_every, waiting_max, max))
+    }
+
+    /// The connections of another listener, which count against the same bound and drain at the same time. They end
+    /// after `age_max`, so that load balancers of connections use new nodes too.
+    pub(crate) fn beside(&self, age_max: Duration) -> Arc<Self> {
         Arc::new(Self {
+            places: Arc::clone(&self.places),
+            refusals: self.refusals.clone(),
+            draining: Arc::clone(&self.draining),
+            age_max: Some(age_max),
+            ..Self::unshared(self.look_every, WAITING_BYTES_MAX, self.max)
+        })
+    }
+
+    fn unshared(look_every: Duration, waiting_max: u64, max: usize) -> Self {
+        Self {
             places: Arc::new(Semaphore::new(max)),
             max,
+            open: AtomicU64::new(0),
+            age_max: None,
             look_every,
             outgoing: PendingResponses::new(waiting_max),
             refusals: OverflowResponder::new(),
@@ -129,7 +152,14 @@ impl Connections {
             stalled: AtomicU64::new(0),
             draining: Arc::default(),
             watched: Mutex::default(),
-        })
+        }
+    }
+
+    /// A place for a connection, if one is free.
+    fn take_place(self: &Arc<Self>) -> Option<ConnectionPlace> {
+        self.places.try_acquire().ok()?.forget();
+        self.open.fetch_add(1, Relaxed);
+        Some(ConnectionPlace(Arc::clone(self)))
     }
 
     /// Inspects a connection from now on.
@@ -139,13 +169,20 @@ impl Connections {
         if watched.len() >= 2 * self.max {
             watched.retain(|connection| connection.progress.strong_count() > 0);
         }
-        watched.push(WatchedConnection { progress: Arc::downgrade(progress), last: None });
+        // Connections that began together do not end together.
+        let age = self.age_max.map(|age| age.mul_f64(rand::random_range(0.9..1.0)));
+        let ends_at = age.map(|age| Instant::now() + age);
+        watched.push(WatchedConnection { progress: Arc::downgrade(progress), last: None, ends_at });
     }
 
-    /// Closes connections that have stalled, and ends those that are idle.
+    /// Closes connections that have stalled, and ends those that are idle or old.
     fn inspect(&self) {
-        self.watched.lock().retain_mut(|WatchedConnection { progress, last }| {
+        let now = Instant::now();
+        self.watched.lock().retain_mut(|WatchedConnection { progress, last, ends_at }| {
             let Some(progress) = progress.upgrade() else { return false };
+            if ends_at.take_if(|at| *at <= now).is_some() {
+                progress.end();
+            }
             let health = match last {
                 Some(last) => last.look(&progress),
                 // It may have begun just now.
@@ -186,7 +223,7 @@ impl Connections {
     /// The number of open, refused and stalled connections.
     pub fn stats(&self) -> ConnectionStats {
         ConnectionStats {
-            open: self.max.saturating_sub(self.places.available_permits()) as u64,
+            open: self.open.load(Relaxed),
             refused: self.refused.load(Relaxed),
             stalled: self.stalled.load(Relaxed) + self.outgoing.closed(),
         }
@@ -219,8 +256,8 @@ pub(crate) async fn serve(
             }
             accepted = accept(&listener, &mut logged_at) => accepted,
         };
-        match connections.places.clone().try_acquire_owned() {
-            Ok(place) => {
+        match connections.take_place() {
+            Some(place) => {
                 let endpoints = (direct.clone(), front.for_peer(peer));
                 let connected = connections.outgoing.connect();
                 let outbox = connected.outbox();
@@ -234,7 +271,7 @@ pub(crate) async fn serve(
                 let task = tokio::spawn(hold(place, connection));
                 outbox.belongs_to(task.abort_handle());
             }
-            Err(_) => {
+            None => {
                 connections.refused.fetch_add(1, Relaxed);
                 // Over TLS the reason would cost a handshake: the client only sees the end.
                 if listener.tls.is_none() {
@@ -276,7 +313,17 @@ async fn accept(listener: &Listener, logged_at: &mut Option<Instant>) -> (Accept
     }
 }
 
-async fn hold(place: OwnedSemaphorePermit, connection: impl Future<Output = ()>) {
+/// The place of an open connection, released on drop.
+struct ConnectionPlace(Arc<Connections>);
+
+impl Drop for ConnectionPlace {
+    fn drop(&mut self) {
+        self.0.places.add_permits(1);
+        self.0.open.fetch_sub(1, Relaxed);
+    }
+}
+
+async fn hold(place: ConnectionPlace, connection: impl Future<Output = ()>) {
     connection.await;
     drop(place);
 }

@@ -65,8 +65,8 @@ impl FieldErrors {
 /// An error as the answer to a request.
 #[derive(Debug)]
 pub(crate) struct HttpProblem {
-    status: StatusCode,
-    detail: String,
+    pub(crate) status: StatusCode,
+    pub(crate) detail: String,
     errors: Vec<FieldError>,
 }
 

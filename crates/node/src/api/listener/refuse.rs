@@ -37,7 +37,7 @@ static ANSWER: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Refuses the clients of one listener beyond its connection limit.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct OverflowResponder {
     places: Arc<Semaphore>,
     listen_max: Duration,

@@ -2,7 +2,7 @@
 
 use std::{mem::MaybeUninit, net::IpAddr, str};
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, request::Parts, uri::PathAndQuery};
+use axum::http::{HeaderMap, Method, request::Parts, uri::PathAndQuery};
 use httparse::{Header, Status};
 use opentelemetry::propagation::Extractor;
 
@@ -40,11 +40,13 @@ impl<'a> HeaderList<'a> {
 
 impl<'a> From<&'a HeaderMap> for HeaderList<'a> {
     fn from(headers: &'a HeaderMap) -> Self {
-        let field = |(name, value)| Header {
-            name: HeaderName::as_str(name),
-            value: HeaderValue::as_bytes(value),
-        };
-        Self(headers.iter().map(field).collect())
+        headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect()
+    }
+}
+
+impl<'a> FromIterator<(&'a str, &'a [u8])> for HeaderList<'a> {
+    fn from_iter<I: IntoIterator<Item = (&'a str, &'a [u8])>>(fields: I) -> Self {
+        Self(fields.into_iter().map(|(name, value)| Header { name, value }).collect())
     }
 }
 

@@ -43,8 +43,7 @@ impl IntoResponse for RawResponse {
         headers.reserve(USUAL_HEADERS);
         // The values share the memory of the lines.
         let lines = Bytes::from(self.headers.0);
-        let text = str::from_utf8(&lines).expect("header lines are ASCII");
-        for (name, value) in text.split("\r\n").filter_map(|line| line.split_once(": ")) {
+        for (name, value) in fields_in(&lines) {
             let name = HeaderName::try_from(name).expect("names are constants");
             let value = HeaderValue::from_maybe_shared(lines.slice_ref(value.as_bytes()));
             headers.insert(name, value.expect("values are visible ASCII"));
@@ -102,10 +101,22 @@ impl HeaderLines {
         self.raw("\"")
     }
 
+    /// The names and values.
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        fields_in(&self.0)
+    }
+
     /// The lines, without the end of the last one.
     pub(super) fn as_bytes(&self) -> &[u8] {
         &self.0
     }
+}
+
+fn fields_in(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
+    let text = str::from_utf8(lines).expect("header lines are ASCII");
+    text.lines()
+        .filter_map(|line| line.split_once(':'))
+        .map(|(name, value)| (name, value.trim_ascii_start()))
 }
 
 /// Whether a text is the same between quotes, in JSON and in structured fields.

@@ -15,6 +15,9 @@ pub(super) const DEADLINE_RANGE: RangeInclusive<Micros> =
     Micros::from_millis(1)..=Micros::from_secs(10);
 pub(super) const DRAIN: Micros = Micros::from_secs(5);
 pub(super) const DRAIN_RANGE: RangeInclusive<Micros> = Micros::ZERO..=Micros::from_secs(600);
+pub(super) const AGE: Micros = Micros::from_secs(300);
+pub(super) const AGE_RANGE: RangeInclusive<Micros> =
+    Micros::from_secs(1)..=Micros::from_secs(86_400);
 /// How the path of a Unix socket begins, and how requests over it are called in `identity.trusted_proxies`.
 const UNIX: &str = "unix:";
 
@@ -31,7 +34,29 @@ impl Resolver<'_> {
         }
     }
 
-    /// The certificate of both listeners, if they have one.
+    /// Where Envoy calls, if it is set. It must differ from the other addresses, as far as these are valid.
+    pub(super) fn grpc_address(
+        &mut self,
+        raw: &raw::ListenTable,
+        http: Option<&ListenAddress>,
+        admin: Option<SocketAddr>,
+    ) -> Option<Option<SocketAddr>> {
+        let Some(text) = &raw.grpc else { return Some(None) };
+        let grpc = self.address("listen.grpc", text)?;
+        for (field, other) in
+            [("listen.http", http.cloned()), ("listen.admin", admin.map(Into::into))]
+        {
+            if let Some(other) = other.filter(|other| collide(other, grpc)) {
+                let message = format_args!(
+                    "{grpc} overlaps with {field}, which is {other}: give them different ports"
+                );
+                return self.refuse("listen.grpc", text, message);
+            }
+        }
+        Some(Some(grpc))
+    }
+
+    /// The certificate of all listeners, if they have one.
     pub(super) fn listen_tls(&mut self, raw: &raw::ListenTable) -> Option<Option<ListenTls>> {
         let (cert, key) = match (&raw.cert, &raw.key) {
             (Some(cert), Some(key)) => (cert, key),
@@ -103,8 +128,8 @@ pub(super) fn proxy_network(text: &str) -> Result<IpNetwork, String> {
 }
 
 /// Whether one process cannot listen on both addresses.
-pub(super) fn collide(http: &ListenAddress, admin: SocketAddr) -> bool {
-    let ListenAddress::Tcp(http) = http else { return false };
-    let meet = http.ip() == admin.ip() || http.ip().is_unspecified() || admin.ip().is_unspecified();
-    http.port() != 0 && http.port() == admin.port() && meet
+pub(super) fn collide(one: &ListenAddress, other: SocketAddr) -> bool {
+    let ListenAddress::Tcp(one) = one else { return false };
+    let meet = one.ip() == other.ip() || one.ip().is_unspecified() || other.ip().is_unspecified();
+    one.port() != 0 && one.port() == other.port() && meet
 }

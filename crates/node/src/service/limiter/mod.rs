@@ -236,7 +236,8 @@ impl Limiter {
     async fn decide(
         &self,
         now: MonoTime,
-        subject: CheckSubject<'_>,
+        deadline: Duration,
+        subjects: &[CheckSubject<'_>],
         purpose: Purpose,
         options: &CheckOptions<'_>,
         span: Option<&TraceSpan>,
@@ -244,12 +245,12 @@ impl Limiter {
         let inner = &self.0;
         if inner.store.is_local() {
             // It answers at once.
-            return self.decide_by_store(now, subject, purpose, options, None, span).await;
+            return self.decide_by_store(now, subjects, purpose, options, None, span).await;
         }
         let early = EarlyAnswer::default();
-        let deciding = self.decide_by_store(now, subject, purpose, options, Some(&early), span);
+        let deciding = self.decide_by_store(now, subjects, purpose, options, Some(&early), span);
         let mut deciding = pin!(deciding);
-        let mut deadline = Instant::now() + inner.deadline;
+        let mut deadline = Instant::now() + deadline;
         loop {
             if let Ok(answer) = time::timeout_at(deadline, deciding.as_mut()).await {
                 return answer;
@@ -261,7 +262,7 @@ impl Limiter {
         }
         // The task that calls the store goes on, and completes its own ticket.
         let why = StoreFailure::Timeout.into();
-        let answer = self.decide_without_reply(subject, purpose, options, why);
+        let answer = self.decide_without_reply(subjects, purpose, options, why);
         if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
             early.note_refusal();
         }
@@ -272,14 +273,14 @@ impl Limiter {
     /// store.
     fn decide_without_reply(
         &self,
-        subject: CheckSubject<'_>,
+        subjects: &[CheckSubject<'_>],
         purpose: Purpose,
         options: &CheckOptions<'_>,
         why: StoreError,
     ) -> Result<LimiterDecision, CheckError> {
         let inner = &self.0;
         let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
-        let plan = inner.engine.plan_with(&policies, &secret, now, &[subject], purpose, options);
+        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
         Ok(match plan? {
             CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
             CheckPlan::Full(ticket) | CheckPlan::Send(_, ticket) => {
@@ -294,7 +295,7 @@ impl Limiter {
     async fn decide_by_store(
         &self,
         now: MonoTime,
-        subject: CheckSubject<'_>,
+        subjects: &[CheckSubject<'_>],
         purpose: Purpose,
         options: &CheckOptions<'_>,
         early: Option<&EarlyAnswer>,
@@ -302,7 +303,7 @@ impl Limiter {
     ) -> Result<LimiterDecision, CheckError> {
         let inner = &self.0;
         let (policies, secret) = (inner.policies.load(), **inner.secret.load());
-        let plan = inner.engine.plan_with(&policies, &secret, now, &[subject], purpose, options);
+        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
         let (command, mut ticket) = match plan? {
             CheckPlan::Unmatched => {
                 if purpose == Purpose::Charge {
@@ -374,7 +375,7 @@ impl Limiter {
             Err(panic) => {
                 error!(%panic, "a check failed unexpectedly; it is answered by on_store_failure");
                 let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
-                self.decide_without_reply(subject, purpose, options, why)
+                self.decide_without_reply(subjects, purpose, options, why)
             }
         }
     }
@@ -511,9 +512,11 @@ fn without_limits() -> Decision {
 }
 
 /// Fails if too many limits apply to a request.
-fn check_limit_count(policies: &PolicySet, attributes: &Attributes<'_>) -> Result<(), PlanError> {
-    let found =
-        policies.matching(attributes).map(|policy| policy.limits_for(attributes).count()).sum();
+fn check_limit_count(policies: &PolicySet, request: &CheckRequest<'_>) -> Result<(), PlanError> {
+    let count = |CheckSubject { attributes, .. }| -> usize {
+        policies.matching(attributes).map(|policy| policy.limits_for(attributes).count()).sum()
+    };
+    let found = request.subjects().map(count).sum();
     if found > LIMITS_MAX {
         return Err(PlanError::TooManyLimits { found });
     }
@@ -532,8 +535,15 @@ impl RateLimiter for Limiter {
         let idempotency_key = request.idempotency_key.map(|key| (key, inner.remember));
         let options = CheckOptions { idempotency_key, reserve, limits: request.limits };
         let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
-        let subject = CheckSubject { attributes: request.attributes, cost: request.cost };
-        let result = self.decide(started, subject, Purpose::Charge, &options, span.as_ref()).await;
+        // Nearly every check has one subject, and is spared the allocation.
+        let subjects: &[_] = match request.further {
+            [] => &[CheckSubject { attributes: request.attributes, cost: request.cost }],
+            _ => &request.subjects().collect::<Vec<_>>(),
+        };
+        let deadline = request.deadline.map_or(inner.deadline, |own| own.min(inner.deadline));
+        let result = self
+            .decide(started, deadline, subjects, Purpose::Charge, &options, span.as_ref())
+            .await;
         if let Some(span) = &span {
             span::describe(span, &self.secret(), request.attributes, &result);
         }
@@ -552,7 +562,7 @@ impl RateLimiter for Limiter {
         for (index, request) in requests.iter().enumerate() {
             if request.idempotency_key.is_some() {
                 failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
-            } else if let Err(error) = check_limit_count(&policies, request.attributes) {
+            } else if let Err(error) = check_limit_count(&policies, request) {
                 failed.push(FailedCheck { index, error: error.into() });
             }
         }
@@ -643,8 +653,8 @@ impl RateLimiter for Limiter {
 
     async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
         let options = CheckOptions::default();
-        let (now, subject) = (self.0.clock.now(), CheckSubject { attributes, cost: 1 });
-        let reading = self.decide(now, subject, Purpose::Usage, &options, None);
+        let (now, subjects) = (self.0.clock.now(), [CheckSubject { attributes, cost: 1 }]);
+        let reading = self.decide(now, self.0.deadline, &subjects, Purpose::Usage, &options, None);
         let (decision, failure) = reading.await.map_err(|error| match error {
             CheckError::Plan(error) => error,
             CheckError::IdempotencyMismatch | CheckError::IdempotencyKeyInBatch => {

@@ -1,6 +1,6 @@
 //! How requests of gateways are read, and what operators learn about them.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{borrow::Cow, net::IpAddr, sync::Arc};
 
 use tidegate_core::policy::IpNetwork;
 use tracing::warn;
@@ -8,6 +8,7 @@ use tracing::warn;
 use super::{
     client_address::{FORWARDED_FOR, client_address},
     header_reader::HeaderReader,
+    path,
 };
 use crate::{
     api::listener::{problem::HttpProblem, request::HeaderList},
@@ -51,6 +52,11 @@ impl Gateway {
             deny_status: LogThrottle::default(),
             invalid_token: LogThrottle::default(),
         }
+    }
+
+    /// The route of a path or a full URL.
+    pub(crate) fn route_of<'a>(&self, uri: &'a str) -> Cow<'a, str> {
+        path::route_of(uri, &self.settings)
     }
 
     /// Refuses a request whose headers have mistakes.

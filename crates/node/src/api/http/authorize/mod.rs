@@ -6,9 +6,10 @@
 //! The body and the query are ignored. So is `Idempotency-Key`: gateways pass on the original request's headers, so it
 //! belongs to that request, not to the check.
 
-use std::sync::Arc;
+use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 
 use axum::extract::{Request, State};
+use tidegate_core::check::Decision;
 
 use super::{
     Api, answer,
@@ -16,9 +17,14 @@ use super::{
     query,
 };
 use crate::{
-    api::listener::{problem::HttpProblem, request::RawRequest, response::RawResponse},
+    api::listener::{
+        problem::HttpProblem,
+        request::{HeaderList, RawRequest},
+        response::RawResponse,
+    },
     config::AttributeHeader,
     service::{CheckRequest, RateLimiter, bounds::value_mistake},
+    telemetry::TraceSpan,
 };
 
 use header_reader::HeaderReader;
@@ -56,38 +62,80 @@ pub(super) async fn answer<L: RateLimiter>(
     if query::has_name(request.query, "deny_status") {
         api.gateway.log_deny_status();
     }
-    let pairs = read_attributes(&api.gateway, request)?;
+    let mut headers = HeaderReader::new(&request.headers);
+    let path = request.path.strip_prefix(PREFIX).unwrap_or_default();
+    let original = OriginalRequest::read(&mut headers, &api.gateway.settings, path);
+    let facts = RequestFacts {
+        route: original.route,
+        method: original.method.unwrap_or_else(|| request.method.into()),
+        ip: request.peer.map(|peer| api.gateway.client_address(peer, &request.headers)),
+    };
+    let pairs = read_attributes(&api.gateway, headers, facts)?;
     let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
     let check = CheckRequest { trace: trace.as_ref(), ..CheckRequest::new(&attributes, 1) };
-    let decision = api.limiter.check(check).await?;
+    Ok(respond(api, &api.limiter.check(check).await?))
+}
+
+/// A client's request as the gateway has received it. No header can name another route or method.
+pub(crate) struct ClientRequest<'a> {
+    pub(crate) method: &'a str,
+    /// The path and the query.
+    pub(crate) uri: &'a str,
+    pub(crate) headers: HeaderList<'a>,
+    /// The other end of the gateway's connection: the client, or another proxy.
+    pub(crate) peer: IpAddr,
+}
+
+/// Decides a request that a gateway has described in another protocol.
+pub(crate) async fn answer_client<L: RateLimiter>(
+    api: &Api<L>,
+    request: &ClientRequest<'_>,
+    deadline: Duration,
+    trace: Option<&TraceSpan>,
+) -> Result<RawResponse, HttpProblem> {
+    let is_trusted = |proxy| api.gateway.settings.trusts(proxy);
+    let facts = RequestFacts {
+        route: Some(api.gateway.route_of(request.uri)),
+        method: request.method.into(),
+        ip: Some(client_address::client_address(request.peer, &request.headers, is_trusted)),
+    };
+    let pairs = read_attributes(&api.gateway, HeaderReader::new(&request.headers), facts)?;
+    let attributes = borrowed(&pairs);
+    let check =
+        CheckRequest { trace, deadline: Some(deadline), ..CheckRequest::new(&attributes, 1) };
+    Ok(respond(api, &api.limiter.check(check).await?))
+}
+
+fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {
     // Gateways throw away the body of an admission.
-    let body = if decision.allowed { Vec::new() } else { answer::body(&decision, 1) };
-    Ok(api.respond(&decision, api.gateway.settings.deny_status, body))
+    let body = if decision.allowed { Vec::new() } else { answer::body(decision, 1) };
+    api.respond(decision, api.gateway.settings.deny_status, body)
+}
+
+/// The attributes that each protocol finds in its own way.
+struct RequestFacts<'a> {
+    route: Option<Cow<'a, str>>,
+    method: Cow<'a, str>,
+    ip: Option<IpAddr>,
 }
 
 /// The attributes of the original request, or why they are not clear.
 fn read_attributes<'a>(
     gateway: &'a Gateway,
-    request: &'a RawRequest<'a>,
+    mut headers: HeaderReader<'a>,
+    facts: RequestFacts<'a>,
 ) -> Result<AttributePairs<'a>, HttpProblem> {
     let settings = &gateway.settings;
-    let mut headers = HeaderReader::new(&request.headers);
     let mut pairs = AttributePairs::with_capacity(settings.headers.len() + 3);
     for AttributeHeader { attribute, header } in &settings.headers {
         let value = headers.identity(attribute, header);
         pairs.extend(value.map(|value| (attribute.into(), value.into())));
     }
     let token = settings.jwt.as_ref().and_then(|jwt| headers.token(&jwt.header));
-    let path = request.path.strip_prefix(PREFIX).unwrap_or_default();
-    let original = OriginalRequest::read(&mut headers, settings, path);
-    pairs.extend(original.route.map(|route| ("route".into(), route)));
-    let method = original.method.unwrap_or_else(|| request.method.into());
-    pairs.push(("method".into(), method));
-    if let Some(peer) = request.peer {
-        let ip = gateway.client_address(peer, &request.headers);
-        pairs.push(("ip".into(), client_address::text_of(ip).into()));
-    }
+    pairs.extend(facts.route.map(|route| ("route".into(), route)));
+    pairs.push(("method".into(), facts.method));
+    pairs.extend(facts.ip.map(|ip| ("ip".into(), client_address::text_of(ip).into())));
     for (name, value) in &pairs {
         if let Some(message) = value_mistake(value) {
             headers.mistakes.add(&**name, message);

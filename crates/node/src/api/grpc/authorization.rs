@@ -1,0 +1,84 @@
+//! `Authorization/Check`: Envoy describes a request, and gets the answer of `/v1/authorize` in a message.
+
+use std::{net::IpAddr, sync::Arc};
+
+use axum::{extract::State, http::StatusCode, response::Response};
+use opentelemetry_http::HeaderExtractor;
+use tidegate_envoy::authorization::{
+    self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest,
+    OkHttpResponse, Peer, check_response::HttpResponse,
+};
+use tonic::{Code, Status};
+
+use super::{EnvoyApi, call::GrpcCall};
+use crate::{
+    api::{
+        http::authorize::{self, ClientRequest},
+        listener::{problem::HttpProblem, request::HeaderList, response::RawResponse},
+    },
+    config::UNIX_PEER,
+    service::RateLimiter,
+};
+
+pub(super) async fn check<L: RateLimiter>(
+    State(api): State<Arc<EnvoyApi<L>>>,
+    call: GrpcCall,
+) -> Response {
+    api.respond(decide(&api, &call).await.map(|answer| to_message(&answer)))
+}
+
+/// A client's mistake is an answer, and no error: Envoy may let a request pass after an error.
+async fn decide<L: RateLimiter>(api: &EnvoyApi<L>, call: &GrpcCall) -> Result<RawResponse, Status> {
+    if let Some(reason) = call.too_large() {
+        api.log_mistake(reason);
+        return Ok(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, reason).into());
+    }
+    let attributes = call.message::<messages::CheckRequest>()?.attributes.unwrap_or_default();
+    let Some(http) = attributes.request.and_then(|request| request.http) else {
+        return Err(Status::invalid_argument(
+            "attributes.request.http is missing: use ext_authz as an HTTP filter",
+        ));
+    };
+    let request = ClientRequest {
+        method: &http.method,
+        uri: &String::from_utf8_lossy(&http.path),
+        headers: headers_of(&http),
+        peer: attributes.source.and_then(address_of).unwrap_or(UNIX_PEER),
+    };
+    let trace = api.http.trace(&HeaderExtractor(&call.metadata));
+    let answer =
+        authorize::answer_client(&api.http, &request, call.deadline(), trace.as_ref()).await;
+    Ok(answer.unwrap_or_else(RawResponse::from))
+}
+
+fn headers_of(http: &HttpRequest) -> HeaderList<'_> {
+    let joined = http.headers.iter().map(|(name, value)| (&**name, &**value));
+    let separate = http.header_map.iter().flat_map(|map| &map.headers);
+    joined.chain(separate.map(|header| (&*header.key, &*header.raw_value))).collect()
+}
+
+fn address_of(peer: Peer) -> Option<IpAddr> {
+    let address: IpAddr = peer.address?.socket_address?.address.parse().ok()?;
+    Some(address.to_canonical())
+}
+
+fn to_message(answer: &RawResponse) -> messages::CheckResponse {
+    let header = |(name, value): (&str, &str)| HeaderValueOption {
+        header: Some(HeaderValue { key: name.into(), value: value.into(), raw_value: Vec::new() }),
+    };
+    let headers = answer.headers.fields().map(header).collect();
+    let (code, response) = if answer.status == StatusCode::OK {
+        (Code::Ok, HttpResponse::OkResponse(OkHttpResponse { response_headers_to_add: headers }))
+    } else {
+        let status = Some(messages::Status { code: answer.status.as_u16().into() });
+        let body = String::from_utf8_lossy(&answer.body).into_owned();
+        (
+            Code::PermissionDenied,
+            HttpResponse::DeniedResponse(DeniedHttpResponse { status, headers, body }),
+        )
+    };
+    messages::CheckResponse {
+        status: Some(messages::Status { code: code.into() }),
+        http_response: Some(response),
+    }
+}

@@ -1,0 +1,70 @@
+//! `grpc.health.v1.Health`: every service is serving while the node accepts checks and does not drain.
+
+use std::time::Duration;
+
+use axum::{Router, extract::State, response::Response, routing::post};
+use futures_util::{StreamExt as _, stream};
+use tokio::time::sleep;
+use tonic::Status;
+use tonic_health::pb::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+};
+
+use super::call::{self, GrpcCall};
+use crate::api::http::IsReady;
+
+/// The empty name means the whole node. Probes that were written for envoyproxy/ratelimit use `ratelimit`.
+const SERVICES: [&str; 4] = [
+    "",
+    "ratelimit",
+    "envoy.service.ratelimit.v3.RateLimitService",
+    "envoy.service.auth.v3.Authorization",
+];
+/// How often a watch reads the node's state.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+
+pub(super) fn routes(is_ready: IsReady) -> Router {
+    Router::new()
+        .route("/grpc.health.v1.Health/Check", post(check))
+        .route("/grpc.health.v1.Health/Watch", post(watch))
+        .with_state(is_ready)
+}
+
+async fn check(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
+    call::respond(match status(&is_ready, &call) {
+        Ok(ServingStatus::ServiceUnknown) => {
+            Err(Status::not_found(format!("the services are {SERVICES:?}")))
+        }
+        status => status.map(answer),
+    })
+}
+
+/// The stream ends after any status but `SERVING`, so that it does not hold up a node that stops. Clients then call
+/// again.
+async fn watch(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
+    let first = match status(&is_ready, &call) {
+        Ok(first @ ServingStatus::Serving) => first,
+        status => return call::respond(status.map(answer)),
+    };
+    let last = async move {
+        while is_ready() {
+            sleep(WATCH_EVERY).await;
+        }
+        ServingStatus::NotServing
+    };
+    let statuses = stream::iter([first]).chain(stream::once(last));
+    call::succeed(statuses.map(|status| call::encode(&answer(status))))
+}
+
+fn status(is_ready: &IsReady, call: &GrpcCall) -> Result<ServingStatus, Status> {
+    let HealthCheckRequest { service } = call.message()?;
+    Ok(match (SERVICES.contains(&&*service), is_ready()) {
+        (false, _) => ServingStatus::ServiceUnknown,
+        (true, true) => ServingStatus::Serving,
+        (true, false) => ServingStatus::NotServing,
+    })
+}
+
+fn answer(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse { status: status.into() }
+}

@@ -1,0 +1,84 @@
+//! gRPC for Envoy, on `listen.grpc`: rate limits, external authorization, health and reflection.
+//!
+//! Calls are routes of an HTTP [`listener`](super::listener), so they have its TLS and its bounds.
+
+use std::{io, sync::Arc};
+
+use axum::{Router, response::Response, routing::post};
+use prost::Message;
+use tidegate_envoy::{authorization::CHECK, rate_limit::SHOULD_RATE_LIMIT};
+use tonic::Status;
+use tracing::warn;
+
+use super::{
+    http::{Api, IsReady},
+    listener::{Connections, HttpService, Listener, connections},
+};
+use crate::{clock::SystemClock, log_throttle::LogThrottle, service::RateLimiter};
+
+mod authorization;
+mod call;
+mod health;
+mod rate_limit;
+
+/// The longest request for reflection, in bytes. It has the name of a service or a file.
+const REFLECTION_BYTES_MAX: usize = 1 << 10;
+
+/// What Envoy's services need.
+struct EnvoyApi<L> {
+    /// Envoy's clients get the same answers as those of other gateways.
+    http: Arc<Api<L>>,
+    clock: SystemClock,
+    mistakes: LogThrottle,
+}
+
+impl<L> EnvoyApi<L> {
+    /// The response to a call. Errors are logged, since Envoy hides them, and by default lets the request pass.
+    fn respond(&self, result: Result<impl Message, Status>) -> Response {
+        if let Err(status) = &result {
+            self.log_mistake(status.message());
+        }
+        call::respond(result)
+    }
+
+    fn log_mistake(&self, mistake: &str) {
+        if let Some(times) = self.mistakes.take_count(self.clock.now()) {
+            warn!(times, "refused a call over gRPC: {mistake}");
+        }
+    }
+}
+
+/// Answers calls until `shutdown` completes and the calls under way are answered.
+pub async fn serve<L: RateLimiter>(
+    listener: Listener,
+    http: Arc<Api<L>>,
+    is_ready: IsReady,
+    connections: Arc<Connections>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let api = EnvoyApi { http, clock: SystemClock::start(), mistakes: LogThrottle::default() };
+    let router = Router::new()
+        .route(SHOULD_RATE_LIMIT, post(rate_limit::should_rate_limit::<L>))
+        .route(CHECK, post(authorization::check::<L>))
+        .with_state(Arc::new(api))
+        .merge(health::routes(is_ready))
+        .merge(reflection())
+        .fallback(call::unknown);
+    connections::serve(listener, HttpService::new(router), (), connections, shutdown).await
+}
+
+/// Describes the services to tools like `grpcurl`, in both versions of that protocol.
+fn reflection() -> Router {
+    let builder = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(tidegate_envoy::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let stable = builder().build_v1().expect("the descriptors are constants");
+    let alpha = builder().build_v1alpha().expect("the descriptors are constants");
+    let path =
+        |version| format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
+    Router::new()
+        .route_service(&path("v1"), stable.max_decoding_message_size(REFLECTION_BYTES_MAX))
+        .route_service(&path("v1alpha"), alpha.max_decoding_message_size(REFLECTION_BYTES_MAX))
+}

@@ -1,0 +1,53 @@
+//! Serves callers over HTTP and gRPC, from when the node can decide until it stops.
+
+use std::sync::Arc;
+
+use tokio::{sync::watch, task::JoinSet};
+use tracing::info;
+
+use super::{
+    ReservedAddress, ServerError,
+    http_address::HttpAddress,
+    is_ready,
+    supervise::{task_result, unexpected_end},
+    until,
+    view::{CallerAccess, View},
+};
+use crate::{
+    api::{self, http::Api, listener::Listener},
+    service::Limiter,
+};
+
+/// Completes when the node has `stopped` and all requests are answered, or when a listener fails.
+pub(super) async fn serve(
+    http: HttpAddress,
+    grpc: Option<ReservedAddress>,
+    api: Api<Limiter>,
+    view: &Arc<View>,
+    stopped: watch::Receiver<bool>,
+) -> Result<(), ServerError> {
+    let stop = || until(stopped.clone());
+    let mut may_open = view.callers.subscribe();
+    tokio::select! {
+        _ = may_open.wait_for(|callers| *callers >= CallerAccess::Due) => {}
+        () = stop() => return Ok(()),
+    }
+    let http = http.listen().await?;
+    let grpc = grpc.map(ReservedAddress::listen).transpose()?;
+    info!(http = %http.address()?, "checks are accepted");
+    view.callers.send_replace(CallerAccess::Accepted);
+
+    let (api, connections) = (Arc::new(api), view.listeners.clone());
+    let mut servers = JoinSet::new();
+    servers.spawn(api::http::serve(http, Arc::clone(&api), connections.http, stop()));
+    if let Some(grpc) = grpc {
+        info!(grpc = %grpc.local_addr()?, "calls over gRPC are accepted");
+        let listener = Listener::tcp(grpc, view.tls.clone());
+        servers.spawn(api::grpc::serve(listener, api, is_ready(view), connections.grpc, stop()));
+    }
+    while let Some(ended) = servers.join_next().await {
+        task_result(ended)
+            .map_err(|error| unexpected_end("the HTTP server for checks", Err(error)))?;
+    }
+    Ok(())
+}

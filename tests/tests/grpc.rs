@@ -1,0 +1,308 @@
+//! `listen.grpc` of a real node, called by tonic's client. `gateways.rs` has the tests with Envoy.
+
+use std::{sync::Arc, time::Duration};
+
+use hyper::{Uri, body::Incoming, client::conn::http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::{
+    ClientConfig, RootCertStore, crypto::ring::default_provider, pki_types::PrivateKeyDer,
+};
+use tidegate_envoy::rate_limit::{
+    Code::{Ok as Passes, OverLimit},
+    Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse, SHOULD_RATE_LIMIT,
+    rate_limit::Unit,
+};
+use tidegate_tests::{
+    ensure, eventually,
+    redis_server::RedisServer,
+    site::{Site, TestNode},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
+use tokio_rustls::TlsConnector;
+use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::tokio_stream};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+use tonic_prost::ProstCodec;
+use tonic_reflection::pb::v1::{
+    ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
+    server_reflection_request::MessageRequest,
+};
+use tower::{service_fn, util::BoxCloneService};
+
+const SOON: Duration = Duration::from_secs(20);
+const MEMORY: &str = "kind = 'memory'";
+const POLICIES: &str = r#"
+[[policy]]
+name = "users"
+match = { domain = "shop", user = "*" }
+key = ["user"]
+on_store_failure = "closed"
+limit = [{ name = "loose", quantity = 1000, window = "400d" }, { name = "tight", quantity = 10, window = "365d" }]
+
+[[policy]]
+name = "teams"
+match = { team = "*" }
+key = ["team"]
+limit = [{ name = "team", quantity = 5, window = "400d" }]
+
+[[policy]]
+name = "trial"
+match = { trial = "*" }
+key = []
+shadow = true
+limit = [{ name = "trial", quantity = 1, window = "400d" }]
+"#;
+
+/// Starts a node with these lines in `[listen]` and `[store]`. Returns its port for gRPC too.
+async fn serve(site: &Site, listen: &str, store: &str) -> (TestNode, u16) {
+    let (place, port) = (site.place("eu", "eu-0"), site.port());
+    let config = format!(
+        "policies = 'policies.toml'\n[listen]\nhttp = '127.0.0.1:{}'\nadmin = '127.0.0.1:{}'\n\
+         grpc = '127.0.0.1:{port}'\ndrain = '0s'\n{listen}\n[store]\n{store}",
+        place.http, place.admin
+    );
+    let node = site.serve(&place, &config);
+    eventually(SOON, "gRPC is open", async || {
+        ensure(node.process.log().contains("calls over gRPC are accepted"), || node.process.log())
+    })
+    .await;
+    (node, port)
+}
+
+fn origin() -> Uri {
+    Uri::from_static("http://tidegate")
+}
+
+async fn dial(port: u16) -> TcpStream {
+    TcpStream::connect(("127.0.0.1", port)).await.expect("the node listens")
+}
+
+/// One connection, which is never replaced.
+struct Channel {
+    service: BoxCloneService<hyper::Request<Body>, hyper::Response<Incoming>, hyper::Error>,
+    connection: JoinHandle<hyper::Result<()>>,
+}
+
+impl Channel {
+    async fn over(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> hyper::Result<Self> {
+        let (mut sender, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+        let service = BoxCloneService::new(service_fn(move |request| sender.send_request(request)));
+        Ok(Self { service, connection: tokio::spawn(connection) })
+    }
+
+    async fn to(port: u16) -> Self {
+        Self::over(dial(port).await).await.expect("the node speaks HTTP/2")
+    }
+
+    async fn call(
+        &self,
+        path: &str,
+        request: Request<RateLimitRequest>,
+    ) -> Result<RateLimitResponse, Status> {
+        let mut client = Grpc::with_origin(self.service.clone(), origin());
+        Ok(client
+            .unary(request, path.parse().expect("a path"), ProstCodec::default())
+            .await?
+            .into_inner())
+    }
+
+    async fn check(&self, descriptors: &[Descriptor]) -> Result<RateLimitResponse, Status> {
+        self.call(SHOULD_RATE_LIMIT, request(descriptors, Some(SOON))).await
+    }
+}
+
+/// Whether a call on this connection is answered.
+async fn is_served(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> bool {
+    let Ok(channel) = Channel::over(stream).await else { return false };
+    channel.check(&[descriptor("other", "", None)]).await.is_ok()
+}
+
+/// A request whose descriptors cost 2, unless they have a cost.
+fn request(descriptors: &[Descriptor], timeout: Option<Duration>) -> Request<RateLimitRequest> {
+    let mut request = Request::new(RateLimitRequest {
+        domain: "shop".into(),
+        descriptors: descriptors.into(),
+        hits_addend: 2,
+    });
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
+    request
+}
+
+fn descriptor(key: &str, value: impl Into<Vec<u8>>, hits_addend: Option<u64>) -> Descriptor {
+    let entries = vec![Entry { key: key.into(), value: value.into() }];
+    Descriptor { entries, hits_addend, ..Default::default() }
+}
+
+#[tokio::test]
+async fn descriptors_are_one_check_and_each_has_its_status() {
+    let redis = RedisServer::start().await.unwrap();
+    for store in [MEMORY.into(), format!("kind = 'redis'\nurl = '{}'\ntimeout = '2s'", redis.url())]
+    {
+        let site = Site::new(POLICIES);
+        let (node, port) = serve(&site, "deadline = '4s'", &store).await;
+        let channel = Channel::to(port).await;
+        let descriptors = [
+            descriptor("other", "x", None),
+            descriptor("user", "ann", None),
+            descriptor("team", "red", Some(3)),
+            descriptor("trial", "x", None),
+        ];
+        for code in [Passes, OverLimit] {
+            let answer = channel.check(&descriptors).await.unwrap();
+            let statuses: Vec<_> = answer
+                .statuses
+                .iter()
+                .map(|status| (status.code(), status.limit_remaining))
+                .collect();
+            assert_eq!(statuses, [(Passes, 0), (Passes, 8), (code, 2), (Passes, 1)]);
+            assert_eq!((answer.overall_code(), &answer.statuses[0].current_limit), (code, &None));
+            let tight =
+                RateLimit { name: "tight".into(), requests_per_unit: 10, unit: Unit::Year.into() };
+            assert_eq!(answer.statuses[1].current_limit, Some(tight));
+        }
+        // Two descriptors of one caller add up.
+        for (cost, code) in [(0, Passes), (3, OverLimit), (2, Passes), (1, OverLimit)] {
+            let twice = vec![descriptor("team", "blue", Some(cost)); 2];
+            assert_eq!(channel.check(&twice).await.unwrap().overall_code(), code, "{cost}");
+        }
+        assert_eq!(node.node.used(&[("team", "blue")]).await, Ok(4));
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
+    let site = Site::new(POLICIES);
+    let (node, port) = serve(&site, "", MEMORY).await;
+    let (channel, red) = (Channel::to(port).await, descriptor("team", "red", None));
+    for (descriptors, code, text) in [
+        (vec![], Code::InvalidArgument, "expected 1 to 256"),
+        (vec![red.clone(); 17], Code::InvalidArgument, "17 limits apply"),
+        (
+            vec![red.clone(), Descriptor { is_negative_hits: true, ..red.clone() }],
+            Code::Unimplemented,
+            "[1].is_negative_hits",
+        ),
+        (
+            vec![Descriptor { limit: Some(RateLimit::default()), ..red }],
+            Code::Unimplemented,
+            "[0].limit",
+        ),
+    ] {
+        let status = channel.check(&descriptors).await.unwrap_err();
+        assert!(status.code() == code && status.message().contains(text), "{status}");
+    }
+    assert_eq!(
+        channel.call("/no.Such/Method", request(&[], None)).await.unwrap_err().code(),
+        Code::Unimplemented
+    );
+    assert_eq!(node.node.used(&[("team", "red")]).await, Ok(0));
+    for (value, cost, code) in [
+        (vec![0xff], 5, Passes),
+        (vec![0xff], 1, OverLimit),
+        (vec![b'x'], u64::MAX, OverLimit),
+        (vec![b'x'; 100_000], 1, Passes),
+        (vec![b'x'; 300_000], 1, OverLimit),
+    ] {
+        let answer = channel.check(&[descriptor("team", value, Some(cost))]).await.unwrap();
+        assert_eq!(answer.overall_code(), code);
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_frozen_store_is_awaited_as_long_as_the_caller_waits() {
+    let (site, redis) = (Site::new(POLICIES), RedisServer::start().await.unwrap());
+    let store = format!("kind = 'redis'\nurl = '{}'\ntimeout = '5s'", redis.url());
+    let (_node, port) = serve(&site, "deadline = '10s'", &store).await;
+    let (channel, ann) = (Channel::to(port).await, [descriptor("user", "ann", Some(0))]);
+    assert_eq!(channel.check(&ann).await.unwrap().overall_code(), Passes);
+    redis.pause().unwrap();
+    for (timeout, millis) in [(None, 15), (Some(Duration::from_millis(200)), 195)] {
+        let began = Instant::now();
+        let answer = channel.call(SHOULD_RATE_LIMIT, request(&ann, timeout)).await.unwrap();
+        assert!((millis..2_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        assert_eq!(answer.overall_code(), OverLimit);
+    }
+}
+
+#[tokio::test]
+async fn tools_find_the_services_and_see_the_node_stop() {
+    let site = Site::new(POLICIES);
+    let (node, port) = serve(&site, "", MEMORY).await;
+    let channel = Channel::to(port).await;
+    let list = ServerReflectionRequest {
+        host: String::new(),
+        message_request: Some(MessageRequest::ListServices(String::new())),
+    };
+    let mut reflection = ServerReflectionClient::with_origin(channel.service.clone(), origin());
+    let mut answers =
+        reflection.server_reflection_info(tokio_stream::once(list)).await.unwrap().into_inner();
+    let services = format!("{:?}", answers.message().await);
+    for service in ["ratelimit.v3.RateLimitService", "auth.v3.Authorization", "v1.Health"] {
+        assert!(services.contains(service), "{services}");
+    }
+
+    let mut health = HealthClient::with_origin(channel.service, origin());
+    let named = |service: &str| HealthCheckRequest { service: service.into() };
+    assert_eq!(
+        health.check(named("ratelimit")).await.unwrap().get_ref().status(),
+        ServingStatus::Serving
+    );
+    assert_eq!(health.check(named("other")).await.unwrap_err().code(), Code::NotFound);
+    let mut watch = health.watch(named("")).await.unwrap().into_inner();
+    node.stop().await;
+    for status in [Some(ServingStatus::Serving), Some(ServingStatus::NotServing), None] {
+        assert_eq!(watch.message().await.unwrap().map(|answer| answer.status()), status);
+    }
+}
+
+#[tokio::test]
+async fn connections_share_the_bound_of_http_and_end_in_order_when_old() {
+    let site = Site::new(POLICIES);
+    let (node, port) =
+        serve(&site, "connections_max = 1\ngrpc_connection_age = '4s'", MEMORY).await;
+    let channel = Channel::to(port).await;
+    channel.check(&[descriptor("other", "", None)]).await.unwrap();
+    assert_eq!(node.node.check_raw(&[], 1).await.status, 503);
+    assert_eq!(node.node.metric(r#"tidegate_http_connections{listener="grpc"}"#).await, Ok(1.0));
+    timeout(SOON, channel.connection).await.expect("it ends").unwrap().expect("in order");
+    eventually(SOON, "its place is free", async || {
+        ensure(is_served(dial(port).await).await, String::new)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn with_an_authority_only_its_clients_are_served() {
+    let site = Site::new(POLICIES);
+    let made = rcgen::generate_simple_self_signed(["tidegate".to_owned()]).unwrap();
+    site.write("both.pem", &made.cert.pem());
+    site.write("both.key", &made.signing_key.serialize_pem());
+    let (_node, port) =
+        serve(&site, "cert = 'both.pem'\nkey = 'both.key'\nclient_ca = 'both.pem'", MEMORY).await;
+    let mut roots = RootCertStore::empty();
+    roots.add(made.cert.der().clone()).unwrap();
+    let builder = ClientConfig::builder_with_provider(default_provider().into());
+    let builder =
+        builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    let known = builder.clone().with_client_auth_cert(vec![made.cert.der().clone()], key).unwrap();
+    for (config, is_known) in [(known, true), (builder.with_no_client_auth(), false)] {
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect("tidegate".try_into().unwrap(), dial(port).await);
+        assert_eq!(is_served(stream.await.unwrap()).await, is_known);
+    }
+    assert!(!is_served(dial(port).await).await);
+}
