@@ -171,8 +171,8 @@ async fn descriptors_are_one_check_and_each_has_its_status() {
                 RateLimit { name: "tight".into(), requests_per_unit: 10, unit: Unit::Year.into() };
             assert_eq!(answer.statuses[1].current_limit, Some(tight));
         }
-        // Two descriptors of one caller add up.
-        for (cost, code) in [(0, Passes), (3, OverLimit), (2, Passes), (1, OverLimit)] {
+        // Two descriptors of one caller are charged once.
+        for (cost, code) in [(0, Passes), (3, Passes), (3, OverLimit), (1, Passes)] {
             let twice = vec![descriptor("team", "blue", Some(cost)); 2];
             assert_eq!(channel.check(&twice).await.unwrap().overall_code(), code, "{cost}");
         }
@@ -188,7 +188,6 @@ async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
     let (channel, red) = (Channel::to(port).await, descriptor("team", "red", None));
     for (descriptors, code, text) in [
         (vec![], Code::InvalidArgument, "expected 1 to 256"),
-        (vec![red.clone(); 17], Code::InvalidArgument, "17 limits apply"),
         (
             vec![red.clone(), Descriptor { is_negative_hits: true, ..red.clone() }],
             Code::Unimplemented,
@@ -208,6 +207,8 @@ async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
         Code::Unimplemented
     );
     assert_eq!(node.node.used(&[("team", "red")]).await, Ok(0));
+    let too_many: Vec<_> = (0..17).map(|team| descriptor("team", [team], None)).collect();
+    assert_eq!(channel.check(&too_many).await.unwrap().overall_code(), OverLimit);
     for (value, cost, code) in [
         (vec![0xff], 5, Passes),
         (vec![0xff], 1, OverLimit),

@@ -70,8 +70,8 @@ pub struct LimitVerdict {
     pub policy: Arc<Policy>,
     /// Which of the policy's limits, for [`Policy::limit`].
     pub index: usize,
-    /// The place of its subject in the check, from 0 on. Verdicts are in this order.
-    pub subject: usize,
+    /// The places of the subjects that it applies to, from 0 on. Empty if the check has only one.
+    pub subjects: Vec<usize>,
     /// Whom the request is counted for.
     pub caller: Caller,
     /// Whether the request has none of the attributes that would name its caller.
@@ -141,20 +141,23 @@ pub struct Decision {
 impl Decision {
     /// The limit that describes the answer for one subject of the check; `None` if no limit applies to it.
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
-        let mut by_subject = self.limits.chunk_by(|one, next| one.subject == next.subject);
-        let limits = by_subject.find(|limits| limits[0].subject == subject)?;
-        let has_room = limits.iter().all(|verdict| verdict.allowed || verdict.policy.shadow);
-        limits.get(binding(limits, has_room)?)
+        let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);
+        let own = self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));
+        let has_room = own.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
+        self.limits.get(binding(own, has_room)?)
     }
 }
 
 /// The limit that describes a decision: when refused, the refusing one with the longest wait (never is
 /// longest); else the one with the smallest remaining part. Shadow limits describe it only when there are
 /// no others.
-pub(super) fn binding(limits: &[LimitVerdict], admitted: bool) -> Option<usize> {
-    let some_enforced = limits.iter().any(|verdict| !verdict.policy.shadow);
+pub(super) fn binding<'a>(
+    limits: impl DoubleEndedIterator<Item = (usize, &'a LimitVerdict)> + Clone,
+    admitted: bool,
+) -> Option<usize> {
+    let some_enforced = limits.clone().any(|(_, verdict)| !verdict.policy.shadow);
     let speaks = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
-    let candidates = limits.iter().enumerate().filter(|(_, verdict)| speaks(verdict));
+    let candidates = limits.filter(|(_, verdict)| speaks(verdict));
     if admitted {
         // remaining_a / quantity_a < remaining_b / quantity_b, without division.
         let scale = |v: &LimitVerdict, by: &LimitVerdict| {

@@ -182,8 +182,8 @@ pub(crate) struct PlannedLimit {
     pub(crate) policy: Arc<Policy>,
     /// As in [`Policy::limit`].
     pub(crate) index: usize,
-    /// The place of its subject in the check.
-    pub(crate) subject: usize,
+    /// As in [`LimitVerdict::subjects`].
+    subjects: Vec<usize>,
     /// Whether the request has none of the attributes that would name its caller.
     pub(crate) is_anonymous: bool,
     /// The cost in the request.
@@ -220,7 +220,7 @@ impl PlannedLimit {
         Self {
             policy: Arc::clone(policy),
             index,
-            subject: 0,
+            subjects: Vec::new(),
             is_anonymous,
             requested: cost,
             cost,
@@ -245,32 +245,70 @@ impl PlannedLimit {
         subjects: &[CheckSubject<'_>],
         of_request: &[RequestLimit],
     ) -> Result<(Vec<Self>, bool), PlanError> {
-        let (mut planned, mut has_matched) = (Vec::with_capacity(LIMITS_USUAL), false);
-        for (subject, &CheckSubject { attributes, cost }) in subjects.iter().enumerate() {
-            for policy in policies.matching(attributes) {
-                let caller = policy.identify(secret, attributes);
-                has_matched = true;
-                for index in policy.limits_for(attributes) {
-                    planned.push(Self { subject, ..Self::new(policy, index, caller, cost) });
+        let (planned, has_matched) = match subjects {
+            [only] => Self::of_subject(policies, secret, *only, of_request)?,
+            several => {
+                let (mut planned, mut has_matched) = (Vec::new(), false);
+                for (place, subject) in several.iter().enumerate() {
+                    let (own, matches) = Self::of_subject(policies, secret, *subject, of_request)?;
+                    has_matched |= matches;
+                    own.into_iter().for_each(|plan| plan.merge_into(&mut planned, place));
+                    if planned.len() > LIMITS_MAX {
+                        break;
+                    }
                 }
+                (planned, has_matched)
             }
-            if of_request.is_empty() {
-                continue;
-            }
-            let resolved = policies.resolve_limits(attributes, of_request);
-            for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
-                let caller = policy.identify(secret, attributes);
-                let plan = Self { subject, ..Self::new(&policy, 0, caller, cost) };
-                match planned.iter_mut().find(|usual| usual.key == plan.key) {
-                    Some(usual) => *usual = plan,
-                    None => planned.push(plan),
-                }
-            }
-        }
+        };
         if planned.len() > LIMITS_MAX {
             return Err(PlanError::TooManyLimits { found: planned.len() });
         }
         Ok((planned, has_matched))
+    }
+
+    /// Every limit that applies to one subject, and whether any policy does.
+    #[inline]
+    fn of_subject(
+        policies: &PolicySet,
+        secret: &Secret,
+        CheckSubject { attributes, cost }: CheckSubject<'_>,
+        of_request: &[RequestLimit],
+    ) -> Result<(Vec<Self>, bool), PlanError> {
+        let (mut planned, mut has_matched) = (Vec::with_capacity(LIMITS_USUAL), false);
+        for policy in policies.matching(attributes) {
+            let caller = policy.identify(secret, attributes);
+            has_matched = true;
+            for index in policy.limits_for(attributes) {
+                planned.push(Self::new(policy, index, caller, cost));
+            }
+        }
+        if of_request.is_empty() {
+            return Ok((planned, has_matched));
+        }
+        let resolved = policies.resolve_limits(attributes, of_request);
+        for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
+            let plan = Self::new(&policy, 0, policy.identify(secret, attributes), cost);
+            match planned.iter_mut().find(|usual| usual.key == plan.key) {
+                Some(usual) => *usual = plan,
+                None => planned.push(plan),
+            }
+        }
+        Ok((planned, has_matched))
+    }
+
+    /// Adds a subject's limit. Subjects describe one request, so a key that they share is charged once: the largest
+    /// cost, against the smallest quantity.
+    fn merge_into(mut self, planned: &mut Vec<Self>, subject: usize) {
+        let Some(same) = planned.iter_mut().find(|other| other.key == self.key) else {
+            self.subjects.push(subject);
+            return planned.push(self);
+        };
+        same.subjects.push(subject);
+        same.cost = same.cost.max(self.cost);
+        same.requested = same.cost;
+        if self.limit().quantity < same.limit().quantity {
+            (same.policy, same.index) = (self.policy, self.index);
+        }
     }
 
     /// The limits of a reservation that still exist, without a cost.
@@ -397,7 +435,7 @@ impl PlannedLimit {
         LimitVerdict {
             policy: Arc::clone(&self.policy),
             index: self.index,
-            subject: self.subject,
+            subjects: self.subjects.clone(),
             caller: self.key.caller,
             is_anonymous: self.is_anonymous,
             cost: self.cost,
@@ -502,7 +540,7 @@ pub(crate) fn decision(
     limits: Vec<LimitVerdict>,
     unanswered: Option<Reason>,
 ) -> Decision {
-    let binding = binding(&limits, admitted);
+    let binding = binding(limits.iter().enumerate(), admitted);
     let refused = |verdict: &LimitVerdict| !verdict.allowed;
     let reason = unanswered.or_else(|| {
         let verdict = binding.filter(|_| !admitted).map(|at| &limits[at])?;

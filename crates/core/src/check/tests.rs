@@ -94,11 +94,21 @@ fn several_subjects_are_one_step_that_charges_all_or_nothing() {
     let refused = bench.ask(&[("ann", &["api"], 4), ("ben", &["api"], 2)]);
     assert!(!refused.allowed);
     assert_eq!((used(&refused), refused.binding), (Vec::from([6, 9]), Some(1)));
-    // The same caller twice: the second sees what the first takes.
-    assert!(!bench.ask(&[("ann", &["api"], 3), ("ann", &["api"], 2)]).allowed);
-    let both = bench.ask(&[("ann", &["api"], 2), ("ann", &["api"], 2)]);
-    assert!(both.allowed);
-    assert_eq!(used(&both), [10, 10]);
+}
+
+#[test]
+fn subjects_of_one_caller_are_charged_once_in_any_order() {
+    let premium = "override = [{ match = { premium = \"x\" }, quantity = { hourly = 100 } }]";
+    let mut subjects: [(_, &[_], _); 3] =
+        [("ann", &["api"], 0), ("ben", &[], 1), ("ann", &["api", "premium"], 10)];
+    for _ in 0..2 {
+        let mut bench = CheckHarness::new(&[policy("api", 10, premium)]);
+        let decision = bench.ask(&subjects);
+        assert_eq!((decision.allowed, used(&decision)), (true, Vec::from([10])));
+        let remaining = |subject| decision.binding_of(subject).map(|verdict| verdict.remaining);
+        assert_eq!([0, 1, 2].map(remaining), [Some(0), None, Some(0)]);
+        subjects.reverse();
+    }
 }
 
 #[test]

@@ -125,7 +125,7 @@ mod tests {
         let text = "[[policy]]\nname = 'p'\nkey = []\n[[policy.limit]]\nname = 'l'\nquantity = 1\nwindow = '1s'";
         let policy = Arc::clone(&PolicySet::parse(text).unwrap().policies[0]);
         let verdict = LimitVerdict {
-            subject: 0,
+            subjects: Vec::new(),
             policy,
             index: 0,
             caller: Caller([caller, 0]),

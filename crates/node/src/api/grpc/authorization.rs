@@ -20,6 +20,9 @@ use crate::{
     service::RateLimiter,
 };
 
+/// The most headers of a request: ten times Envoy's default. Empty ones take far more memory than their bytes.
+const HEADERS_MAX: usize = 1_000;
+
 pub(super) async fn check<L: RateLimiter>(
     State(api): State<Arc<EnvoyApi<L>>>,
     call: GrpcCall,
@@ -39,6 +42,12 @@ async fn decide<L: RateLimiter>(api: &EnvoyApi<L>, call: &GrpcCall) -> Result<Ra
             "attributes.request.http is missing: use ext_authz as an HTTP filter",
         ));
     };
+    if http.headers.len() + http.header_map.as_ref().map_or(0, |map| map.headers.len())
+        > HEADERS_MAX
+    {
+        let detail = format!("the request has more than {HEADERS_MAX} header fields");
+        return Ok(HttpProblem::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, detail).into());
+    }
     let request = ClientRequest {
         method: &http.method,
         uri: &String::from_utf8_lossy(&http.path),

@@ -112,9 +112,10 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 /// Answers a call of a method that does not exist.
 pub(super) async fn unknown(request: Request) -> Response {
     match require_grpc(&request) {
-        Ok(()) => fail(&Status::unimplemented(
+        Ok(()) => Status::unimplemented(
             "there is no such method; Envoy's services are served in version 3",
-        )),
+        )
+        .into_http(),
         Err(problem) => problem.into_response(),
     }
 }
@@ -123,7 +124,7 @@ pub(super) async fn unknown(request: Request) -> Response {
 pub(super) fn respond(result: Result<impl Message, Status>) -> Response {
     match result {
         Ok(message) => succeed(stream::iter([encode(&message)])),
-        Err(status) => fail(&status),
+        Err(status) => status.into_http(),
     }
 }
 
@@ -139,19 +140,8 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
 
 /// The response with any number of [encoded](encode) messages.
 pub(super) fn succeed(messages: impl Stream<Item = Bytes> + Send + 'static) -> Response {
-    with_status(messages, &Status::ok(""))
-}
-
-/// The response with an error.
-pub(super) fn fail(status: &Status) -> Response {
-    // The listener counts unread responses by their pieces, so there must be one.
-    with_status(stream::iter([Bytes::new()]), status)
-}
-
-fn with_status(pieces: impl Stream<Item = Bytes> + Send + 'static, status: &Status) -> Response {
-    let mut trailers = HeaderMap::new();
-    status.add_header(&mut trailers).expect("its text is percent-encoded");
-    let frames = pieces.map(Frame::data).chain(stream::iter([Frame::trailers(trailers)]));
+    let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
+    let frames = messages.map(Frame::data).chain(stream::iter([Frame::trailers(trailers)]));
     let mut response = Response::new(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
     response

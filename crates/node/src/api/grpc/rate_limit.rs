@@ -51,8 +51,7 @@ async fn decide<L: RateLimiter>(
     call: &GrpcCall,
 ) -> Result<RateLimitResponse, Status> {
     if let Some(reason) = call.too_large() {
-        api.log_mistake(reason);
-        return Ok(RateLimitResponse { overall_code: code(false), ..Default::default() });
+        return Ok(refuse(api, reason));
     }
     let request: RateLimitRequest = call.message()?;
     validate(&request)?;
@@ -76,8 +75,15 @@ async fn decide<L: RateLimiter>(
     };
     match api.http.limiter.check(check).await {
         Ok(decision) => Ok(to_message(&decision, subjects.len())),
-        Err(error) => Err(Status::invalid_argument(error.to_string())),
+        // By optional headers, a client chooses how many limits apply.
+        Err(error) => Ok(refuse(api, &error.to_string())),
     }
+}
+
+/// Refuses a request that cannot be checked. After an error, Envoy would let it pass.
+fn refuse<L>(api: &EnvoyApi<L>, reason: &str) -> RateLimitResponse {
+    api.log_mistake(reason);
+    RateLimitResponse { overall_code: code(false), ..Default::default() }
 }
 
 fn validate(request: &RateLimitRequest) -> Result<(), Status> {
@@ -111,7 +117,7 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// A descriptor's cost. It may come from a client's header, so a huge one is no error.
+/// A descriptor's cost. A huge one is refused like any that exceeds its limit.
 fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
     descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(COST_MAX)
 }

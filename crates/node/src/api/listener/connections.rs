@@ -37,6 +37,7 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{self, Instant, MissedTickBehavior},
 };
+use tonic::Status;
 use tower::Service as _;
 
 use super::{
@@ -589,9 +590,13 @@ impl Future for ResponseFuture {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(response) = ready!(Pin::new(&mut self.response).poll(cx));
+        let is_grpc_error = response.headers().contains_key(Status::GRPC_STATUS);
         let counted =
             |body| ResponseBody::new(body, Arc::clone(&self.progress.outbox), self.version);
         let mut response = response.map(counted);
+        if is_grpc_error {
+            response.body_mut().end_with_head();
+        }
         // HTTP/2 has no such header, see `needs_goodbye`.
         if self.version < Version::HTTP_2 && self.progress.draining.load(Relaxed) {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -212,6 +212,11 @@ impl ResponseBody {
         let marks_head = version == Version::HTTP_2 && body.is_end_stream();
         Self { body, outbox, marks_head }
     }
+
+    /// Leaves a head without a body uncounted. An error of gRPC must be a single frame ("Trailers-Only").
+    pub(super) fn end_with_head(&mut self) {
+        self.marks_head = false;
+    }
 }
 
 impl hyper::body::Body for ResponseBody {

@@ -37,7 +37,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
 /// A decision of every limit in `set`, of which those in `full` refuse.
 fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision {
     let verdict = |policy: &Arc<Policy>| LimitVerdict {
-        subject: 0,
+        subjects: Vec::new(),
         policy: policy.clone(),
         index: 0,
         caller: Caller([1, 2]),

@@ -199,7 +199,7 @@ fn public_api() -> Arc<Policy> {
 fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -> LimitVerdict {
     let quantity = policy.limits[index].quantity;
     LimitVerdict {
-        subject: 0,
+        subjects: Vec::new(),
         policy: policy.clone(),
         index,
         caller: Caller([1, 2]),
