@@ -185,10 +185,12 @@ fn degraded_nodes_share_what_is_left() {
     let admits = || bench.fail(&[("ann", &["api"], 1)], Err(StoreFailure::Record)).allowed;
     let admitted = (0..20).filter(|_| admits()).count();
     assert_eq!(admitted, 5, "the other half is the other node's");
-    // One check that charges one key twice leaves room for both, and one that is refused takes nothing.
-    let twice = |cost| [("ben", &["api"][..], cost), ("ben", &["api"][..], cost)];
-    assert!(!bench.fail(&twice(3), Err(StoreFailure::Record)).allowed, "6 of 5");
-    assert!(bench.fail(&twice(2), Err(StoreFailure::Record)).allowed);
+    // A refused check takes nothing from the share of its other subjects.
+    let passes = |subjects: &[_]| bench.fail(subjects, Err(StoreFailure::Record)).allowed;
+    let (ann, ben) = (("ann", &["api"][..], 1), ("ben", &["api"][..], 5));
+    assert!(!passes(&[ben, ann]));
+    assert!(passes(&[ben, ben]), "a key that two subjects share is charged once");
+    assert!(!passes(&[("ben", &["api"], 1)]));
 }
 
 #[test]
