@@ -149,11 +149,7 @@ pub fn files_of(page: &str) -> HashMap<String, String> {
         let name = path.rsplit('/').next().expect("a path has a name");
         files.insert(name.to_owned(), format!("{content}\n"));
     }
-    assert!(
-        files.contains_key("node.toml") && files.contains_key("policies.toml"),
-        "{page}: {:?}",
-        files.keys()
-    );
+    assert!(files.contains_key("node.toml"), "{page}: {:?}", files.keys());
     files
 }
 
@@ -204,7 +200,15 @@ impl GatewaySetup {
     ///
     /// If the page does not have what is to be changed, or if something does not start.
     pub async fn start(gateway: Gateway, changes: &[(&str, &str)]) -> Self {
-        let mut files = files_of(gateway.page());
+        Self::start_from(gateway, files_of(gateway.page()), changes).await
+    }
+
+    /// Starts a gateway with these files in place of its page's. `node.toml` must end in `[identity]`.
+    pub async fn start_from(
+        gateway: Gateway,
+        mut files: HashMap<String, String>,
+        changes: &[(&str, &str)],
+    ) -> Self {
         let mut policies = files.remove("policies.toml").expect("every page has it");
         for (from, to) in STRICTER {
             assert!(policies.contains(from), "{from} in {policies}");

@@ -274,6 +274,37 @@ async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
 }
 
 #[tokio::test]
+async fn envoy_with_files_of_descriptors() {
+    if !Gateway::EnvoyGrpc.is_installed() {
+        return;
+    }
+    let (mut files, page) = (files_of("envoy-grpc"), files_of("envoy-descriptors"));
+    let node = page["node.toml"].replace("\"descriptors\"", "\"shop.yaml\"") + "[identity]\n";
+    // No window ends within the test.
+    files.extend([
+        ("node.toml".into(), node),
+        ("shop.yaml".into(), page["shop.yaml"].replace("hour", "year")),
+    ]);
+    let envoy = files["envoy.yaml"].clone();
+    let usual = &envoy[envoy.find("              rate_limits:").unwrap()
+        ..envoy.find("          - name: envoy.filters.http.router").unwrap()];
+    let overridden = "              - actions: [{ request_headers: { header_name: x-partner, descriptor_key: partner } }]
+                hits_addend: { number: 2 }
+                limit: { rate_limit: { requests_per_unit: 5, unit: YEAR } }\n";
+    let rate_limits = page["rate_limits"].clone() + overridden;
+    let setup = GatewaySetup::start_from(Gateway::EnvoyGrpc, files, &[(usual, &rate_limits)]).await;
+
+    assert_eq!(setup.four("GET /login", &[]).await, [200, 200, 200, 429]);
+    assert_eq!(setup.four("GET /", &["X-API-Key: internal"]).await, [200; 4]);
+    assert_eq!(setup.four("GET /", &["X-API-Key: stolen"]).await, [429; 4]);
+    assert_eq!(setup.four("GET /", &["X-Partner: acme"]).await, [200, 200, 429, 429]);
+    // Envoy makes the headers of both statuses.
+    let answer = setup.request(setup.new_client(), "GET /login", &["X-API-Key: ann"], "").await;
+    let headers = ["limit", "remaining"].map(|name| answer.header(&format!("x-ratelimit-{name}")));
+    assert_eq!(headers, [r#"3, 3;w=31536000;name="login", 1000;w=31536000"#, "2"].map(Some));
+}
+
+#[tokio::test]
 async fn envoy_with_authorization_over_grpc() {
     let files = files_of("envoy-grpc");
     let (_, filters) = files["envoy.yaml"].split_once("http_filters:\n").unwrap();

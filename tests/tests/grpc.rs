@@ -9,7 +9,8 @@ use rustls::{
 };
 use tidegate_envoy::rate_limit::{
     Code::{Ok as Passes, OverLimit},
-    Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse, SHOULD_RATE_LIMIT,
+    Descriptor, Entry, RateLimit, RateLimitOverride, RateLimitRequest, RateLimitResponse,
+    SHOULD_RATE_LIMIT,
     rate_limit::Unit,
 };
 use tidegate_tests::{
@@ -18,7 +19,7 @@ use tidegate_tests::{
     site::{Site, TestNode},
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
     net::TcpStream,
     task::JoinHandle,
     time::{Instant, timeout},
@@ -34,6 +35,8 @@ use tonic_reflection::pb::v1::{
     server_reflection_request::MessageRequest,
 };
 use tower::{service_fn, util::BoxCloneService};
+
+mod descriptors;
 
 const SOON: Duration = Duration::from_secs(20);
 const MEMORY: &str = "kind = 'memory'";
@@ -167,8 +170,12 @@ async fn descriptors_are_one_check_and_each_has_its_status() {
                 .collect();
             assert_eq!(statuses, [(Passes, 0), (Passes, 8), (code, 2), (Passes, 1)]);
             assert_eq!((answer.overall_code(), &answer.statuses[0].current_limit), (code, &None));
-            let tight =
-                RateLimit { name: "tight".into(), requests_per_unit: 10, unit: Unit::Year.into() };
+            let tight = RateLimit {
+                name: "tight".into(),
+                requests_per_unit: 10,
+                unit: Unit::Year.into(),
+                unit_multiplier: None,
+            };
             assert_eq!(answer.statuses[1].current_limit, Some(tight));
         }
         // Two descriptors of one caller are charged once.
@@ -194,7 +201,10 @@ async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
             "[1].is_negative_hits",
         ),
         (
-            vec![Descriptor { limit: Some(RateLimit::default()), ..red }],
+            vec![Descriptor {
+                limit: Some(RateLimitOverride { unit: Unit::Hour.into(), ..Default::default() }),
+                ..red
+            }],
             Code::Unimplemented,
             "[0].limit",
         ),
@@ -207,8 +217,12 @@ async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
         Code::Unimplemented
     );
     assert_eq!(node.node.used(&[("team", "red")]).await, Ok(0));
-    let too_many: Vec<_> = (0..17).map(|team| descriptor("team", [team], None)).collect();
-    assert_eq!(channel.check(&too_many).await.unwrap().overall_code(), OverLimit);
+    // Each user has two limits.
+    for (users, code) in [(128, Passes), (129, OverLimit)] {
+        let many: Vec<_> =
+            (0..users).map(|user| descriptor("user", user.to_string(), None)).collect();
+        assert_eq!(channel.check(&many).await.unwrap().overall_code(), code);
+    }
     for (value, cost, code) in [
         (vec![0xff], 5, Passes),
         (vec![0xff], 1, OverLimit),
@@ -276,7 +290,11 @@ async fn connections_share_the_bound_of_http_and_end_in_order_when_old() {
         serve(&site, "connections_max = 1\ngrpc_connection_age = '4s'", MEMORY).await;
     let channel = Channel::to(port).await;
     channel.check(&[descriptor("other", "", None)]).await.unwrap();
-    assert_eq!(node.node.check_raw(&[], 1).await.status, 503);
+    // The refusal comes before any request, which an HTTP client may take for an error.
+    let (mut http, mut refusal) =
+        (TcpStream::connect(&node.node.http).await.unwrap(), String::new());
+    timeout(SOON, http.read_to_string(&mut refusal)).await.expect("it is refused").unwrap();
+    assert!(refusal.starts_with("HTTP/1.1 503 "), "{refusal}");
     assert_eq!(node.node.metric(r#"tidegate_http_connections{listener="grpc"}"#).await, Ok(1.0));
     timeout(SOON, channel.connection).await.expect("it ends").unwrap().expect("in order");
     eventually(SOON, "its place is free", async || {

@@ -206,8 +206,13 @@ impl CallerHasher {
 
     /// Adds one part in place.
     pub(crate) fn add(&mut self, text: &str) {
-        self.0.write_u64(text.len() as u64);
-        self.0.write(text.as_bytes());
+        self.add_bytes(text.as_bytes());
+    }
+
+    /// Adds one part in place that need not be UTF-8.
+    pub(crate) fn add_bytes(&mut self, bytes: &[u8]) {
+        self.0.write_u64(bytes.len() as u64);
+        self.0.write(bytes);
     }
 
     /// Adds numbers.

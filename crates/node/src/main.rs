@@ -51,7 +51,7 @@ enum Command {
     /// Make the certificates with which nodes authenticate each other.
     #[command(subcommand)]
     Certs(Certs),
-    /// Check a policy file.
+    /// Check, explain or import policies.
     #[command(subcommand)]
     Policy(PolicyCommand),
     /// Act on a running cluster.
@@ -93,7 +93,10 @@ fn run(command: Command) -> Result<Exit, CliError> {
             bench::run(&asked)
         }
         Command::Certs(asked) => certs(&asked),
-        Command::Policy(PolicyCommand::Check { file }) => policy::check(&file),
+        Command::Policy(PolicyCommand::Check { file, merge_domains }) => {
+            policy::check(&file, merge_domains)
+        }
+        Command::Policy(PolicyCommand::Import { file }) => policy::import(&file),
         Command::Cluster(ClusterCommand::Open { region, url, access }) => {
             runtime()?.block_on(commands::open(&url, &region, &access))?;
             output::line(&format!("the running windows of `{region}` are open"));

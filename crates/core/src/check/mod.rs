@@ -1,13 +1,19 @@
 //! A check: planned with the known usage, carried out by the store, completed into a decision.
 
 pub use decision::{Decision, LimitVerdict, Reason, RegionUse, RightsUse};
+pub use descriptors::{
+    CallDescriptor, DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse,
+    OverrideError,
+};
 pub use early_answer::EarlyAnswer;
 pub use plan::{
-    CheckOptions, CheckSubject, CheckTicket, LIMITS_MAX, PlanError, Purpose, ReservationTerms,
+    CALL_LIMITS_MAX, CheckOptions, CheckSubject, CheckTicket, LIMITS_MAX, MatchedLimit, PlanError,
+    Purpose, ReservationTerms,
 };
 pub use reservation::{LimitCharge, Reservation, TOKEN_CHARS_MAX};
 
 mod decision;
+mod descriptors;
 mod early_answer;
 pub(crate) mod plan;
 pub(crate) mod refusal;

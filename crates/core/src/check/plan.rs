@@ -26,8 +26,10 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
-/// The most limits of one check.
+/// The most limits of one subject of a check.
 pub const LIMITS_MAX: usize = 16;
+/// The most limits of all subjects of a check together.
+pub const CALL_LIMITS_MAX: usize = 256;
 /// Most checks have no more limits than this.
 const LIMITS_USUAL: usize = 4;
 
@@ -139,6 +141,29 @@ pub struct CheckOptions<'a> {
     pub reserve: Option<ReservationTerms>,
     /// Limits that come with the request.
     pub limits: &'a [RequestLimit],
+    /// Limits that are matched already, each with another key. If there are any, no policy applies to the check.
+    pub matched: &'a [MatchedLimit],
+}
+
+/// A limit, a caller and a cost that were found without matching policies.
+#[derive(Debug, Clone)]
+pub struct MatchedLimit {
+    /// A policy with this one limit.
+    pub policy: Arc<Policy>,
+    /// Whom the cost is counted for.
+    pub caller: Caller,
+    /// Up to [`COUNT_MAX`].
+    pub cost: u64,
+}
+
+impl MatchedLimit {
+    pub(crate) fn key(&self) -> Key {
+        Key { caller: self.caller, limit: self.policy.limit(0).id }
+    }
+
+    pub(crate) fn plan(&self) -> PlannedLimit {
+        PlannedLimit::new(&self.policy, 0, (self.caller, false), self.cost)
+    }
 }
 
 /// The terms of a reservation.
@@ -163,6 +188,11 @@ pub enum PlanError {
         /// How many apply.
         found: usize,
     },
+    /// More limits apply to all subjects together than one check may have.
+    #[error(
+        "more than {CALL_LIMITS_MAX} limits apply to the descriptors of this call: send fewer descriptors"
+    )]
+    TooManyInCall,
     /// A limit that comes with the request has a mistake.
     #[error(transparent)]
     RequestLimit(Box<RequestLimitError>),
@@ -243,25 +273,30 @@ impl PlannedLimit {
         policies: &PolicySet,
         secret: &Secret,
         subjects: &[CheckSubject<'_>],
-        of_request: &[RequestLimit],
+        options: &CheckOptions<'_>,
     ) -> Result<(Vec<Self>, bool), PlanError> {
-        let (planned, has_matched) = match subjects {
-            [only] => Self::of_subject(policies, secret, *only, of_request)?,
-            several => {
-                let (mut planned, mut has_matched) = (Vec::new(), false);
-                for (place, subject) in several.iter().enumerate() {
-                    let (own, matches) = Self::of_subject(policies, secret, *subject, of_request)?;
-                    has_matched |= matches;
-                    own.into_iter().for_each(|plan| plan.merge_into(&mut planned, place));
-                    if planned.len() > LIMITS_MAX {
-                        break;
-                    }
-                }
-                (planned, has_matched)
+        if !options.matched.is_empty() {
+            return Ok((options.matched.iter().map(MatchedLimit::plan).collect(), true));
+        }
+        let of_subject = |subject: &CheckSubject<'_>| {
+            let (planned, has_matched) =
+                Self::of_subject(policies, secret, *subject, options.limits)?;
+            match planned.len() {
+                ..=LIMITS_MAX => Ok((planned, has_matched)),
+                found => Err(PlanError::TooManyLimits { found }),
             }
         };
-        if planned.len() > LIMITS_MAX {
-            return Err(PlanError::TooManyLimits { found: planned.len() });
+        if let [only] = subjects {
+            return of_subject(only);
+        }
+        let (mut planned, mut has_matched) = (Vec::new(), false);
+        for (place, subject) in subjects.iter().enumerate() {
+            let (own, matches) = of_subject(subject)?;
+            has_matched |= matches;
+            own.into_iter().for_each(|plan| plan.merge_into(&mut planned, place));
+            if planned.len() > CALL_LIMITS_MAX {
+                return Err(PlanError::TooManyInCall);
+            }
         }
         Ok((planned, has_matched))
     }

@@ -15,6 +15,8 @@ use crate::{
     time::{ClusterTime, MonoTime, StoreTime},
 };
 
+mod descriptors;
+
 const SECRET: Secret = Secret([3; 16]);
 /// Half past some hour, so that no window ends within a test.
 const START: ClusterTime = ClusterTime(1_700_001_000_000_000);

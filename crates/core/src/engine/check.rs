@@ -65,7 +65,7 @@ impl<G: GuardFamily> Engine<G> {
         purpose: Purpose,
         manner: &CheckOptions<'_>,
     ) -> Result<CheckPlan, PlanError> {
-        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, manner.limits)?;
+        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, manner)?;
         if planned.is_empty() {
             return Ok(if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched });
         }

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use super::{Engine, StoreResult, tasks::SentCall};
 use crate::{
     check::{
-        CheckSubject, LimitCharge,
+        CheckSubject, LimitCharge, MatchedLimit,
         plan::{self, WindowValidity},
     },
     counts::{CountSource, Tick},
@@ -96,6 +96,28 @@ impl<G: GuardFamily> Engine<G> {
         let command = StoreCommand { once, ..StoreCommand::new(operations) };
         let sent = self.sent_call(now, &command);
         Some((command, CallerRefundTicket { sent, cost, charged, windows }))
+    }
+
+    /// Plans a refund of each limit's cost in its current window.
+    pub fn plan_matched_refund(
+        &self,
+        now: MonoTime,
+        limits: &[MatchedLimit],
+    ) -> (StoreCommand, CallerRefundTicket) {
+        let cluster = self.cluster_time(now);
+        let (mut charged, mut windows, mut operations) = (Vec::new(), Vec::new(), Vec::new());
+        for matched @ MatchedLimit { policy, cost, .. } in limits {
+            let (key, limit) = (matched.key(), policy.limit(0));
+            let label = limit.term().id_at(cluster);
+            let floor = plan::floor(policy, limit, &self.known(key, label));
+            operations.push(self.refund_operation(now, limit, (key, label), floor, *cost));
+            charged.push(LimitCharge { key, label, cost: *cost, quantity: limit.quantity });
+            windows.push(limit.term());
+        }
+        let (command, cost) =
+            (StoreCommand::new(operations), limits.iter().map(|limit| limit.cost).max());
+        let sent = self.sent_call(now, &command);
+        (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), charged, windows })
     }
 
     /// Refunds in this session's slot, at most what it has admitted.

@@ -10,7 +10,7 @@ use core::{
     fmt,
 };
 
-use toml::de::Error as SyntaxError;
+use super::TextPosition;
 
 /// Number of mistakes that are reported; further ones are only counted.
 const MISTAKES_MAX: usize = 200;
@@ -18,12 +18,28 @@ const MISTAKES_MAX: usize = 200;
 /// One thing wrong in a policy file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyError {
-    /// Line in the file, from 1.
+    /// Line in the file, from 1; 0 if the source is no text.
     pub line: usize,
     /// Where: `policy "public-api", limit "hourly", field "window"`; empty for the file as a whole.
     pub place: String,
     /// What is wrong, what was expected, and how to fix it.
     pub message: String,
+}
+
+impl PolicyError {
+    /// A mistake that belongs to no field.
+    pub(super) const fn at(position: TextPosition, message: String) -> Self {
+        Self { line: position.line, place: String::new(), message }
+    }
+
+    /// The mistake on one line, after the name of its file or other source.
+    pub fn in_source(&self, source: impl fmt::Display) -> String {
+        match (self.line, &*self.place) {
+            (0, "") => format!("{source}: {}", self.message),
+            (0, place) => format!("{source}: {place}: {}", self.message),
+            _ => format!("{source}:{self}"),
+        }
+    }
 }
 
 /// `12: policy "public-api", limit "hourly", field "window": …`, on one line.
@@ -38,46 +54,29 @@ impl fmt::Display for PolicyError {
     }
 }
 
-/// The mistakes found so far in one text.
+/// The mistakes found so far in one draft.
+#[derive(Default)]
 pub(super) struct ErrorCollector {
-    /// Offsets at which lines begin, but for the first line.
-    lines: Vec<usize>,
-    found: RefCell<Vec<(usize, PolicyError)>>,
+    found: RefCell<Vec<(TextPosition, PolicyError)>>,
     untold: Cell<usize>,
 }
 
 impl ErrorCollector {
-    pub(super) fn new(text: &str) -> Self {
-        let lines = text.match_indices('\n').map(|(at, _)| at + 1).collect();
-        Self { lines, found: RefCell::default(), untold: Cell::default() }
-    }
-
     /// How many mistakes were found so far.
     pub(super) fn count(&self) -> usize {
         self.found.borrow().len() + self.untold.get()
     }
 
-    /// The line of an offset, from 1.
-    pub(super) fn line(&self, at: usize) -> usize {
-        self.lines.partition_point(|begin| *begin <= at) + 1
-    }
-
-    /// Notes a mistake at an offset of the text.
-    pub(super) fn add(&self, at: usize, place: &str, message: impl fmt::Display) {
+    /// Notes a mistake.
+    pub(super) fn add(&self, at: TextPosition, place: &str, message: impl fmt::Display) {
         let mut found = self.found.borrow_mut();
         if found.len() == MISTAKES_MAX {
             self.untold.set(self.untold.get() + 1);
             return;
         }
         let mistake =
-            PolicyError { line: self.line(at), place: place.into(), message: message.to_string() };
+            PolicyError { line: at.line, place: place.into(), message: message.to_string() };
         found.push((at, mistake));
-    }
-
-    /// Notes why the text is not TOML.
-    pub(super) fn add_syntax(&self, error: &SyntaxError) {
-        let at = error.span().map_or(0, |span| span.start);
-        self.add(at, "", format_args!("not TOML: {}", error.message().replace('\n', " ")));
     }
 
     /// All that was noted, in the order of the text.
@@ -118,16 +117,19 @@ mod tests {
     }
 
     #[test]
-    fn lines_count_from_one() {
-        let notes = ErrorCollector::new("a\n\nb");
-        assert_eq!([0, 1, 2, 3].map(|at| notes.line(at)), [1, 1, 2, 3]);
+    fn a_mistake_names_source_line_and_place() {
+        let text = |line, place: &str| {
+            PolicyError { line, place: place.into(), message: "wrong".into() }.in_source("p")
+        };
+        assert_eq!([text(12, "key"), text(12, "")], ["p:12: key: wrong", "p:12: wrong"]);
+        assert_eq!([text(0, "key"), text(0, "")], ["p: key: wrong", "p: wrong"]);
     }
 
     #[test]
     fn a_flood_of_mistakes_is_counted_only() {
-        let notes = ErrorCollector::new("");
+        let notes = ErrorCollector::default();
         for _ in 0..MISTAKES_MAX + 7 {
-            notes.add(0, "", "wrong");
+            notes.add(TextPosition::START, "", "wrong");
         }
         let mistakes = notes.into_errors();
         assert_eq!(mistakes.len(), MISTAKES_MAX + 1);

@@ -1,4 +1,4 @@
-//! Reads the fields of a TOML table by hand and notes everything that is wrong with them.
+//! Reads the fields of a draft, and notes everything that is wrong with them.
 //!
 //! A derived deserializer stops at the first mistake, but operators want to see all of them. So a reader that finds a
 //! mistake notes it and returns `None`, and reading goes on.
@@ -6,12 +6,8 @@
 use alloc::{format, string::String, vec::Vec};
 use core::fmt;
 
-use toml::{
-    Spanned,
-    de::{DeTable, DeValue},
-};
-
 use super::{
+    Draft, DraftTable, DraftValue, TextPosition,
     error::{ErrorCollector, QuotedText},
     suggest::choices,
 };
@@ -19,9 +15,9 @@ use super::{
 /// One table of the file.
 pub(super) struct Fields<'a> {
     pub(super) notes: &'a ErrorCollector,
-    pub(super) table: &'a DeTable<'a>,
-    /// Offset of the table, for what is missing in it.
-    pub(super) at: usize,
+    pub(super) table: &'a DraftTable,
+    /// Where the table begins, for what is missing in it.
+    pub(super) at: TextPosition,
     /// How people find it: `policy "public-api", limit "hourly"`; empty for the file.
     pub(super) place: String,
 }
@@ -29,14 +25,27 @@ pub(super) struct Fields<'a> {
 impl<'a> Fields<'a> {
     /// The field of this name, if it is there.
     pub(super) fn get(&self, name: &str) -> Option<Field<'a>> {
-        let (key, value) = self.table.get_key_value(name)?;
+        let (key_at, draft) = self.table.get(name)?;
+        if draft.value == DraftValue::Null {
+            return None;
+        }
         Some(Field {
             notes: self.notes,
             place: self.field_place(name),
-            key_at: key.span().start,
-            at: value.span().start,
-            value: value.get_ref(),
+            key_at: *key_at,
+            at: draft.at,
+            value: &draft.value,
         })
+    }
+
+    /// The names of all fields, sorted.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.table.keys().map(|name| &**name)
+    }
+
+    /// A field that is true or false; false if it is left out or wrong.
+    pub(super) fn flag(&self, name: &str) -> bool {
+        self.get(name).and_then(|field| field.boolean()).unwrap_or(false)
     }
 
     /// The field of this name; noted if it is missing. `example` shows how to write it.
@@ -52,11 +61,10 @@ impl<'a> Fields<'a> {
 
     /// Notes every field that is not known, and says which are.
     pub(super) fn allow(&self, known: &[&str]) {
-        for (key, _) in self.table.iter() {
-            let name: &str = key.get_ref();
-            if !known.contains(&name) {
+        for (name, (at, _)) in self.table {
+            if !known.contains(&&**name) {
                 self.notes.add(
-                    key.span().start,
+                    *at,
                     &self.field_place(name),
                     format_args!("unknown; {}", choices(name, known)),
                 );
@@ -64,7 +72,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn field_place(&self, name: &str) -> String {
+    pub(super) fn field_place(&self, name: &str) -> String {
         let comma = if self.place.is_empty() { "" } else { ", " };
         format!("{}{comma}field {}", self.place, QuotedText(name))
     }
@@ -75,14 +83,19 @@ impl<'a> Fields<'a> {
 pub(super) struct Field<'a> {
     notes: &'a ErrorCollector,
     place: String,
-    /// Offset of the key, or of the value where it has none.
-    key_at: usize,
-    /// Offset of the value.
-    at: usize,
-    value: &'a DeValue<'a>,
+    /// Where the key begins, or the value if it has none.
+    key_at: TextPosition,
+    /// Where the value begins.
+    at: TextPosition,
+    value: &'a DraftValue,
 }
 
 impl<'a> Field<'a> {
+    /// A value without a name: a whole draft, or an element of a list.
+    pub(super) fn new(notes: &'a ErrorCollector, place: String, draft: &'a Draft) -> Self {
+        Self { notes, place, key_at: draft.at, at: draft.at, value: &draft.value }
+    }
+
     /// Notes what is wrong with the value.
     pub(super) fn refuse<T>(&self, message: impl fmt::Display) -> Option<T> {
         self.notes.add(self.at, &self.place, message);
@@ -97,13 +110,16 @@ impl<'a> Field<'a> {
 
     fn wrong_type<T>(&self, wanted: &str) -> Option<T> {
         let is = match self.value {
-            DeValue::String(_) => "a string",
-            DeValue::Integer(_) => "a whole number",
-            DeValue::Float(_) => "a number with a fraction",
-            DeValue::Boolean(_) => "true or false",
-            DeValue::Datetime(_) => "a date",
-            DeValue::Array(_) => "a list",
-            DeValue::Table(_) => "a table",
+            DraftValue::Bare(word) => {
+                return self.refuse(format_args!("is {}, must be {wanted}", QuotedText(word)));
+            }
+            DraftValue::Text(_) => "a string",
+            DraftValue::Integer(_) => "a whole number",
+            DraftValue::Flag(_) => "true or false",
+            DraftValue::Null => "empty",
+            DraftValue::Unusable(kind) => kind,
+            DraftValue::List(_) => "a list",
+            DraftValue::Table(_) => "a table",
         };
         self.refuse(format_args!("is {is}, must be {wanted}"))
     }
@@ -114,18 +130,39 @@ impl<'a> Field<'a> {
 
     /// A string; `wanted` says what else may stand here.
     pub(super) fn text_or(&self, wanted: &str) -> Option<&'a str> {
-        self.value.as_str().or_else(|| self.wrong_type(wanted))
+        self.as_text().or_else(|| self.wrong_type(wanted))
+    }
+
+    fn as_text(&self) -> Option<&'a str> {
+        match self.value {
+            DraftValue::Text(text) | DraftValue::Bare(text) => Some(text),
+            _ => None,
+        }
     }
 
     pub(super) fn boolean(&self) -> Option<bool> {
-        self.value.as_bool().or_else(|| self.wrong_type("true or false"))
+        let is_among =
+            |word: &str, words: [&str; 4]| words.iter().any(|one| one.eq_ignore_ascii_case(word));
+        match self.value {
+            DraftValue::Flag(flag) => Some(*flag),
+            // The words of YAML 1.1, which files for Envoy's tools may have.
+            DraftValue::Bare(word) if is_among(word, ["true", "yes", "y", "on"]) => Some(true),
+            DraftValue::Bare(word) if is_among(word, ["false", "no", "n", "off"]) => Some(false),
+            _ => self.wrong_type("true or false"),
+        }
     }
 
     /// A whole number within a range.
     pub(super) fn whole(&self, min: u64, max: u64) -> Option<u64> {
         let wanted = format!("a whole number from {min} to {max}");
-        let Some(number) = self.value.as_integer() else { return self.wrong_type(&wanted) };
-        let value = u64::from_str_radix(number.as_str(), number.radix()).ok();
+        let value = match self.value {
+            DraftValue::Integer(number) => *number,
+            // After a leading zero, some readers of YAML take a number as octal.
+            DraftValue::Bare(word) if word.len() == 1 || !word.starts_with('0') => {
+                word.replace('_', "").parse().ok()
+            }
+            _ => return self.wrong_type(&wanted),
+        };
         value
             .filter(|value| (min..=max).contains(value))
             .or_else(|| self.refuse(format_args!("must be {wanted}")))
@@ -143,14 +180,8 @@ impl<'a> Field<'a> {
 
     /// The elements of a list, the first `max` of them; more are noted. `wanted` says of what.
     pub(super) fn list(&self, wanted: &str, max: usize) -> Option<Vec<Field<'a>>> {
-        let Some(elements) = self.value.as_array() else { return self.wrong_type(wanted) };
-        let element = |element: &'a Spanned<DeValue<'a>>| Field {
-            notes: self.notes,
-            place: self.place.clone(),
-            key_at: element.span().start,
-            at: element.span().start,
-            value: element.get_ref(),
-        };
+        let DraftValue::List(elements) = self.value else { return self.wrong_type(wanted) };
+        let element = |draft| Self::new(self.notes, self.place.clone(), draft);
         if let Some(excess) = elements.get(max) {
             element(excess).refuse::<()>(format_args!("has more than {max} elements"));
         }
@@ -159,36 +190,42 @@ impl<'a> Field<'a> {
 
     /// Whether the value is a string.
     pub(super) fn is_text(&self) -> bool {
-        self.value.is_str()
+        self.as_text().is_some()
     }
 
     /// Whether the value is a table.
     pub(super) fn is_table(&self) -> bool {
-        self.value.is_table()
+        matches!(self.value, DraftValue::Table(_))
     }
 
     /// Whether the value is a list.
     pub(super) fn is_list(&self) -> bool {
-        self.value.is_array()
+        matches!(self.value, DraftValue::List(_))
     }
 
     /// The table that the value is, with its own place.
     pub(super) fn table(&self, place: String, wanted: &str) -> Option<Fields<'a>> {
-        let Some(table) = self.value.as_table() else { return self.wrong_type(wanted) };
+        let DraftValue::Table(table) = self.value else { return self.wrong_type(wanted) };
         Some(Fields { notes: self.notes, table, at: self.at, place })
     }
 
     /// The place of a table that may have a name: `policy "public-api"`, or else `policy 3`.
     pub(super) fn named_place(&self, parent: &str, kind: &str, index: usize) -> String {
         let comma = if parent.is_empty() { "" } else { ", " };
-        match self.value.get("name").and_then(|name| name.get_ref().as_str()) {
+        match self.text_in("name") {
             Some(name) => format!("{parent}{comma}{kind} {}", QuotedText(name)),
             None => format!("{parent}{comma}{kind} {}", index + 1),
         }
     }
 
+    /// The string in a field of the table that the value is, if there is one. Notes no mistake.
+    pub(super) fn text_in(&self, name: &str) -> Option<&'a str> {
+        let DraftValue::Table(table) = self.value else { return None };
+        Self::new(self.notes, String::new(), &table.get(name)?.1).as_text()
+    }
+
     /// Where the value begins.
-    pub(super) fn offset(&self) -> usize {
+    pub(super) fn position(&self) -> TextPosition {
         self.at
     }
 }

@@ -152,6 +152,6 @@ impl PolicySet {
             }
             Arc::new(policy)
         };
-        Self::new(self.policies.into_iter().map(alone).collect())
+        Self::with_parts(self.policies.into_iter().map(alone).collect(), self.descriptors)
     }
 }

@@ -2,16 +2,22 @@
 
 use alloc::{boxed::Box, format, sync::Arc};
 
-use super::{Adjustment, Adjustments, Condition, Limit, Policy, ReserveRules, ValuePattern};
+use super::{
+    Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, ReserveRules, ValuePattern,
+};
 use crate::ids::{CallerHasher, Secret};
 
 /// 16 hex digits over everything that decides.
 ///
 /// Every list is preceded by its length, so that no two sets feed the hash the same parts.
-pub(super) fn of(policies: &[Arc<Policy>]) -> Box<str> {
+pub(super) fn of(policies: &[Arc<Policy>], descriptors: &Descriptors) -> Box<str> {
     let start = CallerHasher::new(&Secret([0; 16]));
-    let caller = policies.iter().fold(start.count(policies.len()), policy).finish();
-    format!("{:016x}", caller.0[0]).into()
+    let mut hash = policies.iter().fold(start.count(policies.len()), policy);
+    // Without descriptors, the fingerprint is that of earlier versions.
+    if !descriptors.is_empty() {
+        hash = hash.number(descriptors.fingerprint());
+    }
+    format!("{:016x}", hash.finish().0[0]).into()
 }
 
 fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {

@@ -1,15 +1,12 @@
-//! Parses a whole policy file, or reports every mistake in it.
+//! The validator: turns a draft into policies, or reports every mistake in it.
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
-use toml::de::DeTable;
-
 use super::{
-    AdjustedLimit, Algorithm, Consistency, GlobalMeter, Limit, OnStoreFailure, Overrides, Policy,
-    PolicySet, QUANTITY_MAX, ReserveRules, Scope,
+    AdjustedLimit, Algorithm, Consistency, Draft, GlobalMeter, Limit, OnStoreFailure, Overrides,
+    Policy, PolicySet, QUANTITY_MAX, ReserveRules, Scope, TextPosition,
     error::{ErrorCollector, PolicyError, QuotedText},
     fields::{Field, Fields},
-    nesting::{DEPTH_MAX, too_deep},
 };
 use crate::{algorithm::Bucket, ids::LimitId, time::Window};
 
@@ -36,39 +33,28 @@ impl PolicySet {
     /// Parses a whole policy file, or returns every mistake in it, in the order of the text. If the text is not TOML,
     /// that is the only mistake.
     pub fn parse(text: &str) -> Result<Self, Vec<PolicyError>> {
-        let notes = ErrorCollector::new(text);
-        let policies = read(text, &notes);
+        if text.len() > FILE_BYTES_MAX {
+            let message = format!("the file has more than {FILE_BYTES_MAX} bytes");
+            return Err([PolicyError::at(TextPosition::START, message)].into());
+        }
+        Self::from_draft(&Draft::from_toml(text).map_err(|mistake| [mistake])?)
+    }
+
+    /// Validates policies from any source, or returns every mistake in them. The draft has the shape of a policy file.
+    pub fn from_draft(draft: &Draft) -> Result<Self, Vec<PolicyError>> {
+        let notes = ErrorCollector::default();
+        let file =
+            Field::new(&notes, String::new(), draft).table(String::new(), "a table of policies");
+        let policies = file.as_ref().map(policies).unwrap_or_default();
         let mistakes = notes.into_errors();
         if mistakes.is_empty() { Ok(Self::new(policies)) } else { Err(mistakes) }
-    }
-}
-
-/// The policies of a text; whole only if nothing was noted.
-fn read(text: &str, notes: &ErrorCollector) -> Vec<Arc<Policy>> {
-    if text.len() > FILE_BYTES_MAX {
-        notes.add(0, "", format_args!("the file has more than {FILE_BYTES_MAX} bytes"));
-        return Vec::new();
-    }
-    if let Some(at) = too_deep(text) {
-        notes.add(at, "", format_args!("more than {DEPTH_MAX} nested brackets and dots"));
-        return Vec::new();
-    }
-    match DeTable::parse(text) {
-        Ok(root) => {
-            let table = root.get_ref();
-            policies(&Fields { notes, table, at: 0, place: String::new() })
-        }
-        Err(error) => {
-            notes.add_syntax(&error);
-            Vec::new()
-        }
     }
 }
 
 /// Names and numbers that must be unique in a file, with their places.
 #[derive(Default)]
 struct NamesInUse<'a> {
-    policies: BTreeMap<&'a str, usize>,
+    policies: BTreeMap<&'a str, TextPosition>,
     limits: BTreeMap<LimitId, String>,
 }
 
@@ -105,11 +91,7 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
     let key = fields
         .require("key", "key = [\"api_key\", \"ip\"], or key = [] to count all requests together")
         .and_then(|field| key(&field));
-    let on_store_failure =
-        fields.get("on_store_failure").map_or(Some(OnStoreFailure::Degrade), |field| {
-            let known = [OnStoreFailure::Degrade, OnStoreFailure::Open, OnStoreFailure::Closed];
-            field.choice(&known.map(|choice| (choice.as_str(), choice)))
-        });
+    let on_store_failure = on_store_failure(fields);
     let shadow = fields.get("shadow").map_or(Some(false), |field| field.boolean());
     let reserve = reserve(fields);
     let request_limits = fields.get("request_limits").map_or(Some(false), |field| field.boolean());
@@ -145,6 +127,14 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
     })
 }
 
+/// How checks are decided without the store; `degrade` by default.
+pub(super) fn on_store_failure(fields: &Fields<'_>) -> Option<OnStoreFailure> {
+    fields.get("on_store_failure").map_or(Some(OnStoreFailure::Degrade), |field| {
+        let known = [OnStoreFailure::Degrade, OnStoreFailure::Open, OnStoreFailure::Closed];
+        field.choice(&known.map(|choice| (choice.as_str(), choice)))
+    })
+}
+
 fn reserve(fields: &Fields<'_>) -> Option<ReserveRules> {
     let is_expected = fields
         .get("reserve")
@@ -170,7 +160,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
 fn name<'a>(
     fields: &Fields<'a>,
     example: &str,
-    seen: &mut BTreeMap<&'a str, usize>,
+    seen: &mut BTreeMap<&'a str, TextPosition>,
 ) -> Option<&'a str> {
     let field = fields.require("name", &format!("name = {example}"))?;
     let name = field.text()?;
@@ -178,10 +168,10 @@ fn name<'a>(
         return field.refuse(wrong);
     }
     if let Some(first) = seen.get(name) {
-        let line = fields.notes.line(*first);
+        let line = first.line;
         return field.refuse(format_args!("line {line} has this name already: names are unique"));
     }
-    seen.insert(name, field.offset());
+    seen.insert(name, field.position());
     Some(name)
 }
 
@@ -240,7 +230,7 @@ fn limits<'a>(
 fn limit<'a>(
     fields: &Fields<'a>,
     policy: Option<&str>,
-    names: &mut BTreeMap<&'a str, usize>,
+    names: &mut BTreeMap<&'a str, TextPosition>,
     ids: &mut BTreeMap<LimitId, String>,
 ) -> Option<Limit> {
     fields.allow(&[
@@ -261,9 +251,7 @@ fn limit<'a>(
         .and_then(|field| field.whole(1, QUANTITY_MAX));
     let window = window::of(fields);
     let algorithm = algorithm(fields, quantity, window);
-    let scope = fields.get("scope").map_or(Some(Scope::Region), |field| {
-        field.choice(&[Scope::Region, Scope::Global].map(|scope| (scope.as_str(), scope)))
-    });
+    let scope = scope(fields);
     let consistency = consistency(fields, scope);
     let (name, window, algorithm, scope) = (name?, window?, algorithm?, scope?);
     if scope == Scope::Global {
@@ -274,14 +262,9 @@ fn limit<'a>(
         (Algorithm::SlidingWindow, Consistency::Eventual) => Consistency::EVENTUAL_SLIDING,
         _ => consistency,
     });
-    let cut = window.shape();
-    let mut shape = Vec::from([policy?, name, algorithm.as_str(), &cut, scope.as_str()]);
-    if consistency.is_some_and(Consistency::has_rights) {
-        // Regions do not know their part of usage without rights. So a limit under rights is a new key that starts
-        // unused.
-        shape.push("rights");
-    }
-    let id = LimitId::of(&shape);
+    let has_rights = consistency.is_some_and(Consistency::has_rights);
+    let id =
+        limit_id([policy?, name, algorithm.as_str(), &window.shape(), scope.as_str()], has_rights);
     if let Some(other) = ids.insert(id, fields.place.clone()) {
         let message = format_args!("has by chance the same number as {other}: rename one of them");
         fields.notes.add(fields.at, &fields.place, message);
@@ -295,6 +278,13 @@ fn limit<'a>(
         Ok(()) => Some(limit),
         Err(wrong) => fields.get("burst").or_else(|| fields.get("quantity"))?.refuse(wrong),
     }
+}
+
+/// The number of a limit, from the names of its policy, itself, its algorithm, its window and its scope.
+pub(super) fn limit_id(names: [&str; 5], has_rights: bool) -> LimitId {
+    // Regions do not know their part of usage without rights. So a limit under rights is a new key that starts unused.
+    let shape: Vec<_> = names.into_iter().chain(has_rights.then_some("rights")).collect();
+    LimitId::of(&shape)
 }
 
 /// Refuses what only one store can do.
@@ -389,8 +379,15 @@ fn algorithm(
     }
 }
 
+/// Where counts add up; in each region by default.
+pub(super) fn scope(fields: &Fields<'_>) -> Option<Scope> {
+    fields.get("scope").map_or(Some(Scope::Region), |field| {
+        field.choice(&[Scope::Region, Scope::Global].map(|scope| (scope.as_str(), scope)))
+    })
+}
+
 /// A global limit's consistency; `eventual` by default.
-fn consistency(fields: &Fields<'_>, scope: Option<Scope>) -> Option<Consistency> {
+pub(super) fn consistency(fields: &Fields<'_>, scope: Option<Scope>) -> Option<Consistency> {
     let known = ["plain", "eventual", "bounded", "strict"];
     let word = fields.get("consistency").filter(|_| scope == Some(Scope::Global));
     let word = match word {

@@ -10,6 +10,11 @@ use crate::{
 };
 
 pub use condition::{Condition, ValuePattern};
+pub use descriptors::{
+    DescriptorEntry, DescriptorMatch, DescriptorRule, DescriptorSettings, Descriptors, Domain,
+    DomainSettings, Rate, TimeUnit,
+};
+pub use draft::{Draft, DraftTable, DraftValue, TextPosition};
 pub use duration::ParseDurationError;
 pub use error::PolicyError;
 pub use explain::{ExplainedLimit, PolicyExplanation, QuantitySource};
@@ -28,6 +33,8 @@ use fingerprint::CommonStarts;
 use quantities::AdjustedLimit;
 
 mod condition;
+mod descriptors;
+mod draft;
 mod duration;
 mod error;
 mod explain;
@@ -396,6 +403,8 @@ impl Policy {
 pub struct PolicySet {
     /// In file order.
     pub policies: Vec<Arc<Policy>>,
+    /// The trees of Envoy's descriptors. They decide only calls of Envoy's rate-limit service.
+    pub descriptors: Arc<Descriptors>,
     /// Fingerprint of everything that decides, equal on nodes that decide alike: 16 hex digits.
     pub hash: Box<str>,
     /// Where each limit is, sorted by its number and quantity.
@@ -407,6 +416,7 @@ pub struct PolicySet {
 struct LimitPlace {
     id: LimitId,
     quantity: u64,
+    /// As in [`PolicySet::with_domains`].
     policy: usize,
     /// As in [`Policy::limit`].
     limit: usize,
@@ -422,9 +432,24 @@ impl Default for PolicySet {
 impl PolicySet {
     /// Builds a set of policies, in the order in which they apply.
     pub fn new(policies: Vec<Arc<Policy>>) -> Self {
-        let hash = hash::of(&policies);
+        Self::with_parts(policies, Arc::default())
+    }
+
+    /// These policies, with other trees of descriptors.
+    #[must_use]
+    pub fn with_descriptors(&self, descriptors: Arc<Descriptors>) -> Self {
+        Self::with_parts(self.policies.clone(), descriptors)
+    }
+
+    /// The policies, and then one for each domain of descriptors. Together they have every limit that is in force.
+    pub fn with_domains(&self) -> impl Iterator<Item = &Arc<Policy>> {
+        self.policies.iter().chain(self.descriptors.policies())
+    }
+
+    fn with_parts(policies: Vec<Arc<Policy>>, descriptors: Arc<Descriptors>) -> Self {
+        let hash = hash::of(&policies, &descriptors);
         let mut places = Vec::new();
-        for (at, policy) in policies.iter().enumerate() {
+        for (at, policy) in policies.iter().chain(descriptors.policies()).enumerate() {
             let limits = policy.all_limits().enumerate();
             places.extend(limits.map(|(limit, of)| LimitPlace {
                 id: of.id,
@@ -434,7 +459,7 @@ impl PolicySet {
             }));
         }
         places.sort_unstable();
-        Self { policies, hash, places: places.into() }
+        Self { policies, descriptors, hash, places: places.into() }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -446,7 +471,7 @@ impl PolicySet {
         let with_prefix = |policy: Arc<Policy>| {
             Arc::new(Policy { ipv6_prefix: prefix, ..Arc::unwrap_or_clone(policy) })
         };
-        Self::new(self.policies.into_iter().map(with_prefix).collect())
+        Self::with_parts(self.policies.into_iter().map(with_prefix).collect(), self.descriptors)
     }
 
     /// The limit with this number, and its policy. Tiers and overrides may have the same limit with other quantities.
@@ -481,12 +506,17 @@ impl PolicySet {
         };
         let place =
             self.places[place_of(quantity).or_else(|| place_of(self.limit(id)?.1.quantity))?];
-        Some((self.policies.get(place.policy)?, place.limit))
+        Some((self.policy_at(&place)?, place.limit))
     }
 
     fn at(&self, place: &LimitPlace) -> Option<(&Policy, &Limit)> {
-        let policy = self.policies.get(place.policy)?;
+        let policy = self.policy_at(place)?;
         Some((policy, policy.limit(place.limit)))
+    }
+
+    fn policy_at(&self, place: &LimitPlace) -> Option<&Arc<Policy>> {
+        let of_domain = || self.descriptors.policy(place.policy - self.policies.len());
+        self.policies.get(place.policy).or_else(of_domain)
     }
 
     /// The policies that apply to a request, in file order.

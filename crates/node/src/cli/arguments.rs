@@ -281,9 +281,17 @@ pub(crate) enum ClusterCommand {
 /// `tidegate policy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
-    /// List the mistakes in a policy file, one per line.
+    /// List the mistakes in a policy file, or in Envoy's descriptors, one per line.
     Check {
-        /// The policy file.
+        /// The policy file; or a YAML file of descriptors, or a folder of them.
+        file: PathBuf,
+        /// Allow several files of descriptors with one domain.
+        #[arg(long)]
+        merge_domains: bool,
+    },
+    /// Translate descriptors of envoyproxy/ratelimit into a policy file, and print it.
+    Import {
+        /// A YAML file of descriptors, or a folder of them.
         file: PathBuf,
     },
     /// Show which policies, tiers and overrides apply to a request, who its caller is, and why the others do not apply.

@@ -4,22 +4,31 @@ use std::{fs, path::Path};
 
 use tidegate_core::{
     policy::{
-        Attributes, Condition, ExplainedLimit, Limit, PolicyError, PolicyExplanation, PolicySet,
+        Attributes, Condition, Descriptors, ExplainedLimit, Limit, PolicyExplanation, PolicySet,
         QuantitySource, Scope, ValuePattern, attribute,
     },
     time::Window,
 };
 
-use tidegate_node::config::CLOCK_ERROR;
+use tidegate_node::{
+    config::{CLOCK_ERROR, EnvoyConfig},
+    server::{is_yaml, read_descriptors},
+};
 
 use super::{
+    commands,
     exit::{CliError, Exit},
     output, print_error,
 };
 
 /// Prints one line per mistake in a policy file. Prints to standard error what a node with the default
 /// `cluster.clock_error` would warn of.
-pub(crate) fn check(file: &Path) -> Result<Exit, CliError> {
+pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> {
+    if file.is_dir() || is_yaml(file) {
+        let mistakes = descriptors(file, merge_domains)?.err();
+        mistakes.iter().for_each(|mistakes| output::line(mistakes));
+        return Ok(if mistakes.is_none() { Exit::Done } else { Exit::Usage });
+    }
     match PolicySet::parse(&text(file)?) {
         Ok(policies) => {
             for warning in policies.warnings(CLOCK_ERROR) {
@@ -29,11 +38,38 @@ pub(crate) fn check(file: &Path) -> Result<Exit, CliError> {
         }
         Err(mistakes) => {
             for mistake in &mistakes {
-                output::line(&described(file, mistake));
+                output::line(&mistake.in_source(file.display()));
             }
             Ok(Exit::Usage)
         }
     }
+}
+
+/// Prints descriptors as a policy file. Prints to standard error where the policies decide otherwise.
+pub(crate) fn import(file: &Path) -> Result<Exit, CliError> {
+    let (text, differences) = descriptors(file, true)?.map_err(CliError::usage)?.to_policy_file();
+    output::line(text.trim_end());
+    for difference in differences {
+        print_error(&format_args!("warning: {difference}"));
+    }
+    // Descriptors may have more limits, longer keys and longer values than policies.
+    let mistakes = PolicySet::parse(&text).err().unwrap_or_default();
+    for mistake in &mistakes {
+        print_error(&mistake.in_source("change the output at line"));
+    }
+    Ok(if mistakes.is_empty() { Exit::Done } else { Exit::No })
+}
+
+/// The descriptors of a file or a folder, or their mistakes. Prints their warnings to standard error.
+fn descriptors(path: &Path, merge_domains: bool) -> Result<Result<Descriptors, String>, CliError> {
+    commands::start_logs(commands::LogFormat::Text)?;
+    let mut config = EnvoyConfig::default();
+    config.settings.merge_domains = merge_domains;
+    let descriptors = read_descriptors(path, &config);
+    for warning in descriptors.iter().flat_map(Descriptors::warnings) {
+        print_error(&format_args!("warning: {warning}"));
+    }
+    Ok(descriptors)
 }
 
 /// Refuses a policy file with mistakes; the error lists all of them.
@@ -59,7 +95,8 @@ pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Ex
 
 fn load(file: &Path) -> Result<PolicySet, CliError> {
     PolicySet::parse(&text(file)?).map_err(|mistakes| {
-        let lines: Vec<_> = mistakes.iter().map(|mistake| described(file, mistake)).collect();
+        let lines: Vec<_> =
+            mistakes.iter().map(|mistake| mistake.in_source(file.display())).collect();
         CliError::usage(lines.join("\n"))
     })
 }
@@ -143,33 +180,13 @@ fn text(file: &Path) -> Result<String, CliError> {
     })
 }
 
-/// `F:12: policy "public-api", limit "hourly", field "window": …`.
-fn described(file: &Path, mistake: &PolicyError) -> String {
-    let PolicyError { line, place, message } = mistake;
-    match place.as_str() {
-        "" => format!("{}:{line}: {message}", file.display()),
-        place => format!("{}:{line}: {place}: {message}", file.display()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn mistake(place: &str) -> PolicyError {
-        PolicyError { line: 12, place: place.into(), message: "wrong".into() }
-    }
-
-    #[test]
-    fn a_mistake_names_file_line_and_place() {
-        let line = described(Path::new("p.toml"), &mistake("policy \"a\", field \"key\""));
-        assert_eq!(line, "p.toml:12: policy \"a\", field \"key\": wrong");
-        assert_eq!(described(Path::new("p.toml"), &mistake("")), "p.toml:12: wrong");
-    }
-
     #[test]
     fn a_missing_file_is_a_usage_error() {
-        let failure = check(Path::new("/no/such/file")).expect_err("there is no such file");
+        let failure = check(Path::new("/no/such/file"), false).expect_err("there is no such file");
         assert_eq!(failure.exit, Exit::Usage);
         assert!(failure.to_string().contains("/no/such/file"));
     }

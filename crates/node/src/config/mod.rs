@@ -14,7 +14,7 @@ use jsonwebtoken::Algorithm;
 use tidegate_core::{
     breaker,
     ids::{NodeId, RegionName, Secret},
-    policy::IpNetwork,
+    policy::{DescriptorSettings, IpNetwork},
     rights::Regions,
 };
 
@@ -57,6 +57,35 @@ pub struct NodeConfig {
     pub cluster: Option<ClusterConfig>,
     /// How it reads requests that gateways pass on.
     pub identity: IdentityConfig,
+    /// How it answers Envoy's rate-limit service by descriptors.
+    pub envoy: EnvoyConfig,
+}
+
+/// Settings for the descriptors of Envoy's rate-limit service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnvoyConfig {
+    /// The folder of YAML files, if there is one.
+    pub folder: Option<PathBuf>,
+    /// Whether files whose name begins with a dot are left out.
+    pub ignore_dot_files: bool,
+    /// How descriptors are loaded and counted.
+    pub settings: DescriptorSettings,
+    /// From which part of a limit on use counts as near it, in millionths.
+    pub near_limit_per_million: u32,
+    /// The names of response headers for the limit, the remaining units and the reset. `None`: there are none.
+    pub headers: Option<[String; 3]>,
+}
+
+impl Default for EnvoyConfig {
+    fn default() -> Self {
+        Self {
+            folder: None,
+            ignore_dot_files: false,
+            settings: DescriptorSettings::default(),
+            near_limit_per_million: 800_000,
+            headers: None,
+        }
+    }
 }
 
 /// Where a node listens, and for whom.

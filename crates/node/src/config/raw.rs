@@ -28,6 +28,31 @@ pub(super) struct ConfigFile {
     pub(super) cluster: Option<Spanned<ClusterTable>>,
     #[serde(default)]
     pub(super) identity: IdentityTable,
+    #[serde(default)]
+    pub(super) envoy: EnvoyTable,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EnvoyTable {
+    pub(super) descriptors: Option<SpannedText>,
+    pub(super) ignore_dot_files: Option<bool>,
+    pub(super) merge_domains: Option<bool>,
+    pub(super) count_refused: Option<bool>,
+    pub(super) shadow: Option<bool>,
+    pub(super) near_limit_ratio: Option<Spanned<f64>>,
+    pub(super) headers: Option<EnvoyHeadersTable>,
+    /// Settings by domain.
+    #[serde(default)]
+    pub(super) domain: BTreeMap<String, Spanned<BTreeMap<String, SpannedText>>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EnvoyHeadersTable {
+    pub(super) limit: SpannedText,
+    pub(super) remaining: SpannedText,
+    pub(super) reset: SpannedText,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -20,6 +20,7 @@ use super::{
 
 mod breaker;
 mod cluster;
+mod envoy;
 mod identity;
 mod jwt;
 mod listen;
@@ -99,6 +100,7 @@ impl Resolver<'_> {
             None => Some(None),
         };
         let identity = self.identity(&raw.identity);
+        let envoy = self.envoy(&raw.envoy);
         if let (Some(StoreBackend::Redis(redis)), Some(Some(cluster))) = (&store, &cluster) {
             self.fence(raw, redis, cluster);
         }
@@ -114,6 +116,7 @@ impl Resolver<'_> {
             remember: remember?,
             cluster: cluster?,
             identity: identity?,
+            envoy,
         })
     }
 

@@ -14,7 +14,8 @@ use super::{
     view::{CallerAccess, View},
 };
 use crate::{
-    api::{self, http::Api, listener::Listener},
+    api::{self, grpc::RateLimitService, http::Api, listener::Listener},
+    config::EnvoyConfig,
     service::Limiter,
 };
 
@@ -23,6 +24,7 @@ pub(super) async fn serve(
     http: HttpAddress,
     grpc: Option<ReservedAddress>,
     api: Api<Limiter>,
+    envoy: &EnvoyConfig,
     view: &Arc<View>,
     stopped: watch::Receiver<bool>,
 ) -> Result<(), ServerError> {
@@ -43,7 +45,14 @@ pub(super) async fn serve(
     if let Some(grpc) = grpc {
         info!(grpc = %grpc.local_addr()?, "calls over gRPC are accepted");
         let listener = Listener::tcp(grpc, view.tls.clone());
-        servers.spawn(api::grpc::serve(listener, api, is_ready(view), connections.grpc, stop()));
+        let service = Arc::new(RateLimitService::new(api, envoy, Arc::clone(&view.metrics)));
+        servers.spawn(api::grpc::serve(
+            listener,
+            service,
+            is_ready(view),
+            connections.grpc,
+            stop(),
+        ));
     }
     while let Some(ended) = servers.join_next().await {
         task_result(ended)

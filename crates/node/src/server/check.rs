@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use super::{ServerError, listener_tls, read, read_configured_policies, store_tls, token_verifier};
+use super::{
+    ServerError, descriptors, listener_tls, read, read_configured_policies, store_tls,
+    token_verifier,
+};
 use crate::{
     config::{ClusterConfig, ListenAddress, NodeConfig, StoreBackend},
     transport,
@@ -16,6 +19,7 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
         mistakes.extend(read.err().map(|error| error.to_string()));
     };
     check(read_configured_policies(config).map(drop));
+    check(descriptors::read_configured(config).map(drop).map_err(ServerError::Descriptors));
     check(token_verifier(config).map(drop));
     check(listener_tls(config).map(drop));
     if let StoreBackend::Redis(redis) = &config.store {

@@ -1,7 +1,12 @@
 //! Watches files by polling, on every file system. Detects writes, renames into place, and the swapped symbolic links
 //! of a Kubernetes ConfigMap.
 
-use std::{os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     task,
@@ -24,11 +29,13 @@ struct Stamp {
     changed: (i64, i64),
 }
 
+/// Returns the files to watch; `None` if they cannot be listed.
+type FileList = Arc<dyn Fn() -> Option<Vec<PathBuf>> + Send + Sync>;
+
 /// The state of all files; `None` if one is not there.
-async fn stamps(paths: &[&Path]) -> Option<Vec<Stamp>> {
-    let paths: Vec<_> = paths.iter().map(|path| path.to_path_buf()).collect();
+async fn stamps(list: FileList) -> Option<Vec<Stamp>> {
     // One task for all files, since each task wakes another thread.
-    task::spawn_blocking(move || paths.iter().map(|path| stamp(path)).collect()).await.ok()?
+    task::spawn_blocking(move || list()?.iter().map(|path| stamp(path)).collect()).await.ok()?
 }
 
 fn stamp(path: &Path) -> Option<Stamp> {
@@ -43,19 +50,25 @@ fn stamp(path: &Path) -> Option<Stamp> {
 }
 
 /// Watches files that belong together.
-pub(super) struct FileWatch<'a> {
-    paths: &'a [&'a Path],
+pub(super) struct FileWatch {
+    list: FileList,
     look: Interval,
     /// The last state that was reported: `Some(None)` if a file was gone. At first there is none, so that a change
     /// during the start is not missed.
     reported: Option<Option<Vec<Stamp>>>,
 }
 
-impl<'a> FileWatch<'a> {
-    pub(super) fn new(paths: &'a [&'a Path]) -> Self {
+impl FileWatch {
+    pub(super) fn new(paths: &[&Path]) -> Self {
+        let paths: Vec<_> = paths.iter().map(|path| path.to_path_buf()).collect();
+        Self::of_list(move || Some(paths.clone()))
+    }
+
+    /// Watches files that come and go. `list` is called at each poll, and may block.
+    pub(super) fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
         let mut look = time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { paths, look, reported: None }
+        Self { list: Arc::new(list), look, reported: None }
     }
 
     /// Waits until a file differs from the last reported state, and no file has changed since the poll before. So a
@@ -66,7 +79,7 @@ impl<'a> FileWatch<'a> {
         let mut looks_alike = 0;
         loop {
             self.look.tick().await;
-            let now = stamps(self.paths).await;
+            let now = stamps(Arc::clone(&self.list)).await;
             looks_alike = if before.as_ref() == Some(&now) { looks_alike + 1 } else { 1 };
             let needed = if now.is_some() { 2 } else { LOOKS_UNTIL_GONE };
             if looks_alike >= needed && self.reported.as_ref() != Some(&now) {

@@ -146,7 +146,7 @@ impl View {
         out.gauge(
             "tidegate_policy_reload_ok",
             "Whether the last reload of policies was accepted (1) or rejected (0)",
-            self.policy_reload.is_ok(),
+            self.policy_reload.is_ok() && self.descriptor_reload.is_ok(),
         );
         out.gauge(
             "tidegate_certificate_reload_ok",
@@ -164,7 +164,7 @@ impl View {
     fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
         let policies = self.limiter.policies();
         let mut limits: Vec<([LabelPair<'_>; 2], &Limit)> = Vec::new();
-        for policy in &policies.policies {
+        for policy in policies.with_domains() {
             let global = policy.limits.iter().filter(|limit| limit.scope == Scope::Global);
             limits.extend(
                 global.map(|limit| ([("policy", &*policy.name), ("limit", &*limit.name)], limit)),

@@ -41,7 +41,7 @@ use crate::{
     membership::{self, Membership, MembershipError, NodeFacts},
     service::{Limiter, LimiterSettings},
     store::{RedisSettings, RedisTlsConnector, Store, snapshot::Lock},
-    telemetry::{Metrics, TraceSettings, Tracer},
+    telemetry::{Metrics, ReloadResult, TraceSettings, Tracer},
     transport::{self, Transport, TransportError},
 };
 
@@ -54,6 +54,7 @@ use supervise::{exchange_result, run_as_task, task_result, unexpected_end};
 use view::{CallerAccess, Listeners, View};
 
 pub use check::check_files;
+pub use descriptors::{is_yaml, read_descriptors};
 use policies::read_policies_for;
 pub use policies::{PolicyFileError, read_policies};
 use resets::AnnouncedResets;
@@ -66,6 +67,7 @@ mod certificates;
 mod check;
 mod clocks;
 mod departed;
+mod descriptors;
 #[cfg(test)]
 mod documented_counters;
 mod file_watch;
@@ -110,6 +112,9 @@ pub enum ServerError {
     /// The policy file is wrong.
     #[error(transparent)]
     Policies(#[from] PolicyFileError),
+    /// The files of Envoy's descriptors are wrong.
+    #[error("{0}")]
+    Descriptors(String),
     /// The file with the simulated round trips is wrong.
     #[error(transparent)]
     Wan(#[from] WanError),
@@ -206,7 +211,10 @@ pub struct Server {
 impl Server {
     /// Reads the files that the configuration names, and reserves the addresses. Must be called within a tokio runtime.
     pub async fn bind(mut config: NodeConfig, options: Options) -> Result<Self, ServerError> {
-        let policies = Arc::new(read_configured_policies(&config)?);
+        let policies = read_configured_policies(&config)?;
+        let descriptors =
+            descriptors::read_configured(&config).map_err(ServerError::Descriptors)?;
+        let policies = Arc::new(policies.with_descriptors(descriptors.into()));
         let tokens = token_verifier(&config)?.map(Arc::new);
         let tls = listener_tls(&config)?.map(Arc::new);
         // This may take seconds. Meanwhile, connections are refused.
@@ -232,6 +240,12 @@ impl Server {
         let (store, kept_secret, lock) = store(&config, clock)?;
         let store = Arc::new(store);
         let metrics = Arc::new(Metrics::new());
+        if config.listen.grpc.is_some() {
+            metrics.envoy.turn_on(config.envoy.near_limit_per_million);
+        }
+        if config.envoy.folder.is_some() {
+            metrics.envoy.count_load(ReloadResult::Loaded);
+        }
 
         let mut settings = EngineSettings::new(session.clone());
         settings.cells_max = config.counts_max;
@@ -316,6 +330,8 @@ impl Server {
             network: peers.network(),
             faults,
             policy_reload: ReloadState::new("policies"),
+            descriptor_reload: ReloadState::new("descriptors"),
+            policy_change: Mutex::default(),
             certificate_reload: ReloadState::new("certificates"),
             tls,
             listener_certificate_reload: ReloadState::new("certificates of `listen.cert`"),
@@ -380,7 +396,7 @@ impl Server {
             http = %http.shown()?, admin = %admin.local_addr()?, store = ?store,
             policy_hash = %limiter.policies().hash, time_zones = DATA_VERSION, "started"
         );
-        if config.policies.is_none() {
+        if config.policies.is_none() && config.envoy.folder.is_none() {
             warn!(
                 "there is no policy, so every request is allowed: name a policy file in `policies`"
             );
@@ -403,7 +419,7 @@ impl Server {
             is_ready: config.listen.health.then(|| is_ready(&view)),
             tracer: tracer.clone(),
         };
-        let http = Box::pin(callers::serve(http, grpc, api, &view, http_stopped));
+        let http = Box::pin(callers::serve(http, grpc, api, &config.envoy, &view, http_stopped));
         let operators = Arc::clone(&view.listeners.admin);
         let rest = until(rest_stopped.clone());
         let admin = Listener::tcp(admin, view.tls.clone());
@@ -436,6 +452,8 @@ impl Server {
         let exchange = peers.run(until(rest_stopped));
         let asked = watch::Sender::new(());
         let policies = policies::keep_reloading(asked.subscribe(), &config, &view);
+        let mut descriptors =
+            Box::pin(descriptors::keep_reloading(asked.subscribe(), &config, &view));
         let certificates = certificates::keep_reloading(asked.subscribe(), &config, &view);
         let certificates = Box::pin(certificates);
         let token_keys = token_keys::keep_reloading(asked.subscribe(), &view);
@@ -462,6 +480,7 @@ impl Server {
             ended = &mut upkeep => Err(unexpected_end("maintenance of the store", ended)),
             () = &mut reload => Err(unexpected_end("the wait for reload signals", Ok(()))),
             () = &mut policies => Err(unexpected_end("the watcher of policy files", Ok(()))),
+            () = &mut descriptors => Err(unexpected_end("the watcher of descriptors", Ok(()))),
             () = &mut certificates => Err(unexpected_end("the watcher of certificates", Ok(()))),
             () = &mut token_keys => Err(unexpected_end("the watcher of keys for tokens", Ok(()))),
         };

@@ -117,37 +117,16 @@ fn served_by(
         let limits = policy.limits.iter().filter(|limit| limit.has_rights());
         limits.map(move |limit| (&**policy, limit))
     });
-    let knows_regions = config.cluster.as_ref().is_none_or(|cluster| cluster.regions.is_some());
     let refuse = |(policy, limit): (&Policy, &Limit)| {
         let (name, consistency) = (&policy.name, limit.consistency_in_words());
-        format!(
-            "{}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} needs a list of all regions: \
-             write cluster.regions = {{ eu = 1, us = 1 }} in the node's configuration",
+        let obstacle = rights_obstacle(config)?;
+        Some(format!(
+            "{}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
             path.display(),
             limit.name,
-        )
+        ))
     };
-    let in_cluster = matches!(&config.store, StoreBackend::Redis(redis) if redis.url.is_cluster());
-    // A cluster would adopt a configuration bucket by bucket, and the region would be only as far as the last.
-    let has_changed = config.cluster.as_ref().and_then(|cluster| cluster.regions.as_ref());
-    let has_changed = has_changed.is_some_and(|regions| regions.epoch() > ConfigEpoch(0));
-    let refuse_changed = |(policy, limit): (&Policy, &Limit)| {
-        let (name, consistency) = (&policy.name, limit.consistency_in_words());
-        format!(
-            "{}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} is not supported if \
-             `store.url` is a Redis Cluster and `cluster.config_epoch` is above 0: write consistency = \
-             \"eventual\", or give the region a standalone Redis or one with sentinels",
-            path.display(),
-            limit.name,
-        )
-    };
-    let mut refusals: Vec<_> = if !knows_regions {
-        spent.map(refuse).collect()
-    } else if in_cluster && has_changed {
-        spent.map(refuse_changed).collect()
-    } else {
-        Vec::new()
-    };
+    let mut refusals: Vec<_> = spent.filter_map(refuse).collect();
     let lacks_token = policies
         .policies
         .iter()
@@ -168,6 +147,21 @@ fn served_by(
         warn!("{}: {warning}", path.display());
     }
     Ok(policies)
+}
+
+/// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
+pub(super) fn rights_obstacle(config: &NodeConfig) -> Option<&'static str> {
+    let Some(regions) = &config.cluster.as_ref()?.regions else {
+        return Some(
+            "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
+        );
+    };
+    let in_cluster = matches!(&config.store, StoreBackend::Redis(redis) if redis.url.is_cluster());
+    // A cluster would adopt a configuration bucket by bucket, and the region would be only as far as the last.
+    (in_cluster && regions.epoch() > ConfigEpoch(0)).then_some(
+        "is not supported if `store.url` is a Redis Cluster and `cluster.config_epoch` is above 0: write consistency = \
+         \"eventual\", or give the region a standalone Redis or one with sentinels",
+    )
 }
 
 /// Reloads the policy file whenever it changes or `asked` is signalled, one reload at a time, so that the latest file
@@ -201,13 +195,16 @@ pub(super) async fn keep_reloading(
 fn reload(path: &Path, asked: bool, config: &NodeConfig, view: &View) {
     let in_force = view.limiter.policies();
     match read_again(path, config, &in_force) {
-        Ok(policies) if !asked && policies.hash == in_force.hash => view.policy_reload.accept(),
+        Ok(policies)
+            if !asked && policies.hash == in_force.with_descriptors(Arc::default()).hash =>
+        {
+            view.policy_reload.accept();
+        }
         Ok(policies) => {
-            let policies = Arc::new(policies);
-            info!(policy_hash = %policies.hash, "policies reloaded");
-            // In this order: a new hash among the members starts a comparison with the policies in force.
-            view.limiter.set_policies(Arc::clone(&policies));
-            view.network.announce(|facts| facts.policy_hash = policies.hash.to_string());
+            let hash = view.change_policies(|in_force| {
+                policies.with_descriptors(Arc::clone(&in_force.descriptors))
+            });
+            info!(policy_hash = %hash, "policies reloaded");
             view.policy_reload.accept();
             view.metrics.policies_reloaded(ReloadResult::Loaded);
         }

@@ -22,7 +22,7 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
     const LIMITS: &str = "`strict` and `bounded` limits are closed";
     let engine = &view.engine;
     let policies = view.limiter.policies();
-    let has_rights = policies.policies.iter().flat_map(|p| &p.limits).any(|l| l.has_rights());
+    let has_rights = policies.with_domains().flat_map(|p| &p.limits).any(|l| l.has_rights());
     if !has_rights || !view.store.is_reachable() {
         return None;
     }

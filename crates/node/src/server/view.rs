@@ -8,7 +8,7 @@ use tidegate_core::{
     breaker::BreakerState,
     engine::Engine,
     ids,
-    policy::Attributes,
+    policy::{Attributes, PolicySet},
     store_guard::{self, StoreFailure},
     time::Micros,
 };
@@ -82,6 +82,9 @@ pub(super) struct View {
     pub(super) network: Arc<ClusterNetwork>,
     pub(super) faults: Option<Arc<FaultInjector>>,
     pub(super) policy_reload: ReloadState,
+    pub(super) descriptor_reload: ReloadState,
+    /// Held while policies or descriptors are replaced, so that neither change undoes the other.
+    pub(super) policy_change: Mutex<()>,
     pub(super) certificate_reload: ReloadState,
     /// The certificate of both listeners, if they have one.
     pub(super) tls: Option<Arc<ServerTls>>,
@@ -160,6 +163,16 @@ fn best(states: impl Iterator<Item = ConnectionState>) -> ConnectionState {
 }
 
 impl View {
+    /// Replaces the policies in force by what `change` makes of them, and returns their hash.
+    pub(super) fn change_policies(&self, change: impl FnOnce(&PolicySet) -> PolicySet) -> Box<str> {
+        let _alone = self.policy_change.lock();
+        let policies = Arc::new(change(&self.limiter.policies()));
+        // In this order: a new hash among the members starts a comparison with the policies in force.
+        self.limiter.set_policies(Arc::clone(&policies));
+        self.network.announce(|facts| facts.policy_hash = policies.hash.to_string());
+        policies.hash.clone()
+    }
+
     /// Whether clients should send checks here. The node answers them by `on_store_failure` if need be, also before it
     /// has reached its store for the first time.
     pub(super) fn accepts_checks(&self) -> bool {
@@ -308,6 +321,7 @@ impl Admin for View {
         reasons.extend(self.mismatches.lock().reported().map(|(node, it)| it.reason(node)));
         reasons.extend(rights::reason(self, &status));
         reasons.extend(self.policy_reload.reason());
+        reasons.extend(self.descriptor_reload.reason());
         reasons.extend(self.certificate_reload.reason());
         reasons.extend(self.listener_certificate_reload.reason());
         reasons.extend(self.token_key_reload.reason());

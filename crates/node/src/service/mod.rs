@@ -23,7 +23,7 @@
 use std::{future::Future, iter, time::Duration};
 
 use tidegate_core::{
-    check::{CheckSubject, Decision, Reservation},
+    check::{CallDescriptor, CheckSubject, Decision, DescriptorAnswer, OverrideError, Reservation},
     engine::UpdateAnswer,
     ids::Caller,
     policy::{Attributes, RequestLimit},
@@ -87,6 +87,19 @@ impl<'a> CheckRequest<'a> {
     }
 }
 
+/// A call of Envoy's rate-limit service.
+#[derive(Debug, Clone, Copy)]
+pub struct DescriptorRequest<'a> {
+    /// Chooses the tree of descriptors.
+    pub domain: &'a str,
+    /// Within [`bounds::SUBJECTS_MAX`].
+    pub descriptors: &'a [CallDescriptor<'a>],
+    /// How long the call may wait for the store, if that is less than [`LimiterSettings::deadline`].
+    pub deadline: Duration,
+    /// The caller's span, to which that of the check belongs. `None` if it is not traced.
+    pub trace: Option<&'a TraceSpan>,
+}
+
 /// Records use that has happened. The protocol must have authenticated a gateway.
 #[derive(Debug, Clone, Copy)]
 pub struct ReportRequest<'a> {
@@ -142,6 +155,12 @@ pub trait RateLimiter: Send + Sync + 'static {
         &self,
         requests: &[CheckRequest<'_>],
     ) -> impl Future<Output = Result<Vec<Decision>, BatchError>> + Send;
+
+    /// Decides a call by the descriptors of its domain. `None` if the domain has none, and policies must decide.
+    fn check_descriptors(
+        &self,
+        request: DescriptorRequest<'_>,
+    ) -> impl Future<Output = Result<Option<DescriptorAnswer>, OverrideError>> + Send;
 
     /// The text by which clients settle a reservation.
     fn reservation_token(&self, reservation: &Reservation) -> String;

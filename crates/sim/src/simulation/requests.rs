@@ -194,6 +194,7 @@ impl Simulation<'_> {
         let key = (what.idempotency_key > 0).then(|| format!("request-{}", what.idempotency_key));
         let options = CheckOptions {
             limits: &[],
+            matched: &[],
             idempotency_key: key.as_deref().map(|key| (key, KEYS_REMEMBERED)),
             reserve: what
                 .reserve

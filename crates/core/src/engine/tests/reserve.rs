@@ -48,7 +48,7 @@ impl World {
         let decision = self.ask_in(
             at,
             cost,
-            &CheckOptions { limits: &[], idempotency_key: None, reserve },
+            &CheckOptions { limits: &[], matched: &[], idempotency_key: None, reserve },
             true,
         );
         assert_eq!(decision.allowed, decision.reservation.is_some());
@@ -136,7 +136,7 @@ fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
     let [settled, abandoned] = [20, 25].map(|cost| {
         let id = world.nodes[0].0.hold_id();
         let reserve = Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: true });
-        let options = CheckOptions { limits: &[], idempotency_key: None, reserve };
+        let options = CheckOptions { limits: &[], matched: &[], idempotency_key: None, reserve };
         world.ask_in(0, cost, &options, true).reservation.expect("there is room")
     });
     assert_eq!(world.settle_at(0, 0, &settled, 5), Ok(5));
@@ -202,8 +202,12 @@ fn a_store_that_forgot_leaves_charged_what_was_reserved() {
 #[test]
 fn a_name_is_charged_once_whoever_is_asked() {
     let mut world = three_regions();
-    let named =
-        |name| CheckOptions { limits: &[], idempotency_key: Some((name, KEPT)), reserve: None };
+    let named = |name| CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some((name, KEPT)),
+        reserve: None,
+    };
     let first = world.ask_in(0, 30, &named("a"), true);
     let again = world.ask_in(0, 30, &named("a"), true);
     assert!(first.allowed && again.allowed);
@@ -214,7 +218,8 @@ fn a_name_is_charged_once_whoever_is_asked() {
     assert_eq!(world.used(1, "k"), 30, "and counted once");
     // A reservation is the same one.
     let reserve = Some(ReservationTerms { id: HoldId(1), lasts: TTL, charge_on_expiry: false });
-    let named = CheckOptions { limits: &[], idempotency_key: Some(("c", KEPT)), reserve };
+    let named =
+        CheckOptions { limits: &[], matched: &[], idempotency_key: Some(("c", KEPT)), reserve };
     let first = world.ask_in(0, 5, &named, true).reservation.expect("reserved");
     world.run(200, |_, _| true);
     assert_eq!(world.ask_in(0, 5, &named, true).reservation, Some(first));
@@ -226,7 +231,12 @@ fn a_name_is_charged_once_whoever_is_asked() {
 fn a_refused_check_is_decided_anew_under_its_name() {
     let mut world = three_regions();
     let reservation = world.reserve(0, 40).expect("there is room");
-    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some(("a", KEPT)),
+        reserve: None,
+    };
     assert!(!world.ask_in(0, 30, &named, true).allowed);
     assert_eq!(world.settle_at(0, 0, &reservation, 0), Ok(0));
     assert!(world.ask_in(0, 30, &named, true).allowed);
@@ -237,7 +247,12 @@ fn a_refused_check_is_decided_anew_under_its_name() {
 #[test]
 fn a_name_stands_for_one_request() {
     let mut world = three_regions();
-    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some(("a", KEPT)),
+        reserve: None,
+    };
     assert!(world.ask_in(0, 3, &named, true).allowed);
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
@@ -254,8 +269,12 @@ fn a_name_stands_for_one_request() {
 #[test]
 fn what_was_answered_without_the_store_is_answered_again() {
     let mut world = three_regions();
-    let named =
-        |name| CheckOptions { limits: &[], idempotency_key: Some((name, KEPT)), reserve: None };
+    let named = |name| CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some((name, KEPT)),
+        reserve: None,
+    };
     let first = world.ask_in(0, 3, &named("a"), false);
     assert!(first.allowed && first.degraded);
     let again = world.ask_in(0, 3, &named("a"), true);
@@ -272,7 +291,12 @@ fn who_sends_again_counts_what_was_carried_out_before() {
     let mut world = three_regions();
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
-    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some(("a", KEPT)),
+        reserve: None,
+    };
     let (engine, store) = &mut world.nodes[0];
     let plan =
         engine.plan_with(&world.policies, &SECRET, world.now, &subject, Purpose::Charge, &named);
@@ -424,7 +448,12 @@ fn two_that_are_sent_again_under_one_name_count_once() {
     let mut world = three_regions();
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
-    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some(("a", KEPT)),
+        reserve: None,
+    };
     let (engine, store) = &mut world.nodes[0];
     let mut tickets = Vec::new();
     for _ in 0..2 {
@@ -455,7 +484,12 @@ fn two_without_the_store_under_one_name_count_once() {
     let mut world = three_regions();
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 4 }];
-    let named = CheckOptions { limits: &[], idempotency_key: Some(("a", KEPT)), reserve: None };
+    let named = CheckOptions {
+        limits: &[],
+        matched: &[],
+        idempotency_key: Some(("a", KEPT)),
+        reserve: None,
+    };
     let (engine, _) = &mut world.nodes[0];
     let mut tickets = Vec::new();
     for _ in 0..2 {
@@ -484,6 +518,7 @@ fn what_is_reserved_without_an_answer_and_admitted_is_not_given_back() {
     let id = world.nodes[0].0.hold_id();
     let manner = CheckOptions {
         limits: &[],
+        matched: &[],
         idempotency_key: None,
         reserve: Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: false }),
     };
@@ -581,6 +616,7 @@ fn a_name_may_be_used_again_while_its_first_reservation_goes_on() {
     let mut world = three_regions();
     let manner = |id, lasts| CheckOptions {
         limits: &[],
+        matched: &[],
         idempotency_key: Some(("a", Micros::from_secs(2))),
         reserve: Some(ReservationTerms { id, lasts, charge_on_expiry: false }),
     };

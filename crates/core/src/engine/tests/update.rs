@@ -97,6 +97,7 @@ impl World {
             idempotency_key: key.map(|key| (key, HOUR)),
             reserve: Some(terms),
             limits: &[],
+            matched: &[],
         };
         self.ask_in(0, cost, &options, true)
     }

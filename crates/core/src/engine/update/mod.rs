@@ -11,8 +11,8 @@ use alloc::{boxed::Box, vec::Vec};
 use super::{Engine, idempotency::idempotency_of, tasks::SETTLING_KEPT};
 use crate::{
     check::{
-        CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict, PlanError,
-        Purpose, Reservation,
+        CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict, MatchedLimit,
+        PlanError, Purpose, Reservation,
         plan::{PlannedLimit, WindowValidity},
     },
     guard::{Guard, GuardFamily},
@@ -192,7 +192,7 @@ impl<G: GuardFamily> Engine<G> {
         subject: CheckSubject<'_>,
         options: &CheckOptions<'_>,
     ) -> Result<UpdateStep, PlanError> {
-        let (planned, _) = PlannedLimit::all(policies, secret, &[subject], options.limits)?;
+        let (planned, _) = PlannedLimit::all(policies, secret, &[subject], options)?;
         if let Some(plan) =
             planned.iter().find(|plan| plan.limit().algorithm == Algorithm::Concurrency)
         {
@@ -201,25 +201,40 @@ impl<G: GuardFamily> Engine<G> {
         let check = CheckTicket::new(Purpose::Report, planned, now);
         let once = match options.idempotency_key {
             Some(key) => idempotency_of(key, 0, secret, &[subject], &check),
-            None => Idempotency {
-                id: RequestId([self.next_random(), self.next_random()]),
-                fingerprint: 0,
-                nonce: 0,
-                // A store without a timeout loses no reply.
-                ttl: self.settings.call_max.map_or(Micros::ZERO, |_| UNNAMED_KEPT),
-                refusals: false,
-            },
+            // A store without a timeout loses no reply.
+            None => self.unnamed(self.settings.call_max.map_or(Micros::ZERO, |_| UNNAMED_KEPT)),
         };
         let mut ticket = self.update_ticket(now, once, check.planned, None);
         ticket.is_repeatable = options.idempotency_key.is_some();
+        Ok(self.begin_report(now, ticket, subject.cost))
+    }
+
+    /// Begins a report of `cost` to each of these limits.
+    ///
+    /// The store does not remember it, since refused clients cause such reports, and could fill the store. So a report
+    /// whose reply is lost may be counted twice.
+    pub fn report_matched(&self, now: MonoTime, limits: &[MatchedLimit], cost: u64) -> UpdateStep {
+        let planned = limits.iter().map(MatchedLimit::plan).collect();
+        let mut ticket = self.update_ticket(now, self.unnamed(Micros::ZERO), planned, None);
+        ticket.is_repeatable = false;
+        self.begin_report(now, ticket, cost)
+    }
+
+    /// The ID of a report without an idempotency key, which the store remembers for `ttl`.
+    fn unnamed(&self, ttl: Micros) -> Idempotency {
+        let id = RequestId([self.next_random(), self.next_random()]);
+        Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+    }
+
+    fn begin_report(&self, now: MonoTime, ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
         let has_room = |plan: &PlannedLimit| {
             let label = plan.limit().term().id_at(self.cluster_time(now));
             self.with_shard(plan.key, |shard| plan.can_be_counted(shard, label))
         };
         if !ticket.parts.iter().flat_map(|part| &part.check.planned).all(has_room) {
-            return Ok(UpdateStep::Done(Err(UpdateError::Full)));
+            return UpdateStep::Done(Err(UpdateError::Full));
         }
-        Ok(self.begin_update(now, ticket, subject.cost, true))
+        self.begin_update(now, ticket, cost, true)
     }
 
     /// Begins a settlement: the request has used `actual` units so far, more or less than were reserved. Unless it

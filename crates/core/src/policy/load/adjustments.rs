@@ -53,8 +53,7 @@ fn tiers(field: &Field<'_>, policy: &Fields<'_>, builder: &mut Builder<'_>) -> O
     }
     let mut tiers = Vec::new();
     let mut is_whole = true;
-    for name in fields.table.keys() {
-        let name: &str = name.get_ref();
+    for name in fields.names() {
         let Some(field) = fields.get(name) else { continue };
         let place = format!("{}, tier \"{name}\"", policy.place);
         let tier = field.table(place, "a table under [policy.tier.NAME]").and_then(|fields| {
@@ -134,8 +133,7 @@ fn quantities(fields: &Fields<'_>, tier: &str, builder: &mut Builder<'_>) -> Opt
     }
     let limits = builder.limits;
     let mut changes = Vec::new();
-    for name in table.table.keys() {
-        let name: &str = name.get_ref();
+    for name in table.names() {
         let Some(field) = table.get(name) else { continue };
         let Some(limit) = limits.iter().position(|limit| &*limit.name == name) else {
             let known: Vec<&str> = limits.iter().map(|limit| &*limit.name).collect();

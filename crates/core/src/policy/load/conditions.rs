@@ -21,8 +21,7 @@ pub(super) fn conditions(field: &Field<'_>, parent: &Fields<'_>) -> Option<Vec<C
     if fields.table.len() > ATTRIBUTES_MAX {
         return field.refuse(format_args!("names more than {ATTRIBUTES_MAX} attributes"));
     }
-    let names = fields.table.keys().map(|key| -> &str { key.get_ref() });
-    let conditions: Vec<_> = names.map(|name| condition(name, &fields)).collect();
+    let conditions: Vec<_> = fields.names().map(|name| condition(name, &fields)).collect();
     // All of them are read first, so that all mistakes are noted.
     conditions.into_iter().collect()
 }

@@ -10,7 +10,7 @@ use tidegate_envoy::authorization::{
 };
 use tonic::{Code, Status};
 
-use super::{EnvoyApi, call::GrpcCall};
+use super::{RateLimitService, call::GrpcCall};
 use crate::{
     api::{
         http::authorize::{self, ClientRequest},
@@ -24,14 +24,17 @@ use crate::{
 const HEADERS_MAX: usize = 1_000;
 
 pub(super) async fn check<L: RateLimiter>(
-    State(api): State<Arc<EnvoyApi<L>>>,
+    State(api): State<Arc<RateLimitService<L>>>,
     call: GrpcCall,
 ) -> Response {
     api.respond(decide(&api, &call).await.map(|answer| to_message(&answer)))
 }
 
 /// A client's mistake is an answer, and no error: Envoy may let a request pass after an error.
-async fn decide<L: RateLimiter>(api: &EnvoyApi<L>, call: &GrpcCall) -> Result<RawResponse, Status> {
+async fn decide<L: RateLimiter>(
+    api: &RateLimitService<L>,
+    call: &GrpcCall,
+) -> Result<RawResponse, Status> {
     if let Some(reason) = call.too_large() {
         api.log_mistake(reason);
         return Ok(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, reason).into());

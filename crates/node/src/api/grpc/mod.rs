@@ -14,25 +14,38 @@ use super::{
     http::{Api, IsReady},
     listener::{Connections, HttpService, Listener, connections},
 };
-use crate::{clock::SystemClock, log_throttle::LogThrottle, service::RateLimiter};
+use crate::{
+    clock::SystemClock, config::EnvoyConfig, log_throttle::LogThrottle, service::RateLimiter,
+    telemetry::Metrics,
+};
 
 mod authorization;
 mod call;
+mod descriptors;
 mod health;
 mod rate_limit;
 
 /// The longest request for reflection, in bytes. It has the name of a service or a file.
 const REFLECTION_BYTES_MAX: usize = 1 << 10;
 
-/// What Envoy's services need.
-struct EnvoyApi<L> {
+/// What Envoy's services need. [`decide`](Self::decide) answers a call of the rate-limit service.
+pub struct RateLimitService<L> {
     /// Envoy's clients get the same answers as those of other gateways.
     http: Arc<Api<L>>,
+    /// As in [`EnvoyConfig::headers`].
+    headers: Option<[String; 3]>,
+    metrics: Arc<Metrics>,
     clock: SystemClock,
     mistakes: LogThrottle,
 }
 
-impl<L> EnvoyApi<L> {
+impl<L> RateLimitService<L> {
+    /// A service that decides by the limiter of `http`.
+    pub fn new(http: Arc<Api<L>>, config: &EnvoyConfig, metrics: Arc<Metrics>) -> Self {
+        let (clock, mistakes) = (SystemClock::start(), LogThrottle::default());
+        Self { http, headers: config.headers.clone(), metrics, clock, mistakes }
+    }
+
     /// The response to a call. Errors are logged, since Envoy hides them, and by default lets the request pass.
     fn respond(&self, result: Result<impl Message, Status>) -> Response {
         if let Err(status) = &result {
@@ -51,16 +64,15 @@ impl<L> EnvoyApi<L> {
 /// Answers calls until `shutdown` completes and the calls under way are answered.
 pub async fn serve<L: RateLimiter>(
     listener: Listener,
-    http: Arc<Api<L>>,
+    service: Arc<RateLimitService<L>>,
     is_ready: IsReady,
     connections: Arc<Connections>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let api = EnvoyApi { http, clock: SystemClock::start(), mistakes: LogThrottle::default() };
     let router = Router::new()
         .route(SHOULD_RATE_LIMIT, post(rate_limit::should_rate_limit::<L>))
         .route(CHECK, post(authorization::check::<L>))
-        .with_state(Arc::new(api))
+        .with_state(service)
         .merge(health::routes(is_ready))
         .merge(reflection())
         .fallback(call::unknown);

@@ -1,89 +1,127 @@
-//! `RateLimitService/ShouldRateLimit`: each descriptor is a subject, and all of them are one check.
+//! `RateLimitService/ShouldRateLimit`. The tree of a domain decides a call. In a domain without one, policies do: each
+//! descriptor is a subject, and all of them are one check.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
 use opentelemetry_http::HeaderExtractor;
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict},
-    time::{CalendarUnit, Micros, Window},
+    policy::TimeUnit,
+    time::{CalendarUnit, Window},
 };
 use tidegate_envoy::rate_limit::{
-    Code, Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
+    Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
     rate_limit::Unit,
 };
 use tonic::Status;
 
-use super::{EnvoyApi, call::GrpcCall};
+use super::{
+    RateLimitService,
+    call::GrpcCall,
+    descriptors::{self, capped, code, cost_of, to_unit, whole_seconds},
+};
 use crate::{
     api::http::{
         Gateway,
         attributes::{AttributePairs, borrowed},
         headers,
     },
+    clock,
     service::{
-        CheckRequest, RateLimiter,
-        bounds::{ATTRIBUTES_MAX, COST_MAX, SUBJECTS_MAX},
+        CheckRequest, DescriptorRequest, RateLimiter,
+        bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
     },
+    telemetry::TraceSpan,
 };
 
-const DAY_SECONDS: u64 = 86_400;
-/// The windows that Envoy has names for, with their seconds.
-const UNITS: [(Unit, u64); 7] = [
-    (Unit::Second, 1),
-    (Unit::Minute, 60),
-    (Unit::Hour, 3_600),
-    (Unit::Day, DAY_SECONDS),
-    (Unit::Week, 7 * DAY_SECONDS),
-    (Unit::Month, 30 * DAY_SECONDS),
-    (Unit::Year, 365 * DAY_SECONDS),
-];
-
 pub(super) async fn should_rate_limit<L: RateLimiter>(
-    State(api): State<Arc<EnvoyApi<L>>>,
+    State(service): State<Arc<RateLimitService<L>>>,
     call: GrpcCall,
 ) -> Response {
-    api.respond(decide(&api, &call).await)
-}
-
-async fn decide<L: RateLimiter>(
-    api: &EnvoyApi<L>,
-    call: &GrpcCall,
-) -> Result<RateLimitResponse, Status> {
     if let Some(reason) = call.too_large() {
-        return Ok(refuse(api, reason));
+        return service.respond(Ok(service.refuse(reason)));
     }
-    let request: RateLimitRequest = call.message()?;
-    validate(&request)?;
-    let descriptors = request.descriptors.iter();
-    let read = |descriptor| attributes_of(&api.http.gateway, &request.domain, descriptor);
-    let pairs: Vec<_> = descriptors.clone().map(read).collect();
-    let attributes: Vec<_> = pairs.iter().map(borrowed).collect();
-    let costs = descriptors.map(|descriptor| cost_of(&request, descriptor));
-    let subjects: Vec<_> = attributes
-        .iter()
-        .zip(costs)
-        .map(|(attributes, cost)| CheckSubject { attributes, cost })
-        .collect();
-    let (first, further) = subjects.split_first().expect("a valid request has a descriptor");
-    let trace = api.http.trace(&HeaderExtractor(&call.metadata));
-    let check = CheckRequest {
-        further,
-        deadline: Some(call.deadline()),
-        trace: trace.as_ref(),
-        ..CheckRequest::new(first.attributes, first.cost)
+    let trace = service.http.trace(&HeaderExtractor(&call.metadata));
+    let result = match call.message() {
+        Ok(request) => service.decide(&request, call.deadline(), trace.as_ref()).await,
+        Err(status) => Err(status),
     };
-    match api.http.limiter.check(check).await {
-        Ok(decision) => Ok(to_message(&decision, subjects.len())),
-        // By optional headers, a client chooses how many limits apply.
-        Err(error) => Ok(refuse(api, &error.to_string())),
-    }
+    service.respond(result)
 }
 
-/// Refuses a request that cannot be checked. After an error, Envoy would let it pass.
-fn refuse<L>(api: &EnvoyApi<L>, reason: &str) -> RateLimitResponse {
-    api.log_mistake(reason);
-    RateLimitResponse { overall_code: code(false), ..Default::default() }
+impl<L: RateLimiter> RateLimitService<L> {
+    /// Decides a call, and waits for the store no longer than `deadline`.
+    ///
+    /// # Errors
+    ///
+    /// A mistake in Envoy's configuration. What a client of Envoy can cause is a refusal instead.
+    pub async fn decide(
+        &self,
+        request: &RateLimitRequest,
+        deadline: Duration,
+        trace: Option<&TraceSpan>,
+    ) -> Result<RateLimitResponse, Status> {
+        let started = self.clock.now();
+        let result = self.answer(request, deadline, trace).await;
+        self.metrics
+            .envoy
+            .count_call(clock::duration(self.clock.now().since(started)), result.is_err());
+        result
+    }
+
+    async fn answer(
+        &self,
+        request: &RateLimitRequest,
+        deadline: Duration,
+        trace: Option<&TraceSpan>,
+    ) -> Result<RateLimitResponse, Status> {
+        validate(request)?;
+        let descriptors = &descriptors::read(request)?;
+        let call = DescriptorRequest { domain: &request.domain, descriptors, deadline, trace };
+        match self.http.limiter.check_descriptors(call).await {
+            Ok(Some(answer)) => Ok(descriptors::to_message(answer, self.headers.as_ref())),
+            Ok(None) => Box::pin(self.answer_by_policies(request, deadline, trace)).await,
+            Err(error) => Err(Status::invalid_argument(error.to_string())),
+        }
+    }
+
+    async fn answer_by_policies(
+        &self,
+        request: &RateLimitRequest,
+        deadline: Duration,
+        trace: Option<&TraceSpan>,
+    ) -> Result<RateLimitResponse, Status> {
+        validate_for_policies(request)?;
+        let descriptors = request.descriptors.iter();
+        let read = |descriptor| attributes_of(&self.http.gateway, &request.domain, descriptor);
+        let pairs: Vec<_> = descriptors.clone().map(read).collect();
+        let attributes: Vec<_> = pairs.iter().map(borrowed).collect();
+        let costs = descriptors.map(|descriptor| cost_of(request, descriptor));
+        let subjects: Vec<_> = attributes
+            .iter()
+            .zip(costs)
+            .map(|(attributes, cost)| CheckSubject { attributes, cost })
+            .collect();
+        let (first, further) = subjects.split_first().expect("a valid request has a descriptor");
+        let check = CheckRequest {
+            further,
+            deadline: Some(deadline),
+            trace,
+            ..CheckRequest::new(first.attributes, first.cost)
+        };
+        match self.http.limiter.check(check).await {
+            Ok(decision) => Ok(to_message(&decision, subjects.len())),
+            // By optional headers, a client chooses how many limits apply.
+            Err(error) => Ok(self.refuse(&error.to_string())),
+        }
+    }
+
+    /// Refuses a request that cannot be checked. After an error, Envoy would let it pass.
+    fn refuse(&self, reason: &str) -> RateLimitResponse {
+        self.log_mistake(reason);
+        RateLimitResponse { overall_code: code(false), ..Default::default() }
+    }
 }
 
 fn validate(request: &RateLimitRequest) -> Result<(), Status> {
@@ -96,30 +134,30 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
             "descriptors: expected 1 to {SUBJECTS_MAX}, found {found}"
         )));
     }
-    for (index, descriptor) in request.descriptors.iter().enumerate() {
-        let at = |mistake: &str| format!("descriptors[{index}].{mistake}");
-        if descriptor.entries.len() > ATTRIBUTES_MAX {
-            return Err(Status::invalid_argument(at(&format!(
-                "entries: expected at most {ATTRIBUTES_MAX}"
-            ))));
-        }
-        if descriptor.limit.is_some() {
-            return Err(Status::unimplemented(at(
-                "limit: not supported yet; use a tier or an override of the policy",
-            )));
-        }
-        if descriptor.is_negative_hits {
-            return Err(Status::unimplemented(at(
-                "is_negative_hits: not supported yet; use POST /v1/refund",
-            )));
-        }
+    match request
+        .descriptors
+        .iter()
+        .position(|descriptor| descriptor.entries.len() > ATTRIBUTES_MAX)
+    {
+        Some(index) => Err(Status::invalid_argument(format!(
+            "descriptors[{index}].entries: expected at most {ATTRIBUTES_MAX}"
+        ))),
+        None => Ok(()),
     }
-    Ok(())
 }
 
-/// A descriptor's cost. A huge one is refused like any that exceeds its limit.
-fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
-    descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(COST_MAX)
+fn validate_for_policies(request: &RateLimitRequest) -> Result<(), Status> {
+    for (index, descriptor) in request.descriptors.iter().enumerate() {
+        let (field, remedy) = match descriptor {
+            Descriptor { limit: Some(_), .. } => ("limit", "a tier or an override of the policy"),
+            Descriptor { is_negative_hits: true, .. } => ("is_negative_hits", "POST /v1/refund"),
+            _ => continue,
+        };
+        return Err(Status::unimplemented(format!(
+            "descriptors[{index}].{field}: needs a file of descriptors for this domain; with policies, use {remedy}"
+        )));
+    }
+    Ok(())
 }
 
 /// A descriptor's attributes. Of two with one name, policies see the first.
@@ -158,19 +196,18 @@ fn status_of(binding: Option<&LimitVerdict>) -> DescriptorStatus {
     let Some(verdict) = binding else {
         return DescriptorStatus { code: code(true), ..Default::default() };
     };
-    let capped = |units: u64| u32::try_from(units).unwrap_or(u32::MAX);
     let limit = verdict.limit();
-    // Envoy would round down.
-    let seconds = verdict.reset_after.as_secs_ceil().cast_signed();
     DescriptorStatus {
         code: code(verdict.allowed || verdict.policy.shadow),
         current_limit: Some(RateLimit {
             name: limit.name.to_string(),
             requests_per_unit: capped(limit.quantity),
             unit: unit_of(limit.window).into(),
+            // An Envoy that lacks this field would show a wrong window.
+            unit_multiplier: None,
         }),
         limit_remaining: capped(verdict.remaining),
-        duration_until_reset: Some(prost_types::Duration { seconds, nanos: 0 }),
+        duration_until_reset: Some(whole_seconds(verdict.reset_after)),
     }
 }
 
@@ -180,14 +217,9 @@ fn unit_of(window: Window) -> Unit {
         Some((CalendarUnit::Week, _)) => Unit::Week,
         Some((CalendarUnit::Month, _)) => Unit::Month,
         None => {
-            let named = UNITS
-                .iter()
-                .find(|(_, seconds)| window.length() == Some(Micros::from_secs(*seconds)));
-            named.map_or(Unit::Unknown, |(unit, _)| *unit)
+            let named =
+                TimeUnit::ALL.into_iter().find(|unit| window.length() == Some(unit.length()));
+            named.map_or(Unit::Unknown, to_unit)
         }
     }
-}
-
-fn code(passes: bool) -> i32 {
-    if passes { Code::Ok.into() } else { Code::OverLimit.into() }
 }

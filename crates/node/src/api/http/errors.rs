@@ -14,9 +14,9 @@ impl From<PlanError> for HttpProblem {
             PlanError::RequestLimit(error) => {
                 Self::field(format!("limits[{}].{}", error.index, error.field), error.message)
             }
-            PlanError::TooManyLimits { .. } | PlanError::ReportOfPlaces { .. } => {
-                Self::field("attributes", error.to_string())
-            }
+            PlanError::TooManyLimits { .. }
+            | PlanError::TooManyInCall
+            | PlanError::ReportOfPlaces { .. } => Self::field("attributes", error.to_string()),
         }
     }
 }

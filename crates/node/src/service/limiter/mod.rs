@@ -12,11 +12,12 @@ use std::{
 use arc_swap::ArcSwap;
 use tidegate_core::{
     check::{
-        CheckOptions, CheckSubject, CheckTicket, Decision, EarlyAnswer, LIMITS_MAX, PlanError,
-        Purpose, Reservation, ReservationTerms,
+        CheckOptions, CheckSubject, CheckTicket, Decision, DescriptorAnswer, EarlyAnswer,
+        LIMITS_MAX, OverrideError, PlanError, Purpose, Reservation, ReservationTerms,
     },
     engine::{
-        CallerRefundResult, CheckPlan, Completion, Engine, StoreResult, UpdateAnswer, UpdateStep,
+        CallerRefundResult, CallerRefundTicket, CheckPlan, Completion, Engine, StoreResult,
+        UpdateAnswer, UpdateStep,
     },
     ids::{Caller, Secret},
     policy::{Attributes, PolicySet},
@@ -33,8 +34,9 @@ use tracing::error;
 use coalesce::{CheckCoalescer, CoalesceRole};
 
 use super::{
-    BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RecentCheck, RefundRequest,
-    ReportRequest, SettleError, SettleRequest, UsageError, batch, recent::RecentChecks,
+    BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
+    RefundRequest, ReportRequest, SettleError, SettleRequest, UsageError, batch,
+    recent::RecentChecks,
 };
 use crate::{
     clock::{self, SystemClock},
@@ -44,6 +46,7 @@ use crate::{
 };
 
 mod coalesce;
+mod descriptors;
 mod span;
 #[cfg(test)]
 mod tests;
@@ -201,6 +204,21 @@ impl Limiter {
             answer = self.run_upkeep(op, command).await;
         }
         answer.map_err(|failure| failure.kind)
+    }
+
+    /// Runs a refund. A task owns its ticket, as for a check.
+    async fn run_refund(
+        &self,
+        command: StoreCommand,
+        ticket: CallerRefundTicket,
+    ) -> CallerRefundResult {
+        let limiter = self.clone();
+        let task = tokio::spawn(async move {
+            let outcome = limiter.run_idempotent("refund", &command).await;
+            let inner = &limiter.0;
+            inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome)
+        });
+        task.await.unwrap_or(CallerRefundResult::NoReply)
     }
 
     /// Runs a report or a settlement until it is written or queued.
@@ -533,7 +551,8 @@ impl RateLimiter for Limiter {
             charge_on_expiry: request.charge_on_expiry,
         });
         let idempotency_key = request.idempotency_key.map(|key| (key, inner.remember));
-        let options = CheckOptions { idempotency_key, reserve, limits: request.limits };
+        let options =
+            CheckOptions { idempotency_key, reserve, limits: request.limits, matched: &[] };
         let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
         // Nearly every check has one subject, and is spared the allocation.
         let subjects: &[_] = match request.further {
@@ -588,6 +607,13 @@ impl RateLimiter for Limiter {
         Ok(decisions)
     }
 
+    async fn check_descriptors(
+        &self,
+        request: DescriptorRequest<'_>,
+    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
+        self.decide_descriptors(request).await
+    }
+
     fn reservation_token(&self, reservation: &Reservation) -> String {
         reservation.to_token(&self.secret())
     }
@@ -596,7 +622,7 @@ impl RateLimiter for Limiter {
         let (inner, ReportRequest { attributes, cost, limits, idempotency_key }) =
             (&self.0, request);
         let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
-        let options = CheckOptions { idempotency_key, limits, reserve: None };
+        let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
         let subject = CheckSubject { attributes, cost };
         let first = inner.engine.report(
             &self.policies(),
@@ -632,13 +658,7 @@ impl RateLimiter for Limiter {
             idempotency_key,
         );
         let (command, ticket) = planned.ok_or(SettleError::NotFound)?;
-        let limiter = self.clone();
-        let task = tokio::spawn(async move {
-            let outcome = limiter.run_idempotent("refund", &command).await;
-            let inner = &limiter.0;
-            inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome)
-        });
-        match task.await.unwrap_or(CallerRefundResult::NoReply) {
+        match self.run_refund(command, ticket).await {
             CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
             CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
             CallerRefundResult::Charged(charged) => Ok(charged),

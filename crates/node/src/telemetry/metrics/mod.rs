@@ -1,4 +1,4 @@
-//! Metrics under their documented names. No label ever holds what a caller sent.
+//! Metrics under their documented names. No label holds what a caller sent, unless a file of descriptors says so.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -22,6 +22,9 @@ use tidegate_core::{
 
 use super::sample::MetricsSample;
 
+pub use envoy::EnvoyMetrics;
+
+mod envoy;
 #[cfg(test)]
 mod tests;
 
@@ -40,6 +43,8 @@ const RESULTS: [&str; 4] = ["allowed", "refused", "shadow_refused", "error"];
 
 /// What a node counts about its work. Every method may be called from any thread.
 pub struct Metrics {
+    /// The metrics of Envoy's rate-limit service.
+    pub envoy: EnvoyMetrics,
     registry: Registry,
     requests: Family<VerdictLabels, Counter>,
     exceeded: Family<LimitLabels, Counter>,
@@ -242,6 +247,7 @@ impl Metrics {
         let all = &mut registry;
         // The library appends `_total` to the names of counters.
         let metrics = Self {
+            envoy: EnvoyMetrics::new(),
             requests: declare(
                 all,
                 "rate_limit_requests",
@@ -454,7 +460,7 @@ impl Metrics {
         self.policy_info.get_or_create(&HashLabels { hash: policies.hash.to_string() }).set(1);
 
         let mut counters = BTreeMap::new();
-        for policy in &policies.policies {
+        for policy in policies.with_domains() {
             for limit in &policy.limits {
                 counters.insert(limit.id, self.counters(policy, &limit.name));
             }
@@ -484,7 +490,9 @@ impl Metrics {
         encode_registry(&mut text, &self.registry)
             .and_then(|()| encode_registry(&mut text, &others))
             .expect("a string takes every text");
-        plain_text(&text)
+        let mut text = plain_text(&text);
+        self.envoy.render(&mut text);
+        text
     }
 
     /// The counters of a limit, created if need be.

@@ -206,7 +206,7 @@ impl Rosters {
 }
 
 fn limits_under_rights(policies: &PolicySet) -> impl Iterator<Item = &Limit> {
-    policies.policies.iter().flat_map(|policy| &policy.limits).filter(|limit| limit.has_rights())
+    policies.with_domains().flat_map(|policy| &policy.limits).filter(|limit| limit.has_rights())
 }
 
 impl<G: GuardFamily> Engine<G> {

@@ -6,7 +6,9 @@ use axum::{body::Body, http::Request};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tidegate_core::{
-    check::{Decision, LimitVerdict, PlanError, Reason, Reservation},
+    check::{
+        Decision, DescriptorAnswer, LimitVerdict, OverrideError, PlanError, Reason, Reservation,
+    },
     engine::UpdateAnswer,
     ids::{Caller, LimitId, RegionName},
     policy::{Algorithm, Attributes, Consistency, Limit, Policy, Scope, attribute},
@@ -22,8 +24,8 @@ use crate::{
     clock::SystemClock,
     config::IdentityConfig,
     service::{
-        BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RecentCheck, RefundRequest,
-        ReportRequest, SettleError, SettleRequest, UsageError,
+        BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter,
+        RecentCheck, RefundRequest, ReportRequest, SettleError, SettleRequest, UsageError,
     },
 };
 
@@ -119,6 +121,13 @@ impl RateLimiter for FakeLimiter {
             decisions.push(decision.expect("the test decides"));
         }
         Ok(decisions)
+    }
+
+    async fn check_descriptors(
+        &self,
+        _: DescriptorRequest<'_>,
+    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
+        Ok(None)
     }
 
     fn reservation_token(&self, reservation: &Reservation) -> String {

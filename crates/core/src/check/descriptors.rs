@@ -1,0 +1,273 @@
+//! A call of Envoy's rate-limit service to a domain of descriptors: what it refunds, what it charges, and its answer.
+//!
+//! There, a cost is counted even if the call is refused. So a call is a check, and then a report of what the check has
+//! not charged. Only the check admits requests, so forecasts and rights work as for any other check.
+
+use alloc::{boxed::Box, sync::Arc, vec::Vec};
+
+use super::{Decision, LimitVerdict, MatchedLimit};
+use crate::{
+    amount::COUNT_MAX,
+    ids::{Caller, Secret},
+    policy::{DescriptorEntry, DescriptorRule, Domain, Rate},
+    time::Micros,
+};
+
+/// A descriptor of a call.
+#[derive(Debug, Clone, Default)]
+pub struct CallDescriptor<'a> {
+    /// Its keys and values, in order.
+    pub entries: Vec<DescriptorEntry<'a>>,
+    /// Up to [`COUNT_MAX`]. A cost of 0 passes while one unit is left.
+    pub cost: u64,
+    /// Whether the cost is refunded. Such a descriptor always passes.
+    pub is_refund: bool,
+    /// A limit that counts in place of the tree's.
+    pub limit: Option<Rate>,
+}
+
+/// A descriptor has a limit of its own that its domain cannot count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "descriptors[{index}].limit: its window must be within 1 s to 400 days. In a strict or bounded domain, a limit of the files must have that window too"
+)]
+pub struct OverrideError {
+    /// The descriptor's place in the call, from 0 on.
+    pub index: usize,
+}
+
+/// A call whose descriptors are matched.
+#[derive(Debug)]
+pub struct DescriptorCall<'a> {
+    targets: Vec<DescriptorTarget<'a>>,
+    charges: Vec<MatchedLimit>,
+    refunds: Vec<MatchedLimit>,
+}
+
+/// What applies to one descriptor.
+#[derive(Debug)]
+enum DescriptorTarget<'a> {
+    Nothing,
+    Unlimited,
+    Limit(LimitTarget<'a>),
+}
+
+#[derive(Debug)]
+struct LimitTarget<'a> {
+    /// Its place among the charges.
+    charge: usize,
+    rate: Rate,
+    /// `None` if the descriptor has brought the limit.
+    rule: Option<&'a DescriptorRule>,
+    cost: u64,
+    is_refund: bool,
+    labels: [DescriptorEntry<'a>; 2],
+}
+
+/// The answer to a call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DescriptorAnswer {
+    /// Whether the call is refused.
+    pub is_over: bool,
+    /// One for each descriptor, in their order.
+    pub statuses: Vec<DescriptorStatus>,
+}
+
+/// The answer for one descriptor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DescriptorStatus {
+    /// It has met no limit, or one that another one replaces.
+    NoLimit,
+    /// It has met a rule without a limit.
+    Unlimited,
+    /// It has met a limit.
+    Limited(DescriptorUse),
+}
+
+/// The state of a descriptor's limit after a call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DescriptorUse {
+    /// The name of the limit in its file; may be empty.
+    pub name: Box<str>,
+    /// The limit.
+    pub rate: Rate,
+    /// Whether the limit had no room for the cost.
+    pub is_over: bool,
+    /// Whether the descriptor passes all the same.
+    pub is_shadow: bool,
+    /// The descriptor's cost; 0 for a refund.
+    pub cost: u64,
+    /// Units that the window had used before that cost.
+    pub used_before: u64,
+    /// Units that are left.
+    pub remaining: u64,
+    /// The time until the window ends.
+    pub reset_after: Micros,
+}
+
+impl<'a> DescriptorCall<'a> {
+    /// Matches the descriptors of a call.
+    pub fn new(
+        domain: &'a Domain,
+        secret: &Secret,
+        descriptors: &[CallDescriptor<'a>],
+    ) -> Result<Self, OverrideError> {
+        let find = |descriptor: &CallDescriptor<'a>| {
+            descriptor.limit.is_none().then(|| domain.find(secret, &descriptor.entries))?
+        };
+        let matches: Vec<_> = descriptors.iter().map(find).collect();
+        let replaced: Vec<_> =
+            matches.iter().flatten().flat_map(|found| &found.rule.replaces).collect();
+        let mut call = Self {
+            targets: Vec::with_capacity(descriptors.len()),
+            charges: Vec::new(),
+            refunds: Vec::new(),
+        };
+        for (index, (descriptor, found)) in descriptors.iter().zip(&matches).enumerate() {
+            let rule = found.map(|found| found.rule);
+            let target = match descriptor.limit.or(rule.and_then(|rule| rule.rate)) {
+                None if rule.is_some() => DescriptorTarget::Unlimited,
+                None => DescriptorTarget::Nothing,
+                Some(_) if rule.is_some_and(|rule| replaced.contains(&&rule.name)) => {
+                    DescriptorTarget::Nothing
+                }
+                Some(rate) => {
+                    let key_at = |at| {
+                        (
+                            descriptor
+                                .entries
+                                .get(at)
+                                .map_or("", |entry: &DescriptorEntry<'a>| entry.0),
+                            &[][..],
+                        )
+                    };
+                    let (caller, labels) = match found {
+                        Some(found) => (found.caller, found.labels),
+                        None => (domain.caller(secret, &descriptor.entries), [0, 1].map(key_at)),
+                    };
+                    let CallDescriptor { cost, is_refund, .. } = *descriptor;
+                    let target = LimitTarget { charge: 0, rate, rule, cost, is_refund, labels };
+                    DescriptorTarget::Limit(
+                        call.add(domain, caller, target).ok_or(OverrideError { index })?,
+                    )
+                }
+            };
+            call.targets.push(target);
+        }
+        Ok(call)
+    }
+
+    /// Adds a descriptor's charge or refund. `None` if the domain cannot count its limit.
+    fn add(
+        &mut self,
+        domain: &Domain,
+        caller: Caller,
+        mut target: LimitTarget<'a>,
+    ) -> Option<LimitTarget<'a>> {
+        let refuses =
+            !target.is_refund && target.rule.is_none_or(|rule| !rule.is_shadow && !rule.is_quota);
+        let policy = domain.policy_for(target.rate, refuses)?;
+        if target.is_refund && target.cost > 0 {
+            // The store would take the largest count for a reset.
+            let cost = core::mem::take(&mut target.cost).min(COUNT_MAX - 1);
+            merge(&mut self.refunds, MatchedLimit { policy: Arc::clone(&policy), caller, cost });
+        }
+        target.charge =
+            merge(&mut self.charges, MatchedLimit { policy, caller, cost: target.cost });
+        Some(target)
+    }
+
+    /// What is refunded, before the check.
+    pub fn refunds(&self) -> &[MatchedLimit] {
+        &self.refunds
+    }
+
+    /// The limits of the check; empty if the call has met none.
+    pub fn charges(&self) -> &[MatchedLimit] {
+        &self.charges
+    }
+
+    /// The costs that the check has not charged, and that a report must count.
+    pub fn uncharged(&self, decision: &Decision) -> Vec<MatchedLimit> {
+        let each = self.charges.iter().zip(&decision.limits);
+        each.filter(|(_, verdict)| needs_report(decision, verdict))
+            .map(|(limit, _)| limit.clone())
+            .collect()
+    }
+
+    /// The answer, from the check's decision. `is_reported`: what the check has not charged is counted too.
+    pub fn answer(&self, decision: &Decision, is_reported: bool) -> DescriptorAnswer {
+        let (mut is_over, mut all_quotas_are_over) = (false, None);
+        let mut statuses = Vec::with_capacity(self.targets.len());
+        for target in &self.targets {
+            statuses.push(match target {
+                DescriptorTarget::Nothing => DescriptorStatus::NoLimit,
+                DescriptorTarget::Unlimited => DescriptorStatus::Unlimited,
+                DescriptorTarget::Limit(target) => {
+                    let state = target.state(decision, is_reported);
+                    let refuses = state.is_over && !state.is_shadow;
+                    if target.rule.is_some_and(|rule| rule.is_quota) {
+                        all_quotas_are_over = Some(all_quotas_are_over.unwrap_or(true) && refuses);
+                    } else {
+                        is_over |= refuses;
+                    }
+                    DescriptorStatus::Limited(state)
+                }
+            });
+        }
+        DescriptorAnswer { is_over: is_over || all_quotas_are_over == Some(true), statuses }
+    }
+
+    /// The first two entries of a descriptor as metrics show them, if it has met a limit.
+    pub fn labels(&self, descriptor: usize) -> Option<[DescriptorEntry<'a>; 2]> {
+        match self.targets.get(descriptor)? {
+            DescriptorTarget::Limit(target) => Some(target.labels),
+            DescriptorTarget::Nothing | DescriptorTarget::Unlimited => None,
+        }
+    }
+}
+
+impl LimitTarget<'_> {
+    fn state(&self, decision: &Decision, is_reported: bool) -> DescriptorUse {
+        let verdict = &decision.limits[self.charge];
+        let is_charged = decision.allowed && verdict.allowed;
+        let reported =
+            if is_reported && needs_report(decision, verdict) { verdict.cost } else { 0 };
+        let is_over = !verdict.allowed && !self.is_refund;
+        DescriptorUse {
+            name: self.rule.map(|rule| rule.name.clone()).unwrap_or_default(),
+            rate: self.rate,
+            is_over,
+            is_shadow: self.rule.is_some_and(|rule| rule.is_shadow),
+            cost: self.cost,
+            used_before: verdict.used.saturating_sub(if is_charged { verdict.cost } else { 0 }),
+            remaining: if is_over { 0 } else { verdict.remaining.saturating_sub(reported) },
+            reset_after: verdict.reset_after,
+        }
+    }
+}
+
+/// Whether a limit's cost is still to be counted after the check.
+///
+/// Two kinds of single hits are left out, so that a flood of refused requests costs little. One is a hit on a limit
+/// that is used up anyway. The other is a hit while the store is unavailable, which would fill the queue of reports.
+fn needs_report(decision: &Decision, verdict: &LimitVerdict) -> bool {
+    let is_charged = decision.allowed && verdict.allowed;
+    let is_left_out = verdict.cost == 1 && (!verdict.allowed || decision.degraded);
+    !is_charged && verdict.cost > 0 && !is_left_out
+}
+
+/// Adds a limit, and returns its place. Costs for one key add up, and the strictest of their limits decides.
+fn merge(limits: &mut Vec<MatchedLimit>, new: MatchedLimit) -> usize {
+    let Some(place) = limits.iter().position(|known| known.key() == new.key()) else {
+        limits.push(new);
+        return limits.len() - 1;
+    };
+    let known = &mut limits[place];
+    known.cost = known.cost.saturating_add(new.cost).min(COUNT_MAX - 1);
+    let leniency = |limit: &MatchedLimit| (limit.policy.shadow, limit.policy.limit(0).quantity);
+    if leniency(&new) < leniency(known) {
+        known.policy = new.policy;
+    }
+    place
+}

@@ -1,0 +1,280 @@
+//! Random trees and calls, decided by the engine and by a reference that is written for clarity alone.
+
+use alloc::{collections::BTreeMap, string::ToString};
+
+use rand::RngExt as _;
+
+use super::*;
+use crate::{
+    engine::UpdateStep,
+    policy::{DescriptorSettings, Descriptors, Draft, Rate, TimeUnit},
+};
+
+const KEYS: [&str; 2] = ["a", "b"];
+const PATTERNS: [&str; 9] = ["", "", "x", "xy", "y", "x*", "*", "*y", "x*x*"];
+const VALUES: [&str; 7] = ["x", "xy", "y", "xx", "xyx", "", "x*"];
+const NAMES: [&str; 3] = ["", "one", "two"];
+const UNITS: [TimeUnit; 2] = [TimeUnit::Hour, TimeUnit::Day];
+
+/// A descriptor of a file.
+struct FileNode {
+    key: &'static str,
+    value: &'static str,
+    limit: Option<FileLimit>,
+    is_shared: bool,
+    children: Vec<FileNode>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct FileLimit {
+    rate: Option<Rate>,
+    name: &'static str,
+    replaces: &'static str,
+    is_shadow: bool,
+    is_quota: bool,
+}
+
+/// A caller and a unit.
+type CounterKey = (Vec<(String, String)>, TimeUnit);
+
+/// What a client sees of one descriptor: its limit, whether that is exceeded, and what is left.
+type VisibleStatus = Option<(Option<Rate>, bool, u64)>;
+
+fn fits(pattern: &str, value: &str) -> bool {
+    match pattern.split_once('*') {
+        None => pattern == value,
+        Some((start, rest)) => value
+            .strip_prefix(start)
+            .is_some_and(|value| (0..=value.len()).any(|skipped| fits(rest, &value[skipped..]))),
+    }
+}
+
+/// The limit at a descriptor's last entry, and the entries that it counts by.
+fn find(
+    tree: &[FileNode],
+    descriptor: &CallDescriptor<'_>,
+) -> Option<(FileLimit, Vec<(String, String)>)> {
+    let (mut level, mut limit, mut caller) = (tree, None, Vec::new());
+    for (key, value) in &descriptor.entries {
+        let value = str::from_utf8(value).expect("it is text");
+        if descriptor.limit.is_some() {
+            caller.push((key.to_string(), value.to_string()));
+            limit = Some(FileLimit { rate: descriptor.limit, ..FileLimit::default() });
+            continue;
+        }
+        let with_key = || level.iter().filter(|node| node.key == *key);
+        let node = with_key()
+            .find(|node| !node.value.is_empty() && node.value == value)
+            .or_else(|| with_key().find(|node| node.value.contains('*') && fits(node.value, value)))
+            .or_else(|| with_key().find(|node| node.value.is_empty()))?;
+        caller.push((key.to_string(), if node.is_shared { node.value } else { value }.to_string()));
+        (level, limit) = (&node.children, node.limit);
+    }
+    Some((limit?, caller))
+}
+
+/// Decides a call. `None`, and nothing is counted, if two of its descriptors share a counter.
+fn reference(
+    tree: &[FileNode],
+    counts: &mut BTreeMap<CounterKey, u64>,
+    call: &[CallDescriptor<'_>],
+) -> Option<(bool, Vec<VisibleStatus>)> {
+    let found: Vec<_> = call.iter().map(|descriptor| find(tree, descriptor)).collect();
+    let all = || found.iter().flatten();
+    let counters: Vec<_> =
+        all().filter_map(|(limit, caller)| Some((caller, limit.rate?.unit))).collect();
+    if counters.iter().enumerate().any(|(at, counter)| counters[..at].contains(counter)) {
+        return None;
+    }
+    let (mut is_refused, mut quotas, mut statuses) = (false, Vec::new(), Vec::new());
+    for (descriptor, one) in call.iter().zip(&found) {
+        let Some((limit @ FileLimit { rate: Some(rate), .. }, caller)) = one else {
+            statuses.push(one.as_ref().map(|_| (None, false, 0)));
+            continue;
+        };
+        if !limit.name.is_empty() && all().any(|(other, _)| other.replaces == limit.name) {
+            statuses.push(None);
+            continue;
+        }
+        let (count, quantity) =
+            (counts.entry((caller.clone(), rate.unit)).or_default(), u64::from(rate.quantity));
+        let is_over = !descriptor.is_refund && *count + descriptor.cost.max(1) > quantity;
+        if descriptor.is_refund {
+            *count = count.saturating_sub(descriptor.cost);
+        } else if !(is_over && descriptor.cost == 1) {
+            *count += descriptor.cost;
+        }
+        if limit.is_quota {
+            quotas.push(is_over && !limit.is_shadow);
+        } else {
+            is_refused |= is_over && !limit.is_shadow;
+        }
+        statuses.push(Some((Some(*rate), is_over, quantity.saturating_sub(*count))));
+    }
+    Some((is_refused || !quotas.is_empty() && !quotas.contains(&false), statuses))
+}
+
+struct RandomDescriptors(Xoshiro256PlusPlus);
+
+impl RandomDescriptors {
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.0.random_range(0..choices.len())]
+    }
+
+    fn rate(&mut self) -> Rate {
+        Rate { unit: self.pick(&UNITS), multiplier: 1, quantity: self.0.random_range(0..7) }
+    }
+
+    fn level(&mut self, depth: u32) -> Vec<FileNode> {
+        let mut level: Vec<FileNode> = Vec::new();
+        for _ in 0..self.0.random_range(0..=2 * depth) {
+            let (key, value, name) = (self.pick(&KEYS), self.pick(&PATTERNS), self.pick(&NAMES));
+            let limit = self.0.random_bool(0.8).then(|| FileLimit {
+                rate: self.0.random_bool(0.9).then(|| self.rate()),
+                name,
+                replaces: Some(self.pick(&NAMES))
+                    .filter(|other| *other != name)
+                    .unwrap_or_default(),
+                is_shadow: self.0.random_bool(0.15),
+                is_quota: self.0.random_bool(0.25),
+            });
+            let is_shared = value.contains('*') && self.0.random_bool(0.5);
+            if !level.iter().any(|node| (node.key, node.value) == (key, value)) {
+                level.push(FileNode {
+                    key,
+                    value,
+                    limit,
+                    is_shared,
+                    children: self.level(depth - 1),
+                });
+            }
+        }
+        level
+    }
+
+    fn descriptor(&mut self) -> CallDescriptor<'static> {
+        CallDescriptor {
+            entries: (0..self.pick(&[1, 1, 1, 2, 2, 3]))
+                .map(|_| (self.pick(&KEYS), self.pick(&VALUES).as_bytes()))
+                .collect(),
+            cost: self.pick(&[0, 1, 1, 1, 2, 3]),
+            is_refund: self.0.random_bool(0.1),
+            limit: self.0.random_bool(0.05).then(|| self.rate()),
+        }
+    }
+}
+
+fn yaml(level: &[FileNode]) -> String {
+    let node = |FileNode { key, value, limit, is_shared, children }: &FileNode| {
+        let limit = limit.map_or(String::new(), |FileLimit { rate, name, replaces, is_shadow, is_quota }| {
+            let rate = rate.map_or("unlimited: true".into(), |rate| format!("unit: {}, requests_per_unit: {}", rate.unit.as_str(), rate.quantity));
+            let replaces = if replaces.is_empty() { String::new() } else { format!("{{name: {replaces}}}") };
+            format!(", shadow_mode: {is_shadow}, quota_mode: {is_quota}, rate_limit: {{{rate}, name: '{name}', replaces: [{replaces}]}}")
+        });
+        format!(
+            "{{key: {key}, value: '{value}', share_threshold: {is_shared}, descriptors: {}{limit}}}",
+            yaml(children)
+        )
+    };
+    format!("[{}]", level.iter().map(node).collect::<Vec<_>>().join(", "))
+}
+
+impl CheckHarness {
+    fn with_tree(descriptors: &str) -> Self {
+        let draft =
+            Draft::from_yaml(&format!("domain: shop\ndescriptors: {descriptors}")).expect("YAML");
+        let trees = Descriptors::from_drafts(
+            &[("shop.yaml".into(), draft)],
+            &DescriptorSettings::default(),
+        );
+        let policies = PolicySet::default().with_descriptors(trees.expect("it is valid").into());
+        Self { policies, store: RecordTable::new(1_000, StoreEpoch(1)), ..Self::new(&[]) }
+    }
+
+    /// Carries a call out in the order of a node.
+    fn call(&mut self, descriptors: &[CallDescriptor<'_>]) -> (bool, Vec<VisibleStatus>) {
+        let (policies, now) = (self.policies.clone(), MonoTime(0));
+        let call = DescriptorCall::new(&policies.descriptors.domains()[0], &SECRET, descriptors)
+            .expect("valid");
+        if !call.refunds().is_empty() {
+            let (command, ticket) = self.engine.plan_matched_refund(now, call.refunds());
+            self.engine.handle_caller_refund(
+                now,
+                ticket,
+                &Ok(self.store.apply(&command, NOW).expect("room")),
+            );
+        }
+        let options = CheckOptions { matched: call.charges(), ..CheckOptions::default() };
+        let decision =
+            match self.engine.plan_with(&policies, &SECRET, now, &[], Purpose::Charge, &options) {
+                Ok(CheckPlan::Send(command, ticket)) => {
+                    let reply = self.store.apply(&command, NOW).expect("room");
+                    self.complete(ticket, Ok(reply))
+                }
+                _ => plan::decision(true, Vec::new(), None),
+            };
+        for limit in call.uncharged(&decision) {
+            let mut step =
+                self.engine.report_matched(now, core::slice::from_ref(&limit), limit.cost);
+            while let UpdateStep::Send(command, ticket) = step {
+                step = self.engine.handle_update(
+                    now,
+                    ticket,
+                    &Ok(self.store.apply(&command, NOW).expect("room")),
+                );
+            }
+        }
+        let answer = call.answer(&decision, true);
+        let visible = answer.statuses.into_iter().map(|status| match status {
+            DescriptorStatus::NoLimit => None,
+            DescriptorStatus::Unlimited => Some((None, false, 0)),
+            DescriptorStatus::Limited(state) => {
+                Some((Some(state.rate), state.is_over, state.remaining))
+            }
+        });
+        (answer.is_over, visible.collect())
+    }
+}
+
+#[test]
+fn ten_thousand_random_trees_decide_as_the_reference_does() {
+    let (mut refused, mut limited) = (0, 0);
+    for seed in 0..10_000 {
+        let mut random = RandomDescriptors(Xoshiro256PlusPlus::seed_from_u64(seed));
+        let tree = random.level(3);
+        let (mut harness, mut counts) = (CheckHarness::with_tree(&yaml(&tree)), BTreeMap::new());
+        // Few descriptors, so that calls meet the same counters again.
+        let usual: Vec<_> = (0..6).map(|_| random.descriptor()).collect();
+        for _ in 0..12 {
+            let mut next = || CallDescriptor {
+                entries: usual[random.0.random_range(0..6)].entries.clone(),
+                ..random.descriptor()
+            };
+            let call = [next(), next(), next()];
+            let Some(expected) = reference(&tree, &mut counts, &call) else { continue };
+            assert_eq!(harness.call(&call), expected, "seed {seed}: {call:?} in {}", yaml(&tree));
+            refused += usize::from(expected.0);
+            limited += expected.1.iter().flatten().count();
+        }
+    }
+    assert!(refused > 10_000 && limited > 50_000, "{refused} refused, {limited} limited");
+}
+
+#[test]
+fn descriptors_that_share_a_counter_add_their_costs() {
+    let mut harness = CheckHarness::with_tree(
+        "[{key: file, value: 'a*', share_threshold: true, rate_limit: {unit: hour, requests_per_unit: 5}}]",
+    );
+    let call = [&b"ab"[..], b"ac"].map(|value| CallDescriptor {
+        entries: [("file", value)].into(),
+        cost: 1,
+        ..CallDescriptor::default()
+    });
+    let remaining = |(is_over, statuses): (bool, Vec<VisibleStatus>)| {
+        (is_over, statuses[1].map(|status| status.2))
+    };
+    assert_eq!(
+        [(); 3].map(|()| remaining(harness.call(&call))),
+        [(false, Some(3)), (false, Some(1)), (true, Some(0))]
+    );
+}

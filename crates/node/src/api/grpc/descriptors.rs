@@ -1,0 +1,123 @@
+//! Translates the messages of `ShouldRateLimit` to and from calls to a domain of descriptors.
+
+use tidegate_core::{
+    check::{CallDescriptor, DescriptorAnswer, DescriptorStatus, DescriptorUse},
+    policy::{Rate, TimeUnit},
+    time::Micros,
+};
+use tidegate_envoy::rate_limit::{
+    self as messages, Code, Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
+    rate_limit::Unit,
+};
+use tonic::Status;
+
+use crate::service::bounds::COST_MAX;
+
+/// The descriptors of a request.
+pub(super) fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Status> {
+    let mut descriptors = Vec::with_capacity(request.descriptors.len());
+    for (index, descriptor) in request.descriptors.iter().enumerate() {
+        let limit = descriptor.limit.as_ref().map(|limit| {
+            let unit = TimeUnit::ALL.into_iter().find(|unit| to_unit(*unit) == limit.unit());
+            let unit = unit.ok_or_else(|| {
+                Status::invalid_argument(format!(
+                    "descriptors[{index}].limit.unit: expected one from SECOND to YEAR"
+                ))
+            });
+            unit.map(|unit| Rate {
+                unit,
+                multiplier: limit.unit_multiplier.unwrap_or(1),
+                quantity: limit.requests_per_unit,
+            })
+        });
+        descriptors.push(CallDescriptor {
+            entries: descriptor.entries.iter().map(|entry| (&*entry.key, &*entry.value)).collect(),
+            cost: cost_of(request, descriptor),
+            is_refund: descriptor.is_negative_hits,
+            limit: limit.transpose()?,
+        });
+    }
+    Ok(descriptors)
+}
+
+/// A descriptor's cost. A huge one is refused like any that exceeds its limit.
+pub(super) fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
+    descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(COST_MAX)
+}
+
+/// The response. `headers` names those for the limit, the remaining units and the reset, if they are wanted.
+pub(super) fn to_message(
+    answer: DescriptorAnswer,
+    headers: Option<&[String; 3]>,
+) -> RateLimitResponse {
+    let limited = answer.statuses.iter().filter_map(|status| match status {
+        DescriptorStatus::Limited(state) => Some(state),
+        DescriptorStatus::NoLimit | DescriptorStatus::Unlimited => None,
+    });
+    let tightest =
+        headers.and_then(|_| limited.min_by_key(|state| (state.remaining, !refuses(state))));
+    let headers = headers.zip(tightest).into_iter().flat_map(|(names, state)| {
+        let numbers =
+            [state.rate.quantity.into(), state.remaining, state.reset_after.as_secs_ceil()];
+        names
+            .iter()
+            .zip(numbers)
+            .map(|(name, number)| Entry { key: name.clone(), value: number.to_string().into() })
+    });
+    RateLimitResponse {
+        overall_code: code(!answer.is_over),
+        response_headers_to_add: headers.collect(),
+        statuses: answer.statuses.into_iter().map(status_of).collect(),
+    }
+}
+
+const fn refuses(state: &DescriptorUse) -> bool {
+    state.is_over && !state.is_shadow
+}
+
+fn status_of(status: DescriptorStatus) -> messages::DescriptorStatus {
+    let passes = messages::DescriptorStatus { code: code(true), ..Default::default() };
+    match status {
+        DescriptorStatus::NoLimit => passes,
+        DescriptorStatus::Unlimited => {
+            messages::DescriptorStatus { limit_remaining: u32::MAX, ..passes }
+        }
+        DescriptorStatus::Limited(state) => messages::DescriptorStatus {
+            code: code(!refuses(&state)),
+            limit_remaining: capped(state.remaining),
+            duration_until_reset: Some(whole_seconds(state.reset_after)),
+            current_limit: Some(RateLimit {
+                name: state.name.into(),
+                requests_per_unit: state.rate.quantity,
+                unit: to_unit(state.rate.unit).into(),
+                unit_multiplier: Some(state.rate.multiplier).filter(|multiplier| *multiplier > 1),
+            }),
+        },
+    }
+}
+
+pub(super) const fn to_unit(unit: TimeUnit) -> Unit {
+    match unit {
+        TimeUnit::Second => Unit::Second,
+        TimeUnit::Minute => Unit::Minute,
+        TimeUnit::Hour => Unit::Hour,
+        TimeUnit::Day => Unit::Day,
+        TimeUnit::Week => Unit::Week,
+        TimeUnit::Month => Unit::Month,
+        TimeUnit::Year => Unit::Year,
+    }
+}
+
+/// Envoy's numbers have 32 bits.
+pub(super) fn capped(units: u64) -> u32 {
+    u32::try_from(units).unwrap_or(u32::MAX)
+}
+
+/// A time, rounded up. Envoy would round down.
+pub(super) fn whole_seconds(time: Micros) -> prost_types::Duration {
+    prost_types::Duration { seconds: time.as_secs_ceil().cast_signed(), nanos: 0 }
+}
+
+pub(super) fn code(passes: bool) -> i32 {
+    if passes { Code::Ok.into() } else { Code::OverLimit.into() }
+}

@@ -1,0 +1,180 @@
+//! Envoy's descriptors: a folder of YAML files, read at the start and when it changes, as a whole or not at all.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tidegate_core::policy::{Descriptors, Draft};
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use super::{file_watch::FileWatch, policies::rights_obstacle, run_blocking, view::View};
+use crate::{
+    config::{EnvoyConfig, NodeConfig},
+    telemetry::ReloadResult,
+};
+
+/// The longest file, in bytes.
+const FILE_BYTES_MAX: u64 = 32 << 20;
+/// The most entries of the folder.
+const FILES_MAX: usize = 10_000;
+
+/// Reads and validates one YAML file, or all in a folder.
+///
+/// # Errors
+///
+/// Every mistake, one a line.
+pub fn read_descriptors(path: &Path, config: &EnvoyConfig) -> Result<Descriptors, String> {
+    let documents = read_documents(path, config)?;
+    Descriptors::from_drafts(&documents, &config.settings).map_err(|mistakes| mistakes.join("\n"))
+}
+
+fn read_documents(path: &Path, config: &EnvoyConfig) -> Result<Vec<(String, Draft)>, String> {
+    let files =
+        files_in(path, config.ignore_dot_files).map_err(|error| unreadable(path, &error))?;
+    let (mut documents, mut mistakes) = (Vec::new(), Vec::new());
+    for file in files {
+        if file != path && !is_yaml(&file) {
+            warn!(
+                "{} is not read: if it has descriptors, give it the ending .yaml",
+                file.display()
+            );
+            continue;
+        }
+        let text = text_of(&file).map_err(|error| unreadable(&file, &error));
+        match text.and_then(|text| {
+            Draft::from_yaml(&text).map_err(|error| error.in_source(file.display()))
+        }) {
+            Ok(draft) => documents.push((file.display().to_string(), draft)),
+            Err(mistake) => mistakes.push(mistake),
+        }
+    }
+    if mistakes.is_empty() { Ok(documents) } else { Err(mistakes.join("\n")) }
+}
+
+/// Whether a file's name says that it is YAML.
+pub fn is_yaml(file: &Path) -> bool {
+    file.extension().is_some_and(|ending| ending == "yaml" || ending == "yml")
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> String {
+    format!("cannot read the descriptors in {}: {error}", path.display())
+}
+
+/// The files of a folder, sorted, or the path itself if it is a file. Folders within it are left out: a ConfigMap has
+/// every file there a second time.
+fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
+    if !path.metadata()?.is_dir() {
+        return Ok(vec![path.into()]);
+    }
+    let mut files = Vec::new();
+    for (count, entry) in fs::read_dir(path)?.enumerate() {
+        if count == FILES_MAX {
+            return Err(io::Error::other(format!("it has more than {FILES_MAX} files")));
+        }
+        let entry = entry?;
+        let is_ignored = ignore_dot_files && entry.file_name().as_encoded_bytes().starts_with(b".");
+        if !is_ignored && !entry.path().is_dir() {
+            files.push(entry.path());
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn text_of(file: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    }
+    Ok(text)
+}
+
+/// The descriptors of the folder that the configuration names; none without one.
+pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, String> {
+    let documents = match &config.envoy.folder {
+        Some(folder) => read_documents(folder, &config.envoy)?,
+        None => return Ok(Descriptors::default()),
+    };
+    let descriptors = validate(&documents, config)?;
+    log_warnings(&descriptors);
+    Ok(descriptors)
+}
+
+/// Validates documents for a node with this configuration.
+fn validate(documents: &[(String, Draft)], config: &NodeConfig) -> Result<Descriptors, String> {
+    let settings = &config.envoy.settings;
+    let under_rights = settings.domains.iter().find(|(_, domain)| domain.consistency.has_rights());
+    if let (Some((name, domain)), Some(obstacle)) = (under_rights, rights_obstacle(config)) {
+        return Err(format!(
+            "field \"envoy.domain.{name}.consistency\": {} {obstacle}",
+            domain.consistency.as_str()
+        ));
+    }
+    Descriptors::from_drafts(documents, settings).map_err(|mistakes| mistakes.join("\n"))
+}
+
+fn log_warnings(descriptors: &Descriptors) {
+    if descriptors.is_empty() {
+        warn!("there are no descriptors, so none of their limits applies");
+    }
+    descriptors.warnings().iter().for_each(|warning| warn!("{warning}"));
+}
+
+/// Puts documents in force, if all are valid. Each comes with the name of its source.
+///
+/// # Errors
+///
+/// Every mistake, one a line. They are logged and counted too.
+pub(super) fn put_in_force(
+    documents: &[(String, Draft)],
+    config: &NodeConfig,
+    view: &View,
+) -> Result<(), String> {
+    let descriptors = validate(documents, config).inspect_err(|mistakes| reject(mistakes, view))?;
+    if *view.limiter.policies().descriptors != descriptors {
+        log_warnings(&descriptors);
+        let descriptors = Arc::new(descriptors);
+        let hash = view.change_policies(|in_force| in_force.with_descriptors(descriptors));
+        info!(policy_hash = %hash, "descriptors reloaded");
+        view.metrics.envoy.count_load(ReloadResult::Loaded);
+        view.metrics.policies_reloaded(ReloadResult::Loaded);
+    }
+    view.descriptor_reload.accept();
+    Ok(())
+}
+
+fn reject(mistakes: &str, view: &View) {
+    error!("descriptors not reloaded, the old ones stay in force:\n{mistakes}");
+    view.descriptor_reload.reject(mistakes);
+    view.metrics.envoy.count_load(ReloadResult::Rejected);
+    view.metrics.policies_reloaded(ReloadResult::Rejected);
+}
+
+/// Reloads the folder whenever it changes or `asked` is signalled. Never returns.
+pub(super) async fn keep_reloading(
+    mut asked: watch::Receiver<()>,
+    config: &NodeConfig,
+    view: &Arc<View>,
+) {
+    let Some(folder) = &config.envoy.folder else { return std::future::pending().await };
+    let (listed, ignore_dot_files) = (folder.clone(), config.envoy.ignore_dot_files);
+    let mut watch = FileWatch::of_list(move || files_in(&listed, ignore_dot_files).ok());
+    loop {
+        tokio::select! {
+            // Without a sender no request will come, but the files may still change.
+            Ok(()) = asked.changed() => {}
+            () = watch.changed() => {}
+        }
+        let (folder, view, config) = (folder.clone(), Arc::clone(view), config.clone());
+        let reload = move || match read_documents(&folder, &config.envoy) {
+            Ok(documents) => drop(put_in_force(&documents, &config, &view)),
+            Err(mistakes) => reject(&mistakes, &view),
+        };
+        run_blocking("reloading descriptors", reload).await;
+    }
+}

@@ -1,0 +1,317 @@
+//! The metrics of Envoy's rate-limit service, under the names of envoyproxy/ratelimit.
+//!
+//! Those names of counters lack `_total`, which our library would append. So this file writes the text itself.
+
+use std::{
+    collections::HashMap,
+    fmt::Write as _,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use parking_lot::RwLock;
+use prometheus_client::{
+    encoding::text::encode_registry,
+    metrics::{family::Family, histogram::Histogram},
+    registry::Registry,
+};
+use tidegate_core::{
+    check::{DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse},
+    policy::DescriptorEntry,
+};
+
+use super::{ReloadResult, histogram};
+
+/// The most combinations of domain and keys. Further ones count together, since a client may choose their values.
+const SERIES_MAX: usize = 10_000;
+/// The longest domain, key or value in a label, in bytes.
+const TEXT_BYTES_MAX: usize = 256;
+/// Separates the labels of a series.
+const SEPARATOR: u8 = 0;
+/// The labels of all series beyond [`SERIES_MAX`].
+const OTHER: &[u8] = b"other\0\0";
+const METHOD: &str = "ShouldRateLimit";
+/// The counters of each series, in the order of [`hits_of`].
+const KINDS: [(&str, &str); 5] = [
+    ("total_hits", "Costs of descriptors"),
+    ("within_limit", "Costs that their limit had room for"),
+    ("near_limit", "Costs between envoy.near_limit_ratio and the limit"),
+    ("over_limit", "Costs beyond the limit"),
+    ("shadow_mode", "Costs that passed only because their limit is in shadow mode"),
+];
+
+type HitCounts = [AtomicU64; KINDS.len()];
+
+/// What a node counts about calls of Envoy's rate-limit service. Nothing is exported until that service is on.
+pub struct EnvoyMetrics {
+    is_on: AtomicBool,
+    near_limit_per_million: AtomicU64,
+    /// By domain, first key and second key, with [`SEPARATOR`] between them.
+    series: RwLock<HashMap<Box<[u8]>, HitCounts>>,
+    calls: AtomicU64,
+    errors: AtomicU64,
+    lost_reports: AtomicU64,
+    loads: AtomicU64,
+    rejected_loads: AtomicU64,
+    seconds: Histogram,
+    registry: Registry,
+}
+
+impl EnvoyMetrics {
+    pub(super) fn new() -> Self {
+        let family = Family::new_with_constructor(histogram as fn() -> Histogram);
+        let seconds = family.get_or_create_owned(&[("grpc_method", METHOD)]);
+        let mut registry = Registry::default();
+        registry.register(
+            "ratelimit_service_response_time_seconds",
+            "Time to answer a call",
+            family,
+        );
+        Self {
+            is_on: AtomicBool::new(false),
+            near_limit_per_million: AtomicU64::default(),
+            series: RwLock::default(),
+            calls: AtomicU64::default(),
+            errors: AtomicU64::default(),
+            lost_reports: AtomicU64::default(),
+            loads: AtomicU64::default(),
+            rejected_loads: AtomicU64::default(),
+            seconds,
+            registry,
+        }
+    }
+
+    /// Exports the metrics from now on. Use above this part of a limit, in millionths, is near it.
+    pub fn turn_on(&self, near_limit_per_million: u32) {
+        self.near_limit_per_million.store(near_limit_per_million.into(), Relaxed);
+        self.is_on.store(true, Relaxed);
+    }
+
+    /// Counts a call, and the time until its answer or its error.
+    pub fn count_call(&self, elapsed: Duration, has_failed: bool) {
+        self.calls.fetch_add(1, Relaxed);
+        if has_failed {
+            self.errors.fetch_add(1, Relaxed);
+        }
+        self.seconds.observe(elapsed.as_secs_f64());
+    }
+
+    /// Counts reports of refused costs that the node had no room for.
+    pub fn count_lost_reports(&self, reports: u64) {
+        self.lost_reports.fetch_add(reports, Relaxed);
+    }
+
+    /// Counts an attempt to load descriptors.
+    pub fn count_load(&self, result: ReloadResult) {
+        let counter =
+            if result == ReloadResult::Loaded { &self.loads } else { &self.rejected_loads };
+        counter.fetch_add(1, Relaxed);
+    }
+
+    /// Counts the costs of a call's descriptors.
+    pub fn observe(&self, domain: &str, call: &DescriptorCall<'_>, answer: &DescriptorAnswer) {
+        let mut name = Vec::with_capacity(TEXT_BYTES_MAX);
+        for (index, status) in answer.statuses.iter().enumerate() {
+            let (DescriptorStatus::Limited(state), Some(labels)) = (status, call.labels(index))
+            else {
+                continue;
+            };
+            write_name(&mut name, domain, labels);
+            self.add(&name, hits_of(state, self.near_limit_per_million.load(Relaxed)));
+        }
+    }
+
+    fn add(&self, name: &[u8], hits: [u64; KINDS.len()]) {
+        let add_to = |counts: &HitCounts| {
+            for (count, more) in counts.iter().zip(hits).filter(|(_, more)| *more > 0) {
+                count.fetch_add(more, Relaxed);
+            }
+        };
+        let series = self.series.read();
+        // `OTHER` exists only when the table is full.
+        if let Some(counts) = series.get(name).or_else(|| series.get(OTHER)) {
+            return add_to(counts);
+        }
+        drop(series);
+        let mut series = self.series.write();
+        let has_room = series.len() < SERIES_MAX || series.contains_key(name);
+        add_to(series.entry(if has_room { name } else { OTHER }.into()).or_default());
+    }
+
+    /// The labels and counts of all series, sorted.
+    fn rows(&self) -> Vec<(Vec<String>, [u64; KINDS.len()])> {
+        let row = |name: &[u8], counts: &HitCounts| {
+            let labels = name
+                .split(|byte| *byte == SEPARATOR)
+                .map(|label| String::from_utf8_lossy(label).into_owned());
+            (labels.collect(), counts.each_ref().map(|count| count.load(Relaxed)))
+        };
+        let mut rows: Vec<_> =
+            self.series.read().iter().map(|(name, counts)| row(name, counts)).collect();
+        rows.sort();
+        rows
+    }
+
+    /// Appends all metrics in Prometheus' text format.
+    pub(super) fn render(&self, text: &mut String) {
+        if !self.is_on.load(Relaxed) {
+            return;
+        }
+        let declare = |text: &mut String, name: &str, help: &str| {
+            let _ = writeln!(text, "# HELP {name} {help}.\n# TYPE {name} counter");
+        };
+        let rows = self.rows();
+        for (at, (kind, help)) in KINDS.iter().enumerate() {
+            let name = format!("ratelimit_service_rate_limit_{kind}");
+            declare(text, &name, help);
+            for (labels, counts) in &rows {
+                let [domain, key1, key2] = &labels[..] else { continue };
+                let _ = writeln!(
+                    text,
+                    "{name}{{domain=\"{domain}\",key1=\"{key1}\",key2=\"{key2}\"}} {}",
+                    counts[at]
+                );
+            }
+        }
+        let method = format!("{{grpc_method=\"{METHOD}\"}}");
+        for (name, labels, help, counter) in [
+            ("ratelimit_service_total_requests", &*method, "Calls", &self.calls),
+            (
+                "ratelimit_service_should_rate_limit_error",
+                "{err_type=\"service_error\"}",
+                "Calls that failed",
+                &self.errors,
+            ),
+            (
+                "ratelimit_service_config_load_success",
+                "",
+                "Descriptors that were put in force",
+                &self.loads,
+            ),
+            (
+                "ratelimit_service_config_load_error",
+                "",
+                "Descriptors that were rejected",
+                &self.rejected_loads,
+            ),
+            (
+                "tidegate_envoy_lost_reports_total",
+                "",
+                "Costs of refused calls that could not be counted",
+                &self.lost_reports,
+            ),
+        ] {
+            declare(text, name, help);
+            let _ = writeln!(text, "{name}{labels} {}", counter.load(Relaxed));
+        }
+        encode_registry(text, &self.registry).expect("a string takes every text");
+    }
+
+    /// The counters by their names for StatsD, one a line, as `/stats` of envoyproxy/ratelimit has them.
+    pub fn stats(&self) -> String {
+        let mut text = String::new();
+        for (name, counter) in [
+            ("ratelimit.service.call.should_rate_limit.service_error", &self.errors),
+            ("ratelimit.service.config_load_error", &self.rejected_loads),
+            ("ratelimit.service.config_load_success", &self.loads),
+            ("ratelimit_server.ShouldRateLimit.total_requests", &self.calls),
+        ] {
+            let _ = writeln!(text, "{name}: {}", counter.load(Relaxed));
+        }
+        for (labels, counts) in self.rows() {
+            let path = labels.join(".");
+            for ((kind, _), count) in KINDS.iter().zip(counts) {
+                let _ = writeln!(
+                    text,
+                    "ratelimit.service.rate_limit.{}.{kind}: {count}",
+                    path.trim_end_matches('.')
+                );
+            }
+        }
+        text
+    }
+}
+
+/// Writes the name of a series. It has only printable ASCII that needs no escape: other bytes become `_`.
+fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]) {
+    let append = |name: &mut Vec<u8>, text: &[u8]| {
+        let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
+        name.extend(
+            text.iter().take(TEXT_BYTES_MAX).map(|byte| if is_plain(*byte) { *byte } else { b'_' }),
+        );
+    };
+    name.clear();
+    append(name, domain.as_bytes());
+    for (key, value) in labels {
+        name.push(SEPARATOR);
+        append(name, key.as_bytes());
+        if !value.is_empty() {
+            name.push(b'_');
+            append(name, value);
+        }
+    }
+}
+
+/// What a descriptor adds to each of [`KINDS`].
+fn hits_of(state: &DescriptorUse, near_limit_per_million: u64) -> [u64; KINDS.len()] {
+    let DescriptorUse { cost, used_before, is_over, .. } = *state;
+    let (limit, used_after) = (u64::from(state.rate.quantity), used_before.saturating_add(cost));
+    // A forecast or a failed store may refuse a cost that the counts have room for.
+    let is_refused_early = is_over && used_after <= limit;
+    let over = if is_refused_early { cost } else { used_after.saturating_sub(limit).min(cost) };
+    let near_from = limit * near_limit_per_million / 1_000_000;
+    let near = (used_after - over).saturating_sub(near_from.max(used_before));
+    let (within, shadow) =
+        if is_over { (0, if state.is_shadow { cost } else { 0 }) } else { (cost, 0) };
+    [cost, within, near, over, shadow]
+}
+
+#[cfg(test)]
+mod tests {
+    use tidegate_core::{
+        policy::{Rate, TimeUnit},
+        time::Micros,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_cost_is_split_at_the_ratio_and_at_the_limit() {
+        for (used_before, cost, is_over, expected) in [
+            (0, 8, false, [8, 8, 0, 0, 0]),
+            (7, 3, false, [3, 3, 2, 0, 0]),
+            (7, 5, true, [5, 0, 2, 2, 5]),
+            (10, 1, true, [1, 0, 0, 1, 1]),
+            (3, 1, true, [1, 0, 0, 1, 1]),
+        ] {
+            let rate = Rate { unit: TimeUnit::Hour, multiplier: 1, quantity: 10 };
+            let state = DescriptorUse {
+                name: "".into(),
+                rate,
+                is_over,
+                is_shadow: true,
+                cost,
+                used_before,
+                remaining: 0,
+                reset_after: Micros::ZERO,
+            };
+            assert_eq!(hits_of(&state, 800_000), expected, "{used_before} + {cost}");
+        }
+    }
+
+    #[test]
+    fn values_of_clients_neither_forge_lines_nor_fill_the_memory() {
+        let (metrics, mut name) = (EnvoyMetrics::new(), Vec::new());
+        metrics.turn_on(0);
+        for client in 0..SERIES_MAX + 5 {
+            let value = format!("{client}\"}} 1\n\0");
+            write_name(&mut name, "shop", [("user", value.as_bytes()), ("", b"")]);
+            metrics.add(&name, [1, 0, 0, 0, 0]);
+        }
+        let mut text = String::new();
+        metrics.render(&mut text);
+        assert!(text.contains("total_hits{domain=\"shop\",key1=\"user_7_} 1__\",key2=\"\"} 1\n"));
+        assert!(text.contains("total_hits{domain=\"other\",key1=\"\",key2=\"\"} 5\n"));
+        assert!(metrics.stats().contains("ratelimit.service.rate_limit.other.total_hits: 5\n"));
+    }
+}

@@ -1,0 +1,284 @@
+//! Domains that files of descriptors configure, on real nodes.
+
+use std::{fs, os::unix::fs::symlink, slice};
+
+use tidegate_envoy::rate_limit::Code as StatusCode;
+use tidegate_tests::{binary, redis_cluster::RedisCluster, site::store_with_long_timeout};
+
+use super::*;
+
+const ENVOY: &str = "[envoy]\ndescriptors = 'descriptors'\n";
+/// No window ends within a test.
+const SHOP: &str = "
+domain: shop
+descriptors:
+- { key: user, rate_limit: { name: usual, unit: year, requests_per_unit: 10 } }
+- { key: tokens, rate_limit: { unit: year, requests_per_unit: 100 } }
+- { key: plan, value: staff, rate_limit: { unlimited: true, replaces: [name: usual] } }
+- { key: trial, shadow_mode: true, rate_limit: { unit: year, requests_per_unit: 1 } }
+";
+
+/// A site with these descriptors, and without a policy.
+fn site_with(descriptors: &str) -> Site {
+    let site = Site::new("");
+    fs::create_dir(site.home().join("descriptors")).unwrap();
+    site.write("descriptors/shop.yaml", descriptors);
+    site
+}
+
+impl Channel {
+    /// The overall code of a call, and the remaining units of each descriptor.
+    async fn remaining(&self, descriptors: &[Descriptor]) -> (StatusCode, Vec<u32>) {
+        let answer = self.check(descriptors).await.unwrap();
+        (
+            answer.overall_code(),
+            answer.statuses.iter().map(|status| status.limit_remaining).collect(),
+        )
+    }
+}
+
+#[tokio::test]
+async fn every_store_counts_refused_costs_refunds_and_256_limits() {
+    let (redis, cluster) = (RedisServer::start().await.unwrap(), RedisCluster::start(3, 0).await);
+    let long_key = "k".repeat(500);
+    for store in [
+        MEMORY.into(),
+        store_with_long_timeout(&redis.url()),
+        store_with_long_timeout(&cluster.url()),
+    ] {
+        let site = site_with(&format!(
+            "{SHOP}- {{ key: {long_key}, rate_limit: {{ unit: year, requests_per_unit: 3 }} }}"
+        ));
+        let (node, port) = serve(&site, "deadline = '10s'", &format!("{store}\n{ENVOY}")).await;
+        node.node.ready(SOON).await;
+        let channel = Channel::to(port).await;
+        let (ann, tokens) =
+            (descriptor("user", "ann", Some(1)), |cost| descriptor("tokens", "ann", Some(cost)));
+
+        // As an AI gateway calls: without a cost before the model answers, and with the true one afterwards.
+        assert_eq!(channel.remaining(&[tokens(0)]).await, (Passes, vec![100]));
+        assert_eq!(channel.remaining(&[tokens(60), ann.clone()]).await, (Passes, vec![40, 9]));
+        assert_eq!(channel.remaining(&[tokens(60), ann.clone()]).await, (OverLimit, vec![0, 8]));
+        assert_eq!(channel.remaining(&[tokens(0), ann.clone()]).await, (OverLimit, vec![0, 7]));
+        let refund = |cost| [Descriptor { is_negative_hits: true, ..tokens(cost) }];
+        assert_eq!(channel.remaining(&refund(30)).await, (Passes, vec![10]));
+        assert_eq!(channel.remaining(&refund(u64::MAX)).await, (Passes, vec![100]));
+
+        let staff =
+            [ann.clone(), descriptor("plan", "staff", None), descriptor("trial", "x", None)];
+        assert_eq!(channel.remaining(&staff).await, (Passes, vec![0, u32::MAX, 0]));
+        let limit = RateLimitOverride {
+            requests_per_unit: 50,
+            unit: Unit::Day.into(),
+            unit_multiplier: Some(400),
+        };
+        let answer =
+            channel.check(&[Descriptor { limit: Some(limit), ..ann.clone() }, ann]).await.unwrap();
+        let [own, usual] = [0, 1].map(|at| answer.statuses[at].current_limit.clone().unwrap());
+        assert_eq!(
+            (own.requests_per_unit, own.unit_multiplier, &*usual.name),
+            (50, Some(400), "usual")
+        );
+        assert_eq!([0, 1].map(|at| answer.statuses[at].limit_remaining), [49, 6]);
+
+        let many: Vec<_> = (0..256).map(|n| descriptor(&long_key, n.to_string(), None)).collect();
+        assert_eq!(channel.remaining(&many).await, (Passes, vec![1; 256]));
+        assert_eq!(channel.remaining(&many).await, (OverLimit, vec![0; 256]));
+        let look = Descriptor { hits_addend: Some(0), ..many[255].clone() };
+        assert_eq!(channel.remaining(&[look]).await.0, OverLimit, "the refused cost is counted");
+
+        for (series, expected) in [
+            (
+                r#"ratelimit_service_rate_limit_total_hits{domain="shop",key1="tokens",key2=""}"#,
+                120.0,
+            ),
+            (
+                r#"ratelimit_service_rate_limit_over_limit{domain="shop",key1="tokens",key2=""}"#,
+                20.0,
+            ),
+            (
+                r#"ratelimit_service_rate_limit_shadow_mode{domain="shop",key1="trial",key2=""}"#,
+                2.0,
+            ),
+            ("ratelimit_service_config_load_success", 1.0),
+        ] {
+            assert_eq!(node.node.metric(series).await, Ok(expected), "{series}");
+        }
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn settings_choose_what_is_counted_refused_and_shown() {
+    let site = site_with(SHOP);
+    let settings = "count_refused = false\nshadow = true\nheaders = { limit = 'L', remaining = 'R', reset = 'T' }";
+    let (_node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}{settings}")).await;
+    let channel = Channel::to(port).await;
+    let call = |cost| [descriptor("tokens", "ann", Some(cost)), descriptor("user", "ann", None)];
+    let answer = channel.check(&call(101)).await.unwrap();
+    assert_eq!((answer.overall_code(), answer.statuses[0].code()), (Passes, OverLimit));
+    let headers = channel.check(&call(1)).await.unwrap().response_headers_to_add;
+    let headers: Vec<_> = headers.iter().map(|header| (&*header.key, &*header.value)).collect();
+    assert_eq!((&headers[..2], headers[2].0), (&[("L", &b"10"[..]), ("R", b"8")][..], "T"));
+
+    let mut unknown = request(&call(1_000), None);
+    unknown.get_mut().domain = "other".into();
+    let answer = channel.call(SHOULD_RATE_LIMIT, unknown).await.unwrap();
+    assert_eq!((answer.statuses[0].code(), &answer.statuses[0].current_limit), (Passes, &None));
+}
+
+#[tokio::test]
+async fn a_cost_during_an_outage_is_counted_afterwards() {
+    let (site, redis) = (site_with(SHOP), RedisServer::start().await.unwrap());
+    let (node, port) =
+        serve(&site, "", &format!("kind = 'redis'\nurl = '{}'\n{ENVOY}", redis.url())).await;
+    node.node.ready(SOON).await;
+    let (channel, tokens) =
+        (Channel::to(port).await, |cost| [descriptor("tokens", "ann", Some(cost))]);
+    redis.pause().unwrap();
+    assert_eq!(channel.remaining(&tokens(500)).await.0, OverLimit);
+    assert_eq!(channel.remaining(&tokens(0)).await.0, OverLimit);
+    redis.resume().unwrap();
+    eventually(SOON, "the report is written", async || {
+        ensure(node.node.metric("tidegate_reports_queued").await? == 0.0, String::new)
+    })
+    .await;
+    assert_eq!(channel.remaining(&tokens(0)).await.0, OverLimit);
+}
+
+#[tokio::test]
+async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
+    let site = Site::new(POLICIES);
+    let folder = site.home().join("descriptors");
+    // As Kubernetes does: each version is a folder, and one link is swapped.
+    let publish = |version: &str, files: &[(&str, &str)]| {
+        fs::create_dir_all(folder.join(version)).unwrap();
+        for (name, text) in files {
+            fs::write(folder.join(version).join(name), text).unwrap();
+        }
+        symlink(version, folder.join("..next")).unwrap();
+        fs::rename(folder.join("..next"), folder.join("..data")).unwrap();
+        for (name, _) in files.iter().filter(|(name, _)| !folder.join(name).exists()) {
+            symlink(format!("..data/{name}"), folder.join(name)).unwrap();
+        }
+    };
+    publish("..1", &[("shop.yaml", SHOP)]);
+    let (node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}")).await;
+    let (channel, ann) = (Channel::to(port).await, |cost| [descriptor("user", "ann", Some(cost))]);
+    assert_eq!(channel.remaining(&ann(4)).await, (Passes, vec![6]));
+
+    let raised = SHOP.replace("requests_per_unit: 10 ", "requests_per_unit: 20 ");
+    publish("..2", &[("shop.yaml", &raised), ("new.yaml", "domain: new\ndescriptor: []")]);
+    eventually(SOON, "the mistake is shown", async || {
+        let ready = node.node.readyz().await?.1.to_string();
+        ensure(ready.contains("new.yaml:2: field"), || ready)
+    })
+    .await;
+    // Other policies do not take the descriptors away.
+    site.write("policies.toml", &POLICIES.replace("quantity = 5", "quantity = 6"));
+    eventually(SOON, "policies are reloaded", async || {
+        ensure(node.process.log().contains("policies reloaded"), String::new)
+    })
+    .await;
+    assert_eq!(channel.remaining(&ann(0)).await, (Passes, vec![6]));
+
+    publish("..3", &[("shop.yaml", &raised), ("new.yaml", "domain: new")]);
+    eventually(SOON, "the new quantity holds", async || {
+        ensure(channel.remaining(&ann(0)).await.1 == [16], String::new)
+    })
+    .await;
+    assert_eq!(node.node.usage(&[("team", "red")]).await.unwrap()["quantity"], 6);
+}
+
+#[tokio::test]
+async fn regions_share_the_limits_of_a_global_domain() {
+    for consistency in ["eventual", "strict"] {
+        let site = site_with(SHOP);
+        let places = [site.place("eu", "eu-0"), site.place("us", "us-0")];
+        let (mut nodes, mut channels) = (Vec::new(), Vec::new());
+        for place in &places {
+            let port = site.port();
+            let config = site
+                .config(place, &[&places[0], &places[1]])
+                .replace("[listen]", &format!("[listen]\ngrpc = '127.0.0.1:{port}'"));
+            let domain =
+                format!("[envoy.domain.shop]\nscope = 'global'\nconsistency = '{consistency}'");
+            nodes.push((
+                site.serve(
+                    place,
+                    &format!("{config}regions = {{ eu = 1, us = 1 }}\n{ENVOY}{domain}"),
+                ),
+                port,
+            ));
+        }
+        for (node, port) in &nodes {
+            node.node.accepts(SOON).await;
+            tidegate_tests::node::accepts(&format!("127.0.0.1:{port}"), SOON).await;
+            channels.push(Channel::to(*port).await);
+        }
+        let limit = RateLimitOverride {
+            requests_per_unit: 300,
+            unit: Unit::Year.into(),
+            unit_multiplier: None,
+        };
+        let overridden =
+            Descriptor { limit: Some(limit), ..descriptor("partner", "acme", Some(1)) };
+        // One region uses the whole quantity, which needs the other's rights too.
+        for (hit, quantity) in [(descriptor("tokens", "ann", Some(1)), 100), (overridden, 300)] {
+            let mut admitted = 0;
+            eventually(SOON, "the quantity is admitted", async || {
+                while admitted < quantity
+                    && channels[0].remaining(slice::from_ref(&hit)).await.0 == Passes
+                {
+                    admitted += 1;
+                }
+                ensure(admitted == quantity, || format!("{consistency}: {admitted} of {quantity}"))
+            })
+            .await;
+            let look = [Descriptor { hits_addend: Some(0), ..hit.clone() }];
+            eventually(SOON, "the other region has the count", async || {
+                ensure(channels[1].remaining(&look).await.0 == OverLimit, String::new)
+            })
+            .await;
+            for channel in &channels {
+                assert_eq!(
+                    channel.remaining(slice::from_ref(&hit)).await.0,
+                    OverLimit,
+                    "{consistency}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn mistakes_stop_the_start_and_the_command_line_finds_them() {
+    let site = site_with(SHOP);
+    let place = site.place("eu", "eu-0");
+    let config = format!("{}{ENVOY}[envoy.domain.shop]\n", site.config(&place, &[]));
+    for (settings, expected) in [
+        (
+            "consistency = 'strict'",
+            r#"field "envoy.domain.shop.consistency": is for global limits"#,
+        ),
+        ("scope = 'global'\nconsistency = 'strict'", "strict needs a list of all regions"),
+        ("scop = 'global'", r#"did you mean "scope"?"#),
+    ] {
+        let (code, log) = site.refused(&place, &format!("{config}{settings}")).await;
+        assert!(code == Some(2) && log.contains(expected), "{log}");
+    }
+
+    let folder = site.home().join("descriptors");
+    let run =
+        |command: &str| binary::run(["policy".as_ref(), command.as_ref(), folder.as_os_str()]);
+    let imported = run("import");
+    assert!(imported.status.success() && run("check").status.success());
+    assert!(String::from_utf8_lossy(&imported.stderr).contains("cannot replace each other"));
+    assert!(String::from_utf8_lossy(&imported.stdout).contains("name = \"shop-usual\""));
+    site.write("descriptors/shop.yaml", &SHOP.replace("year", "jahr"));
+    let checked = run("check");
+    assert!(
+        checked.status.code() == Some(2)
+            && String::from_utf8_lossy(&checked.stdout).contains("shop.yaml:4: ")
+    );
+}
