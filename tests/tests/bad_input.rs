@@ -85,7 +85,7 @@ async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
     let same = format!("admin = \"127.0.0.1:{}\"", place.http);
     for (from, to, named) in [
         (&*admin, &*same, &["listen.admin", "listen.http"][..]),
-        ("[store]", "grpc = \"nowhere\"\n[store]", &["listen.grpc", "nowhere"]),
+        ("[store]", "grpc = \"nowhere\"\n[store]", &["listen.grpc", "an IP address and a port"]),
         (
             "kind = \"memory\"",
             "kind = \"memory\"\ntimeout = \"30ms\"",

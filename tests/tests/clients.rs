@@ -144,5 +144,5 @@ async fn the_layer_settles_with_the_response_and_a_batch_sees_it() {
     let plain = [("route", "/plain")];
     let checks = client.check_batch(&[(&plain, 1), (&plain, 99_999)]).await.unwrap();
     let found: Vec<_> = checks.iter().map(|check| (check.allowed, check.limits[0].used)).collect();
-    assert_eq!(found, [(true, 208), (false, 208)]);
+    assert_eq!(found, [(true, 608), (false, 608)], "7, the reserved 100, 500, and this check");
 }
