@@ -49,9 +49,11 @@ export interface Call<Body> {
   accepts(status: number, body: Partial<Body>): boolean;
 }
 
+export const CHECK_PATH = "/v1/check";
+
 export function check(attributes: Attributes, cost: number): Call<Decision> {
   return {
-    path: "/v1/check",
+    path: CHECK_PATH,
     body: JSON.stringify({ attributes, cost }),
     accepts: (status, { allowed, limits }) =>
       typeof allowed === "boolean" && status === (allowed ? 200 : 429) && Array.isArray(limits),

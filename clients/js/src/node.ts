@@ -1,4 +1,4 @@
-import type { Answer, Call } from "./api.js";
+import { CHECK_PATH, type Answer, type Call } from "./api.js";
 import { Breaker } from "./breaker.js";
 import type { Deadline } from "./deadline.js";
 import { TidegateError } from "./error.js";
@@ -31,7 +31,8 @@ export class Node {
       return answer;
     } catch (error) {
       if (error instanceof TidegateError && error.code === "rejected") this.breaker.recordSuccess();
-      else this.breaker.recordFailure(deadline.began);
+      // Without its store, a node fails refunds and queries, but still decides checks.
+      else if (call.path === CHECK_PATH) this.breaker.recordFailure(deadline.began);
       throw error;
     }
   }

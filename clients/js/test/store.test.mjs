@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { createServer } from "node:http";
 import { test } from "node:test";
 import { TidegateStore } from "tidegate";
-import { DEAD, get, listen, timeoutMs } from "./support/http.mjs";
+import { DEAD, fakeNode, get, listen, timeoutMs } from "./support/http.mjs";
 import { policy, startNode, WINDOW_MS } from "./support/node.mjs";
 
 const counter = (name, quantity = 1e9) => policy(name, `counter = "${name}"`, ["key"], quantity);
@@ -45,6 +45,14 @@ test("TidegateStore", async (t) => {
     assert.deepEqual([await status(), await status(), await status()], [200, 429, 429]);
     await Promise.all(decrement.mock.calls.map(({ result }) => result));
     assert.equal((await store.get("failed")).totalHits, 1);
+  });
+
+  await t.test("refunds that fail do not stop checks", async (t) => {
+    const node = await fakeNode(t, (response) => response.writeHead(503).end("{}"));
+    const { store } = await start("k", {}, { url: node.url });
+    store.windowId = 1;
+    for (let refunds = 0; refunds < 6; refunds += 1) await store.decrement("k");
+    await assert.rejects(store.increment("k"), { code: "bad_answer" });
   });
 
   await t.test("a wrong policy is an error that names the fix", async () => {

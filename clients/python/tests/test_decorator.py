@@ -61,6 +61,16 @@ def test_the_key_of_an_async_view_may_query_the_database():
     assert statuses == [200, 200, 429]
 
 
+def test_an_async_class_may_have_the_decorator_on_dispatch():
+    @method_decorator(ratelimit(key="ip", rate="2/h"), name="dispatch")
+    class Feed(View):
+        async def get(self, request):
+            return HttpResponse()
+
+    statuses = [asyncio.run(Feed.as_view()(requests.get("/"))).status_code for _ in range(3)]
+    assert statuses == [200, 200, 429]
+
+
 @pytest.mark.parametrize("rate", ["3/h", "2/m", "9/s"])
 def test_a_wrong_or_missing_policy_is_an_error(rate):
     with pytest.raises(PolicyError):

@@ -35,6 +35,12 @@ def test_addresses_of_one_customer_count_together(url, path, addresses):
     assert statuses == [200, 200, 429, 200]
 
 
+def test_a_final_line_break_escapes_no_policy(url):
+    app = RateLimitMiddleware(Response(), Client(url, timeout=PATIENCE))
+    statuses = [asgi_get(app, "/api%0A", client=("198.51.100.9", 1)).status_code for _ in range(3)]
+    assert statuses == [200, 200, 429]
+
+
 def test_websockets_are_limited_but_not_lifespans_or_skipped_requests(url):
     async def skip(request):
         return request.scope["path"] == "/api/free"

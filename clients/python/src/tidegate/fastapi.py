@@ -94,7 +94,8 @@ class RateLimitMiddleware:
 
 def _route(scope: Scope) -> str:
     """Returns the path that the outermost router sees, which lacks the prefix of a proxy."""
-    path: str = scope["path"]
+    # Starlette's routes also match with a final line break, which would escape a policy.
+    path: str = scope["path"].removesuffix("\n")
     root = scope.get("app_root_path", scope.get("root_path", ""))
     return (path.removeprefix(root) or "/") if f"{path}/".startswith(f"{root}/") else path
 

@@ -28,7 +28,7 @@ impl Client {
     ///
     /// `attributes` are at most 32 pairs of a name and a value, each name once. `cost` is 0 to 2^53 - 1.
     pub async fn admit(&self, attributes: &[(&str, &str)], cost: u64) -> Admission {
-        // A node rejects a cost of 0, so a lease must not admit it.
+        // A cost of 0 passes only while a unit is left, which only a node knows.
         let leases = self.0.leases.as_ref().filter(|_| cost > 0);
         let caller = leases.and_then(|leases| Some((leases, leases.caller(attributes)?)));
         if let Some((leases, caller)) = &caller

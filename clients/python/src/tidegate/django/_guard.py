@@ -56,7 +56,14 @@ def guard(view: View, plan: Callable[[HttpRequest], Check | None], *, block: boo
             await asyncio.sleep(decision.delay)
         return _with_headers(await view(request, *args, **kwargs), decision)
 
-    return async_view if iscoroutinefunction(view) else sync_view
+    return async_view if _is_async(view) else sync_view
+
+
+def _is_async(view: View) -> bool:
+    """Whether a view returns a coroutine. `dispatch` of an asynchronous class does, too."""
+    # `method_decorator` wraps the bound method in a `partial`.
+    instance = getattr(getattr(view, "func", view), "__self__", None)
+    return iscoroutinefunction(view) or bool(getattr(instance, "view_is_async", False))
 
 
 def _apply(decision: Decision, check: Check, request: Any, block: bool) -> JsonResponse | None:
