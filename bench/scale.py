@@ -14,6 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import grpc_calls
 from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, dev_cluster, free_port
 
 BATCH = 1_000
@@ -208,6 +209,7 @@ def main():
     commands.add_parser("policies", help="checks per second with 1 to 1,000 policies")
     commands.add_parser("latency", help="latency at parts of the highest rate")
     commands.add_parser("idle", help="processor time of idle nodes")
+    commands.add_parser("grpc", help="calls from Envoy, beside an empty tonic service")
     commands.add_parser("burst").add_argument("port", type=int)
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {GENERATOR_CORE})
@@ -220,6 +222,8 @@ def main():
             many_policies(arguments, directory)
         elif arguments.command == "latency":
             latency_under_load(arguments, directory)
+        elif arguments.command == "grpc":
+            grpc_calls.compare(arguments.tidegate, directory)
         elif arguments.command == "idle":
             idle_nodes(arguments)
         else:

@@ -21,7 +21,7 @@ descriptors:
 /// A site with these descriptors, and without a policy.
 fn site_with(descriptors: &str) -> Site {
     let site = Site::new("");
-    fs::create_dir(site.home().join("descriptors")).unwrap();
+    fs::create_dir(site.home().join("descriptors")).expect("a folder can be made");
     site.write("descriptors/shop.yaml", descriptors);
     site
 }
@@ -29,7 +29,7 @@ fn site_with(descriptors: &str) -> Site {
 impl Channel {
     /// The overall code of a call, and the remaining units of each descriptor.
     async fn remaining(&self, descriptors: &[Descriptor]) -> (StatusCode, Vec<u32>) {
-        let answer = self.check(descriptors).await.unwrap();
+        let answer = self.check(descriptors).await.expect("the call is answered");
         (
             answer.overall_code(),
             answer.statuses.iter().map(|status| status.limit_remaining).collect(),

@@ -69,6 +69,7 @@ fn the_example_says_what_it_shows() {
     let config = NodeConfig::load(Some(&path("node.toml"))).expect("the example is right");
     let cluster = config.cluster.clone().expect("the example has a cluster");
     let expected = NodeConfig {
+        envoy: EnvoyConfig::default(),
         id: NodeId::new("eu", "eu-0").expect("names"),
         policies: Some(path("policies.example.toml")),
         counts_max: 4_000_000,
@@ -170,6 +171,7 @@ fn the_example_names_the_defaults() {
 fn without_a_file_a_node_is_alone_on_its_machine() {
     let config = NodeConfig::load(None).expect("the defaults are right");
     let expected = NodeConfig {
+        envoy: EnvoyConfig::default(),
         id: NodeId::new("local", "local-0").expect("names"),
         policies: None,
         counts_max: 4_000_000,

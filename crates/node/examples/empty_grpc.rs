@@ -1,0 +1,45 @@
+//! A tonic service that admits every call: `scripts/scale grpc` measures a node beside it.
+//!
+//! tonic decodes the request and encodes an answer of one field. No router and no layer stands before it.
+
+use std::{convert::Infallible, error::Error, future::ready, net::SocketAddr};
+
+use clap::Parser;
+use hyper::{body::Incoming, server::conn::http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tidegate_envoy::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
+use tokio::net::TcpListener;
+use tonic::{Request, Response, Status, server::Grpc};
+use tonic_prost::ProstCodec;
+
+/// Answers every call alike.
+#[derive(Debug, Parser)]
+struct Arguments {
+    /// Where to listen.
+    #[arg(long)]
+    listen: SocketAddr,
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let listener = TcpListener::bind(Arguments::parse().listen).await?;
+    loop {
+        let (stream, _) = listener.accept().await?;
+        stream.set_nodelay(true)?;
+        let service = hyper::service::service_fn(call);
+        tokio::spawn(
+            http2::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service),
+        );
+    }
+}
+
+async fn call(
+    request: hyper::Request<Incoming>,
+) -> Result<hyper::Response<tonic::body::Body>, Infallible> {
+    let admit = tower::service_fn(|_: Request<RateLimitRequest>| {
+        let answer = RateLimitResponse { overall_code: Code::Ok.into(), ..Default::default() };
+        ready(Ok::<_, Status>(Response::new(answer)))
+    });
+    Ok(Grpc::new(ProstCodec::default()).unary(admit, request).await)
+}
