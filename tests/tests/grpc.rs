@@ -83,7 +83,10 @@ fn origin() -> Uri {
 }
 
 async fn dial(port: u16) -> TcpStream {
-    TcpStream::connect(("127.0.0.1", port)).await.expect("the node listens")
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.expect("the node listens");
+    // Otherwise each call waits 40 ms for an acknowledgement.
+    stream.set_nodelay(true).expect("a fresh connection");
+    stream
 }
 
 /// One connection, which is never replaced.
