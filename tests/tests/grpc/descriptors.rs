@@ -100,6 +100,10 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
                 r#"ratelimit_service_rate_limit_shadow_mode{domain="shop",key1="trial",key2=""}"#,
                 2.0,
             ),
+            (
+                r#"ratelimit_service_rate_limit_within_limit{domain="shop",key1="tokens",key2=""}"#,
+                60.0,
+            ),
             ("ratelimit_service_config_load_success", 1.0),
         ] {
             assert_eq!(node.node.metric(series).await, Ok(expected), "{series}");
@@ -147,6 +151,27 @@ async fn a_cost_during_an_outage_is_counted_afterwards() {
 }
 
 #[tokio::test]
+async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
+    let (site, redis) = (site_with(SHOP), RedisServer::start().await.unwrap());
+    let store = format!("{}\n{ENVOY}", store_with_long_timeout(&redis.url()));
+    let (node, port) = serve(&site, "deadline = '10s'", &store).await;
+    node.node.ready(SOON).await;
+    let (channel, tokens) =
+        (Channel::to(port).await, |cost| [descriptor("tokens", "ann", Some(cost))]);
+    assert_eq!(channel.remaining(&tokens(90)).await, (Passes, vec![10]));
+    redis.pause().unwrap();
+    let patience = std::time::Duration::from_millis(500);
+    assert!(tokio::time::timeout(patience, channel.remaining(&tokens(50))).await.is_err());
+    // The node has seen the reset once it has answered a later call of the same connection.
+    assert_eq!(channel.remaining(&[descriptor("unknown", "x", None)]).await.0, Passes);
+    redis.resume().unwrap();
+    eventually(SOON, "the cost is counted", async || {
+        ensure(channel.remaining(&tokens(0)).await.0 == OverLimit, String::new)
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
     let site = Site::new(POLICIES);
     let folder = site.home().join("descriptors");
@@ -163,6 +188,7 @@ async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
         }
     };
     publish("..1", &[("shop.yaml", SHOP)]);
+    symlink("gone", folder.join("README")).unwrap();
     let (node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}")).await;
     let (channel, ann) = (Channel::to(port).await, |cost| [descriptor("user", "ann", Some(cost))]);
     assert_eq!(channel.remaining(&ann(4)).await, (Passes, vec![6]));

@@ -187,14 +187,6 @@ impl<'a> DescriptorCall<'a> {
         &self.charges
     }
 
-    /// The costs that the check has not charged, and that a report must count.
-    pub fn uncharged(&self, decision: &Decision) -> Vec<MatchedLimit> {
-        let each = self.charges.iter().zip(&decision.limits);
-        each.filter(|(_, verdict)| needs_report(decision, verdict))
-            .map(|(limit, _)| limit.clone())
-            .collect()
-    }
-
     /// The answer, from the check's decision. `is_reported`: what the check has not charged is counted too.
     pub fn answer(&self, decision: &Decision, is_reported: bool) -> DescriptorAnswer {
         let (mut is_over, mut all_quotas_are_over) = (false, None);
@@ -245,6 +237,14 @@ impl LimitTarget<'_> {
             reset_after: verdict.reset_after,
         }
     }
+}
+
+/// The costs that a check of [`DescriptorCall::charges`] has not charged, and that a report must count.
+pub fn uncharged_limits(charges: &[MatchedLimit], decision: &Decision) -> Vec<MatchedLimit> {
+    let each = charges.iter().zip(&decision.limits);
+    each.filter(|(_, verdict)| needs_report(decision, verdict))
+        .map(|(limit, _)| limit.clone())
+        .collect()
 }
 
 /// Whether a limit's cost is still to be counted after the check.

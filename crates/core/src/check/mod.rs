@@ -3,7 +3,7 @@
 pub use decision::{Decision, LimitVerdict, Reason, RegionUse, RightsUse};
 pub use descriptors::{
     CallDescriptor, DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse,
-    OverrideError,
+    OverrideError, uncharged_limits,
 };
 pub use early_answer::EarlyAnswer;
 pub use plan::{

@@ -163,7 +163,12 @@ pub(super) async fn keep_reloading(
 ) {
     let Some(folder) = &config.envoy.folder else { return std::future::pending().await };
     let (listed, ignore_dot_files) = (folder.clone(), config.envoy.ignore_dot_files);
-    let mut watch = FileWatch::of_list(move || files_in(&listed, ignore_dot_files).ok());
+    let mut watch = FileWatch::of_list(move || {
+        // Other files are not read. A broken link among them must not hide changes.
+        let mut files = files_in(&listed, ignore_dot_files).ok()?;
+        files.retain(|file| *file == listed || is_yaml(file));
+        Some(files)
+    });
     loop {
         tokio::select! {
             // Without a sender no request will come, but the files may still change.

@@ -1,14 +1,19 @@
 //! Carries out a call to a domain of Envoy's descriptors: its refunds, its check, and the report of what was refused.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
-use tidegate_core::check::{
-    CheckOptions, DescriptorAnswer, DescriptorCall, DescriptorStatus, MatchedLimit, OverrideError,
-    Purpose,
+use tidegate_core::{
+    check::{
+        CheckOptions, Decision, DescriptorAnswer, DescriptorCall, DescriptorStatus, MatchedLimit,
+        OverrideError, Purpose, uncharged_limits,
+    },
+    engine::CallerRefundResult,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use super::{Limiter, span, without_limits};
-use crate::{clock, service::DescriptorRequest};
+use crate::{clock, service::DescriptorRequest, telemetry::TraceSpan};
 
 impl Limiter {
     /// See [`RateLimiter::check_descriptors`](crate::service::RateLimiter::check_descriptors).
@@ -36,36 +41,71 @@ impl Limiter {
             || deadline.saturating_sub(clock::duration(inner.clock.now().since(started)));
         let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
 
-        // Refunds and reports have tasks of their own, which go on after the deadline.
         if !call.refunds().is_empty() {
-            let (command, ticket) = inner.engine.plan_matched_refund(started, call.refunds());
-            let _late =
-                timeout_at(Instant::now() + deadline / 2, self.run_refund(command, ticket)).await;
+            let (limiter, refunds) = (self.clone(), call.refunds().to_vec());
+            let refund = tokio::spawn(async move { limiter.refund_matched(&refunds).await });
+            let _late = timeout(deadline / 2, refund).await;
         }
-        let now = inner.clock.now();
-        let options = CheckOptions { matched: call.charges(), ..CheckOptions::default() };
-        let result =
-            self.decide(now, time_left(), &[], Purpose::Charge, &options, span.as_ref()).await;
-        if let Some(span) = &span {
-            span::describe(span, &secret, &[], &result);
-        }
-        let (decision, _) =
-            result.expect("matched limits need no policy, and have no idempotency key");
-        let uncharged = if settings.count_refused { call.uncharged(&decision) } else { Vec::new() };
-        if !uncharged.is_empty() {
-            // The caller's next call should find the cost counted.
-            let _late = timeout_at(
-                Instant::now() + time_left(),
-                Box::pin(self.report_uncharged(uncharged)),
-            )
-            .await;
-        }
+        let (charges, time_left) = (call.charges(), time_left());
+        let decision = if !settings.count_refused {
+            self.check_matched(charges, time_left, span.as_ref()).await
+        } else if charges.iter().all(|limit| limit.cost <= 1) {
+            self.check_and_report(charges, time_left, span).await
+        } else {
+            // Envoy cancels a call that is slow. A large cost must be counted all the same, so it gets a task.
+            let (limiter, charges) = (self.clone(), charges.to_vec());
+            let task = async move { limiter.check_and_report(&charges, time_left, span).await };
+            tokio::spawn(task).await.expect("a check has its own task for what may panic")
+        };
 
         let mut answer = call.answer(&decision, settings.count_refused);
         answer.is_over &= !settings.shadow;
         inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
         inner.metrics.envoy.observe(domain.name(), &call, &answer);
         Ok(Some(answer))
+    }
+
+    async fn refund_matched(&self, refunds: &[MatchedLimit]) {
+        let inner = &self.0;
+        let (command, ticket) = inner.engine.plan_matched_refund(inner.clock.now(), refunds);
+        if matches!(self.run_refund(command, ticket).await, CallerRefundResult::NoReply) {
+            inner.metrics.envoy.count_lost_refund();
+        }
+    }
+
+    async fn check_matched(
+        &self,
+        charges: &[MatchedLimit],
+        deadline: Duration,
+        span: Option<&TraceSpan>,
+    ) -> Decision {
+        let now = self.0.clock.now();
+        let options = CheckOptions { matched: charges, ..CheckOptions::default() };
+        let result = self.decide(now, deadline, &[], Purpose::Charge, &options, span).await;
+        if let Some(span) = span {
+            span::describe(span, &self.secret(), &[], &result);
+        }
+        result.expect("matched limits need no policy, and have no idempotency key").0
+    }
+
+    /// Checks, and reports the costs that the check has not charged. The report goes on after the deadline.
+    async fn check_and_report(
+        &self,
+        charges: &[MatchedLimit],
+        deadline: Duration,
+        span: Option<TraceSpan>,
+    ) -> Decision {
+        let started = self.0.clock.now();
+        let decision = self.check_matched(charges, deadline, span.as_ref()).await;
+        let uncharged = uncharged_limits(charges, &decision);
+        if !uncharged.is_empty() {
+            let limiter = self.clone();
+            let report = tokio::spawn(async move { limiter.report_uncharged(uncharged).await });
+            // The caller's next call should find the cost counted.
+            let spent = clock::duration(self.0.clock.now().since(started));
+            let _late = timeout(deadline.saturating_sub(spent), report).await;
+        }
+        decision
     }
 
     /// Reports costs. A report has one cost for all its limits, and most calls have only one.
@@ -80,5 +120,13 @@ impl Limiter {
         });
         let lost = join_all(reports).await.into_iter().filter(Result::is_err).count();
         inner.metrics.envoy.count_lost_reports(lost as u64);
+
+        // The report may have used up this region's rights. Only a check requests more, and Envoy does not retry one
+        // that is refused meanwhile.
+        limits.retain(|limit| limit.cost > 1 && limit.policy.limit(0).consistency.has_rights());
+        if !limits.is_empty() {
+            limits.iter_mut().for_each(|limit| limit.cost = 0);
+            self.check_matched(&limits, inner.deadline, None).await;
+        }
     }
 }

@@ -51,6 +51,7 @@ pub struct EnvoyMetrics {
     calls: AtomicU64,
     errors: AtomicU64,
     lost_reports: AtomicU64,
+    lost_refunds: AtomicU64,
     loads: AtomicU64,
     rejected_loads: AtomicU64,
     seconds: Histogram,
@@ -74,6 +75,7 @@ impl EnvoyMetrics {
             calls: AtomicU64::default(),
             errors: AtomicU64::default(),
             lost_reports: AtomicU64::default(),
+            lost_refunds: AtomicU64::default(),
             loads: AtomicU64::default(),
             rejected_loads: AtomicU64::default(),
             seconds,
@@ -99,6 +101,11 @@ impl EnvoyMetrics {
     /// Counts reports of refused costs that the node had no room for.
     pub fn count_lost_reports(&self, reports: u64) {
         self.lost_reports.fetch_add(reports, Relaxed);
+    }
+
+    /// Counts a call with negative hits that the store did not answer.
+    pub fn count_lost_refund(&self) {
+        self.lost_refunds.fetch_add(1, Relaxed);
     }
 
     /// Counts an attempt to load descriptors.
@@ -199,6 +206,12 @@ impl EnvoyMetrics {
                 "",
                 "Costs of refused calls that could not be counted",
                 &self.lost_reports,
+            ),
+            (
+                "tidegate_envoy_lost_refunds_total",
+                "",
+                "Calls with negative hits that the store did not answer",
+                &self.lost_refunds,
             ),
         ] {
             declare(text, name, help);
