@@ -22,8 +22,8 @@ COPY --from=build /rootfs /
 # For `docker exec … tidegate check`.
 ENV PATH=/usr/local/bin
 USER 65532:65532
-# Checks, operators and metrics, other nodes.
-EXPOSE 8080 9090 7946/udp
+# Checks, operators and metrics, other nodes. As /bin/ratelimit: gRPC and debugging too.
+EXPOSE 8080 9090 7946/udp 8081 6070
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/tidegate"]
 CMD ["serve", "--config", "/etc/tidegate/node.toml"]

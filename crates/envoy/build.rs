@@ -13,7 +13,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut files = protox::compile(["authorization.proto", "rate_limit.proto"], ["proto"])?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), files.encode_to_vec())?;
     files.file.iter_mut().flat_map(|file| &mut file.message_type).for_each(accept_any_bytes);
-    Ok(prost_build::compile_fds(files)?)
+    prost_build::compile_fds(files)?;
+    // A node is only a client of xDS, so reflection does not list it.
+    Ok(prost_build::compile_fds(protox::compile(["xds.proto"], ["proto"])?)?)
 }
 
 /// Reads the text of clients as bytes. Otherwise invalid UTF-8 would fail the call, and Envoy would let the request

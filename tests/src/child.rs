@@ -72,6 +72,21 @@ impl Process {
         Self { child, name: name.into(), log: log.into() }
     }
 
+    /// Starts `tidegate` under the name `ratelimit`, by a link in `home`, with these variables and no others.
+    ///
+    /// # Panics
+    ///
+    /// If it cannot be started.
+    pub fn start_ratelimit(name: &str, home: &Path, variables: &[(&str, &str)]) -> Self {
+        let (link, log) = (home.join("ratelimit"), home.join(format!("{name}.log")));
+        if !link.exists() {
+            std::os::unix::fs::symlink(tidegate(), &link).expect("a link can be made");
+        }
+        let mut command = command(&link, &[], &log, home);
+        command.env_clear().envs(variables.iter().copied()).current_dir(home);
+        Self { child: command.spawn().expect("the executable starts"), name: name.into(), log }
+    }
+
     /// Its standard output.
     ///
     /// # Panics

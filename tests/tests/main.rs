@@ -23,6 +23,7 @@ mod node_faults;
 mod operations;
 mod overload;
 mod plans;
+mod ratelimit;
 mod redis_cluster;
 mod redis_tls;
 mod regions;

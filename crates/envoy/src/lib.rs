@@ -25,3 +25,15 @@ pub mod rate_limit {
 
     include!(concat!(env!("OUT_DIR"), "/envoy.service.ratelimit.v3.rs"));
 }
+
+/// xDS, by which a management server sends descriptors.
+pub mod xds {
+    /// The path of the method for the state of the world.
+    pub const STREAM_RESOURCES: &str =
+        "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
+    /// The type URL of [`RateLimitConfig`].
+    pub const RATE_LIMIT_CONFIG: &str =
+        "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
+
+    include!(concat!(env!("OUT_DIR"), "/xds.rs"));
+}

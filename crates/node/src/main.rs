@@ -64,11 +64,15 @@ enum Command {
 
 /// Runs the command, and returns the exit code of the process.
 fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
-        Ok(arguments) => arguments,
-        Err(error) => return usage(&error),
+    let ended = if cli::ratelimit::is_its_name() {
+        cli::ratelimit::run()
+    } else {
+        match Arguments::try_parse() {
+            Ok(arguments) => run(arguments.command),
+            Err(error) => return usage(&error),
+        }
     };
-    match run(arguments.command) {
+    match ended {
         Ok(exit) => exit.into(),
         Err(failure) => {
             print_error(&failure);

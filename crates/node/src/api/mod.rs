@@ -7,3 +7,4 @@ pub mod admin;
 pub mod grpc;
 pub mod http;
 pub mod listener;
+pub(crate) mod ratelimit;

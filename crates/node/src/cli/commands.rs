@@ -1,5 +1,6 @@
 //! Connects the command line with the parts of the node. Nothing else in `cli`, `dev` or `bench` uses the server, the
-//! certificates or the client, except `open_files`, which reads bounds, and `connect`, which opens connections.
+//! certificates or the client, except `open_files`, which reads bounds, `connect`, which opens connections, and
+//! `ratelimit`.
 
 use std::{
     path::{Path, PathBuf},
@@ -83,10 +84,14 @@ pub(crate) fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
 
 /// Runs a node until it has stopped.
 pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
-    let mut config = NodeConfig::load(asked.config.as_deref()).map_err(CliError::usage)?;
+    let config = NodeConfig::load(asked.config.as_deref()).map_err(CliError::usage)?;
     let wan = asked.wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?;
     let traces = TraceSettings::from_environment().map_err(CliError::usage)?;
-    let options = Options { enable_faults: asked.enable_faults, wan, traces };
+    run_node(config, Options { enable_faults: asked.enable_faults, wan, traces, ratelimit: None })
+}
+
+/// Runs a node with these settings until it has stopped.
+pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), CliError> {
     open_files::make_room(&mut config.listen)?;
     let runtime = Runtime::new().map_err(CliError::broken)?;
     let served = runtime.block_on(async {
@@ -120,7 +125,7 @@ pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
     served
 }
 
-fn stopped_by(error: ServerError) -> CliError {
+pub(super) fn stopped_by(error: ServerError) -> CliError {
     match error {
         ServerError::Broken(_) => CliError::broken(error),
         // An operator must change the configuration.

@@ -44,6 +44,11 @@ impl CliError {
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
         Self { exit: Exit::Unreachable, message: message.to_string() }
     }
+
+    /// Changes the message, and keeps the exit code.
+    pub(crate) fn reworded(self, change: impl FnOnce(&str) -> String) -> Self {
+        Self { message: change(&self.message), ..self }
+    }
 }
 
 impl fmt::Display for CliError {

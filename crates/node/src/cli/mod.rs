@@ -13,6 +13,7 @@ pub(crate) mod files;
 pub(crate) mod open_files;
 pub(crate) mod output;
 pub(crate) mod policy;
+pub(crate) mod ratelimit;
 mod request;
 
 /// A runtime on this thread alone: commands other than `serve` need no more, and what `dev` forks must be forked by the

@@ -11,6 +11,7 @@ use std::{
 
 use axum::http::StatusCode;
 use jsonwebtoken::Algorithm;
+use rustls::pki_types::ServerName;
 use tidegate_core::{
     breaker,
     ids::{NodeId, RegionName, Secret},
@@ -25,6 +26,7 @@ pub use secret::BearerToken;
 use variables::Variables;
 
 mod problem;
+pub mod ratelimit;
 mod raw;
 mod resolve;
 mod secret;
@@ -149,6 +151,17 @@ pub struct ListenTls {
     pub key: PathBuf,
     /// The authorities of the clients' certificates; `None`: clients need none.
     pub client_ca: Option<PathBuf>,
+    /// The name that a client's certificate must have; `None`: any.
+    pub client_name: Option<ServerName<'static>>,
+    /// Whether the addresses for HTTP stay without TLS.
+    pub grpc_only: bool,
+}
+
+impl ListenTls {
+    /// TLS on all addresses, for all clients of `client_ca`.
+    pub const fn new(cert: PathBuf, key: PathBuf, client_ca: Option<PathBuf>) -> Self {
+        Self { cert, key, client_ca, client_name: None, grpc_only: false }
+    }
 }
 
 /// The regional store.

@@ -9,6 +9,7 @@ use super::{
     ReservedAddress, ServerError,
     http_address::HttpAddress,
     is_ready,
+    ratelimit::RatelimitParts,
     supervise::{task_result, unexpected_end},
     until,
     view::{CallerAccess, View},
@@ -23,36 +24,39 @@ use crate::{
 pub(super) async fn serve(
     http: HttpAddress,
     grpc: Option<ReservedAddress>,
+    ratelimit: Option<RatelimitParts>,
     api: Api<Limiter>,
     envoy: &EnvoyConfig,
     view: &Arc<View>,
     stopped: watch::Receiver<bool>,
 ) -> Result<(), ServerError> {
     let stop = || until(stopped.clone());
-    let mut may_open = view.callers.subscribe();
-    tokio::select! {
-        _ = may_open.wait_for(|callers| *callers >= CallerAccess::Due) => {}
+    let (api, connections) = (Arc::new(api), view.listeners.clone());
+    let mut servers = JoinSet::new();
+    let may_open = async {
+        let is_ready = match ratelimit {
+            Some(parts) => parts.start(&api, view, &mut servers, &stopped).await,
+            None => is_ready(view),
+        };
+        let _ = view.callers.subscribe().wait_for(|callers| *callers >= CallerAccess::Due).await;
+        is_ready
+    };
+    let is_ready = tokio::select! {
+        biased;
         () = stop() => return Ok(()),
-    }
+        is_ready = may_open => is_ready,
+    };
     let http = http.listen().await?;
     let grpc = grpc.map(ReservedAddress::listen).transpose()?;
     info!(http = %http.address()?, "checks are accepted");
     view.callers.send_replace(CallerAccess::Accepted);
 
-    let (api, connections) = (Arc::new(api), view.listeners.clone());
-    let mut servers = JoinSet::new();
     servers.spawn(api::http::serve(http, Arc::clone(&api), connections.http, stop()));
     if let Some(grpc) = grpc {
         info!(grpc = %grpc.local_addr()?, "calls over gRPC are accepted");
         let listener = Listener::tcp(grpc, view.tls.clone());
         let service = Arc::new(RateLimitService::new(api, envoy, Arc::clone(&view.metrics)));
-        servers.spawn(api::grpc::serve(
-            listener,
-            service,
-            is_ready(view),
-            connections.grpc,
-            stop(),
-        ));
+        servers.spawn(api::grpc::serve(listener, service, is_ready, connections.grpc, stop()));
     }
     while let Some(ended) = servers.join_next().await {
         task_result(ended)

@@ -46,6 +46,7 @@ use crate::{
 };
 
 use http_address::HttpAddress;
+use ratelimit::RatelimitParts;
 use reload_state::ReloadState;
 use replication::ReplicationDriver;
 use snapshots::{InitialStore, Snapshots};
@@ -55,6 +56,7 @@ use view::{CallerAccess, Listeners, View};
 
 pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
+pub use front::run_front;
 use policies::read_policies_for;
 pub use policies::{PolicyFileError, read_policies};
 use resets::AnnouncedResets;
@@ -71,12 +73,14 @@ mod descriptors;
 #[cfg(test)]
 mod documented_counters;
 mod file_watch;
+mod front;
 mod heal;
 mod http_address;
 mod metrics;
 mod mismatch;
 mod policies;
 mod policy_drift;
+mod ratelimit;
 mod readiness;
 mod regions;
 mod reload_state;
@@ -91,6 +95,7 @@ mod tests;
 mod token_keys;
 mod view;
 mod wan;
+mod xds;
 
 /// Options of a node beside its configuration.
 #[derive(Debug, Default)]
@@ -101,6 +106,8 @@ pub struct Options {
     pub wan: Option<WanLinks>,
     /// Where traces are sent. `None`: they are off.
     pub traces: Option<TraceSettings>,
+    /// Set if the process was started as `ratelimit`.
+    pub ratelimit: Option<config::ratelimit::RatelimitConfig>,
 }
 
 /// Why a node cannot start, or had to stop.
@@ -141,6 +148,9 @@ pub enum ServerError {
     /// The certificate of the listeners is wrong.
     #[error("{0}")]
     ListenerTls(String),
+    /// A certificate for connections to a gRPC server is wrong.
+    #[error("{0}")]
+    ClientTls(String),
     /// The name that peers should dial has no address.
     #[error(
         "cannot look up `{name}` (`cluster.advertise`): {error}. In Kubernetes, the name of a pod needs a headless \
@@ -199,6 +209,7 @@ pub struct Server {
     http: HttpAddress,
     grpc: Option<ReservedAddress>,
     admin: TcpListener,
+    ratelimit: Option<RatelimitParts>,
     limiter: Limiter,
     store: Arc<Store>,
     view: Arc<View>,
@@ -226,13 +237,18 @@ impl Server {
             }
             None => None,
         };
-        let http = HttpAddress::reserve(&config.listen.http, tls.clone()).await?;
+        let http =
+            HttpAddress::reserve(&config.listen.http, http_tls(&config, tls.as_ref())).await?;
         let grpc = config
             .listen
             .grpc
             .map(|address| ReservedAddress::new("listen.grpc", address))
             .transpose()?;
         let admin = listen("listen.admin", config.listen.admin).await?;
+        let ratelimit = match options.ratelimit {
+            Some(process) => Some(RatelimitParts::bind(process, &config).await?),
+            None => None,
+        };
 
         let clock = SystemClock::start();
         let boot = Boot(SystemClock::boot_number(rand::random()));
@@ -348,7 +364,19 @@ impl Server {
             region_names,
             present_regions,
         });
-        Ok(Self { http, grpc, admin, limiter, store, view, peers, tracer, config, clock })
+        Ok(Self {
+            http,
+            grpc,
+            admin,
+            ratelimit,
+            limiter,
+            store,
+            view,
+            peers,
+            tracer,
+            config,
+            clock,
+        })
     }
 
     /// The address for checks. Connections are refused until the node can decide. An error if it is a Unix socket.
@@ -390,13 +418,26 @@ impl Server {
         stop: impl Future<Output = ()>,
         reload: impl AsyncFnMut() -> bool,
     ) -> Result<(), ServerError> {
-        let Self { http, grpc, admin, limiter, store, view, peers, tracer, config, clock } = self;
+        let Self {
+            http,
+            grpc,
+            admin,
+            ratelimit,
+            limiter,
+            store,
+            view,
+            peers,
+            tracer,
+            config,
+            clock,
+        } = self;
         info!(
             region = %config.id.region, node = %config.id.node, boot = view.engine.session().boot.0,
             http = %http.shown()?, admin = %admin.local_addr()?, store = ?store,
             policy_hash = %limiter.policies().hash, time_zones = DATA_VERSION, "started"
         );
-        if config.policies.is_none() && config.envoy.folder.is_none() {
+        let has_xds = ratelimit.as_ref().is_some_and(RatelimitParts::has_xds);
+        if config.policies.is_none() && config.envoy.folder.is_none() && !has_xds {
             warn!(
                 "there is no policy, so every request is allowed: name a policy file in `policies`"
             );
@@ -419,10 +460,18 @@ impl Server {
             is_ready: config.listen.health.then(|| is_ready(&view)),
             tracer: tracer.clone(),
         };
-        let http = Box::pin(callers::serve(http, grpc, api, &config.envoy, &view, http_stopped));
+        let http = Box::pin(callers::serve(
+            http,
+            grpc,
+            ratelimit,
+            api,
+            &config.envoy,
+            &view,
+            http_stopped,
+        ));
         let operators = Arc::clone(&view.listeners.admin);
         let rest = until(rest_stopped.clone());
-        let admin = Listener::tcp(admin, view.tls.clone());
+        let admin = Listener::tcp(admin, http_tls(&config, view.tls.as_ref()));
         let admin = tokio::spawn(api::admin::serve(admin, view.clone(), operators, rest));
         let caller = StoreCaller { engine: &view.engine, store: &store, limiter: &limiter, clock };
         let upkeep = {
@@ -556,6 +605,11 @@ fn token_verifier(config: &NodeConfig) -> Result<Option<TokenVerifier>, ServerEr
 fn listener_tls(config: &NodeConfig) -> Result<Option<ServerTls>, ServerError> {
     let tls = config.listen.tls.as_ref().map(ServerTls::read).transpose();
     tls.map_err(ServerError::ListenerTls)
+}
+
+/// The certificate of `listen.http` and `listen.admin`.
+fn http_tls(config: &NodeConfig, tls: Option<&Arc<ServerTls>>) -> Option<Arc<ServerTls>> {
+    config.listen.tls.as_ref().filter(|files| !files.grpc_only).and(tls).cloned()
 }
 
 fn store_tls(redis: &config::RedisConfig) -> Result<Option<RedisTlsConnector>, ServerError> {

@@ -48,7 +48,12 @@ pub enum BadLogFilter {
 
 /// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`info` if unset).
 pub fn init_logs(format: LogFormat) -> Result<(), BadLogFilter> {
-    let filter = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| FILTER_DEFAULT.to_owned());
+    init_logs_with(format, FILTER_DEFAULT)
+}
+
+/// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`default` if unset).
+pub fn init_logs_with(format: LogFormat, default: &str) -> Result<(), BadLogFilter> {
+    let filter = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| default.to_owned());
     tracing_subscriber::registry()
         .with(parse_filter(filter)?)
         .with(lines(format, io::stderr))

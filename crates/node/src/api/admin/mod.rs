@@ -30,7 +30,7 @@ mod tests;
 mod views;
 
 /// The format that metrics are written in.
-const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(super) const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The status of a node, for operators. Every method answers from memory, without waiting.
 pub trait Admin: Send + Sync + 'static {

@@ -21,9 +21,9 @@ use crate::api::listener::{
     problem::HttpProblem,
 };
 
-const MEDIA_TYPE: &str = "application/grpc";
+pub(super) const MEDIA_TYPE: &str = "application/grpc";
 /// A message follows one byte that says whether it is compressed, and four with its length.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 /// Envoy's default timeout for its rate-limit service.
 const USUAL_TIMEOUT: Duration = Duration::from_millis(20);
 /// The most of a timeout that is left for the network.
@@ -54,7 +54,17 @@ impl GrpcCall {
 
     /// The request.
     pub(super) fn message<M: Message + Default>(&self) -> Result<M, Status> {
-        decode(self.body.as_ref().map_err(|problem| Status::unavailable(&problem.detail))?)
+        decode(self.bytes()?)
+    }
+
+    /// The encoded request, with its prefix.
+    pub(super) fn bytes(&self) -> Result<&[u8], Status> {
+        self.body.as_deref().map_err(|problem| Status::unavailable(&problem.detail))
+    }
+
+    /// The caller's timeout, if it has sent one.
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        parse_timeout(self.metadata.get("grpc-timeout")?.to_str().ok()?)
     }
 
     /// How long a check may wait for the store, so that its answer arrives within the caller's timeout.
@@ -75,7 +85,8 @@ fn require_grpc(request: &Request) -> Result<(), HttpProblem> {
     Err(HttpProblem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail))
 }
 
-fn decode<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
+/// Reads one message with its prefix.
+pub(crate) fn decode<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
     match body.split_first_chunk::<PREFIX_BYTES>() {
         Some(([0, length @ ..], message))
             if u32::from_be_bytes(*length) as usize == message.len() =>
@@ -129,7 +140,7 @@ pub(super) fn respond(result: Result<impl Message, Status>) -> Response {
 }
 
 /// A message with its prefix.
-pub(super) fn encode(message: &impl Message) -> Bytes {
+pub(crate) fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);

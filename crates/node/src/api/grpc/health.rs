@@ -13,6 +13,8 @@ use tonic_health::pb::{
 use super::call::{self, GrpcCall};
 use crate::api::http::IsReady;
 
+/// The path of the method for one check.
+pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The empty name means the whole node. Probes that were written for envoyproxy/ratelimit use `ratelimit`.
 const SERVICES: [&str; 4] = [
     "",
@@ -25,7 +27,7 @@ const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) fn routes(is_ready: IsReady) -> Router {
     Router::new()
-        .route("/grpc.health.v1.Health/Check", post(check))
+        .route(CHECK, post(check))
         .route("/grpc.health.v1.Health/Watch", post(watch))
         .with_state(is_ready)
 }

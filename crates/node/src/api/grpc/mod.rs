@@ -21,7 +21,9 @@ use crate::{
 
 mod authorization;
 mod call;
+pub(crate) mod client;
 mod descriptors;
+pub(crate) mod forward;
 mod health;
 mod rate_limit;
 

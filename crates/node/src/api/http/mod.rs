@@ -89,7 +89,7 @@ impl<L> Api<L> {
     }
 
     /// The caller's span, to which those of this request belong. `None` if it is not traced.
-    pub(super) fn trace(&self, headers: &impl Extractor) -> Option<TraceSpan> {
+    pub(crate) fn trace(&self, headers: &impl Extractor) -> Option<TraceSpan> {
         self.tracer.as_ref()?.caller(headers)
     }
 }

@@ -1,16 +1,17 @@
 //! TLS with clients and operators. The certificate can be replaced while the listeners run.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fs, io, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::{
     RootCertStore, ServerConfig,
+    client::verify_server_name,
     pki_types::{PrivateKeyDer, pem::PemObject as _},
-    server::WebPkiClientVerifier,
+    server::{ParsedCertificate, WebPkiClientVerifier},
 };
 use tokio::net::TcpStream;
-use tokio_rustls::{Accept, TlsAcceptor};
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use crate::{
     certs::{self, Validity},
@@ -73,13 +74,22 @@ impl ServerTls {
 
     /// The files that it reads.
     pub fn paths(&self) -> Vec<&Path> {
-        let ListenTls { cert, key, client_ca } = &self.files;
+        let ListenTls { cert, key, client_ca, .. } = &self.files;
         [cert, key].into_iter().chain(client_ca).map(|path| path.as_path()).collect()
     }
 
-    /// Begins the handshake with a client.
-    pub(super) fn accept(&self, stream: TcpStream) -> Accept<TcpStream> {
-        TlsAcceptor::from(self.config.load_full()).accept(stream)
+    /// Makes the handshake with a client, and verifies the name in its certificate if one is required.
+    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let stream = TlsAcceptor::from(self.config.load_full()).accept(stream).await?;
+        if let Some(name) = &self.files.client_name {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            certificate
+                .ok_or(rustls::Error::NoCertificatesPresented)
+                .and_then(ParsedCertificate::try_from)
+                .and_then(|certificate| verify_server_name(&certificate, name))
+                .map_err(io::Error::other)?;
+        }
+        Ok(stream)
     }
 }
 

@@ -80,7 +80,7 @@ impl Resolver<'_> {
             Some(ca) => self.path("listen.client_ca", ca).map(Some),
             None => Some(None),
         };
-        Some(Some(ListenTls { cert: cert?, key: key?, client_ca: client_ca? }))
+        Some(Some(ListenTls::new(cert?, key?, client_ca?)))
     }
 
     /// The token in the file that a setting names, if it is set.

@@ -16,7 +16,7 @@ use opentelemetry_sdk::{
     Resource,
     propagation::TraceContextPropagator,
     resource::EnvResourceDetector,
-    trace::{SdkTracer, SdkTracerProvider},
+    trace::{Sampler, SdkTracer, SdkTracerProvider},
 };
 use tidegate_core::ids::NodeId;
 use tokio::task;
@@ -65,12 +65,20 @@ impl Tracer {
                 KeyValue::new("tidegate.region", node.region.as_str().to_owned()),
                 KeyValue::new("tidegate.node", node.node.as_str().to_owned()),
             ]);
+        for (name, value) in &settings.attributes {
+            resource = resource.with_attribute(KeyValue::new(*name, value.clone()));
+        }
         if let Some(name) = &settings.service_name {
             resource = resource.with_service_name(name.clone());
         }
         let follows_caller = settings.follows_caller;
         // The SDK reads the variables for the sampler itself.
-        let provider = SdkTracerProvider::builder()
+        let mut provider = SdkTracerProvider::builder();
+        if let Some(ratio) = settings.ratio {
+            let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(ratio)));
+            provider = provider.with_sampler(sampler);
+        }
+        let provider = provider
             .with_resource(resource.build())
             .with_span_processor(export::queue(settings, metrics, clock))
             .build();

@@ -23,6 +23,10 @@ pub struct TraceSettings {
     pub(super) service_name: Option<String>,
     /// Whether the caller decides if a request is sampled.
     pub(super) follows_caller: bool,
+    /// The share of new traces that is sampled; `None`: the SDK reads it.
+    pub(super) ratio: Option<f64>,
+    /// More attributes of the resource.
+    pub(super) attributes: Vec<(&'static str, String)>,
     /// Variables that have no effect.
     pub(super) unused: Vec<String>,
 }
@@ -42,11 +46,27 @@ impl TraceSettings {
     ///
     /// If a variable is wrong, or demands what a node cannot do.
     pub fn from_environment() -> Result<Option<Self>, BadTraceSettings> {
-        let variables = env::vars_os().filter_map(|(name, value)| {
-            let name = name.into_string().ok().filter(|name| name.starts_with("OTEL_"))?;
-            Some((name, value.to_string_lossy().into_owned()))
-        });
-        Self::read(variables.collect())
+        Self::read(environment())
+    }
+
+    /// Reads the environment for traces that are on by default, with this share of samples and these attributes.
+    ///
+    /// # Errors
+    ///
+    /// If a variable is wrong, or demands what a node cannot do.
+    pub fn turned_on(
+        ratio: f64,
+        attributes: Vec<(&'static str, String)>,
+    ) -> Result<Option<Self>, BadTraceSettings> {
+        let mut values = environment();
+        values.entry("OTEL_TRACES_EXPORTER".into()).or_insert("otlp".into());
+        let (ratio, follows_caller) = (Some(ratio), true);
+        Ok(Self::read(values)?.map(|settings| Self {
+            ratio,
+            attributes,
+            follows_caller,
+            ..settings
+        }))
     }
 
     pub(super) fn read(values: BTreeMap<String, String>) -> Result<Option<Self>, BadTraceSettings> {
@@ -70,9 +90,20 @@ impl TraceSettings {
             follows_caller: variables
                 .get("OTEL_TRACES_SAMPLER")
                 .is_none_or(|sampler| sampler.starts_with("parentbased_")),
+            ratio: None,
+            attributes: Vec::new(),
             unused,
         }))
     }
+}
+
+/// The variables of OpenTelemetry.
+fn environment() -> BTreeMap<String, String> {
+    let variables = env::vars_os().filter_map(|(name, value)| {
+        let name = name.into_string().ok().filter(|name| name.starts_with("OTEL_"))?;
+        Some((name, value.to_string_lossy().into_owned()))
+    });
+    variables.collect()
 }
 
 struct Variables(BTreeMap<String, String>);

@@ -65,7 +65,7 @@ async fn tls_server(connections: Arc<Connections>, client_ca: Option<&str>) -> T
         home.path().join("clients.pem")
     });
     let (cert, key) = (home.path().join("node.pem"), home.path().join("node.key"));
-    let tls = Arc::new(ServerTls::read(&ListenTls { cert, key, client_ca }).unwrap());
+    let tls = Arc::new(ServerTls::read(&ListenTls::new(cert, key, client_ca)).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     serve(Listener::tcp(listener, Some(Arc::clone(&tls))), connections);
@@ -160,7 +160,7 @@ async fn a_client_that_reads_no_answer_loses_its_place() {
     let home = tempfile::tempdir().unwrap();
     let certificate = new_certificate(home.path(), "node");
     let (cert, key) = (home.path().join("node.pem"), home.path().join("node.key"));
-    let tls = Arc::new(ServerTls::read(&ListenTls { cert, key, client_ca: None }).unwrap());
+    let tls = Arc::new(ServerTls::read(&ListenTls::new(cert, key, None)).unwrap());
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

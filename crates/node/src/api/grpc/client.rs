@@ -1,0 +1,205 @@
+//! Connections to other gRPC servers: the management server for xDS, and the nodes behind a front.
+
+use std::{error::Error, fmt, fs, path::Path, sync::Arc, time::Duration};
+
+use axum::{
+    body::Body,
+    http::{
+        HeaderMap, HeaderValue, Method, Request, StatusCode, Uri,
+        header::{CONTENT_TYPE, TE},
+        uri::Authority,
+    },
+};
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use hyper::{
+    Response,
+    body::Incoming,
+    client::conn::http2::{Builder, SendRequest},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{PrivateKeyDer, ServerName, pem::PemObject as _},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, ToSocketAddrs},
+    task, time,
+};
+use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+
+use super::call::{MEDIA_TYPE, PREFIX_BYTES};
+use crate::{certs, config::ratelimit::ClientTls, sanitize::sanitize};
+
+pub(crate) use super::call::{decode, encode};
+
+/// How long a connection may take to open, with its handshakes.
+const CONNECT_MAX: Duration = Duration::from_secs(5);
+/// How often a silent connection is tested. Servers in Go close a connection with two pings in five minutes.
+const PING_EVERY: Duration = Duration::from_secs(310);
+
+/// An open connection in HTTP/2.
+pub(crate) struct GrpcConnection {
+    pub(crate) sender: SendRequest<Body>,
+    /// Completes when the connection takes no more calls.
+    pub(crate) closed: AbortOnDropHandle<()>,
+}
+
+/// A server, and how to connect to it.
+#[derive(Debug, Clone)]
+pub(crate) struct GrpcTarget {
+    pub(crate) server: Authority,
+    pub(crate) tls: Option<ClientTls>,
+}
+
+impl GrpcTarget {
+    /// Connects to an address of the server. Certificates are read anew, so that they can be replaced.
+    pub(crate) async fn connect(
+        &self,
+        address: impl ToSocketAddrs,
+    ) -> Result<GrpcConnection, String> {
+        let connect = async {
+            let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
+            stream.set_nodelay(true).map_err(|error| error.to_string())?;
+            let Some(tls) = self.tls.clone() else { return handshake(stream).await };
+            let host = self.server.host().trim_matches(['[', ']']).to_owned();
+            let name = tls.server_name.clone().map_or_else(|| ServerName::try_from(host), Ok);
+            let name = name.map_err(|error| error.to_string())?;
+            let connector = task::spawn_blocking(move || connector(&tls)).await;
+            let stream = connector.map_err(|error| error.to_string())??.connect(name, stream).await;
+            handshake(stream.map_err(|error| format!("TLS failed: {error}"))?).await
+        };
+        let connected = time::timeout(CONNECT_MAX, Box::pin(connect)).await;
+        connected.unwrap_or_else(|_| Err(format!("no connection within {CONNECT_MAX:?}")))
+    }
+
+    /// A call of the method with this path.
+    pub(crate) fn request(&self, path: &'static str, body: Body) -> Request<Body> {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let uri = Uri::builder().scheme(scheme).authority(self.server.clone()).path_and_query(path);
+        let mut request = Request::new(body);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = uri.build().expect("its parts are valid");
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
+        request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+        request
+    }
+}
+
+async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<GrpcConnection, String> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.timer(TokioTimer::new()).keep_alive_interval(PING_EVERY);
+    let opened = builder.handshake(TokioIo::new(stream)).await;
+    let (sender, connection) = opened.map_err(|error| with_causes(&error))?;
+    // Its calls report the error.
+    let closed = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
+    Ok(GrpcConnection { sender, closed })
+}
+
+/// Reads the files for TLS. An error names the variable.
+pub(crate) fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
+    let [ca_name, cert_name, key_name] = tls.variables;
+    let wrong = |name: &str, path: &Path, why: &dyn fmt::Display| {
+        format!("{name}: `{}` cannot be used: {why}", path.display())
+    };
+    let read = |name, path: &Path| fs::read(path).map_err(|error| wrong(name, path, &error));
+    let certificates = |name, path: &Path| {
+        certs::certificates(&read(name, path)?).map_err(|error| wrong(name, path, &error))
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(match &tls.ca {
+        Some(path) => certificates(ca_name, path)?,
+        None => rustls_native_certs::load_native_certs().certs,
+    });
+    let config =
+        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots);
+    let mut config = match &tls.client {
+        None => config.with_no_client_auth(),
+        Some((cert, key)) => {
+            let secret = PrivateKeyDer::from_pem_slice(&read(key_name, key)?);
+            let secret = secret.map_err(|error| wrong(key_name, key, &error))?;
+            let config = config.with_client_auth_cert(certificates(cert_name, cert)?, secret);
+            config.map_err(|error| wrong(key_name, key, &error))?
+        }
+    };
+    config.alpn_protocols = vec![b"h2".into()];
+    Ok(Arc::new(config).into())
+}
+
+/// The status of a call whose connection has failed.
+pub(crate) fn broken(error: &hyper::Error) -> Status {
+    Status::unavailable(with_causes(error))
+}
+
+/// The text of an error with its causes: that of hyper alone does not name the cause.
+fn with_causes(error: &dyn Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {}", with_causes(cause)),
+        None => sanitize(&error.to_string()),
+    }
+}
+
+/// The messages of a response.
+pub(crate) struct ResponseMessages {
+    body: Incoming,
+    received: BytesMut,
+    bytes_max: usize,
+}
+
+impl ResponseMessages {
+    /// Reads messages of at most `bytes_max` each. Fails if the head of the response has an error.
+    pub(crate) fn new(response: Response<Incoming>, bytes_max: usize) -> Result<Self, Status> {
+        if response.status() != StatusCode::OK {
+            return Err(Status::unavailable(format!("HTTP status {}", response.status())));
+        }
+        require_ok(response.headers())?;
+        Ok(Self { body: response.into_body(), received: BytesMut::new(), bytes_max })
+    }
+
+    /// The next message with its prefix, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some([_, length @ ..]) = self.received.first_chunk::<PREFIX_BYTES>() {
+                let length = u32::from_be_bytes(*length) as usize;
+                if length > self.bytes_max {
+                    let message = format!("a message has more than {} bytes", self.bytes_max);
+                    return Err(Status::resource_exhausted(message));
+                }
+                if self.received.len() >= PREFIX_BYTES + length {
+                    return Ok(Some(self.received.split_to(PREFIX_BYTES + length).freeze()));
+                }
+            }
+            let Some(frame) = self.body.frame().await else { return Ok(None) };
+            let frame = frame.map_err(|error| broken(&error))?;
+            frame.trailers_ref().map_or(Ok(()), require_ok)?;
+            self.received.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        }
+    }
+
+    /// The only message of a response, with its prefix.
+    pub(crate) async fn only(mut self) -> Result<Bytes, Status> {
+        // A response that is dropped before its end would reset its stream.
+        match (self.next().await?, self.next().await?) {
+            (Some(message), None) => Ok(message),
+            _ => Err(Status::unavailable("expected exactly one message in the response")),
+        }
+    }
+}
+
+fn require_ok(headers: &HeaderMap) -> Result<(), Status> {
+    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok).map_or(
+        Ok(()),
+        |status| {
+            // Without the other headers.
+            Err(Status::new(status.code(), status.message()))
+        },
+    )
+}

@@ -1,0 +1,114 @@
+//! The HTTP endpoints of envoyproxy/ratelimit, for the process that is started under that name.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::{
+    Router,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+    routing::{get, post},
+};
+use tidegate_envoy::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
+use tonic::Status;
+
+use super::{
+    admin::METRICS_TYPE,
+    listener::{
+        HttpService,
+        body::{self, MESSAGE_BYTES_MAX},
+        method_not_allowed, not_found, response,
+    },
+};
+
+pub(crate) use super::listener::connections::serve;
+
+mod json;
+
+/// What is behind the endpoints: a node, or a front.
+#[async_trait]
+pub(crate) trait RatelimitBackend: Send + Sync + 'static {
+    /// Answers `ShouldRateLimit`.
+    async fn decide(
+        &self,
+        request: RateLimitRequest,
+        headers: &HeaderMap,
+    ) -> Result<RateLimitResponse, Status>;
+
+    /// Whether calls should be sent here.
+    fn is_healthy(&self) -> bool;
+
+    /// The descriptors in force, as text.
+    fn descriptors(&self) -> String;
+
+    /// The counters of the descriptors, as text.
+    fn stats(&self) -> String;
+
+    /// All metrics, in Prometheus' text format.
+    fn metrics(&self) -> String;
+}
+
+type Backend = Arc<dyn RatelimitBackend>;
+
+/// The endpoints on `PORT`.
+pub(crate) fn http(backend: Backend) -> HttpService {
+    let router = Router::new().route("/healthcheck", get(healthcheck)).route("/json", post(decide));
+    service(router, backend)
+}
+
+/// The endpoints on `DEBUG_PORT`. They change nothing.
+pub(crate) fn debug(backend: Backend) -> HttpService {
+    let router = Router::new()
+        .route("/", get(async || "/rlconfig: the descriptors in force\n/stats: their counters\n"))
+        .route("/rlconfig", get(async |State(it): State<Backend>| it.descriptors()))
+        .route("/stats", get(async |State(it): State<Backend>| it.stats()));
+    service(router, backend)
+}
+
+/// The metrics on `PROMETHEUS_ADDR`, at this path.
+pub(crate) fn metrics(backend: Backend, path: String) -> HttpService {
+    // As a route, a path with braces would be a pattern.
+    let metrics = move |uri: Uri| async move {
+        if uri.path() != path {
+            return not_found().await.into_response();
+        }
+        ([(CONTENT_TYPE, METRICS_TYPE)], backend.metrics()).into_response()
+    };
+    HttpService::new(Router::new().fallback(get(metrics)))
+}
+
+fn service(router: Router<Backend>, backend: Backend) -> HttpService {
+    let router = router.fallback(not_found).method_not_allowed_fallback(method_not_allowed);
+    HttpService::new(router.with_state(backend))
+}
+
+async fn healthcheck(State(backend): State<Backend>) -> (StatusCode, &'static str) {
+    if backend.is_healthy() {
+        (StatusCode::OK, "OK")
+    } else {
+        (StatusCode::INTERNAL_SERVER_ERROR, "not healthy: see the log\n")
+    }
+}
+
+async fn decide(State(backend): State<Backend>, headers: HeaderMap, body: Body) -> Response {
+    let body = match body::read(body, MESSAGE_BYTES_MAX).await {
+        Ok(body) => body,
+        Err(problem) => return problem.into_response(),
+    };
+    let answer = async { backend.decide(json::request(&body)?, &headers).await };
+    match answer.await {
+        Ok(answer) => {
+            let is_over = answer.overall_code() == Code::OverLimit;
+            let status = if is_over { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
+            response::json(status, &json::response(&answer))
+        }
+        Err(error) => {
+            let is_ours = error.code() == tonic::Code::Unavailable;
+            let status =
+                if is_ours { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::BAD_REQUEST };
+            (status, format!("{}\n", error.message())).into_response()
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The program under the name `ratelimit`: it has no arguments, and reads the environment of envoyproxy/ratelimit.
+
+use std::{env, path::Path};
+
+use tidegate_node::{
+    config::ratelimit::{RatelimitSettings, RatelimitTraces},
+    server::{self, Options},
+    telemetry::{self, LogFormat, TraceSettings},
+};
+use tokio::{
+    runtime::Runtime,
+    signal::unix::{SignalKind, signal},
+};
+use tracing::warn;
+
+use super::{
+    commands,
+    exit::{CliError, Exit},
+    open_files,
+};
+
+/// Whether the program was started under the name `ratelimit`.
+pub(crate) fn is_its_name() -> bool {
+    env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("ratelimit"))
+}
+
+/// Runs a node or a front until it has stopped.
+pub(crate) fn run() -> Result<Exit, CliError> {
+    if env::args_os().len() > 1 {
+        return Err(CliError::usage(
+            "`ratelimit` has no arguments: set environment variables, or run `tidegate`",
+        ));
+    }
+    let RatelimitSettings {
+        mut node,
+        process,
+        front,
+        log_filter,
+        logs_json,
+        traces,
+        warnings,
+        names,
+    } = RatelimitSettings::from_environment().map_err(CliError::usage)?;
+    // No LOG_LEVEL hides the warnings of this module.
+    let filter = format!("{log_filter},{}=warn", module_path!());
+    let format = if logs_json { LogFormat::Json } else { LogFormat::Text };
+    telemetry::init_logs_with(format, &filter).map_err(CliError::usage)?;
+    for warning in warnings {
+        warn!("{warning}");
+    }
+    let served = match front {
+        Some(front) => {
+            open_files::make_room(&mut node.listen)?;
+            let runtime = Runtime::new().map_err(CliError::broken)?;
+            let served = runtime.block_on(async {
+                let stop = stop_signal()?;
+                server::run_front(&node, &process, &front, stop).await.map_err(commands::stopped_by)
+            });
+            // A thread may still look up a name.
+            runtime.shutdown_background();
+            served
+        }
+        None => {
+            if let Some(folder) = &node.envoy.folder
+                && let Err(error) = folder.metadata()
+            {
+                let error = format!("envoy.descriptors: cannot read {}: {error}", folder.display());
+                return Err(CliError::usage(names.translate(&error)));
+            }
+            let traces = traces.and_then(trace_settings);
+            commands::run_node(
+                node,
+                Options { ratelimit: Some(process), traces, ..Options::default() },
+            )
+        }
+    };
+    served.map(|()| Exit::Done).map_err(|error| error.reworded(|text| names.translate(text)))
+}
+
+/// Completes at SIGTERM or SIGINT.
+fn stop_signal() -> Result<impl Future<Output = ()>, CliError> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::broken)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::broken)?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+/// A variable that envoyproxy/ratelimit accepts must not stop the process because of traces.
+fn trace_settings(RatelimitTraces { ratio, attributes }: RatelimitTraces) -> Option<TraceSettings> {
+    let settings = TraceSettings::turned_on(ratio, attributes);
+    settings.inspect_err(|error| warn!("traces are off: {error}")).ok().flatten()
+}

@@ -1,0 +1,150 @@
+//! Reads typed values from environment variables, and collects all mistakes.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::{self, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
+
+/// The variables of the process. A method that finds a mistake records it, and acts as if the variable were not set.
+pub(super) struct Environment {
+    values: BTreeMap<String, String>,
+    /// The address that `0.0.0.0` stands for.
+    any_address: IpAddr,
+    pub(super) mistakes: Vec<String>,
+}
+
+impl Environment {
+    pub(super) fn new(mut values: BTreeMap<String, String>, any_address: IpAddr) -> Self {
+        values.retain(|_, value| !value.is_empty());
+        Self { values, any_address, mistakes: Vec::new() }
+    }
+
+    /// All variables that are set and not empty.
+    pub(super) const fn values(&self) -> &BTreeMap<String, String> {
+        &self.values
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<String> {
+        self.values.get(name).cloned()
+    }
+
+    pub(super) fn text_or(&self, name: &str, default: &str) -> String {
+        self.text(name).unwrap_or_else(|| default.into())
+    }
+
+    /// Records a mistake.
+    pub(super) fn refuse<T>(&mut self, name: &str, message: impl fmt::Display) -> Option<T> {
+        self.mistakes.push(format!("{name}: {message}"));
+        None
+    }
+
+    /// A value that is no secret: the error repeats it.
+    pub(super) fn parsed<T>(
+        &mut self,
+        name: &str,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<T> {
+        let text = self.text(name)?;
+        parse(&text)
+            .or_else(|| self.refuse(name, format_args!("expected {expected}, found {text:?}")))
+    }
+
+    pub(super) fn flag(&mut self, name: &str) -> Option<bool> {
+        self.parsed(name, "true or false", parse_flag)
+    }
+
+    pub(super) fn is_on(&mut self, name: &str) -> bool {
+        self.flag(name).unwrap_or(false)
+    }
+
+    /// One of these words, in any letter case.
+    pub(super) fn word(&mut self, name: &str, words: &[&'static str]) -> Option<&'static str> {
+        let find = |text: &str| words.iter().copied().find(|word| word.eq_ignore_ascii_case(text));
+        self.parsed(name, &words.join(" or "), find)
+    }
+
+    pub(super) fn ratio(&mut self, name: &str) -> Option<f64> {
+        let parse = |text: &str| text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+        self.parsed(name, "a number from 0 to 1", parse)
+    }
+
+    pub(super) fn duration(&mut self, name: &str) -> Option<Duration> {
+        self.parsed(name, "a duration such as 50ms or 1h30m", parse_duration)
+    }
+
+    /// An absolute path, so that it does not depend on the folder of the node's file.
+    pub(super) fn path(&mut self, name: &str) -> Option<PathBuf> {
+        self.parsed(name, "a path", |text| path::absolute(text).ok())
+    }
+
+    /// The files of a certificate and its key: both, or neither.
+    pub(super) fn key_pair(&mut self, cert: &str, key: &str) -> Option<(PathBuf, PathBuf)> {
+        match (self.path(cert), self.path(key)) {
+            (Some(_), None) => self.refuse(key, format_args!("is missing: {cert} needs it")),
+            (None, Some(_)) => self.refuse(cert, format_args!("is missing: {key} needs it")),
+            (cert, key) => cert.zip(key),
+        }
+    }
+
+    /// An address to listen on, from one variable for the host and one for the port.
+    pub(super) fn address(&mut self, host: &str, port: &str, default_port: u16) -> SocketAddr {
+        let any = self.any_address;
+        let ip = self.parsed(host, "an IP address", |text| parse_ip(text, any));
+        let port = self.parsed(port, "a port", |text| text.parse().ok());
+        SocketAddr::new(ip.unwrap_or(any), port.unwrap_or(default_port))
+    }
+
+    /// An address to listen on, from one variable such as `:9090`.
+    pub(super) fn joined_address(&mut self, name: &str, default_port: u16) -> SocketAddr {
+        let any = self.any_address;
+        let address = self.parsed(name, "an address such as :9090 or 127.0.0.1:9090", |text| {
+            let (host, port) = text.rsplit_once(':')?;
+            Some(SocketAddr::new(parse_ip(host, any)?, port.parse().ok()?))
+        });
+        address.unwrap_or(SocketAddr::new(any, default_port))
+    }
+}
+
+/// Reads a boolean in the spellings of Go.
+pub(super) fn parse_flag(text: &str) -> Option<bool> {
+    match &*text.to_ascii_lowercase() {
+        "1" | "t" | "true" => Some(true),
+        "0" | "f" | "false" => Some(false),
+        _ => None,
+    }
+}
+
+fn parse_ip(text: &str, any: IpAddr) -> Option<IpAddr> {
+    match text {
+        "" | "0.0.0.0" => Some(any),
+        "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
+        _ => text.trim_matches(['[', ']']).parse().ok(),
+    }
+}
+
+/// Reads a duration as Go writes it: numbers with units, such as `1h30m` or `0.5s`.
+fn parse_duration(text: &str) -> Option<Duration> {
+    let is_digit = |c: char| c.is_ascii_digit() || c == '.';
+    let (mut rest, mut seconds) = (if text == "0" { "" } else { text }, 0.0);
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_digit(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_digit).unwrap_or(tail.len()));
+        let unit = match unit {
+            "h" => 3_600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 1e-3,
+            "us" | "\u{b5}s" => 1e-6,
+            "ns" => 1e-9,
+            _ => return None,
+        };
+        seconds += f64::from_str(number).ok()? * unit;
+        rest = tail;
+    }
+    Duration::try_from_secs_f64(seconds).ok()
+}

@@ -1,0 +1,335 @@
+//! The settings of the process that is started as `ratelimit`: the environment variables of envoyproxy/ratelimit.
+//!
+//! `docs/gateways/ratelimit.md` describes each variable.
+
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    path::PathBuf,
+};
+
+use axum::http::{HeaderName, uri::Authority};
+use rustls::pki_types::ServerName;
+
+use super::NodeConfig;
+use environment::Environment;
+
+mod environment;
+mod node;
+#[cfg(test)]
+mod tests;
+mod unsupported;
+
+/// Everything that the environment sets.
+#[derive(Debug)]
+pub struct RatelimitSettings {
+    /// The node. A front uses only `listen`.
+    pub node: NodeConfig,
+    /// What the process does beside that.
+    pub process: RatelimitConfig,
+    /// Set if the process is a front.
+    pub front: Option<FrontConfig>,
+    /// The filter for logs, unless `RUST_LOG` is set.
+    pub log_filter: &'static str,
+    /// Whether logs are JSON.
+    pub logs_json: bool,
+    /// Set if traces are on.
+    pub traces: Option<RatelimitTraces>,
+    /// One line for each variable that has no effect.
+    pub warnings: Vec<String>,
+    /// The variables behind the node's settings.
+    pub names: VariableNames,
+}
+
+/// The ports, the health check and the xDS client of the process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RatelimitConfig {
+    /// The address of `/healthcheck` and `/json`.
+    pub http: SocketAddr,
+    /// The address of `/rlconfig` and `/stats`.
+    pub debug: SocketAddr,
+    /// The address and the path of metrics, if they are served.
+    pub metrics: Option<(SocketAddr, String)>,
+    /// Whether the process is unhealthy while it has no domain.
+    pub needs_descriptors: bool,
+    /// Whether the process is unhealthy while Redis is unreachable.
+    pub needs_store: bool,
+    /// Set if descriptors come from a management server.
+    pub xds: Option<XdsConfig>,
+}
+
+/// The management server that sends descriptors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct XdsConfig {
+    /// Its host and port.
+    pub server: Authority,
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
+    /// The name by which it selects the descriptors.
+    pub node_id: String,
+    /// Whether calls are accepted before it has sent any.
+    pub is_optional: bool,
+}
+
+/// The nodes to which a front passes calls on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FrontConfig {
+    /// Their hosts and gRPC ports. A name may have several addresses.
+    pub nodes: Vec<Authority>,
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
+}
+
+/// Files (PEM) for TLS with a gRPC server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientTls {
+    /// The server's authorities; `None`: the system's.
+    pub ca: Option<PathBuf>,
+    /// The client's certificate and its key.
+    pub client: Option<(PathBuf, PathBuf)>,
+    /// The name that the server's certificate must have; `None`: its host.
+    pub server_name: Option<ServerName<'static>>,
+    /// The variables that name the authorities, the certificate and the key.
+    pub variables: [&'static str; 3],
+}
+
+/// The variables `TRACING_*`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RatelimitTraces {
+    /// The share of new traces that is sampled: 0 to 1.
+    pub ratio: f64,
+    /// The attributes of the resource, such as `service.name`.
+    pub attributes: Vec<(&'static str, String)>,
+}
+
+/// Which variable has set which setting of the node.
+#[derive(Debug, Default)]
+pub struct VariableNames(BTreeMap<&'static str, &'static str>);
+
+impl VariableNames {
+    fn add(&mut self, setting: &'static str, variable: &'static str) {
+        self.0.insert(setting, variable);
+    }
+
+    fn of(&self, setting: &str) -> Option<&'static str> {
+        self.0.get(setting).copied()
+    }
+
+    /// Replaces the settings in an error by their variables.
+    pub fn translate(&self, error: &str) -> String {
+        let ends_word = |c: char| !c.is_ascii_alphanumeric() && c != '.' && c != '_';
+        let translate = |piece: &str| {
+            let word = piece.trim_end_matches(ends_word);
+            format!("{}{}", self.of(word).unwrap_or(word), &piece[word.len()..])
+        };
+        error.split_inclusive(ends_word).map(translate).collect()
+    }
+}
+
+impl RatelimitSettings {
+    /// Reads the environment, and the file that `TIDEGATE_CONFIG` names.
+    ///
+    /// # Errors
+    ///
+    /// One line for each mistake, with its variable.
+    pub fn from_environment() -> Result<Self, String> {
+        let values = env::vars_os().map(|(name, value)| {
+            (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
+        });
+        Self::read(Environment::new(values.collect(), any_address()))
+    }
+
+    fn read(mut environment: Environment) -> Result<Self, String> {
+        let environment = &mut environment;
+        let (mut names, mut warnings) =
+            (VariableNames::default(), unsupported::warnings(environment));
+        let front = front(environment);
+        let mut node = node::config(environment, &mut names, front.is_none());
+        let process = process(environment);
+        if let Some(node) = &mut node {
+            descriptors(environment, &mut names, node, process.xds.is_some());
+        }
+        if front.is_some() {
+            let message = "TIDEGATE_FRONT is set, so the variables for Redis, descriptors, xDS and traces have no \
+                           effect here: set them on the nodes";
+            warnings.push(message.into());
+        }
+        let log_filter = log_filter(environment);
+        let logs_json = environment.word("LOG_FORMAT", &["text", "json"]) == Some("json");
+        let traces = traces(environment, &mut warnings);
+        match node {
+            Some(node) if environment.mistakes.is_empty() => {
+                Ok(Self { node, process, front, log_filter, logs_json, traces, warnings, names })
+            }
+            _ => Err(environment.mistakes.join("\n")),
+        }
+    }
+}
+
+/// The address that accepts all connections. In Go, `0.0.0.0` includes IPv6, and clusters without IPv4 rely on that.
+fn any_address() -> IpAddr {
+    let only_v6 = fs::read_to_string("/proc/sys/net/ipv6/bindv6only");
+    let is_dual = only_v6.is_ok_and(|text| text.trim() == "0")
+        && TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+    if is_dual { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
+fn process(environment: &mut Environment) -> RatelimitConfig {
+    let metrics = environment.is_on("USE_PROMETHEUS").then(|| {
+        let path = environment.parsed("PROMETHEUS_PATH", "a path such as /metrics", |path| {
+            path.starts_with('/').then(|| path.to_owned())
+        });
+        (environment.joined_address("PROMETHEUS_ADDR", 9090), path.unwrap_or("/metrics".into()))
+    });
+    RatelimitConfig {
+        http: environment.address("HOST", "PORT", 8080),
+        debug: environment.address("DEBUG_HOST", "DEBUG_PORT", 6070),
+        metrics,
+        needs_descriptors: environment.is_on("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"),
+        needs_store: environment.is_on("REDIS_HEALTH_CHECK_ACTIVE_CONNECTION"),
+        xds: xds(environment),
+    }
+}
+
+/// Writes the variables for descriptors over `[envoy]`.
+fn descriptors(
+    environment: &mut Environment,
+    names: &mut VariableNames,
+    node: &mut NodeConfig,
+    has_xds: bool,
+) {
+    let envoy = &mut node.envoy;
+    if has_xds {
+        envoy.folder = None;
+    } else if envoy.folder.is_none() || environment.text("RUNTIME_ROOT").is_some() {
+        let root = environment.text_or("RUNTIME_ROOT", "/srv/runtime_data/current");
+        let middle = environment.text_or("RUNTIME_SUBDIRECTORY", "");
+        let last = environment.text_or("RUNTIME_APPDIRECTORY", "config");
+        let parts = [&*root, middle.trim_start_matches('/'), last.trim_start_matches('/')];
+        envoy.folder = Some(parts.iter().collect());
+        names.add("envoy.descriptors", "RUNTIME_ROOT/RUNTIME_SUBDIRECTORY/RUNTIME_APPDIRECTORY");
+    }
+    // The folder is polled through all links, which covers both ways to watch it.
+    environment.flag("RUNTIME_WATCH_ROOT");
+    for (setting, name) in [
+        (&mut envoy.ignore_dot_files, "RUNTIME_IGNOREDOTFILES"),
+        (&mut envoy.settings.merge_domains, "MERGE_DOMAIN_CONFIG"),
+        (&mut envoy.settings.shadow, "SHADOW_MODE"),
+    ] {
+        *setting = environment.flag(name).unwrap_or(*setting);
+    }
+    names.add("envoy.merge_domains", "MERGE_DOMAIN_CONFIG");
+    if let Some(stops) = environment.flag("STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT") {
+        envoy.settings.count_refused = !stops;
+    }
+    if let Some(ratio) = environment.ratio("NEAR_LIMIT_RATIO") {
+        envoy.near_limit_per_million = (ratio * 1e6).round() as u32;
+    }
+    if let Some(is_on) = environment.flag("LIMIT_RESPONSE_HEADERS_ENABLED") {
+        let mut header = |name, default: &str| {
+            let parse = |text: &str| HeaderName::try_from(text).is_ok().then(|| text.to_owned());
+            environment.parsed(name, "the name of a header", parse).unwrap_or(default.into())
+        };
+        envoy.headers = is_on.then(|| {
+            [
+                header("LIMIT_LIMIT_HEADER", "RateLimit-Limit"),
+                header("LIMIT_REMAINING_HEADER", "RateLimit-Remaining"),
+                header("LIMIT_RESET_HEADER", "RateLimit-Reset"),
+            ]
+        });
+    }
+}
+
+fn xds(environment: &mut Environment) -> Option<XdsConfig> {
+    let is_optional = environment.is_on("FORCE_START_WITHOUT_INITIAL_CONFIG");
+    environment.word("CONFIG_TYPE", &["FILE", "GRPC_XDS_SOTW"]).filter(|kind| *kind != "FILE")?;
+    let server = environment.parsed("CONFIG_GRPC_XDS_SERVER_URL", "host:port", |text| {
+        host_and_port(text.strip_prefix("dns:///").unwrap_or(text))
+    });
+    let files = [
+        "CONFIG_GRPC_XDS_SERVER_TLS_CACERT",
+        "CONFIG_GRPC_XDS_CLIENT_TLS_CERT",
+        "CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
+    ];
+    let has_tls = environment.is_on("CONFIG_GRPC_XDS_SERVER_USE_TLS");
+    Some(XdsConfig {
+        server: server.unwrap_or(Authority::from_static("localhost:18000")),
+        tls: has_tls.then(|| client_tls(environment, files, "CONFIG_GRPC_XDS_SERVER_TLS_SAN")),
+        node_id: environment.text_or("CONFIG_GRPC_XDS_NODE_ID", "default"),
+        is_optional,
+    })
+}
+
+fn front(environment: &mut Environment) -> Option<FrontConfig> {
+    const NAME: &str = "TIDEGATE_FRONT";
+    const SWITCH: &str = "TIDEGATE_FRONT_USE_TLS";
+    environment.text(NAME)?;
+    let nodes = environment.parsed(NAME, "host:port,host:port", |text| {
+        text.split(',').map(|node| host_and_port(node.trim())).collect()
+    });
+    let files = ["TIDEGATE_FRONT_TLS_CACERT", "TIDEGATE_FRONT_TLS_CERT", "TIDEGATE_FRONT_TLS_KEY"];
+    let has_tls = environment.is_on(SWITCH);
+    if !has_tls && let Some(name) = files.iter().find(|name| environment.text(name).is_some()) {
+        environment.refuse::<()>(name, format_args!("needs {SWITCH}=true"));
+    }
+    let tls = has_tls.then(|| client_tls(environment, files, "TIDEGATE_FRONT_TLS_SAN"));
+    Some(FrontConfig { nodes: nodes.unwrap_or_default(), tls })
+}
+
+fn host_and_port(text: &str) -> Option<Authority> {
+    let server: Authority = text.parse().ok()?;
+    (!server.host().is_empty() && server.port().is_some() && !text.contains('@')).then_some(server)
+}
+
+fn client_tls(
+    environment: &mut Environment,
+    variables: [&'static str; 3],
+    name: &str,
+) -> ClientTls {
+    let [ca, cert, key] = variables;
+    ClientTls {
+        ca: environment.path(ca),
+        client: environment.key_pair(cert, key),
+        server_name: server_name(environment, name),
+        variables,
+    }
+}
+
+/// A subject alternative name that a certificate must have.
+fn server_name(environment: &mut Environment, name: &str) -> Option<ServerName<'static>> {
+    environment.parsed(name, "a DNS name or an IP address", |text| text.to_owned().try_into().ok())
+}
+
+fn log_filter(environment: &mut Environment) -> &'static str {
+    let levels = ["trace", "debug", "info", "warn", "warning", "error", "fatal", "panic"];
+    match environment.word("LOG_LEVEL", &levels) {
+        // Libraries would log each frame.
+        Some("trace" | "debug") => "info,tidegate_node=debug",
+        Some("info") => "info",
+        Some("error" | "fatal" | "panic") => "error",
+        _ => "warn",
+    }
+}
+
+fn traces(environment: &mut Environment, warnings: &mut Vec<String>) -> Option<RatelimitTraces> {
+    environment.is_on("TRACING_ENABLED").then_some(())?;
+    if environment.word("TRACING_EXPORTER_PROTOCOL", &["http", "grpc"]) == Some("grpc") {
+        let message = "TRACING_EXPORTER_PROTOCOL=grpc is not supported, so traces are off: set it to http, and use \
+                       the collector's port 4318";
+        warnings.push(message.into());
+        return None;
+    }
+    let mut attributes =
+        vec![("service.name", environment.text_or("TRACING_SERVICE_NAME", "RateLimit"))];
+    for (attribute, name) in [
+        ("service.namespace", "TRACING_SERVICE_NAMESPACE"),
+        ("service.instance.id", "TRACING_SERVICE_INSTANCE_ID"),
+    ] {
+        attributes.extend(environment.text(name).map(|value| (attribute, value)));
+    }
+    Some(RatelimitTraces {
+        ratio: environment.ratio("TRACING_SAMPLING_RATE").unwrap_or(1.0),
+        attributes,
+    })
+}

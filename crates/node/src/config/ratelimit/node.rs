@@ -1,0 +1,262 @@
+//! The settings of the node: the file of `TIDEGATE_CONFIG`, with the variables written over it.
+
+use std::{
+    env::VarError,
+    fmt::Write as _,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use ring::digest::{SHA256, digest};
+use tidegate_core::ids::NodeName;
+use toml::Spanned;
+
+use super::{VariableNames, environment::Environment};
+use crate::config::{
+    ConfigError, ListenTls, NodeConfig, raw,
+    raw::{ConfigFile, SpannedText},
+    read, resolve,
+    variables::Variables,
+};
+
+/// Tidegate's own endpoints are not offered to the network, unless the file names addresses for them.
+const THIS_MACHINE: &str = "127.0.0.1:0";
+const DAY: Duration = Duration::from_secs(86_400);
+/// The upper end of `store.timeout`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(5);
+/// The lowest default of `listen.deadline`.
+const DEADLINE_MIN: Duration = Duration::from_millis(100);
+
+/// Reads the node's settings. A front has no store.
+pub(super) fn config(
+    environment: &mut Environment,
+    names: &mut VariableNames,
+    has_store: bool,
+) -> Option<NodeConfig> {
+    let file = environment.path("TIDEGATE_CONFIG");
+    let text = match file.as_deref().map(read).transpose() {
+        Ok(text) => text.unwrap_or_default(),
+        Err(error) => {
+            return environment.refuse("TIDEGATE_CONFIG", format_args!("cannot be read: {error}"));
+        }
+    };
+    let values = environment.values().clone();
+    let look_up = |name: &str| values.get(name).cloned().ok_or(VarError::NotPresent);
+    let mut variables = Variables::new(&look_up);
+    let config = raw::parse(&text, &mut variables).and_then(|mut raw| {
+        let mut overlay = Overlay { environment, names };
+        overlay.listen(&mut raw);
+        if has_store {
+            overlay.store(&mut raw);
+        }
+        resolve::config(
+            &raw,
+            &text,
+            file.as_deref().and_then(Path::parent).unwrap_or(Path::new("")),
+        )
+    });
+    let mut config = match config {
+        Ok(config) => config,
+        Err(error) => {
+            for mut problem in variables.hide(error).problems {
+                let mistake = if let Some(name) = names.of(&problem.field) {
+                    format!("{name}: {}", problem.message)
+                } else {
+                    problem.line = problem.line.filter(|_| file.is_some());
+                    ConfigError { file: file.clone(), problems: vec![problem] }.to_string()
+                };
+                environment.mistakes.push(names.translate(&mistake));
+            }
+            return None;
+        }
+    };
+    Overlay { environment, names }.grpc_tls(&mut config);
+    Some(config)
+}
+
+/// Writes variables over the settings of a file. A variable's default applies only where the file has nothing.
+struct Overlay<'a> {
+    environment: &'a mut Environment,
+    names: &'a mut VariableNames,
+}
+
+impl Overlay<'_> {
+    /// The value of a setting that comes from a variable.
+    fn set(
+        &mut self,
+        setting: &'static str,
+        variable: &'static str,
+        value: impl Into<String>,
+    ) -> Option<SpannedText> {
+        self.names.add(setting, variable);
+        written(value)
+    }
+
+    fn listen(&mut self, raw: &mut ConfigFile) {
+        // Replicas share their environment. In a cluster, the name must be that of the certificate.
+        if raw.node.is_none() && raw.cluster.is_none() {
+            let host = self.environment.text("HOSTNAME").filter(|name| NodeName::new(name).is_ok());
+            raw.node =
+                written(host.unwrap_or_else(|| format!("ratelimit-{:08x}", rand::random::<u32>())));
+        }
+        let listen = &mut raw.listen;
+        listen.http = listen.http.take().or(written(THIS_MACHINE));
+        listen.admin = listen.admin.take().or(written(THIS_MACHINE));
+        let is_set = |name: &&str| self.environment.text(name).is_some();
+        if listen.grpc.is_none() || ["GRPC_HOST", "GRPC_PORT"].iter().any(is_set) {
+            let address = self.environment.address("GRPC_HOST", "GRPC_PORT", 8081);
+            listen.grpc = self.set("listen.grpc", "GRPC_PORT", address.to_string());
+        }
+        if self.environment.text("GRPC_UDS").is_some() {
+            let message = "Unix sockets are not supported: remove it, and set GRPC_HOST=127.0.0.1";
+            self.environment.refuse::<()>("GRPC_UDS", message);
+        }
+        let age = self.environment.duration("GRPC_MAX_CONNECTION_AGE");
+        if age.is_some() || listen.grpc_connection_age.is_none() {
+            // 0 means no bound there.
+            let age = age.filter(|age| !age.is_zero()).unwrap_or(DAY);
+            listen.grpc_connection_age = written(millis(age.clamp(Duration::from_secs(1), DAY)));
+        }
+    }
+
+    fn grpc_tls(&mut self, config: &mut NodeConfig) -> Option<()> {
+        const SWITCH: &str = "GRPC_SERVER_USE_TLS";
+        const CA: &str = "GRPC_CLIENT_TLS_CACERT";
+        const SAN: &str = "GRPC_CLIENT_TLS_SAN";
+        let (cert, key) = ("GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY");
+        let environment = &mut *self.environment;
+        environment.is_on(SWITCH).then_some(())?;
+        if config.listen.tls.is_some() {
+            let message = "the file of TIDEGATE_CONFIG has listen.cert too: remove one of the two";
+            return environment.refuse(SWITCH, message);
+        }
+        let (client_ca, client_name) = (environment.path(CA), super::server_name(environment, SAN));
+        if client_name.is_some() && client_ca.is_none() {
+            return environment.refuse(CA, format_args!("is missing: {SAN} needs it"));
+        }
+        for (setting, name) in
+            [("listen.cert", cert), ("listen.key", key), ("listen.client_ca", CA)]
+        {
+            self.names.add(setting, name);
+        }
+        let Some((cert, key)) = environment.path(cert).zip(environment.path(key)) else {
+            return environment.refuse(SWITCH, format_args!("needs {cert} and {key}"));
+        };
+        config.listen.tls = Some(ListenTls { cert, key, client_ca, client_name, grpc_only: true });
+        Some(())
+    }
+
+    fn store(&mut self, raw: &mut ConfigFile) {
+        self.environment.word("BACKEND_TYPE", &["redis"]);
+        let store = &mut raw.store;
+        if (store.kind.is_none() || self.environment.text("REDIS_URL").is_some())
+            && let Some((url, has_tls)) = self.redis_url()
+        {
+            store.kind = written("redis");
+            (store.url, store.url_file) = (self.set("store.url", "REDIS_URL", url), None);
+            for (file, setting, name) in [
+                (&mut store.ca, "store.ca", "REDIS_TLS_CACERT"),
+                (&mut store.cert, "store.cert", "REDIS_TLS_CLIENT_CERT"),
+                (&mut store.key, "store.key", "REDIS_TLS_CLIENT_KEY"),
+            ] {
+                if let Some(path) = self.environment.path(name).filter(|_| has_tls) {
+                    *file = self.set(setting, name, path.to_string_lossy());
+                }
+            }
+        }
+        if store.kind.as_ref().is_none_or(|kind| kind.get_ref() != "redis") {
+            return;
+        }
+        if let Some(prefix) = self.environment.text("CACHE_KEY_PREFIX") {
+            store.namespace = written(namespace(&prefix));
+        }
+        if let Some(timeout) = self.environment.duration("REDIS_TIMEOUT") {
+            // 0 means no bound there.
+            let timeout = if timeout.is_zero() { TIMEOUT_MAX } else { timeout.min(TIMEOUT_MAX) };
+            store.timeout = self.set("store.timeout", "REDIS_TIMEOUT", millis(timeout));
+            let deadline = written(millis(DEADLINE_MIN.max(2 * timeout)));
+            raw.listen.deadline = raw.listen.deadline.take().or(deadline);
+            // Otherwise calls within this timeout would open the circuit breaker.
+            let breaker =
+                store.breaker.get_or_insert(Spanned::new(0..0, raw::BreakerTable::default()));
+            let p95 = &mut breaker.get_mut().p95;
+            *p95 = p95.take().or(written("off"));
+        }
+    }
+
+    /// The value of `store.url`, and whether it has TLS.
+    fn redis_url(&mut self) -> Option<(String, bool)> {
+        const NAME: &str = "REDIS_URL";
+        let environment = &mut *self.environment;
+        environment.word("REDIS_SOCKET_TYPE", &["tcp", "tcp4", "tcp6", "unix"]);
+        let Some(servers) = environment.text(NAME).filter(|url| !url.starts_with('/')) else {
+            let message = "expected host:port, such as redis:6379; Unix sockets are not supported";
+            return environment.refuse(NAME, message);
+        };
+        let has_tls = environment.is_on("REDIS_TLS") || servers.starts_with("rediss://");
+        let servers = servers.split_once("://").map_or(&*servers, |(_, rest)| rest);
+        let servers = servers.replace(", ", ",");
+        let (kind, servers) = match environment
+            .word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"])
+        {
+            Some("CLUSTER") => ("-cluster", servers),
+            Some("SENTINEL") => match servers.split_once(',') {
+                _ if has_tls => {
+                    let message = "TLS with sentinels is not supported: connect to the primary, with REDIS_TYPE=SINGLE";
+                    return environment.refuse("REDIS_TLS", message);
+                }
+                Some((primary, sentinels)) => ("-sentinel", format!("{sentinels}/{primary}")),
+                None => {
+                    let message = "expected the primary's name and the sentinels, such as main,a:26379,b:26379";
+                    return environment.refuse(NAME, message);
+                }
+            },
+            _ => ("", servers),
+        };
+        // A login in the URL wins.
+        let login = self.redis_login().filter(|_| !servers.contains('@')).unwrap_or_default();
+        let scheme = if has_tls { "rediss" } else { "redis" };
+        Some((format!("{scheme}{kind}://{login}{servers}"), has_tls))
+    }
+
+    /// `user:password@`, encoded for a URL.
+    fn redis_login(&mut self) -> Option<String> {
+        const FILE: &str = "REDIS_AUTH_FILE";
+        let file: Option<PathBuf> = self.environment.path(FILE);
+        let login = match file.map(fs::read_to_string) {
+            Some(Ok(text)) => text.trim().to_owned(),
+            Some(Err(error)) => {
+                return self.environment.refuse(FILE, format_args!("cannot be read: {error}"));
+            }
+            None => self.environment.text("REDIS_AUTH")?,
+        };
+        let (user, password) = login.split_once(':').unwrap_or(("", &login));
+        let [user, password] =
+            [user, password].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));
+        Some(format!("{user}:{password}@"))
+    }
+}
+
+fn written(value: impl Into<String>) -> Option<SpannedText> {
+    Some(Spanned::new(0..0, value.into()))
+}
+
+fn millis(time: Duration) -> String {
+    format!("{}ms", time.as_millis())
+}
+
+/// The namespace for a prefix of keys. If a namespace cannot hold the prefix, a hash keeps it apart from others.
+fn namespace(prefix: &str) -> String {
+    let is_plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let mut name: String = prefix.chars().filter(is_plain).take(32).collect();
+    if name != prefix {
+        name.truncate(23);
+        name.push('-');
+        for byte in &digest(&SHA256, prefix.as_bytes()).as_ref()[..4] {
+            write!(name, "{byte:02x}").expect("a string takes all text");
+        }
+    }
+    name
+}

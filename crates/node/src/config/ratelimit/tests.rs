@@ -1,0 +1,110 @@
+//! Tests of the environment of `ratelimit`.
+
+use std::{path::Path, time::Duration};
+
+use super::*;
+use crate::{
+    config::{RedisConfig, StoreBackend},
+    store::RedisUrl,
+};
+
+/// Reads variables such as `A=1 B=2`. A later value wins.
+fn read(variables: &str) -> Result<RatelimitSettings, String> {
+    let pairs = variables.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+    let values = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    RatelimitSettings::read(Environment::new(values, Ipv4Addr::UNSPECIFIED.into()))
+}
+
+fn redis(variables: &str) -> RedisConfig {
+    let StoreBackend::Redis(redis) = read(variables).unwrap().node.store else {
+        panic!("no Redis")
+    };
+    *redis
+}
+
+#[test]
+fn the_defaults_open_only_the_ports_of_ratelimit_to_the_network() {
+    let RatelimitSettings { node, process, log_filter, .. } = read("REDIS_URL=r:1").unwrap();
+    let addresses = [process.http, node.listen.grpc.unwrap(), process.debug, node.listen.admin];
+    assert_eq!(
+        addresses.map(|address| address.to_string()),
+        ["0.0.0.0:8080", "0.0.0.0:8081", "0.0.0.0:6070", "127.0.0.1:0"]
+    );
+    assert_eq!(node.listen.http.to_string(), "127.0.0.1:0");
+    assert_eq!((process.metrics, process.xds, log_filter), (None, None, "warn"));
+    assert_eq!(node.envoy.folder.unwrap(), Path::new("/srv/runtime_data/current/config"));
+    assert_eq!(node.listen.grpc_connection_age, Duration::from_secs(86_400));
+    assert_ne!(node.id, read("REDIS_URL=r:1").unwrap().node.id, "replicas have different names");
+}
+
+#[test]
+fn the_variables_for_redis_become_a_url() {
+    for (variables, url) in [
+        ("REDIS_URL=r:1 REDIS_AUTH=p/@#", "redis://:p%2F%40%23@r:1"),
+        ("REDIS_URL=redis://r:1/2 REDIS_AUTH=u:p:q REDIS_TLS=1", "rediss://u:p%3Aq@r:1/2"),
+        ("REDIS_URL=main,a:1,b:2 REDIS_TYPE=sentinel", "redis-sentinel://a:1,b:2/main"),
+        ("REDIS_URL=a:1,b:2 REDIS_TYPE=CLUSTER REDIS_TLS=True", "rediss-cluster://a:1,b:2"),
+    ] {
+        assert_eq!(Ok(redis(variables).url), RedisUrl::parse(url), "{variables}");
+    }
+    assert_eq!(redis("REDIS_URL=r:1 REDIS_TIMEOUT=1s500ms").timeout, Duration::from_millis(1_500));
+    assert_eq!(redis("REDIS_URL=r:1 REDIS_TIMEOUT=10s").timeout, Duration::from_secs(5));
+    let namespace = |prefix| redis(&format!("REDIS_URL=r:1 CACHE_KEY_PREFIX={prefix}")).namespace;
+    assert_eq!(namespace("edge_"), "edge_");
+    assert_ne!(namespace("edge:"), namespace("edge."));
+}
+
+#[test]
+fn a_variable_wins_over_the_file_and_the_file_over_a_default() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("node.toml");
+    let text = "[listen]\ngrpc = '127.0.0.1:1'\n[store]\nkind = 'redis'\nurl = 'redis://file:1'\ntimeout = '7ms'\n\
+                [envoy]\ndescriptors = 'files'\nshadow = true";
+    fs::write(&file, text).unwrap();
+    let with_file = |more: &str| format!("TIDEGATE_CONFIG={} {more}", file.display());
+    let node = read(&with_file("")).unwrap().node;
+    assert_eq!((node.listen.grpc.unwrap().port(), node.envoy.settings.shadow), (1, true));
+    assert_eq!(node.envoy.folder, Some(home.path().join("files")));
+    let node = read(&with_file("GRPC_PORT=2 SHADOW_MODE=false RUNTIME_ROOT=/data")).unwrap().node;
+    assert_eq!((node.listen.grpc.unwrap().port(), node.envoy.settings.shadow), (2, false));
+    assert_eq!(node.envoy.folder.unwrap(), Path::new("/data/config"));
+    let store = redis(&with_file("REDIS_URL=variable:1"));
+    assert_eq!(
+        (Ok(store.url), store.timeout.as_millis()),
+        (RedisUrl::parse("redis://variable:1"), 7)
+    );
+}
+
+#[test]
+fn a_mistake_names_its_variable_and_no_password() {
+    for (variables, name) in [
+        ("REDIS_URL=", "REDIS_URL"),
+        ("REDIS_URL=/run/redis.sock", "REDIS_URL"),
+        ("REDIS_URL=r:port", "REDIS_URL"),
+        ("REDIS_TYPE=SENTINEL", "REDIS_URL"),
+        ("REDIS_TLS=true REDIS_TLS_CLIENT_CERT=/c", "REDIS_TLS_CLIENT_CERT"),
+        ("BACKEND_TYPE=memcache", "BACKEND_TYPE"),
+        ("PORT=http", "PORT"),
+        ("SHADOW_MODE=yes", "SHADOW_MODE"),
+        ("NEAR_LIMIT_RATIO=80", "NEAR_LIMIT_RATIO"),
+        ("GRPC_MAX_CONNECTION_AGE=5", "GRPC_MAX_CONNECTION_AGE"),
+        ("GRPC_SERVER_USE_TLS=true", "GRPC_SERVER_USE_TLS"),
+        ("GRPC_SERVER_USE_TLS=true GRPC_CLIENT_TLS_SAN=envoy", "GRPC_CLIENT_TLS_CACERT"),
+        ("TIDEGATE_FRONT=a:1,b", "TIDEGATE_FRONT"),
+        ("TIDEGATE_FRONT=a:1 TIDEGATE_FRONT_TLS_CACERT=/c", "TIDEGATE_FRONT_TLS_CACERT"),
+        ("TIDEGATE_CONFIG=/missing", "TIDEGATE_CONFIG"),
+    ] {
+        let error = read(&format!("REDIS_URL=r:1 REDIS_AUTH=hidden {variables}")).unwrap_err();
+        assert!(error.starts_with(&format!("{name}: ")) && !error.contains("hidden"), "{error}");
+    }
+}
+
+#[test]
+fn a_variable_without_effect_is_named_unless_it_is_off() {
+    let variables = "REDIS_URL=r:1 USE_STATSD=false REDIS_POOL_SIZE=9 REDIS_PERSECOND_AUTH=hidden \
+                     LOCAL_CACHE_SIZE_IN_BYTES=0 REDIS_PORT=tcp://10.0.0.1:6379";
+    let warnings = read(variables).unwrap().warnings;
+    let names: Vec<_> = warnings.iter().map(|line| line.split(' ').next().unwrap()).collect();
+    assert_eq!(names, ["REDIS_PERSECOND_AUTH", "REDIS_POOL_SIZE"]);
+    assert!(!warnings.concat().contains("hidden"));
+}

@@ -1,0 +1,182 @@
+//! What a node adds when it is started as `ratelimit`: the ports of envoyproxy/ratelimit, and the xDS client.
+
+use std::{io, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use axum::http::HeaderMap;
+use opentelemetry_http::HeaderExtractor;
+use tidegate_envoy::rate_limit::{RateLimitRequest, RateLimitResponse};
+use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
+use tonic::Status;
+
+use super::{
+    ServerError, listen, until,
+    view::{CallerAccess, Listeners, View},
+    xds::XdsClient,
+};
+use crate::{
+    api::{
+        admin::Admin as _,
+        grpc::{RateLimitService, client},
+        http::{Api, IsReady},
+        ratelimit::{self, RatelimitBackend},
+    },
+    config::{NodeConfig, ratelimit::RatelimitConfig},
+    service::Limiter,
+};
+
+/// How long a node waits for its first descriptors although it may start without. Otherwise each new replica would
+/// let its first calls pass.
+const FIRST_DESCRIPTORS_MAX: Duration = Duration::from_secs(2);
+/// How long a connection to these ports lasts.
+const CONNECTION_AGE: Duration = Duration::from_secs(86_400);
+
+/// The HTTP ports of envoyproxy/ratelimit. They have no TLS, since probes and scrapers use none.
+pub(super) struct RatelimitPorts {
+    http: TcpListener,
+    debug: TcpListener,
+    metrics: Option<(TcpListener, String)>,
+}
+
+impl RatelimitPorts {
+    pub(super) async fn bind(config: &RatelimitConfig) -> Result<Self, ServerError> {
+        let metrics = match &config.metrics {
+            Some((address, path)) => {
+                Some((listen("PROMETHEUS_ADDR", *address).await?, path.clone()))
+            }
+            None => None,
+        };
+        let (http, debug) =
+            (listen("PORT", config.http).await?, listen("DEBUG_PORT", config.debug).await?);
+        Ok(Self { http, debug, metrics })
+    }
+
+    /// Serves each port in a task of `servers`, within the bounds of `listeners`.
+    pub(super) fn serve(
+        self,
+        backend: &Arc<dyn RatelimitBackend>,
+        listeners: &Listeners,
+        servers: &mut JoinSet<io::Result<()>>,
+        stopped: &watch::Receiver<bool>,
+    ) {
+        let metrics = self.metrics.map(|(port, path)| {
+            (port, ratelimit::metrics(Arc::clone(backend), path), &listeners.admin)
+        });
+        let others = [
+            (self.http, ratelimit::http(Arc::clone(backend)), &listeners.http),
+            (self.debug, ratelimit::debug(Arc::clone(backend)), &listeners.admin),
+        ];
+        for (port, service, bound) in others.into_iter().chain(metrics) {
+            let (connections, stop) = (bound.beside(CONNECTION_AGE), until(stopped.clone()));
+            servers.spawn(ratelimit::serve(port.into(), service, (), connections, stop));
+        }
+    }
+}
+
+/// The additions to a node, before it runs.
+pub(super) struct RatelimitParts {
+    ports: RatelimitPorts,
+    process: RatelimitConfig,
+    config: NodeConfig,
+}
+
+impl RatelimitParts {
+    pub(super) async fn bind(
+        process: RatelimitConfig,
+        config: &NodeConfig,
+    ) -> Result<Self, ServerError> {
+        let tls = process.xds.as_ref().and_then(|xds| xds.tls.as_ref());
+        tls.map(client::connector).transpose().map_err(ServerError::ClientTls)?;
+        Ok(Self { ports: RatelimitPorts::bind(&process).await?, process, config: config.clone() })
+    }
+
+    /// Whether descriptors come from a management server.
+    pub(super) const fn has_xds(&self) -> bool {
+        self.process.xds.is_some()
+    }
+
+    /// Starts the ports and the xDS client in tasks of `servers`. Returns the health check, once the node may accept
+    /// calls.
+    pub(super) async fn start(
+        self,
+        api: &Arc<Api<Limiter>>,
+        view: &Arc<View>,
+        servers: &mut JoinSet<io::Result<()>>,
+        stopped: &watch::Receiver<bool>,
+    ) -> IsReady {
+        let Self { ports, mut process, config } = self;
+        let xds = process.xds.take();
+        let backend: Arc<dyn RatelimitBackend> = Arc::new(NodeBackend {
+            service: RateLimitService::new(
+                Arc::clone(api),
+                &config.envoy,
+                Arc::clone(&view.metrics),
+            ),
+            api: Arc::clone(api),
+            view: Arc::clone(view),
+            deadline: config.listen.deadline,
+            process,
+        });
+        ports.serve(&backend, &view.listeners, servers, stopped);
+        if let Some(xds) = xds {
+            let wait = if xds.is_optional { FIRST_DESCRIPTORS_MAX } else { Duration::MAX };
+            let (has_loaded, loaded) = watch::channel(false);
+            let client = Arc::new(XdsClient { xds, config, view: Arc::clone(view), has_loaded });
+            let stop = until(stopped.clone());
+            servers.spawn(async move {
+                tokio::select! {
+                    () = client.run() => {}
+                    () = stop => {}
+                }
+                Ok(())
+            });
+            let _ = time::timeout(wait, until(loaded)).await;
+        }
+        Arc::new(move || backend.is_healthy())
+    }
+}
+
+struct NodeBackend {
+    service: RateLimitService<Limiter>,
+    api: Arc<Api<Limiter>>,
+    view: Arc<View>,
+    deadline: Duration,
+    process: RatelimitConfig,
+}
+
+#[async_trait]
+impl RatelimitBackend for NodeBackend {
+    async fn decide(
+        &self,
+        request: RateLimitRequest,
+        headers: &HeaderMap,
+    ) -> Result<RateLimitResponse, Status> {
+        if *self.view.callers.borrow() != CallerAccess::Accepted {
+            return Err(Status::unavailable(
+                "the node is starting, or waits for descriptors by xDS",
+            ));
+        }
+        let trace = self.api.trace(&HeaderExtractor(headers));
+        self.service.decide(&request, self.deadline, trace.as_ref()).await
+    }
+
+    fn is_healthy(&self) -> bool {
+        let Self { view, process, .. } = self;
+        let lacks_store = process.needs_store && !view.store.is_reachable();
+        let lacks_descriptors =
+            process.needs_descriptors && view.limiter.policies().descriptors.is_empty();
+        view.accepts_checks() && !lacks_store && !lacks_descriptors
+    }
+
+    fn descriptors(&self) -> String {
+        self.view.limiter.policies().descriptors.dump()
+    }
+
+    fn stats(&self) -> String {
+        self.view.metrics.envoy.stats()
+    }
+
+    fn metrics(&self) -> String {
+        self.view.render_metrics()
+    }
+}

@@ -1,0 +1,505 @@
+//! The program under the name `ratelimit`: its environment, xDS, and the front.
+
+use std::{convert::Infallible, fs, sync::Arc, time::Duration};
+
+use hyper::{Method, Uri, body::Incoming, client, server, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message as _;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rustls::{
+    ClientConfig, RootCertStore, ServerConfig,
+    crypto::ring::default_provider,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    server::WebPkiClientVerifier,
+};
+use serde_json::json;
+use tidegate_envoy::{
+    rate_limit::{
+        Code, Descriptor, Entry, RateLimitRequest, RateLimitResponse, SHOULD_RATE_LIMIT,
+        rate_limit::Unit,
+    },
+    xds::{
+        DiscoveryRequest, DiscoveryResponse, RATE_LIMIT_CONFIG, RateLimitConfig,
+        RateLimitDescriptor, RateLimitPolicy, STREAM_RESOURCES,
+    },
+};
+use tidegate_tests::{
+    child::{self, Process},
+    ensure, eventually,
+    http::{HttpClient, HttpResponse},
+    redis_server::RedisServer,
+    site::Site,
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tonic::{
+    Request, Response, Status, Streaming, client::Grpc,
+    codegen::tokio_stream::wrappers::ReceiverStream,
+};
+use tonic_prost::ProstCodec;
+
+const SOON: Duration = Duration::from_secs(20);
+/// The variables of Istio's sample, with the test's paths and addresses.
+const ISTIO: &str =
+    "LOG_LEVEL=debug REDIS_SOCKET_TYPE=tcp REDIS_URL={redis} USE_STATSD=false RUNTIME_ROOT=data
+    RUNTIME_SUBDIRECTORY=ratelimit RUNTIME_WATCH_ROOT=false RUNTIME_IGNOREDOTFILES=true";
+/// The variables that Envoy Gateway sets with traces on, with the test's paths and addresses.
+const ENVOY_GATEWAY: &str = "RUNTIME_ROOT=/data RUNTIME_SUBDIRECTORY=ratelimit RUNTIME_IGNOREDOTFILES=true
+    RUNTIME_WATCH_ROOT=false LOG_LEVEL=info USE_STATSD=false CONFIG_TYPE=GRPC_XDS_SOTW
+    CONFIG_GRPC_XDS_SERVER_URL={xds} CONFIG_GRPC_XDS_NODE_ID=envoy-ratelimit GRPC_SERVER_USE_TLS=true
+    GRPC_SERVER_TLS_CERT=localhost.crt GRPC_SERVER_TLS_KEY=localhost.key GRPC_SERVER_TLS_CA_CERT=ca.crt
+    CONFIG_GRPC_XDS_SERVER_USE_TLS=true CONFIG_GRPC_XDS_CLIENT_TLS_CERT=localhost.crt
+    CONFIG_GRPC_XDS_CLIENT_TLS_KEY=localhost.key CONFIG_GRPC_XDS_SERVER_TLS_CACERT=ca.crt
+    FORCE_START_WITHOUT_INITIAL_CONFIG=true REDIS_SOCKET_TYPE=tcp REDIS_URL={redis} USE_PROMETHEUS=true
+    PROMETHEUS_ADDR=:{metrics} PROMETHEUS_MAPPER_YAML=/etc/statsd-exporter/conf.yaml TRACING_ENABLED=true
+    TRACING_SERVICE_NAME=envoy-ratelimit TRACING_SERVICE_NAMESPACE=envoy-gateway-system
+    TRACING_SERVICE_INSTANCE_ID=pod-0 TRACING_SAMPLING_RATE=1.0 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:1";
+
+/// Redis, certificates, a folder of descriptors, and the port of a management server.
+struct World {
+    site: Site,
+    redis: RedisServer,
+    xds: TcpListener,
+}
+
+/// A running `ratelimit`.
+struct Replica {
+    process: Process,
+    http: u16,
+    grpc: u16,
+    debug: u16,
+    metrics: u16,
+}
+
+impl World {
+    /// The folder allows each user this many requests.
+    async fn new(quantity: u32) -> Self {
+        let site = Site::new("");
+        let mut authority = CertificateParams::default();
+        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority =
+            CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+        site.write("ca.crt", &authority.pem());
+        for name in ["localhost", "envoy"] {
+            let (params, key) =
+                (CertificateParams::new([name.into()]).unwrap(), KeyPair::generate().unwrap());
+            site.write(&format!("{name}.crt"), &params.signed_by(&key, &authority).unwrap().pem());
+            site.write(&format!("{name}.key"), &key.serialize_pem());
+        }
+        fs::create_dir_all(site.home().join("data/ratelimit/config")).unwrap();
+        let limit = format!("{{ unit: year, requests_per_unit: {quantity} }}");
+        let file = format!("domain: edge\ndescriptors:\n  - key: user\n    rate_limit: {limit}\n");
+        site.write("data/ratelimit/config/config.yaml", &file);
+        site.write("quick.toml", "listen.drain = '0s'");
+        let (redis, xds) = (RedisServer::start().await, TcpListener::bind("127.0.0.1:0").await);
+        Self { site, redis: redis.unwrap(), xds: xds.unwrap() }
+    }
+
+    /// Starts the program with these variables, on free ports. A later value wins.
+    fn start(&self, name: &str, variables: &str) -> Replica {
+        let [http, grpc, debug, metrics] = [(); 4].map(|()| self.site.port());
+        // A busy machine needs the longer timeout.
+        let variables =
+            format!("PORT={http} GRPC_PORT={grpc} DEBUG_PORT={debug} REDIS_TIMEOUT=2s {variables}")
+                .replace("{redis}", &format!("127.0.0.1:{}", self.redis.port()))
+                .replace("{xds}", &format!("localhost:{}", self.xds.local_addr().unwrap().port()))
+                .replace("{metrics}", &metrics.to_string());
+        let pairs: Vec<_> =
+            variables.split_whitespace().map(|pair| pair.split_once('=').unwrap()).collect();
+        Replica {
+            process: Process::start_ratelimit(name, self.site.home(), &pairs),
+            http,
+            grpc,
+            debug,
+            metrics,
+        }
+    }
+
+    fn roots(&self) -> Arc<RootCertStore> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.site.home().join("ca.crt")).unwrap()).unwrap();
+        roots.into()
+    }
+
+    fn key_pair(&self, name: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+        let path = |end| self.site.home().join(format!("{name}.{end}"));
+        let certificate = CertificateDer::from_pem_file(path("crt")).unwrap();
+        (vec![certificate], PrivateKeyDer::from_pem_file(path("key")).unwrap())
+    }
+
+    /// Calls the gRPC port over TLS, with the certificate of `client`.
+    async fn call(
+        &self,
+        replica: &Replica,
+        client: &str,
+        within: Duration,
+    ) -> Result<RateLimitResponse, Status> {
+        let (chain, key) = self.key_pair(client);
+        let config = ClientConfig::builder_with_provider(default_provider().into());
+        let config = config
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(self.roots());
+        let connector =
+            TlsConnector::from(Arc::new(config.with_client_auth_cert(chain, key).unwrap()));
+        let stream = TcpStream::connect(("127.0.0.1", replica.grpc)).await?;
+        let stream =
+            TokioIo::new(connector.connect("localhost".try_into().unwrap(), stream).await?);
+        let opened = client::conn::http2::handshake(TokioExecutor::new(), stream).await;
+        let (mut sender, connection) =
+            opened.map_err(|error| Status::unknown(error.to_string()))?;
+        tokio::spawn(connection);
+        let service = tower::service_fn(move |request| sender.send_request(request));
+        let entries = vec![Entry { key: "user".into(), value: "ann".into() }];
+        let descriptors = vec![Descriptor { entries, ..Default::default() }];
+        let mut request =
+            Request::new(RateLimitRequest { domain: "edge".into(), descriptors, hits_addend: 0 });
+        request.set_timeout(within);
+        let mut client = Grpc::with_origin(service, Uri::from_static("https://localhost"));
+        let answer =
+            client.unary(request, SHOULD_RATE_LIMIT.parse().unwrap(), ProstCodec::default());
+        Ok(answer.await?.into_inner())
+    }
+
+    /// Accepts the next xDS client, which must have a certificate, and reads its subscription.
+    async fn subscriber(&self) -> Subscriber {
+        let provider = Arc::new(default_provider());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone()).build();
+        let config =
+            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let (chain, key) = self.key_pair("localhost");
+        let config = config
+            .unwrap()
+            .with_client_cert_verifier(verifier.unwrap())
+            .with_single_cert(chain, key);
+        let (stream, _) = timeout(SOON, self.xds.accept()).await.expect("it connects").unwrap();
+        let stream = TlsAcceptor::from(Arc::new(config.unwrap())).accept(stream).await.unwrap();
+        let (found, mut subscribers) = mpsc::channel(1);
+        let method = tower::service_fn(move |request: Request<Streaming<DiscoveryRequest>>| {
+            let (responses, queue) = mpsc::channel(1);
+            assert!(
+                found.try_send(Subscriber { requests: request.into_inner(), responses }).is_ok()
+            );
+            std::future::ready(Ok::<_, Status>(Response::new(ReceiverStream::new(queue))))
+        });
+        let service = service_fn(move |request: hyper::Request<Incoming>| {
+            assert_eq!(request.uri().path(), STREAM_RESOURCES);
+            let (mut server, method) =
+                (tonic::server::Grpc::new(ProstCodec::default()), method.clone());
+            async move { Ok::<_, Infallible>(server.streaming(method, request).await) }
+        });
+        let server = server::conn::http2::Builder::new(TokioExecutor::new());
+        tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+        let mut subscriber =
+            timeout(SOON, subscribers.recv()).await.expect("it subscribes").unwrap();
+        let DiscoveryRequest { node, type_url, version_info, .. } = subscriber.request().await;
+        assert_eq!(
+            [&*node.unwrap().id, &type_url, &version_info],
+            ["envoy-ratelimit", RATE_LIMIT_CONFIG, ""]
+        );
+        subscriber
+    }
+}
+
+/// The management server's end of a stream.
+struct Subscriber {
+    requests: Streaming<DiscoveryRequest>,
+    responses: mpsc::Sender<Result<DiscoveryResponse, Status>>,
+}
+
+impl Subscriber {
+    async fn request(&mut self) -> DiscoveryRequest {
+        timeout(SOON, self.requests.message()).await.expect("it answers").unwrap().unwrap()
+    }
+
+    /// Sends a limit for each user, among many others, and returns the ACK or NACK.
+    async fn push(
+        &mut self,
+        version: &str,
+        unit: Unit,
+        requests_per_unit: u32,
+    ) -> DiscoveryRequest {
+        let descriptor = |key| RateLimitDescriptor {
+            key,
+            rate_limit: Some(RateLimitPolicy {
+                unit: unit.into(),
+                requests_per_unit,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        // They need several frames.
+        let routes = (0..500).map(|rule| {
+            format!("httproute/default/a-route-with-a-long-name/rule/{rule}/match/0/*")
+        });
+        let descriptors = routes.chain(["user".into()]).map(descriptor).collect();
+        let config =
+            RateLimitConfig { name: "listener".into(), domain: "edge".into(), descriptors };
+        let response = DiscoveryResponse {
+            version_info: version.into(),
+            resources: vec![prost_types::Any {
+                type_url: RATE_LIMIT_CONFIG.into(),
+                value: config.encode_to_vec(),
+            }],
+            type_url: RATE_LIMIT_CONFIG.into(),
+            nonce: format!("nonce-{version}"),
+        };
+        self.responses.send(Ok(response)).await.unwrap();
+        let request = self.request().await;
+        assert_eq!(request.response_nonce, format!("nonce-{version}"));
+        request
+    }
+}
+
+async fn send(method: Method, port: u16, path: &str, body: String) -> Result<HttpResponse, String> {
+    let url = format!("http://127.0.0.1:{port}{path}");
+    HttpClient::default().request(method, &url, &[], body).await.map_err(|error| error.to_string())
+}
+
+async fn get(port: u16, path: &str) -> HttpResponse {
+    send(Method::GET, port, path, String::new()).await.unwrap()
+}
+
+/// Waits until a page has this status and contains this text.
+async fn shows(port: u16, path: &str, status: u16, text: &str) {
+    eventually(SOON, &format!("{path} is {status} with {text:?}"), async || {
+        let page = send(Method::GET, port, path, String::new()).await?;
+        ensure(page.status == status && page.text().contains(text), || page.text())
+    })
+    .await;
+}
+
+impl Replica {
+    async fn has_health(&self, status: u16) {
+        shows(self.http, "/healthcheck", status, "").await;
+    }
+
+    async fn json(&self) -> HttpResponse {
+        let request = json!({ "domain": "edge", "descriptors": [{ "entries": [{ "key": "user", "value": "ann" }] }] });
+        send(Method::POST, self.http, "/json", request.to_string()).await.unwrap()
+    }
+
+    /// The quantity of the limit in force.
+    async fn quantity(&self) -> Option<u64> {
+        self.json().await.json()["statuses"][0]["currentLimit"]["requestsPerUnit"].as_u64()
+    }
+}
+
+#[tokio::test]
+async fn replicas_with_the_environment_of_istio_share_their_counts() {
+    let mut world = World::new(2).await;
+    let more = "LIMIT_RESPONSE_HEADERS_ENABLED=true REDIS_HEALTH_CHECK_ACTIVE_CONNECTION=true";
+    let (one, other) =
+        (world.start("one", ISTIO), world.start("other", &format!("{ISTIO} {more}")));
+    let apart = world.start(
+        "apart",
+        &format!("{ISTIO} CACHE_KEY_PREFIX=test: LOG_LEVEL=error REDIS_POOL_SIZE=4"),
+    );
+    for replica in [&one, &other, &apart] {
+        replica.has_health(200).await;
+    }
+    let first = one.json().await.json();
+    let reset = &first["statuses"][0]["durationUntilReset"];
+    assert!(reset.as_str().is_some_and(|time| time.ends_with('s')), "{first}");
+    assert_eq!(
+        (&first["overallCode"], &first["statuses"][0]["limitRemaining"]),
+        (&json!("OK"), &json!(1))
+    );
+    assert_eq!(first["statuses"][0]["currentLimit"]["unit"], "YEAR");
+    let second = other.json().await.text();
+    assert!(second.contains(r#"{"key":"RateLimit-Remaining","value":"0"}"#), "{second}");
+    let third = one.json().await;
+    assert_eq!((third.status, &third.json()["overallCode"]), (429, &json!("OVER_LIMIT")));
+    assert_eq!(apart.json().await.status, 200);
+
+    assert_eq!(send(Method::POST, one.http, "/json", "{".into()).await.unwrap().status, 400);
+    shows(one.debug, "/rlconfig", 200, "edge.user").await;
+    shows(one.debug, "/stats", 200, "edge.user.over_limit: 1").await;
+    for (port, path) in [(one.http, "/check"), (one.http, "/v1/usage"), (one.debug, "/v1/cluster")]
+    {
+        assert_eq!(get(port, path).await.status, 404, "{path}");
+    }
+    assert!(!one.process.log().contains("WARN"), "{}", one.process.log());
+    assert!(apart.process.log().contains("REDIS_POOL_SIZE is not supported"));
+
+    world.redis.kill().unwrap();
+    other.has_health(500).await;
+    one.has_health(200).await;
+}
+
+#[tokio::test]
+async fn a_start_that_fails_names_the_variable() {
+    let world = World::new(1).await;
+    let taken = world.xds.local_addr().unwrap().port();
+    for (index, (variables, name)) in [
+        (format!("{ISTIO} RUNTIME_ROOT=missing"), "RUNTIME_ROOT"),
+        (format!("{ISTIO} DEBUG_PORT={taken}"), "DEBUG_PORT"),
+        (format!("{ISTIO} GRPC_PORT={taken}"), "GRPC_PORT"),
+        (format!("{ISTIO} REDIS_TLS=true REDIS_TLS_CACERT=missing"), "REDIS_TLS_CACERT"),
+        (format!("{ENVOY_GATEWAY} GRPC_SERVER_TLS_KEY=envoy.key"), "GRPC_SERVER_TLS_KEY"),
+        (
+            format!("{ENVOY_GATEWAY} CONFIG_GRPC_XDS_CLIENT_TLS_KEY=missing"),
+            "CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
+        ),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut process = world.start(&index.to_string(), &variables).process;
+        assert_eq!(process.wait_for_exit(SOON).await.code(), Some(2));
+        assert!(process.log().split("tidegate: ").last().unwrap().contains(name), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
+    let world = World::new(1).await;
+    let replica = world.start("replica", ENVOY_GATEWAY);
+    let mut subscriber = world.subscriber().await;
+    // It is forced to start without descriptors.
+    replica.has_health(200).await;
+    assert_eq!(replica.quantity().await, None);
+
+    let ack = subscriber.push("1", Unit::Year, 1).await;
+    assert_eq!((&*ack.version_info, ack.error_detail), ("1", None));
+    for code in [Code::Ok, Code::OverLimit] {
+        assert_eq!(world.call(&replica, "envoy", SOON).await.unwrap().overall_code(), code);
+    }
+    shows(replica.metrics, "/metrics", 200, "ratelimit_service_rate_limit_over_limit{").await;
+    assert_eq!(get(replica.metrics, "/v1/cluster").await.status, 404);
+
+    for version in ["2", "3"] {
+        let nack = subscriber.push(version, Unit::Unknown, 5).await;
+        let error = nack.error_detail.expect("it is rejected").message;
+        assert!(
+            nack.version_info == "1" && error.contains("listener") && error.contains("unit"),
+            "{error}"
+        );
+    }
+    drop(subscriber);
+    let mut subscriber = world.subscriber().await;
+    assert_eq!(replica.quantity().await, Some(1));
+    // A server that has restarted counts its versions from the beginning.
+    assert_eq!(subscriber.push("1", Unit::Week, 9).await.error_detail, None);
+    assert_eq!(replica.quantity().await, Some(9));
+    let log = replica.process.log();
+    assert!(
+        log.contains("PROMETHEUS_MAPPER_YAML is not supported") && log.contains("traces are on")
+    );
+    assert!(!log.contains("there is no policy"));
+}
+
+#[tokio::test]
+async fn calls_need_descriptors_and_the_right_client_certificate() {
+    let world = World::new(1).await;
+    let more = "FORCE_START_WITHOUT_INITIAL_CONFIG=false GRPC_CLIENT_TLS_CACERT=ca.crt GRPC_CLIENT_TLS_SAN=envoy
+        HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED=true TIDEGATE_CONFIG=quick.toml TRACING_ENABLED=false";
+    let mut replica = world.start("replica", &format!("{ENVOY_GATEWAY} {more}"));
+    let mut subscriber = world.subscriber().await;
+    subscriber.push("1", Unit::Unknown, 5).await;
+    replica.has_health(500).await;
+    assert!(TcpStream::connect(("127.0.0.1", replica.grpc)).await.is_err());
+    subscriber.push("2", Unit::Year, 5).await;
+    replica.has_health(200).await;
+    assert!(world.call(&replica, "envoy", SOON).await.is_ok());
+    assert!(world.call(&replica, "localhost", SOON).await.is_err());
+
+    let none = DiscoveryResponse { type_url: RATE_LIMIT_CONFIG.into(), ..Default::default() };
+    subscriber.responses.send(Ok(none)).await.unwrap();
+    replica.has_health(500).await;
+    replica.process.terminate();
+    assert_eq!(replica.process.wait_for_exit(SOON).await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn a_front_spreads_calls_and_sends_none_twice() {
+    let world = World::new(1_000).await;
+    let node = format!(
+        "{ISTIO} TIDEGATE_CONFIG=quick.toml GRPC_SERVER_USE_TLS=true GRPC_SERVER_TLS_CERT=localhost.crt
+        GRPC_SERVER_TLS_KEY=localhost.key GRPC_CLIENT_TLS_CACERT=ca.crt"
+    );
+    let (mut one, mut other) = (world.start("one", &node), world.start("other", &node));
+    let more = format!(
+        "TIDEGATE_FRONT=127.0.0.1:{},127.0.0.1:{} TIDEGATE_FRONT_USE_TLS=true TIDEGATE_FRONT_TLS_CACERT=ca.crt
+        TIDEGATE_FRONT_TLS_CERT=envoy.crt TIDEGATE_FRONT_TLS_KEY=envoy.key TIDEGATE_FRONT_TLS_SAN=localhost
+        TIDEGATE_CONFIG=quick.toml",
+        one.grpc, other.grpc
+    );
+    let mut front = world.start("front", &format!("{ENVOY_GATEWAY} {more}"));
+    let has_nodes = async |count: u32| {
+        shows(front.metrics, "/metrics", 200, &format!("tidegate_front_nodes {count}\n")).await;
+    };
+    let remaining = async |within| {
+        let answer = world.call(&front, "envoy", within).await;
+        answer.map(|answer| answer.statuses[0].limit_remaining).map_err(|status| status.code())
+    };
+    has_nodes(2).await;
+    front.has_health(200).await;
+    for expected in [999, 998, 997] {
+        assert_eq!(remaining(SOON).await, Ok(expected));
+    }
+    assert_eq!(front.json().await.json()["statuses"][0]["limitRemaining"], 996);
+    assert_eq!(send(Method::POST, front.http, "/json", "{}".into()).await.unwrap().status, 400);
+    for node in [&one, &other] {
+        shows(node.debug, "/stats", 200, "edge.user.total_hits: 2\n").await;
+    }
+
+    for counter in ["tidegate_front_answers_total 4\n", "tidegate_front_errors_total 1\n"] {
+        shows(front.metrics, "/metrics", 200, counter).await;
+    }
+
+    // A frozen node receives a call, and dies. The other node must not get that call.
+    child::pause(one.process.pid());
+    let kill = async {
+        has_nodes(1).await;
+        one.process.kill().await;
+    };
+    let (first, second, ()) = tokio::join!(remaining(SOON), remaining(SOON), kill);
+    assert!([first, second].contains(&Err(tonic::Code::Unavailable)), "{first:?} {second:?}");
+    for expected in [994, 993, 992] {
+        assert_eq!(remaining(SOON).await, Ok(expected));
+    }
+
+    // The node follows the caller's timeout: it answers without Redis, long before REDIS_TIMEOUT.
+    world.redis.pause().unwrap();
+    eventually(SOON, "the node answers in time", async || {
+        let answer = world.call(&front, "envoy", Duration::from_millis(100)).await;
+        answer.map_err(|status| status.to_string())
+    })
+    .await;
+    world.redis.resume().unwrap();
+
+    other.process.kill().await;
+    front.has_health(500).await;
+    assert_eq!(remaining(SOON).await, Err(tonic::Code::Unavailable));
+    let _back = world.start("back", &format!("{node} GRPC_PORT={}", one.grpc));
+    front.has_health(200).await;
+    front.process.terminate();
+    assert_eq!(front.process.wait_for_exit(SOON).await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn a_front_loses_no_call_when_its_connection_is_replaced() {
+    let world = World::new(1_000_000).await;
+    let node = world.start("node", &format!("{ISTIO} GRPC_MAX_CONNECTION_AGE=1s"));
+    let front = world.start("front", &format!("TIDEGATE_FRONT=localhost:{}", node.grpc));
+    front.has_health(200).await;
+    // A node looks for old connections every 5 s.
+    let end = tokio::time::Instant::now() + Duration::from_secs(6);
+    let caller = async || {
+        let mut calls = 0;
+        while tokio::time::Instant::now() < end {
+            let answer = front.json().await;
+            assert_eq!(answer.status, 200, "{}", answer.text());
+            calls += 1;
+        }
+        calls
+    };
+    let (one, other) = tokio::join!(caller(), caller());
+    shows(node.debug, "/stats", 200, &format!("edge.user.total_hits: {}\n", one + other)).await;
+}
