@@ -226,6 +226,9 @@ pub(super) async fn contract_of_renewal(s: &StoreFixture) {
             && passes(at, Work::Charge { cost, hold: None }).await
     };
     assert!(has_exactly(2_000, 10).await && has_exactly(2_001, 1).await);
+    // A peek renews nothing in the record.
+    assert!(passes(2_009, Work::Peek).await);
+    assert!(!passes(2_001, Work::Charge { cost: 1, hold: None }).await);
     // Only the five free units are given, and half of the rate with them.
     assert!(passes(2_006, Work::Transfer { to: THERE, total: 9 }).await);
     assert!(has_exactly(2_008, 1).await);

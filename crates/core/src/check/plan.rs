@@ -13,7 +13,7 @@ use super::{
 use crate::{
     algorithm::LimitStatus,
     clock::StoreClockOffset,
-    counts::{KnownUsage, LimitShape, Shard},
+    counts::{KnownUsage, LimitShape, RegionLevel, Shard},
     forecast::Ceiling,
     ids::{Caller, Key, Secret},
     policy::{
@@ -232,6 +232,8 @@ pub(crate) struct PlannedLimit {
     pub(crate) ceiling: Ceiling,
     /// The rights request to the store, for a limit under rights.
     pub(crate) rights: Option<Box<RightsRequest>>,
+    /// The own region's level in the reply to a usage query, if its rights renew. It is for the answer only.
+    pub(crate) peeked: Option<Box<RegionLevel>>,
     /// Whether there was room to count it when it was planned.
     pub(crate) countable: bool,
     /// Whether it is a limit under rights that must not be spent, since the store is not reliable now.
@@ -261,6 +263,7 @@ impl PlannedLimit {
             before: 0,
             ceiling: Ceiling::default(),
             rights: None,
+            peeked: None,
             countable: true,
             suspended: false,
             hold: None,

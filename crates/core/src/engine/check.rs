@@ -132,7 +132,7 @@ impl<G: GuardFamily> Engine<G> {
                     let before = shard.known(plan.key, plan.label.previous());
                     plan.before = plan::floor(&plan.policy, plan.limit(), &before).used;
                     if plan.limit().meter.is_some() {
-                        self.plan_meter(shard, plan, (now, cluster));
+                        self.plan_meter(shard, plan, ticket.purpose, (now, cluster));
                     }
                 }
                 plan.suspended = suspended && plan.has_rights();
@@ -384,6 +384,12 @@ impl<G: GuardFamily> Engine<G> {
             && let Some(plan) = ticket.planned.first()
         {
             self.handle_epoch(now, self.bucket_of(plan.key.caller), reply.epoch());
+        }
+        if let (Purpose::Usage, Ok(StoreReply::Done { operations, .. })) = (ticket.purpose, &result)
+        {
+            for (plan, reply) in ticket.planned.iter_mut().zip(operations) {
+                plan.peeked = self.own_level(plan.limit().term(), plan.label, reply).map(Box::new);
+            }
         }
         if !self.is_counted_now(&ticket, &result) {
             // What the client was told is counted already. The reply still shows the store's state.
@@ -743,10 +749,13 @@ impl<G: GuardFamily> Engine<G> {
 }
 
 /// The replies to a ticket's operations under rights, with their keys and windows.
+///
+/// It leaves out peeks at rights that renew. The store has not written their renewal, and a floor must not do so.
 pub(super) fn answers_of<'a>(
     ticket: &'a CheckTicket,
     replies: &'a [OperationReply],
 ) -> impl Iterator<Item = (Key, Window, WindowId, &'a OperationReply)> {
-    let planned = ticket.planned.iter().zip(replies).filter(|(_, reply)| reply.rights.is_some());
+    let planned = ticket.planned.iter().zip(replies);
+    let planned = planned.filter(|(plan, reply)| reply.rights.is_some() && plan.peeked.is_none());
     planned.map(|(plan, reply)| (plan.key, plan.limit().term(), plan.label, reply))
 }

@@ -10,7 +10,7 @@ use crate::{
         sliding_window,
     },
     amount::Counts,
-    check::{LimitVerdict, RegionUse, plan::PlannedLimit},
+    check::{LimitVerdict, Purpose, RegionUse, plan::PlannedLimit},
     counts::{BucketSize, RegionLevel, Shard},
     forecast::{Ceiling, Forecast},
     guard::GuardFamily,
@@ -50,6 +50,7 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         shard: &mut Shard,
         plan: &mut PlannedLimit,
+        purpose: Purpose,
         (now, cluster): (MonoTime, ClusterTime),
     ) {
         let (key, label, limit) = (plan.key, plan.label, plan.limit());
@@ -60,6 +61,10 @@ impl<G: GuardFamily> Engine<G> {
                 plan.others =
                     plan.others.saturating_add(renewal::still_counts(before, window, cluster));
                 capacity.saturating_sub(plan.others)
+            }
+            // A usage query has the policy's quantity. The mirror keeps the one that came with the caller's requests.
+            Some(GlobalMeter::Mirror) if purpose == Purpose::Usage => {
+                shard.mirrors.get(&key).map_or(capacity, |mirror| mirror.ceiling(now, label, 0.0))
             }
             Some(GlobalMeter::Mirror) if capacity > 0 => {
                 let size = BucketSize { quantity: limit.quantity, window, burst: capacity };
@@ -119,11 +124,34 @@ impl<G: GuardFamily> Engine<G> {
         limit: &Limit,
         now: ClusterTime,
     ) -> Vec<ShareEstimate> {
+        self.estimate_shares_with(shard, key, limit, None, now)
+    }
+
+    /// The shares of all regions at a time, for an answer about a planned limit.
+    fn shares_in_answer(
+        &self,
+        shard: &Shard,
+        plan: &PlannedLimit,
+        now: ClusterTime,
+    ) -> Vec<ShareEstimate> {
+        self.estimate_shares_with(shard, &plan.key, plan.limit(), plan.peeked.as_deref(), now)
+    }
+
+    /// The shares of all regions at a time, from their last reports. `peeked` replaces the report of its region.
+    fn estimate_shares_with(
+        &self,
+        shard: &Shard,
+        key: &Key,
+        limit: &Limit,
+        peeked: Option<&RegionLevel>,
+        now: ClusterTime,
+    ) -> Vec<ShareEstimate> {
         let Some(rule) = limit.renewal() else { return Vec::new() };
         let (known, current) = (shard.levels.get(key), limit.term().id_at(now));
         let start = limit.term().start(current);
         let estimate = |(region, base): (RegionNumber, u64)| {
-            let (held, level) = match known.and_then(|known| known.of(region)) {
+            let peeked = peeked.copied().filter(|peeked| peeked.region == region);
+            let (held, level) = match peeked.or_else(|| known?.of(region)) {
                 Some(RegionLevel { label, balance, level, .. }) if label >= current => {
                     (base.saturating_add_signed(balance), level)
                 }
@@ -170,9 +198,10 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         let (limit, cluster) = (plan.limit(), self.cluster_time(now));
         self.with_shard(plan.key, |shard| {
+            let shares = self.shares_in_answer(shard, plan, cluster);
             for RegionUse { region, counts, .. } in uses {
                 if let Some(share) =
-                    self.share_of(shard, &plan.key, limit, RegionNumber::of(region), cluster)
+                    shares.iter().find(|share| share.region == RegionNumber::of(region))
                 {
                     *counts = Counts { used: share.level.used, refunded: 0 };
                 } else if limit.meter == Some(GlobalMeter::WeightedCounts)
@@ -216,7 +245,7 @@ impl<G: GuardFamily> Engine<G> {
                 Some(LimitStatus { used: verdict.used.max(known.used), ..status })
             }
             GlobalMeter::Rights => {
-                let shares = self.estimate_shares(shard, &plan.key, limit, cluster);
+                let shares = self.shares_in_answer(shard, plan, cluster);
                 Some(status_of_shares(&shares, limit, cluster, plan.needed()))
             }
         });

@@ -122,17 +122,33 @@ impl<G: GuardFamily> Engine<G> {
                 if is_current {
                     shard.accounts.merge(key, (window, label), reply.counts, &rights.account);
                 }
-                if let Some(mark) = rights.mark.filter(|_| is_current) {
+                if let Some(level) = self.own_level(window, label, reply).filter(|_| is_current) {
                     shard.accounts.keep_for_next_term(&key, (window, label));
-                    let mark = RenewalMark { at: mark.at.max(window.start(label)), ..mark };
-                    let level = RenewingUse { used: reply.counts.net(), mark };
-                    let (region, balance) = (self.own_region, rights.account.balance());
-                    shard.note_level(&key, window, RegionLevel { region, label, balance, level });
+                    shard.note_level(&key, window, level);
                 }
                 is_current
             });
         }
         is_current
+    }
+
+    /// The own region's level in a reply, if the record's rights renew.
+    pub(super) fn own_level(
+        &self,
+        term: Window,
+        label: WindowId,
+        reply: &OperationReply,
+    ) -> Option<RegionLevel> {
+        let rights = reply.rights.as_ref()?;
+        let mark = rights.mark?;
+        let mark = RenewalMark { at: mark.at.max(term.start(label)), ..mark };
+        let level = RenewingUse { used: reply.counts.net(), mark };
+        Some(RegionLevel {
+            region: self.own_region,
+            label,
+            balance: rights.account.balance(),
+            level,
+        })
     }
 
     /// Notes records that were read. Returns whether there was room for all of them.

@@ -21,6 +21,7 @@ mod audit;
 mod buckets;
 mod calendar;
 mod early_answer;
+mod global_buckets;
 mod heal;
 mod join;
 mod meters;

@@ -211,7 +211,7 @@ impl Model for RenewalModel {
                 let received =
                     RegionTotals::from_iter([(RegionNumber(from as u32), given_by(from))]);
                 known.account = Some(RightsAccount { received, ..RightsAccount::default() }.into());
-                self.apply(&mut next, at, Work::Peek, &known);
+                self.apply(&mut next, at, Work::Report { cost: 0 }, &known);
             }
             RenewalEvent::Lose(at) => {
                 next.has_lost = true;

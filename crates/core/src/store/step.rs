@@ -302,8 +302,8 @@ impl Draft {
 /// Carries out `command` at `now`: all enforced operations pass, or nothing is charged (INV-4).
 ///
 /// Records are raised to the command's floors whether it is admitted or not, since a floor is a fact and not a request.
-/// In the same way expired holds are ended. A command of peeks alone writes nothing unless rights renew, but its reply is
-/// as if it had. A command with an idempotency key gets its first answer again, if that is still stored.
+/// In the same way expired holds are ended. A command of peeks alone writes nothing, but its reply is as if it had.
+/// A command with an idempotency key gets its first answer again, if that is still stored.
 pub fn step<R: Records>(
     records: &mut R,
     command: &StoreCommand,
@@ -407,9 +407,7 @@ pub fn step<R: Records>(
         replies.push(reply);
     }
 
-    // Nodes bring renewed counts back as floors, so the record must have their mark.
-    let renews = |o: &Operation| o.basis.rights().is_some_and(|request| request.renewal.is_some());
-    let writes = command.operations.iter().any(|o| o.work != Work::Peek || renews(o));
+    let writes = command.operations.iter().any(|o| o.work != Work::Peek);
     for draft in drafts.iter_mut().filter(|_| admitted) {
         if !draft.moved {
             // Time alone is not worth a write.

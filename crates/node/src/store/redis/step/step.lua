@@ -66,10 +66,9 @@ for i, start in ipairs(starts) do
     make_rights()
     request = request_of(more + 1, o[12])
   end
-  local has_renewal = request and request.rule
-  if work ~= PEEK or has_renewal then writes = true end
+  if work ~= PEEK then writes = true end
 
-  local renews = has_renewal and work ~= LIFT and request.access == OPEN and request
+  local renews = request and request.rule and work ~= LIFT and request.access == OPEN and request
   local changes_hold = work == SETTLE or work == EXTEND or work == CONFIRM
   local d, wrong = draft(key, label, o[5], o[6], rule, p, changes_hold, renews)
   if wrong then return wrong end

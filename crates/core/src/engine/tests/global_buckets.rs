@@ -1,0 +1,101 @@
+//! Global buckets: what must not refill them.
+
+use alloc::format;
+
+use super::{reserve::ATTRIBUTES, *};
+use crate::{check::CheckOptions, policy::RequestLimit};
+
+/// Policies with one global bucket of 100 tokens a second. Requests may bring another quantity.
+fn bucket(consistency: &str) -> PolicySet {
+    let text = format!(
+        "[[policy]]\nname = 'p'\nkey = ['api_key']\nrequest_limits = true\n\
+         [[policy.limit]]\nname = 'l'\nquantity = 100\nwindow = '1s'\nalgorithm = 'token-bucket'\n\
+         scope = 'global'\nconsistency = '{consistency}'"
+    );
+    PolicySet::parse(&text).expect("a policy")
+}
+
+/// One region with one node, whose store is open for rights.
+fn one_region(consistency: &str) -> World {
+    let mut world = World::new(vec![session("eu", "eu-0", 1)]);
+    let eu = RegionNumber::of(&RegionName::new("eu").expect("a name"));
+    let regions = Regions::first(RegionWeights::even(&[eu]).expect("a split"));
+    let settings = EngineSettings { regions, ..world.nodes[0].0.settings.clone() };
+    let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
+    world.nodes[0].0 = Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
+    world.policies = bucket(consistency);
+    world.nodes[0].0.handle_store_clock(world.now, world.now, wall(world.now));
+    world.run_with_store(6_000);
+    world
+}
+
+impl World {
+    /// Lets time pass, and carries out the background calls of the first node.
+    fn run_with_store(&mut self, ms: u64) {
+        for _ in 0..ms / 10 {
+            self.run(10, |_, _| true);
+            let (engine, store) = &mut self.nodes[0];
+            while let Some(StoreCall { request, ticket }) =
+                engine.poll_store(&self.policies, self.now)
+            {
+                let answer = match request {
+                    StoreRequest::Command(command) => {
+                        StoreAnswer::Command(store.apply(&command, wall(self.now)).expect("room"))
+                    }
+                    StoreRequest::Roster(_, call) => {
+                        StoreAnswer::Roster(store.answer_roster(&call))
+                    }
+                };
+                engine.handle_store(&self.policies, self.now, ticket, Ok(answer));
+            }
+        }
+    }
+
+    /// Whether a check passes that brings its own quantity.
+    fn passes_with(&mut self, quantity: u64, cost: u64) -> bool {
+        let limits = [RequestLimit { name: "l".into(), quantity, ..RequestLimit::default() }];
+        self.ask_in(0, cost, &CheckOptions { limits: &limits, ..CheckOptions::default() }, true)
+            .allowed
+    }
+}
+
+#[test]
+fn reading_usage_does_not_refill_a_mirror_of_another_quantity() {
+    for quantity in [10, 1_000] {
+        let mut world = one_region("plain");
+        assert!(world.passes_with(quantity, quantity));
+        world.used(0, "k");
+        world.run_with_store(200);
+        assert!(!world.passes_with(quantity, quantity / 2), "{quantity}");
+        assert!(world.passes_with(quantity, quantity / 10), "{quantity}");
+    }
+}
+
+#[test]
+fn reading_usage_does_not_renew_rights_of_another_quantity() {
+    // The second run crosses the end of a term.
+    for wait in [0, 53_900] {
+        let mut world = one_region("strict");
+        world.run_with_store(wait);
+        assert!(world.passes_with(10, 10), "{wait}");
+        assert_eq!(world.used(0, "k"), 10, "{wait}");
+        world.run_with_store(200);
+        world.used(0, "k");
+        assert!(!world.passes_with(10, 3), "{wait}");
+        assert!(world.passes_with(10, 2), "{wait}");
+    }
+}
+
+#[test]
+fn usage_shows_rights_that_the_node_has_not_spent_itself() {
+    let mut world = one_region("strict");
+    let subject = [CheckSubject { attributes: &ATTRIBUTES("k"), cost: 40 }];
+    let (engine, store) = &mut world.nodes[0];
+    let plan = engine.plan(&world.policies, &SECRET, world.now, &subject, Purpose::Charge);
+    // The node never receives the reply, as if a sibling had sent the command.
+    let Ok(CheckPlan::Send(command, _)) = plan else { panic!("no command") };
+    store.apply(&command, wall(world.now)).expect("room");
+    world.run_with_store(100);
+    let usage = world.ask_with(0, "k", 1, Purpose::Usage, true).limits.remove(0);
+    assert_eq!((usage.used, usage.regions[0].counts.used), (30, 30));
+}
