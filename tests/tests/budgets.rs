@@ -241,6 +241,26 @@ async fn use_during_an_outage_is_written_once_when_the_store_returns_empty() {
 }
 
 #[tokio::test]
+async fn a_settlement_without_the_token_exceeds_its_reservation_by_one_limit_at_most() {
+    let site = Site::new(POLICIES);
+    let served = serve(&site, "eu-0", "").await;
+    let bearer = format!("Bearer {TOKEN}");
+    for (caller, headers, charged) in [
+        ("a", &[][..], 1_001),
+        ("b", &[("authorization", "Bearer another")], 1_001),
+        ("c", &[("authorization", &*bearer)], COUNT_MAX),
+    ] {
+        let (node, attributes) = (&served.node, json!({ "api_key": caller, "team": caller }));
+        until_status(node, &json!({ "attributes": attributes, "cost": 0 }), 200).await;
+        let reserve = json!({ "attributes": attributes, "cost": 1, "ttl_ms": 60_000 });
+        let reservation = accepted(node, "/v1/reserve", reserve).await["reservation"].take();
+        let body = json!({ "reservation": reservation, "actual": COUNT_MAX }).to_string();
+        let answer = node.request(Method::POST, "/v1/settle", headers, body).await.json();
+        assert!(answer["charged"] == charged && answer["allowed"] == false, "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-1");

@@ -6,11 +6,11 @@ use core::{fmt::Write as _, hash::Hasher};
 use bincode::{config::standard, decode_from_slice, encode_to_vec};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-use super::LIMITS_MAX;
+use super::{LIMITS_MAX, plan::PlannedLimit};
 use crate::{
     amount::COUNT_MAX,
     ids::{Caller, HoldId, Key, LimitId, RequestIdHasher, Secret},
-    policy::RequestLimit,
+    policy::{Algorithm, PolicySet, RequestLimit},
     store::{Idempotency, Progress},
     time::{Micros, StoreTime, WindowId},
 };
@@ -211,6 +211,17 @@ impl Reservation {
     /// Its progress, as far as its client knows.
     pub(crate) fn progress(&self) -> Progress {
         Progress { used: self.settled, kept: self.settled.min(self.cost()), ..Progress::default() }
+    }
+
+    /// The most that a client may settle who may not report: the reserved cost, plus what the smallest enforced limit
+    /// admits in one window. That uses up the limit, and leaves no debt of many windows.
+    pub fn settlement_max(&self, policies: &PolicySet) -> u64 {
+        let planned = PlannedLimit::of_reservation(policies, self);
+        let counting = planned
+            .iter()
+            .filter(|plan| !plan.policy.shadow && plan.limit().algorithm != Algorithm::Concurrency);
+        let excess = counting.map(|plan| plan.limit().max_per_window()).min();
+        excess.map_or(COUNT_MAX, |excess| self.cost().saturating_add(excess))
     }
 
     /// The least that any limit was charged.

@@ -122,6 +122,9 @@ pub struct SettleRequest<'a> {
     pub actual: u64,
     /// Whether the reservation ends. Otherwise its time begins anew.
     pub is_final: bool,
+    /// Whether the protocol has authenticated a gateway. Otherwise `actual` counts up to
+    /// [`Reservation::settlement_max`].
+    pub is_gateway: bool,
 }
 
 /// Gives back what an admitted check has charged.

@@ -125,12 +125,18 @@ pub(crate) async fn settle<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&HeaderExtractor(request.headers()));
+    let is_gateway = api.authenticate(&request.headers().into()).is_ok();
     let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
     let SettleBody { reservation, actual, is_final } = read(&body)?;
     let Some(actual) = actual.as_u64().filter(|actual| is_cost(*actual)) else {
         return Err(HttpProblem::field("actual", COST_EXPECTED));
     };
-    let request = SettleRequest { token: &reservation, actual, is_final: is_final.unwrap_or(true) };
+    let request = SettleRequest {
+        token: &reservation,
+        actual,
+        is_final: is_final.unwrap_or(true),
+        is_gateway,
+    };
     Ok(traced(trace, "rate_limit.settle", api.settle(request)).await?)
 }
 
@@ -144,7 +150,8 @@ pub(crate) async fn refund<L: RateLimiter>(
     if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
     {
         let CancelBody { reservation } = read(&body)?;
-        let request = SettleRequest { token: &reservation, actual: 0, is_final: true };
+        let request =
+            SettleRequest { token: &reservation, actual: 0, is_final: true, is_gateway: false };
         return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
     }
     let (body, [label]) = json::check_with(&body, [&LABEL])?;

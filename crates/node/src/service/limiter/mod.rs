@@ -635,11 +635,16 @@ impl RateLimiter for Limiter {
     }
 
     async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
-        let (inner, SettleRequest { token, actual, is_final }) = (&self.0, request);
+        let (inner, SettleRequest { token, mut actual, is_final, is_gateway }) = (&self.0, request);
         let reservation =
             Reservation::from_token(token, &self.secret()).ok_or(SettleError::NotFound)?;
+        let policies = self.policies();
+        if !is_gateway && actual > reservation.cost() {
+            // The excess is a report, and only gateways may report any amount.
+            actual = actual.min(reservation.settlement_max(&policies));
+        }
         let first =
-            inner.engine.settle(&self.policies(), inner.clock.now(), reservation, actual, is_final);
+            inner.engine.settle(&policies, inner.clock.now(), reservation, actual, is_final);
         self.run_update("settle", first).await
     }
 

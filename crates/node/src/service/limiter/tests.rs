@@ -92,7 +92,9 @@ async fn an_idempotency_key_charges_once_and_a_reservation_is_settled() {
     assert_eq!(used(&limiter, "a").await, 3);
 
     let token = limiter.reservation_token(&first.reservation.unwrap());
-    let settled = limiter.settle(SettleRequest { token: &token, actual: 1, is_final: true }).await;
+    let settled = limiter
+        .settle(SettleRequest { token: &token, actual: 1, is_final: true, is_gateway: false })
+        .await;
     assert_eq!(settled.unwrap().charged, 1);
     assert_eq!(used(&limiter, "a").await, 1);
 }
