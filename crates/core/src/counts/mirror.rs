@@ -105,6 +105,13 @@ impl BucketMirror {
         self.set_level(now, self.level + change);
     }
 
+    /// The most tokens that a refund returns of a charge that is at least `age` old. As in a store, that is any debt,
+    /// and what is left of a bucket that was full then.
+    fn refundable(&self, now: MonoTime, age: Micros) -> f64 {
+        let burst = self.size.burst as f64;
+        (self.level(now) - burst).max(0.0) + (burst - self.size.refill(age)).max(0.0)
+    }
+
     /// Whether it has drained, and its counts belong to windows that are over.
     pub(crate) fn is_over(&self, now: MonoTime) -> bool {
         now.since(self.at) > self.size.window && self.level(now) == 0.0
@@ -212,12 +219,14 @@ impl Shard {
         Some(mirror)
     }
 
-    /// Brings a key's mirror, if it has one, up to date with the counts of a window.
+    /// Brings a key's mirror, if it has one, up to date with the counts of a window. Refunds in them are of
+    /// charges that are at least `charge_age` old.
     pub(crate) fn update_mirror(
         &mut self,
         now: MonoTime,
         (key, label): (Key, WindowId),
         source: CountSource,
+        charge_age: Micros,
     ) {
         if self.mirrors.get(&key).is_none() {
             return;
@@ -228,7 +237,7 @@ impl Shard {
         }
         let Some(mirror) = self.mirrors.get_mut(&key) else { return };
         mirror.enter_window(label);
-        let change = mirror.count(label, counts);
+        let change = mirror.count(label, counts).max(-mirror.refundable(now, charge_age));
         match source {
             CountSource::Recent(age) => mirror.add(now, change, age),
             CountSource::Store(_) => {

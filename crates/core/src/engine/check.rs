@@ -623,7 +623,7 @@ impl<G: GuardFamily> Engine<G> {
                     for source in
                         [CountSource::OWN].into_iter().chain(region.map(CountSource::Store))
                     {
-                        shard.update_mirror(now, (plan.key, plan.label), source);
+                        shard.update_mirror(now, (plan.key, plan.label), source, Micros::ZERO);
                     }
                 }
                 let own = if watched { shard.known(plan.key, plan.label).own_session } else { 0 };

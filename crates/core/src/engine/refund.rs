@@ -120,11 +120,18 @@ impl<G: GuardFamily> Engine<G> {
         (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), charged, windows })
     }
 
-    /// Refunds in this session's slot, at most what it has admitted.
-    pub(super) fn refund_slot(&self, now: MonoTime, key: Key, label: WindowId, amount: u64) {
+    /// Refunds in this session's slot, at most what it has admitted. The charge is at least `age` old.
+    pub(super) fn refund_slot(
+        &self,
+        now: MonoTime,
+        key: Key,
+        label: WindowId,
+        amount: u64,
+        age: Micros,
+    ) {
         self.with_shard(key, |shard| {
             let given = shard.refund_own(key, label, amount, Tick::of(now));
-            shard.update_mirror(now, (key, label), CountSource::OWN);
+            shard.update_mirror(now, (key, label), CountSource::OWN, age);
             if let Some(forecast) = shard.hot_keys.touch(&key, now) {
                 forecast.handle_refund(label, given);
             }
@@ -180,9 +187,10 @@ impl<G: GuardFamily> Engine<G> {
                 self.note_answer(answers.map(|((charged, window), reply)| {
                     (charged.key, *window, charged.label, reply)
                 }));
-                for (LimitCharge { key, label, .. }, reply) in ticket.charged.iter().zip(operations)
-                {
-                    self.refund_slot(now, *key, *label, reply.refund);
+                let charges = ticket.charged.iter().zip(&ticket.windows);
+                for ((LimitCharge { key, label, .. }, window), reply) in charges.zip(operations) {
+                    let age = self.cluster_time(now).since(window.end(*label));
+                    self.refund_slot(now, *key, *label, reply.refund, age);
                 }
                 self.pace.note_change(now, self.settings.gossip);
                 ticket.stays_charged(operations.iter())

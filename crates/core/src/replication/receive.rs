@@ -214,6 +214,8 @@ impl Replication {
             merged.closed += if closed { slots.entries.len() as u64 } else { 0 };
             let scope = if slots.global { Scope::Global } else { Scope::Region };
             let shape = LimitShape { limit: LimitId(slots.limit), window, scope };
+            // Slots do not show when in their window a refunded charge was made.
+            let charge_age = cluster.since(window.end(label));
             for entry in &slots.entries {
                 let entry = entry.read(shape, label, session);
                 merged.watched |= entry.note.weight > 0;
@@ -224,7 +226,7 @@ impl Replication {
                         if let Some(between) = news {
                             shard.record_demand(&entry, grown.offered, between);
                         }
-                        shard.update_mirror(now, (entry.key(), label), source);
+                        shard.update_mirror(now, (entry.key(), label), source, charge_age);
                         return Ok(grown.changed);
                     }
                     // A closed window decides nothing any more, but may show that a limit was exceeded.

@@ -378,8 +378,10 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Refunds the unused part of a reservation in this session's slots.
     fn refund_unkept(&self, now: MonoTime, reservation: &Reservation, kept: u64) {
+        let store_time = self.clock.with(|clock| clock.store_time(now));
+        let age = store_time.map_or(Micros::ZERO, |time| time.since(reservation.made()));
         for LimitCharge { key, label, cost, .. } in &reservation.charged {
-            self.refund_slot(now, *key, *label, cost.saturating_sub(kept));
+            self.refund_slot(now, *key, *label, cost.saturating_sub(kept), age);
         }
         self.pace.note_change(now, self.settings.gossip);
     }

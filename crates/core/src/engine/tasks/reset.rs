@@ -227,7 +227,7 @@ impl<G: GuardFamily> Engine<G> {
             if departed {
                 shard.refund_departed(key, window_id, &live, tick);
             }
-            shard.update_mirror(now, (key, window_id), CountSource::OWN);
+            shard.update_mirror(now, (key, window_id), CountSource::OWN, Micros::ZERO);
             if let Some(mirror) = shard.mirrors.get_mut(&key) {
                 mirror.set_level(now, 0.0);
             }

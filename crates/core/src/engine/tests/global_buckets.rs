@@ -99,3 +99,32 @@ fn usage_shows_rights_that_the_node_has_not_spent_itself() {
     let usage = world.ask_with(0, "k", 1, Purpose::Usage, true).limits.remove(0);
     assert_eq!((usage.used, usage.regions[0].counts.used), (30, 30));
 }
+
+/// Two connected regions with a `plain` bucket.
+fn two_regions() -> World {
+    let mut world = World::new(vec![session("eu", "eu-0", 1), session("us", "us-0", 2)]);
+    world.policies = bucket("plain");
+    world.connect(0, 1);
+    world.run(2_000, |_, _| true);
+    world
+}
+
+#[test]
+fn a_mirror_refunds_only_tokens_that_have_not_drained() {
+    // The node that has reserved counts from the charge, and its peer from the end of the window.
+    for (wait, cost, free) in [(1_700, 100, [15, 25]), (500, 45, [60, 100]), (50, 1, [95, 100])] {
+        let mut world = two_regions();
+        let reservation = world.reserve(0, 100).expect("room");
+        world.run(wait, |_, _| true);
+        assert!(world.ask(0, "k", cost));
+        world.run(100, |_, _| true);
+        let cancel = world.nodes[0].0.settle(&world.policies, world.now, reservation, 0, true);
+        world.run_update(0, 0, cancel).expect("accepted");
+        world.run(100, |_, _| true);
+        for (at, free) in free.into_iter().enumerate() {
+            // The result depends a little on when frames are sent.
+            let found = 100 - world.used(at, "k");
+            assert!((free..=free + 20).contains(&found), "{wait} ms, node {at}: {found}");
+        }
+    }
+}
