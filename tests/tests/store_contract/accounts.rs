@@ -217,7 +217,8 @@ pub(super) async fn contract_of_renewal(s: &StoreFixture) {
         let operation = changed(Operation { work, ..s.spend(21, at / 10, 1, epoch) }, |request| {
             let (rule, at) = (Renewal::Bucket(Micros(10)), ClusterTime(at));
             request.config = ConfigEpoch(1);
-            request.renewal = Some(RenewalRequest { rule, term: Micros(10), at, kept: 0 });
+            request.renewal =
+                Some(RenewalRequest { rule, term: Micros(10), at, kept: 0, in_debt: false });
         });
         admitted(&s.outcome(vec![operation]).await)
     };
@@ -265,6 +266,7 @@ pub(super) fn random_request(
             term: Micros(10),
             at: ClusterTime(label * 10 + random.random_range(0..=10)),
             kept: random.random_range(0..8_u64).saturating_sub(5),
+            in_debt: random.random_bool(0.2),
         }),
     }
 }
@@ -300,6 +302,7 @@ pub(super) async fn contract_of_renewed_holds(s: &StoreFixture) {
                         term: Micros(10),
                         at: ClusterTime(at),
                         kept: 0,
+                        in_debt: false,
                     });
                 });
             s.outcome(vec![operation]).await.only().1.net()

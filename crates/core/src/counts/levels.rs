@@ -46,6 +46,12 @@ impl RegionLevels {
 }
 
 impl Shard {
+    /// Whether a region's last known level has a debt. Only replies of the own store show debts.
+    pub(crate) fn is_in_debt(&self, key: &Key, region: RegionNumber) -> bool {
+        let known = self.levels.get(key).and_then(|known| known.of(region));
+        known.is_some_and(|known| known.level.mark.in_debt)
+    }
+
     /// Notes a region's level, unless a later one is known or there is no room.
     pub(crate) fn note_level(&mut self, key: &Key, term: Window, new: RegionLevel) {
         let Some(known) = self.levels.entry(key, RegionLevels::default) else { return };

@@ -79,6 +79,7 @@ impl<G: GuardFamily> Engine<G> {
             }),
             renewal: renewal_request(limit, label, now).map(|renewal| RenewalRequest {
                 kept: shard.levels.get(key).map_or(0, |known| known.kept),
+                in_debt: shard.is_in_debt(key, self.own_region),
                 ..renewal
             }),
         }
@@ -335,7 +336,7 @@ pub(super) fn renewal_request(
 ) -> Option<RenewalRequest> {
     let (rule, term) = (limit.renewal()?, limit.term());
     let at = now.clamp(term.start(label), term.end(label));
-    Some(RenewalRequest { rule, term: term.usual_length(), at, kept: 0 })
+    Some(RenewalRequest { rule, term: term.usual_length(), at, kept: 0, in_debt: false })
 }
 
 impl PeerSnapshot {

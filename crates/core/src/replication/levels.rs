@@ -116,7 +116,10 @@ impl Replication {
                     }
                 }
                 LevelEntry::Region { used, balance, elapsed, rest } if self.regions.has(region) => {
-                    let mark = RenewalMark::new(term.start(label) + Micros(elapsed), rest);
+                    // A sibling's report does not show a debt, and must not erase it.
+                    let in_debt = used > 0 && shard.is_in_debt(&key, region);
+                    let mark =
+                        RenewalMark { at: term.start(label) + Micros(elapsed), rest, in_debt };
                     let level = RenewingUse { used, mark };
                     shard.note_level(&key, *term, RegionLevel { region, label, balance, level });
                 }

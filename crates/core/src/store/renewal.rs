@@ -30,9 +30,9 @@ impl Record {
     }
 
     /// The mark of a record whose use may have happened as late as `at`: after a loss, the true times are unknown.
-    fn restarted_mark(&self, at: ClusterTime) -> RenewalMark {
+    fn restarted_mark(&self, at: ClusterTime, in_debt: bool) -> RenewalMark {
         let mark = self.mark().unwrap_or_default();
-        RenewalMark { at: mark.at.max(at), rest: 0, ..mark }
+        RenewalMark { at: mark.at.max(at), rest: 0, in_debt: mark.in_debt || in_debt }
     }
 
     /// The units that are renewed until `to`, and the use then. The record's term has begun at `start`.
@@ -75,10 +75,10 @@ impl Draft {
             if heals {
                 // The record may have begun its term without the use that is carried over.
                 let carried = request.account.carried(operation.floor.net());
-                self.restart_renewal(carried, request.window_start + renewal.term);
+                self.restart_renewal(carried, request.window_start + renewal.term, renewal.in_debt);
             }
         } else if heals || self.lifted.mark().is_none() {
-            self.restart_renewal(0, renewal.at);
+            self.restart_renewal(0, renewal.at, renewal.in_debt);
         } else if access == Access::Open {
             self.renew(request, request.window_start, renewal.at);
         }
@@ -125,8 +125,8 @@ impl Draft {
     }
 
     /// Raises the use of rights that renew to `used`, and takes all of it as used at `at`.
-    fn restart_renewal(&mut self, used: u64, at: ClusterTime) {
-        let mark = self.lifted.restarted_mark(at);
+    fn restart_renewal(&mut self, used: u64, at: ClusterTime, in_debt: bool) {
+        let mark = self.lifted.restarted_mark(at, in_debt);
         for record in [&mut self.lifted, &mut self.charged] {
             record.current.used = record.current.used.max(used);
             record.account.get_or_insert_default();

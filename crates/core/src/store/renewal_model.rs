@@ -133,7 +133,13 @@ impl RenewalModel {
             allowance: 0,
             window_start: ClusterTime(start),
             account: known.account.as_deref().cloned().unwrap_or_default(),
-            renewal: Some(RenewalRequest { rule: self.rule, term: Micros(TERM), at, kept: 0 }),
+            renewal: Some(RenewalRequest {
+                rule: self.rule,
+                term: Micros(TERM),
+                at,
+                kept: 0,
+                in_debt: false,
+            }),
         };
         if let Some(Record { label, account: Some(account), .. }) = &mut world.records[region] {
             match self.mistake {

@@ -47,6 +47,8 @@ pub struct RenewalRequest {
     pub at: ClusterTime,
     /// Units that a charge must leave free, so that the region can give them away.
     pub kept: u64,
+    /// Whether the region was in debt, as far as the node knows. It restores the debt of a record that was lost.
+    pub in_debt: bool,
 }
 
 /// Whether a store lets a request spend.

@@ -28,8 +28,8 @@ use crate::{
     policy::PolicySet,
     rights::RightsAccount,
     store::{
-        Basis, CallerBucket, Counts, Operation, OperationReply, RightsRequest, StoreCommand,
-        StoreReply, Work,
+        Basis, CallerBucket, Counts, Operation, OperationReply, RenewalRequest, RightsRequest,
+        StoreCommand, StoreReply, Work,
     },
     time::{ClusterTime, Micros, MonoTime, Window, WindowId},
 };
@@ -224,7 +224,13 @@ impl<G: GuardFamily> Engine<G> {
                     allowance: 0,
                     window_start: window.start(label),
                     account,
-                    renewal: limit.and_then(|limit| renewal_request(limit, label, cluster)),
+                    renewal: limit.and_then(|limit| renewal_request(limit, label, cluster)).map(
+                        |renewal| RenewalRequest {
+                            in_debt: self
+                                .with_shard(key, |shard| shard.is_in_debt(&key, self.own_region)),
+                            ..renewal
+                        },
+                    ),
                 })),
                 (None, Some(limit)) => bounds.basis(limit, 0),
                 (None, None) => Basis::Count,

@@ -128,3 +128,26 @@ fn a_mirror_refunds_only_tokens_that_have_not_drained() {
         }
     }
 }
+
+#[test]
+fn a_healed_store_keeps_the_debt_of_a_bucket() {
+    for is_checked_first in [false, true] {
+        let mut world = one_region("strict");
+        let subject = CheckSubject { attributes: &ATTRIBUTES("k"), cost: 10_000 };
+        let options = CheckOptions::default();
+        let report =
+            world.nodes[0].0.report(&world.policies, &SECRET, world.now, subject, &options);
+        world.run_update(0, 0, report.expect("planned")).expect("accepted");
+        world.run_with_store(100);
+        world.wipe(0);
+        if is_checked_first {
+            assert!(!world.ask(0, "k", 1));
+        } else {
+            assert!(!world.ask(0, "another", 1));
+        }
+        world.run_with_store(10_000);
+        assert!(world.ask(0, "another", 1), "the store is open again");
+        assert!(!world.ask(0, "k", 1), "{is_checked_first}");
+        assert!((8_900..9_200).contains(&world.used(0, "k")), "{is_checked_first}");
+    }
+}

@@ -242,9 +242,9 @@ fn rights_numbers(limit: LimitId, request: &RightsRequest) -> Vec<u64> {
         numbers.push(row.iter().len() as u64);
         numbers.extend(row.iter().flat_map(|(region, amount)| [u64::from(region.0), amount]));
     }
-    if let Some(RenewalRequest { rule, term, at, kept }) = request.renewal {
+    if let Some(RenewalRequest { rule, term, at, kept, in_debt }) = request.renewal {
         let kind = if matches!(rule, Renewal::Bucket(_)) { BUCKET } else { SLIDING_WINDOW };
-        numbers.extend([kind, rule.period().0, term.0, at.0, kept]);
+        numbers.extend([kind, rule.period().0, term.0, at.0, kept, in_debt.into()]);
     }
     numbers
 }

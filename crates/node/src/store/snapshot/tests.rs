@@ -146,7 +146,7 @@ fn the_mark_of_renewal_comes_back() {
             allowance: 0,
             window_start: ClusterTime(0),
             account: RightsAccount::default(),
-            renewal: Some(RenewalRequest { rule, term: Micros(100), at, kept: 0 }),
+            renewal: Some(RenewalRequest { rule, term: Micros(100), at, kept: 0, in_debt: false }),
         };
         let (basis, floor) = (Basis::Rights(request.into()), Counts { used: 5, refunded: 0 });
         let operation = Operation {

@@ -22,7 +22,8 @@
 --        drain, tick, whether it shapes; or
 --        a request under rights: limit, session, epoch of the request, configuration, base, allowance, start of the
 --        window, whether this is the region's first epoch (1 or 0), quantity, transfers sent, transfers received;
---        where rights renew also the rule, its period, the length of a term, the node's time, and units to keep free
+--        where rights renew also the rule, its period, the length of a term, the node's time, units to keep free,
+--        and whether the region was in debt (1 or 0)
 -- reply  {WRONG_WINDOW, now, epoch, each record's newest label or 0}: wrong window, nothing was done
 --        {REPEATED, now, epoch, how many numbers follow: for each operation its record under rights now, as below;
 --        how many numbers of a progress follow (0 or 4);

@@ -22,6 +22,7 @@ local function make_rights()
     q.received, i = row(n, i)
     if i < count then
       q.rule, q.period, q.term, q.at, q.kept = n(i), n(i + 1), n(i + 2), n(i + 3), n(i + 4)
+      q.in_debt = n(i + 5) == 1
       if q.at < q.starts + q.period then counts_from = math.max(q.starts - q.term, 0) end
     end
     q.access = CLOSED
@@ -104,7 +105,7 @@ local function make_rights()
   -- Raises the use of rights that renew to `least`, and takes all of it as used at `time`.
   local function restart_renewal(d, q, least, time)
     local a = account(d, q)
-    a.at, a.rest = math.max(a.at or 0, time), 0
+    a.at, a.rest, a.in_debt = math.max(a.at or 0, time), 0, a.in_debt or q.in_debt
     d.l[2], d.c[2] = math.max(d.l[2], least), math.max(d.c[2], least)
   end
 
