@@ -1,22 +1,15 @@
 //! Variants of one scenario on the same arrivals, side by side.
 
-use std::{
-    fmt,
-    sync::{
-        OnceLock,
-        atomic::{AtomicUsize, Ordering},
-    },
-    thread,
-};
+use std::fmt;
 
 use serde::Serialize;
 
 use crate::{
     ledger::TooManyWindowsError,
+    parallel::run_all,
     report::RunReport,
-    run_with_progress,
-    scenario::{Variant, Variants},
-    table::{percent, table},
+    scenario::Variants,
+    table::{percent, percent_if_any, table},
 };
 
 /// The result of one variant.
@@ -48,33 +41,17 @@ pub fn compare(
     threads: usize,
     progress: impl Fn(usize) + Sync,
 ) -> Result<VariantComparison, TooManyWindowsError> {
-    let results: Vec<_> = variants.all.iter().map(|_| OnceLock::new()).collect();
-    let (next, steps) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let step = || {
-        let steps = steps.fetch_add(1, Ordering::Relaxed) + 1;
-        if steps % results.len() == 0 {
-            progress(steps / results.len());
-        }
-    };
-    let take = || variants.all.iter().zip(&results).nth(next.fetch_add(1, Ordering::Relaxed));
-    thread::scope(|scope| {
-        for _ in 0..threads.clamp(1, results.len()) {
-            scope.spawn(|| {
-                while let Some((Variant { name, scenario }, result)) = take() {
-                    let report = run_with_progress(scenario, seed, step);
-                    result.get_or_init(|| {
-                        Ok(VariantReport { variant: name.clone(), report: report? })
-                    });
-                }
-            });
-        }
-    });
-    let all = results.into_iter().filter_map(OnceLock::into_inner).collect::<Result<_, _>>()?;
+    let scenarios: Vec<_> = variants.all.iter().map(|variant| &variant.scenario).collect();
+    let reports = run_all(&scenarios, seed, threads, progress)?;
+    let named = variants.all.iter().zip(reports);
+    let all = named
+        .map(|(variant, report)| VariantReport { variant: variant.name.clone(), report })
+        .collect();
     Ok(VariantComparison { name: variants.name.clone(), seed, variants: all })
 }
 
 impl VariantComparison {
-    /// Whether no checker of any variant found a violation.
+    /// Whether every variant has no violation, and meets its expectations.
     pub fn holds(&self) -> bool {
         self.variants.iter().all(|compared| compared.report.holds())
     }
@@ -89,7 +66,6 @@ impl fmt::Display for VariantComparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# {}\n\nSeed {}, the same requests for all.\n", self.name, self.seed)?;
         let rows = self.variants.iter().map(|VariantReport { variant, report }| {
-            let violations: u64 = report.checkers.iter().map(|c| c.violations).sum();
             vec![
                 variant.clone(),
                 report.offered.to_string(),
@@ -99,9 +75,9 @@ impl fmt::Display for VariantComparison {
                 percent(report.under.mean_pct),
                 percent(report.under.worst_pct),
                 format!("{:.1}", report.fairness_points),
-                percent(report.needless.mean_pct),
+                percent_if_any(report.honest_refused_pct),
                 format!("{:.2}", report.bytes_per_admitted),
-                violations.to_string(),
+                report.violations().to_string(),
             ]
         });
         let head = [
@@ -113,7 +89,7 @@ impl fmt::Display for VariantComparison {
             "under, mean",
             "under, worst",
             "fairness, points",
-            "needless",
+            "honest refused",
             "bytes/admitted",
             "violations",
         ];
@@ -123,6 +99,7 @@ impl fmt::Display for VariantComparison {
                 writeln!(f, "\n{variant}, {}:", checker.name)?;
                 checker.told.iter().try_for_each(|told| writeln!(f, "- {told}"))?;
             }
+            report.missed.iter().try_for_each(|missed| writeln!(f, "\n- {variant}: {missed}"))?;
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use std::{
 
 use serde::Serialize;
 
-use crate::{report::RunReport, run, source::ScenarioSource, swarm::FaultKind};
+use crate::{report::RunReport, run, source::ScenarioSource, swarm::FaultKind, table::percent};
 
 /// Failed seeds that are described one by one; all are counted.
 const FAILURES_SHOWN_MAX: usize = 10;
@@ -76,6 +76,10 @@ pub struct Exploration {
     pub normal_ms: f64,
     /// The longest time until all nodes had the same sums after the load.
     pub convergence_ms: f64,
+    /// The most that any window of any seed was over, in percent.
+    pub over_worst_pct: f64,
+    /// The largest part of honest callers' requests that any seed refused, in percent.
+    pub honest_refused_pct: f64,
     /// The first of those that failed, by seed.
     pub failures: Vec<FailedSeed>,
 }
@@ -88,8 +92,8 @@ struct SeedResult {
 }
 
 /// Runs one seed; an error says why there is no report.
-fn attempt(source: &ScenarioSource, seed: u64) -> Result<RunReport, String> {
-    let scenario = source.scenario(seed).map_err(|error| error.to_string())?;
+fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> Result<RunReport, String> {
+    let scenario = source.scenario_with(seed, kinds).map_err(|error| error.to_string())?;
     catch_panic(|| run(&scenario, seed))?.map_err(|error| error.to_string())
 }
 
@@ -123,8 +127,9 @@ pub fn explore(
                     if seed >= end {
                         return;
                     }
-                    let report = attempt(source, seed);
-                    if tell.send(SeedResult { seed, kinds: source.kinds(seed), report }).is_err() {
+                    let kinds = source.kinds(seed);
+                    let report = attempt(source, seed, &kinds);
+                    if tell.send(SeedResult { seed, kinds, report }).is_err() {
                         return;
                     }
                 }
@@ -146,12 +151,8 @@ pub fn explore(
 
 /// Leaves out one kind of fault after the other, as long as the run still fails.
 fn shrink(source: &ScenarioSource, seed: u64) -> Option<Vec<&'static str>> {
-    let ScenarioSource::Swarm(swarm) = source else { return None };
-    let fails = |kinds: &[FaultKind]| {
-        let drawn = ScenarioSource::drawn(&swarm.draw_with(seed, kinds));
-        drawn.map_or(true, |source| attempt(&source, seed).map_or(true, |r| !r.holds()))
-    };
-    let mut kinds = swarm.draw(seed).kinds;
+    let fails = |kinds: &[FaultKind]| attempt(source, seed, kinds).map_or(true, |r| !r.holds());
+    let mut kinds = source.drawn(seed)?.kinds;
     let mut at = 0;
     while at < kinds.len() {
         let mut fewer = kinds.clone();
@@ -185,6 +186,8 @@ impl Default for Exploration {
             lost_though_known: 0,
             normal_ms: 0.0,
             convergence_ms: 0.0,
+            over_worst_pct: 0.0,
+            honest_refused_pct: 0.0,
             failures: Vec::new(),
         }
     }
@@ -219,6 +222,10 @@ impl Exploration {
                     let first = checker.told.first().map_or("", String::as_str);
                     told.push(format!("{} ({}): {first}", checker.name, checker.violations));
                 }
+                for missed in &report.missed {
+                    *self.violations.entry(format!("expect.{}", missed.key)).or_default() += 1;
+                    told.push(missed.to_string());
+                }
                 (Some(report.trace_hash.clone()), told)
             }
             Err(why) => {
@@ -251,6 +258,9 @@ impl Exploration {
             *self.breaker_opened.entry(cause).or_default() += times;
         }
         self.unanswered += report.regions.values().map(|r| r.unanswered).sum::<u64>();
+        self.over_worst_pct = self.over_worst_pct.max(report.over.worst_pct);
+        self.honest_refused_pct =
+            self.honest_refused_pct.max(report.honest_refused_pct.unwrap_or(0.0));
         self.wrong_admits += report.wrong_admits;
         self.refunded += report.refunded;
         self.by_replaced += report.by_replaced;
@@ -281,6 +291,8 @@ impl fmt::Display for Exploration {
         for (what, number) in rows {
             writeln!(f, "| {what} | {number} |")?;
         }
+        writeln!(f, "| over, worst | {} |", percent(self.over_worst_pct))?;
+        writeln!(f, "| honest refused, worst | {} |", percent(self.honest_refused_pct))?;
         writeln!(f, "| longest time to normal | {:.0} ms |", self.normal_ms)?;
         writeln!(f, "| longest convergence | {:.0} ms |", self.convergence_ms)?;
         for (name, times) in &self.violations {

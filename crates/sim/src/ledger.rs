@@ -1,5 +1,5 @@
-//! Units admitted in each window, by the regions and by the central limiter. Also what was refused although there was
-//! room, and which part of its requests each region admitted.
+//! Units admitted in each window, by the regions and by the central limiter. Also which part of its requests each
+//! region admitted.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -20,7 +20,6 @@ pub const CELLS_MAX: u64 = 8_000_000;
 struct WindowAdmissions {
     admitted: u64,
     central: u64,
-    needless: u64,
     /// The most by which a meter exceeded its capacity.
     peak: u64,
 }
@@ -51,9 +50,6 @@ pub struct Accuracy {
     pub over: Deviation,
     /// Refused although the central limiter admitted it, in percent of what that admitted.
     pub under: Deviation,
-    /// Refused although all regions together had admitted less than the quantity until then, in percent of the
-    /// quantity; also where that room was used later.
-    pub needless: Deviation,
     /// Windows measured.
     pub windows: u64,
     /// Of these, windows that the run covers only in part.
@@ -102,15 +98,15 @@ pub struct AdmissionLedger {
 }
 
 /// The windows of a limit that are measured.
-struct MeasuredWindows {
-    first: WindowId,
-    count: u64,
+pub(crate) struct MeasuredWindows {
+    pub(crate) first: WindowId,
+    pub(crate) count: u64,
     cut_off: bool,
 }
 
 /// The windows that lie wholly in the measured time. If there is none, as with a month in a run of a minute, those that
 /// overlap it: what is over the quantity in a part is over it in the whole.
-fn measured_windows(window: Window, schedule: &RunSchedule) -> MeasuredWindows {
+pub(crate) fn measured_windows(window: Window, schedule: &RunSchedule) -> MeasuredWindows {
     let from = schedule.cluster_time(schedule.measured_from);
     let to = schedule.cluster_time(schedule.measured_to);
     let at_start = window.id_at(from);
@@ -247,13 +243,6 @@ impl AdmissionLedger {
         self.place(key, window_id).map(|place| self.cells[place].admitted)
     }
 
-    /// Records a refusal for lack of room although there was room.
-    pub fn record_needless(&mut self, key: usize, window_id: WindowId, cost: u64) {
-        if let Some(cell) = self.cell(key, window_id) {
-            cell.needless += cost;
-        }
-    }
-
     /// Records a region's admission. Windows that are not measured are ignored.
     pub fn record_admission(&mut self, key: usize, window_id: WindowId, cost: u64) {
         if let Some(cell) = self.cell(key, window_id) {
@@ -302,6 +291,15 @@ impl AdmissionLedger {
         keys.flat_map(|key| self.deviations(key, &subjects.keys[key])).collect()
     }
 
+    /// The enforced key and the window that were over the most.
+    pub fn worst_window(&self, subjects: &Subjects) -> Option<(usize, WindowId)> {
+        let enforced = subjects.keys.iter().enumerate().filter(|(_, facts)| facts.enforced);
+        let windows = enforced
+            .flat_map(|(key, facts)| self.deviations(key, facts).map(move |window| (key, window)));
+        let (key, worst) = windows.max_by(|(_, a), (_, b)| a.over_pct.total_cmp(&b.over_pct))?;
+        Some((key, subjects.keys[key].quantity_window().id_at(worst.begins)))
+    }
+
     /// The measured windows of one key.
     fn deviations(&self, key: usize, facts: &CountedKey) -> impl Iterator<Item = WindowDeviation> {
         let row = self.rows[key];
@@ -328,7 +326,6 @@ impl AdmissionLedger {
                 mean_over_pct: if is_bucket { too_fast } else { over_pct },
                 mean_under_pct: meter
                     .map_or(under_pct, |_| percent(central.saturating_sub(admitted), central)),
-                needless_pct: percent(cell.needless, quantity),
             }
         })
     }
@@ -340,12 +337,11 @@ impl AdmissionLedger {
             for window in self.deviations(key, &subjects.keys[key]) {
                 accuracy.over.add(window.over_pct, window.mean_over_pct);
                 accuracy.under.add(window.under_pct, window.mean_under_pct);
-                accuracy.needless.add(window.needless_pct, window.needless_pct);
                 accuracy.windows += 1;
                 accuracy.cut_off += u64::from(row.cut_off);
             }
         }
-        for deviation in [&mut accuracy.over, &mut accuracy.under, &mut accuracy.needless] {
+        for deviation in [&mut accuracy.over, &mut accuracy.under] {
             deviation.mean_pct /= accuracy.windows.max(1) as f64;
         }
         accuracy
@@ -366,8 +362,6 @@ pub struct WindowDeviation {
     /// Its part in the mean of `under_pct`. A meter may admit in one window what it has saved in another, so there it
     /// is the shortfall of the whole run.
     pub mean_under_pct: f64,
-    /// Refused although there was room, in percent of the quantity.
-    pub needless_pct: f64,
 }
 
 /// The window of the ledger for a charge that a node has counted in `label`.
@@ -469,16 +463,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_although_there_was_room_is_a_share_of_the_quantity() {
-        let (subjects, mut ledger) = ledger();
+    fn admissions_so_far_are_known_of_measured_windows_only() {
+        let (_, mut ledger) = ledger();
         ledger.record_admission(0, WindowId(101), 7);
         assert_eq!(ledger.admitted_so_far(0, WindowId(101)), Some(7));
         assert_eq!(ledger.admitted_so_far(0, WindowId(100)), None, "it warms up");
-        for (window_id, cost) in [(101, 2), (101, 1), (100, 50)] {
-            ledger.record_needless(0, WindowId(window_id), cost);
-        }
-        let needless = ledger.accuracy(&subjects, |key| key == 0).needless;
-        assert_eq!(needless, Deviation { mean_pct: 15.0, worst_pct: 30.0 });
     }
 
     #[test]

@@ -5,10 +5,12 @@
 //! limiter sees the same arrivals, and over- and under-admission are measured against it.
 //!
 //! [`run`] is the entry point. [`scenario`] is the input of a run, [`report`] its result, [`simulation`] the run
-//! itself, [`checker`] the properties that must hold.
+//! itself, [`checker`] the properties that must hold. [`advise`] chooses a consistency for each limit, and [`page`]
+//! shows results with charts.
 //!
 //! How to write a scenario and read a report is described in `docs/simulator.md`.
 
+pub mod advise;
 pub mod central;
 pub mod checker;
 pub mod compare;
@@ -20,6 +22,9 @@ mod lock_order;
 pub mod meter;
 pub mod network;
 pub mod node;
+pub mod outcomes;
+pub mod page;
+mod parallel;
 pub mod pool;
 pub mod queue;
 pub mod report;
@@ -28,10 +33,12 @@ pub mod scenario;
 pub mod simulation;
 pub mod source;
 pub mod store;
+pub mod story;
 pub mod subjects;
 pub mod swarm;
 mod table;
 pub mod targets;
+pub mod timeline;
 pub mod topology;
 pub mod trace;
 pub mod workload;
@@ -59,5 +66,13 @@ pub fn run_with_progress(
         step();
     }
     let mut finished = simulation.run();
-    Ok(RunReport::new(scenario, seed, &mut finished))
+    let mut report = RunReport::new(scenario, seed, &mut finished);
+    drop(finished);
+    // Only the end of a run shows which caller was affected most, so its story takes another one.
+    for missed in &mut report.missed {
+        let mut again = Simulation::new(scenario, seed)?;
+        again.follow(missed.end);
+        missed.story = again.run().story;
+    }
+    Ok(report)
 }

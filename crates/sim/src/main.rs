@@ -1,7 +1,7 @@
 //! The simulator's command line: `tidegate-sim`.
 //!
-//! Exit 0: no checker found a violation, every target met. 1: a violation was found, or a target was missed. 2: a
-//! mistake in the scenario or the usage.
+//! Exit 0: no checker found a violation, every target and expectation is met. 1: a violation was found, or one of them
+//! was missed. 2: a mistake in the scenario or the usage.
 
 use std::{
     fs,
@@ -14,11 +14,14 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use tidegate_sim::{
+    advise::advise,
     compare::compare,
     explore::explore,
+    page::Page,
     run,
-    scenario::Variants,
+    scenario::{AdviceInput, Variants},
     source::ScenarioSource,
+    swarm::FaultKind,
     targets::{self, MissedTarget},
 };
 
@@ -36,6 +39,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Choose a consistency for each global limit, and say why.
+    Advise(Compare),
     /// Run one scenario, or one world of a swarm, and print its report.
     Run(Run),
     /// Run a scenario or a swarm with many seeds.
@@ -55,17 +60,49 @@ struct Run {
     seed: Option<u64>,
     #[command(flatten)]
     out: Out,
-    /// Also write the scenario that a swarm draws for the seed to this file.
+    #[command(flatten)]
+    faults: Faults,
+    /// Also write the scenario that the seed draws to this file, for a swarm or with --faults.
     #[arg(long, value_name = "PATH")]
     drawn: Option<PathBuf>,
+}
+
+/// Random faults in a scenario.
+#[derive(Debug, Args)]
+struct Faults {
+    /// Add random faults to the scenario: everyday ones, or these kinds, such as --faults=cut,crash.
+    #[arg(long, value_name = "KINDS", num_args = 0.., require_equals = true, value_delimiter = ',', value_parser = fault_kind)]
+    faults: Option<Vec<FaultKind>>,
+}
+
+impl Faults {
+    fn source(&self, path: &Path) -> Result<ScenarioSource, String> {
+        let source = match &self.faults {
+            Some(kinds) => ScenarioSource::load_with_faults(path, kinds),
+            None => ScenarioSource::load(path),
+        };
+        source.map_err(|error| error.to_string())
+    }
+
+    /// The option as it was given, with a space before it.
+    fn option(&self) -> String {
+        let names: Option<Vec<_>> =
+            self.faults.as_ref().map(|kinds| kinds.iter().map(|kind| kind.name()).collect());
+        match names {
+            None => String::new(),
+            Some(names) if names.is_empty() => " --faults".into(),
+            Some(names) => format!(" --faults={}", names.join(",")),
+        }
+    }
 }
 
 /// Where a result goes.
 #[derive(Debug, Args)]
 struct Out {
-    /// Also write the report to this file, as Markdown.
+    /// Also write the report to this file: with charts as .html, their numbers as .csv or .json, else as Markdown.
+    /// May be given several times.
     #[arg(long, value_name = "PATH")]
-    report: Option<PathBuf>,
+    report: Vec<PathBuf>,
     /// Write the result as JSON to this file. Without a path, print it instead of the report.
     #[arg(long, value_name = "PATH", num_args = 0..=1)]
     json: Option<Option<PathBuf>>,
@@ -73,12 +110,12 @@ struct Out {
 
 #[derive(Debug, Args)]
 struct Compare {
-    /// The scenario file with variants, such as config/scenarios/compare.toml.
+    /// The scenario file, such as config/scenarios/advise.toml or config/scenarios/compare.toml.
     scenario: PathBuf,
     /// The seed of all random numbers, instead of the file's own.
     #[arg(long)]
     seed: Option<u64>,
-    /// How many variants run at a time. Default: one for each core.
+    /// How many simulations run at a time. Default: one for each core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
     #[command(flatten)]
@@ -92,6 +129,8 @@ struct Explore {
     /// The seeds, from the first to just before the last, such as 0..200.
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     seeds: Range<u64>,
+    #[command(flatten)]
+    faults: Faults,
     /// How many seeds run at a time. Default: one for each core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
@@ -130,6 +169,7 @@ const PROGRESS: u64 = 100;
 
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
+        Command::Advise(arguments) => give_advice(&arguments),
         Command::Run(arguments) => simulate(&arguments),
         Command::Explore(arguments) => explore_seeds(&arguments),
         Command::Compare(arguments) => compare_variants(&arguments),
@@ -155,58 +195,106 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
     if range.is_empty() { Err("there is no seed in this range".into()) } else { Ok(range) }
 }
 
+fn fault_kind(name: &str) -> Result<FaultKind, String> {
+    FaultKind::named(name)
+        .ok_or_else(|| format!("the kinds are {}", FaultKind::ALL.map(FaultKind::name).join(", ")))
+}
+
+fn command_line(command: &str, scenario: &Path, seed: u64) -> String {
+    format!("tidegate-sim {command} {} --seed {seed}", quoted(&scenario.display().to_string()))
+}
+
 fn simulate(arguments: &Run) -> Result<u8, String> {
-    let source = ScenarioSource::load(&arguments.scenario).map_err(|error| error.to_string())?;
+    let source = arguments.faults.source(&arguments.scenario)?;
     let seed = arguments.seed.unwrap_or(source.seed());
     if let Some(path) = &arguments.drawn {
-        let ScenarioSource::Swarm(swarm) = &source else {
-            return Err("`--drawn` is for swarms only: a scenario is not drawn from a seed".into());
-        };
-        write(path, &swarm.draw(seed).text)?;
+        let nothing =
+            "`--drawn` is for swarms and `--faults` only: a scenario is not drawn from a seed";
+        write(path, &source.drawn(seed).ok_or(nothing)?.text)?;
     }
-    let scenario = source.scenario(seed).map_err(|error| error.to_string())?;
+    let mut scenario = source.scenario(seed).map_err(|error| error.to_string())?.into_owned();
+    scenario.has_timeline = arguments.out.has_charts();
     let report = run(&scenario, seed)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
-    hand_out(&arguments.out, &report.to_string(), &report.to_json())?;
+    let command = command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
+    let page = Page::of_run(&scenario, &report, command);
+    arguments.out.hand_out(&report.to_string(), &report.to_json(), &page)?;
     Ok(if report.holds() { HOLDS } else { VIOLATED })
 }
 
 fn compare_variants(arguments: &Compare) -> Result<u8, String> {
-    let variants = Variants::load(&arguments.scenario).map_err(|error| error.to_string())?;
-    let watched = io::stderr().is_terminal();
-    let progress = |percent: usize| {
-        if watched || percent.is_multiple_of(25) {
-            let end = if watched && percent < 100 { '\r' } else { '\n' };
-            print_error(&format!("{percent} % of {} variants{end}", variants.all.len()));
-        }
-    };
+    let mut variants = Variants::load(&arguments.scenario).map_err(|error| error.to_string())?;
+    for variant in &mut variants.all {
+        variant.scenario.has_timeline = arguments.out.has_charts();
+    }
+    let progress = show_progress(format!("{} variants", variants.all.len()));
     let seed = arguments.seed.unwrap_or(variants.seed);
     let comparison = compare(&variants, seed, threads(arguments.jobs), progress)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
-    hand_out(&arguments.out, &comparison.to_string(), &comparison.to_json())?;
+    let command = command_line("compare", &arguments.scenario, seed);
+    let page = Page::of_comparison(&variants.all[0].scenario, &comparison, command);
+    arguments.out.hand_out(&comparison.to_string(), &comparison.to_json(), &page)?;
     Ok(if comparison.holds() { HOLDS } else { VIOLATED })
 }
 
-/// Prints and writes a result as requested.
-fn hand_out(out: &Out, report: &str, json: &str) -> Result<(), String> {
-    if let Some(path) = &out.report {
-        write(path, report)?;
+fn give_advice(arguments: &Compare) -> Result<u8, String> {
+    let input = AdviceInput::load(&arguments.scenario).map_err(|error| error.to_string())?;
+    let seed = arguments.seed.unwrap_or(input.scenario.seed);
+    let advice = advise(&input, seed, threads(arguments.jobs), show_progress("all runs".into()))
+        .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
+    let command = command_line("advise", &arguments.scenario, seed);
+    let page = Page::of_advice(&input.scenario, &advice, command);
+    arguments.out.hand_out(&page.to_string(), &advice.to_json(), &page)?;
+    Ok(if advice.holds() { HOLDS } else { VIOLATED })
+}
+
+/// Prints which percentage of `what` is done: each one to a terminal, and each quarter to a file.
+fn show_progress(what: String) -> impl Fn(usize) + Sync {
+    let watched = io::stderr().is_terminal();
+    move |percent| {
+        if watched || percent.is_multiple_of(25) {
+            let end = if watched && percent < 100 { '\r' } else { '\n' };
+            print_error(&format!("{percent} % of {what}{end}"));
+        }
     }
-    match &out.json {
-        Some(None) => return print(&format!("{json}\n")),
-        Some(Some(path)) => write(path, &format!("{json}\n"))?,
-        None => {}
+}
+
+fn ending(path: &Path) -> String {
+    path.extension().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+impl Out {
+    /// Whether a report needs series over time.
+    fn has_charts(&self) -> bool {
+        self.report.iter().any(|path| matches!(&*ending(path), "html" | "csv" | "json"))
     }
-    print(report)
+
+    /// Prints and writes a result as requested.
+    fn hand_out(&self, markdown: &str, json: &str, page: &Page) -> Result<(), String> {
+        let json = format!("{json}\n");
+        for path in &self.report {
+            match &*ending(path) {
+                "html" => write(path, &page.to_html())?,
+                "csv" => write(path, &page.to_csv())?,
+                "json" => write(path, &json)?,
+                _ => write(path, markdown)?,
+            }
+        }
+        match &self.json {
+            Some(None) => return print(&json),
+            Some(Some(path)) => write(path, &json)?,
+            None => {}
+        }
+        print(markdown)
+    }
 }
 
 fn explore_seeds(arguments: &Explore) -> Result<u8, String> {
-    let source = ScenarioSource::load(&arguments.scenario).map_err(|error| error.to_string())?;
+    let source = arguments.faults.source(&arguments.scenario)?;
     // Any error in one seed's scenario is a mistake, not a violation.
     source.scenario(arguments.seeds.start).map_err(|error| error.to_string())?;
     let jobs = threads(arguments.jobs);
-    let path = arguments.scenario.display().to_string();
-    let replay = |seed: u64| format!("tidegate-sim run {} --seed {seed}", quoted(&path));
+    let replay = |seed| command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
     let total = arguments.seeds.end - arguments.seeds.start;
     let watched = io::stderr().is_terminal();
     let result = explore(&source, arguments.seeds.clone(), jobs, &replay, |done, failed| {

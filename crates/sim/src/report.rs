@@ -8,10 +8,16 @@ use tidegate_core::breaker::TripReason;
 use crate::{
     checker::Violations,
     ledger::{Accuracy, AnswerLatency, Deviation},
+    outcomes::{CallerGroup, honest_requests},
     scenario::Scenario,
     simulation::{RegionCount, RunResult},
-    table::{percent, table},
+    story::StoryEnd,
+    table::{percent, percent_if_any, table},
+    timeline::Timeline,
 };
+
+/// Seconds of a month of 30 days.
+const MONTH_S: f64 = 30.0 * 86_400.0;
 
 /// One region's line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -42,6 +48,77 @@ pub struct CheckerReport {
     pub told: Vec<String>,
 }
 
+/// A threshold of `expect` that a run has exceeded.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct MissedExpectation {
+    /// Its key in `expect`.
+    pub key: &'static str,
+    /// The threshold.
+    pub expected_pct: f64,
+    /// What the run measured.
+    pub measured_pct: f64,
+    /// The caller that was affected most.
+    pub caller: String,
+    /// The last decisions on that caller before `end`.
+    pub story: Vec<String>,
+    /// The event that shows the miss.
+    #[serde(skip)]
+    pub end: StoryEnd,
+}
+
+impl fmt::Display for MissedExpectation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { key, expected_pct, measured_pct, caller, story, .. } = self;
+        let measured = percent(*measured_pct);
+        write!(
+            f,
+            "`{key}` is {measured}, and {expected_pct} % at most is expected. Most affected: {caller}."
+        )?;
+        story.iter().try_for_each(|decision| write!(f, "\n  - {decision}"))
+    }
+}
+
+/// The expectations that a run has missed, still without their stories.
+fn missed_expectations(
+    scenario: &Scenario,
+    finished: &RunResult,
+    over_worst_pct: f64,
+    honest_refused_pct: f64,
+) -> Vec<MissedExpectation> {
+    let RunResult { subjects, ledger, outcomes, .. } = finished;
+    let mut missed = Vec::new();
+    let mut add = |key, expected_pct, measured_pct, caller, end| {
+        missed.push(MissedExpectation {
+            key,
+            expected_pct,
+            measured_pct,
+            caller,
+            story: Vec::new(),
+            end,
+        });
+    };
+    if let Some(expected) = scenario.expect.over_worst.filter(|most| over_worst_pct > *most)
+        && let Some((key, window_id)) = ledger.worst_window(subjects)
+    {
+        let caller = format!("{} under {}", subjects.keys[key].caller, subjects.keys[key].limit);
+        add("over_worst", expected, over_worst_pct, caller, StoryEnd::Admission { key, window_id });
+    }
+    if let Some(expected) = scenario.expect.honest_refused.filter(|most| honest_refused_pct > *most)
+        && let Some(subject) = outcomes.most_refused()
+    {
+        let attributes = subjects.all[subject].attributes.iter();
+        let caller: Vec<_> = attributes.map(|(name, value)| format!("{name}={value}")).collect();
+        add(
+            "honest_refused",
+            expected,
+            honest_refused_pct,
+            caller.join(" "),
+            StoryEnd::Refusal { subject },
+        );
+    }
+    missed
+}
+
 /// A whole run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct RunReport {
@@ -62,8 +139,11 @@ pub struct RunReport {
     pub over: Deviation,
     /// Refused although the central limiter admitted it.
     pub under: Deviation,
-    /// Refused although there was room by true counts.
-    pub needless: Deviation,
+    /// The part of [honest](crate::outcomes) callers' requests that was refused although the central limiter admitted
+    /// it, in percent; null if no caller is honest.
+    pub honest_refused_pct: Option<f64>,
+    /// Measured requests by group of callers.
+    pub groups: Vec<CallerGroup>,
     /// The difference between regions in the share of requests that they admitted, in percentage points.
     pub fairness_points: f64,
     /// How long requests took until their last answer.
@@ -91,6 +171,13 @@ pub struct RunReport {
     pub lost_though_known: u64,
     /// UDP payload between regions under load, per admitted request: frames and what QUIC adds to them.
     pub bytes_per_admitted: f64,
+    /// The same payload in a month of 30 days, in units of 10^9 bytes.
+    pub gb_per_month: f64,
+    /// The scenario's expectations that the run has missed.
+    pub missed: Vec<MissedExpectation>,
+    /// The run over time, if it was recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
     /// The results of the checkers.
     pub checkers: Vec<CheckerReport>,
     /// Accuracy of each limit, in the order in which loads meet them.
@@ -108,8 +195,12 @@ impl RunReport {
     /// Sums up a run.
     pub fn new(scenario: &Scenario, seed: u64, finished: &mut RunResult) -> Self {
         let sum = |field: fn(&RegionCount) -> u64| finished.counts.iter().map(field).sum::<u64>();
-        let order: Vec<String> =
-            scenario.topology.regions.iter().map(|region| region.name.to_string()).collect();
+        let order = scenario.topology.region_names();
+        let groups = finished.outcomes.groups(scenario, &finished.subjects);
+        let honest_refused_pct = honest_requests(&groups, None).falsely_refused_pct();
+        let timeline = finished.timeline.take();
+        let timeline =
+            timeline.map(|timeline| timeline.finish(scenario, &finished.subjects, &groups));
         let regions = order.iter().zip(&finished.counts).map(|(name, count)| {
             let RegionCount { offered, admitted, refused, without_store, shed, unanswered } =
                 *count;
@@ -135,6 +226,7 @@ impl RunReport {
         let all = accuracy(&|key| keys[key].enforced);
         let admitted = sum(|count| count.admitted);
         let bytes = finished.bytes_between_regions as f64;
+        let load_s = scenario.schedule.seconds_of_load(scenario.schedule.load_end);
         Self {
             name: scenario.name.clone(),
             seed,
@@ -144,7 +236,16 @@ impl RunReport {
             admitted,
             over: all.over,
             under: all.under,
-            needless: all.needless,
+            honest_refused_pct,
+            groups,
+            gb_per_month: bytes / load_s * MONTH_S / 1e9,
+            missed: missed_expectations(
+                scenario,
+                finished,
+                all.over.worst_pct,
+                honest_refused_pct.unwrap_or(0.0),
+            ),
+            timeline,
             fairness_points: finished.ledger.spread(),
             latency: finished.ledger.latency(),
             followed: Some(finished.panel.book().facts.followed)
@@ -170,9 +271,14 @@ impl RunReport {
         }
     }
 
-    /// Whether no checker found a violation.
+    /// The violations that all checkers found.
+    pub fn violations(&self) -> u64 {
+        self.checkers.iter().map(|checker| checker.violations).sum()
+    }
+
+    /// Whether no checker found a violation, and every expectation is met.
     pub fn holds(&self) -> bool {
-        self.checkers.iter().all(|checker| checker.violations == 0)
+        self.violations() == 0 && self.missed.is_empty()
     }
 
     /// One line of JSON.
@@ -228,20 +334,22 @@ impl fmt::Display for RunReport {
                 measured(a.over.worst_pct),
                 measured(a.under.mean_pct),
                 measured(a.under.worst_pct),
-                measured(a.needless.mean_pct),
             ]
         });
         writeln!(f)?;
-        let head = [
-            "limit",
-            "windows",
-            "over, mean",
-            "over, worst",
-            "under, mean",
-            "under, worst",
-            "needless, mean",
-        ];
+        let head = ["limit", "windows", "over, mean", "over, worst", "under, mean", "under, worst"];
         table(f, &head, &limits.collect::<Vec<_>>())?;
+
+        let groups = self.groups.iter().map(|group| {
+            let requests = group.requests;
+            let numbers =
+                [group.callers, requests.offered, requests.admitted].map(|n| n.to_string());
+            let refused = percent_if_any(requests.falsely_refused_pct());
+            [group.name()].into_iter().chain(numbers).chain([refused]).collect()
+        });
+        writeln!(f)?;
+        let head = ["group", "callers", "offered", "admitted", "falsely refused"];
+        table(f, &head, &groups.collect::<Vec<_>>())?;
 
         writeln!(f)?;
         let convergence = match self.convergence_ms {
@@ -299,8 +407,8 @@ impl fmt::Display for RunReport {
         )?;
         writeln!(
             f,
-            "Between regions {:.2} bytes of UDP payload were sent per admitted request.\n",
-            self.bytes_per_admitted
+            "Between regions {:.2} bytes of UDP payload were sent per admitted request, or {:.1} GB a month.\n",
+            self.bytes_per_admitted, self.gb_per_month
         )?;
 
         let checkers =
@@ -312,6 +420,6 @@ impl fmt::Display for RunReport {
                 writeln!(f, "- {told}")?;
             }
         }
-        Ok(())
+        self.missed.iter().try_for_each(|missed| writeln!(f, "\n- {missed}"))
     }
 }

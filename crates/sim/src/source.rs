@@ -4,7 +4,7 @@ use std::{borrow::Cow, path::Path};
 
 use crate::{
     scenario::{Scenario, ScenarioError, read},
-    swarm::{FaultKind, RandomScenario, Swarm},
+    swarm::{FaultKind, RandomFaults, RandomScenario, Swarm},
 };
 
 /// Where a run's scenario comes from.
@@ -12,6 +12,8 @@ use crate::{
 pub enum ScenarioSource {
     /// The same for every seed.
     One(Box<Scenario>),
+    /// One scenario, with faults that are drawn from the seed.
+    WithFaults(Box<RandomFaults>),
     /// Drawn from the seed.
     Swarm(Swarm),
 }
@@ -31,36 +33,58 @@ impl ScenarioSource {
         Ok(Self::Swarm(swarm))
     }
 
-    /// A scenario that was drawn already, the same for any seed.
-    pub fn drawn(drawn: &RandomScenario) -> Result<Self, ScenarioError> {
-        let scenario = Scenario::parse(&drawn.text, "drawn", Path::new("."))?;
-        Ok(Self::One(Box::new(scenario)))
+    /// Reads a scenario file, to which each seed adds faults: see [`RandomFaults::load`].
+    pub fn load_with_faults(path: &Path, kinds: &[FaultKind]) -> Result<Self, ScenarioError> {
+        if let Self::Swarm(_) = Self::load(path)? {
+            let why = "a swarm draws its own faults; leave out --faults, and set `swarm.faults`";
+            return Err(ScenarioError(vec![format!("{}: {why}", path.display())]));
+        }
+        Ok(Self::WithFaults(Box::new(RandomFaults::load(path, kinds)?)))
     }
 
     /// The seed, unless another is asked for.
     pub const fn seed(&self) -> u64 {
         match self {
             Self::One(scenario) => scenario.seed,
+            Self::WithFaults(faults) => faults.scenario.seed,
             Self::Swarm(swarm) => swarm.seed,
         }
     }
 
     /// The scenario of a seed.
     pub fn scenario(&self, seed: u64) -> Result<Cow<'_, Scenario>, ScenarioError> {
+        self.scenario_with(seed, &self.kinds(seed))
+    }
+
+    /// The scenario of a seed, with only these kinds of faults drawn.
+    pub fn scenario_with(
+        &self,
+        seed: u64,
+        kinds: &[FaultKind],
+    ) -> Result<Cow<'_, Scenario>, ScenarioError> {
         match self {
             Self::One(scenario) => Ok(Cow::Borrowed(scenario)),
-            Self::Swarm(swarm) => {
-                let name = format!("world {seed}");
-                Scenario::parse(&swarm.draw(seed).text, &name, Path::new(".")).map(Cow::Owned)
+            Self::WithFaults(faults) => {
+                faults.parse(&faults.draw_with(seed, kinds)).map(Cow::Owned)
             }
+            Self::Swarm(swarm) => {
+                let (text, name) = (swarm.draw_with(seed, kinds).text, format!("world {seed}"));
+                Scenario::parse(&text, &name, Path::new(".")).map(Cow::Owned)
+            }
+        }
+    }
+
+    /// The file that a seed draws; `None` if nothing is drawn.
+    pub fn drawn(&self, seed: u64) -> Option<RandomScenario> {
+        match self {
+            Self::One(_) => None,
+            Self::WithFaults(faults) => Some(faults.draw_with(seed, &faults.kinds(seed))),
+            Self::Swarm(swarm) => Some(swarm.draw(seed)),
         }
     }
 
     /// The kinds of faults that a seed has, if they are drawn.
     pub fn kinds(&self, seed: u64) -> Vec<FaultKind> {
-        match self {
-            Self::One(_) => Vec::new(),
-            Self::Swarm(swarm) => swarm.draw(seed).kinds,
-        }
+        self.drawn(seed).map_or_else(Vec::new, |drawn| drawn.kinds)
     }
 }

@@ -173,10 +173,7 @@ impl Subjects {
         for load in loads {
             subjects.first_of_load.push(subjects.all.len());
             for n in 0..load.callers.count() {
-                let mut attributes = load.attributes.clone();
-                if let Some(name) = &load.caller {
-                    attributes.push((name.clone(), load.callers.name(n)));
-                }
+                let attributes = load.attributes_of(n);
                 let met = subjects.meet(policies, &attributes);
                 subjects.all.push(LoadSubject { attributes, limits: met });
             }
@@ -302,6 +299,7 @@ pub(crate) mod testing {
         )
         .expect("good policies");
         let load = |route: &str, user: &str| ScenarioLoad {
+            name: user.to_owned(),
             attributes: [("route", route), ("user", user)]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .to_vec(),

@@ -154,6 +154,11 @@ impl Topology {
         Self { regions, round_trips, weather, cuts, link_faults }
     }
 
+    /// The names of the regions, in order.
+    pub fn region_names(&self) -> Vec<String> {
+        self.regions.iter().map(|region| region.name.to_string()).collect()
+    }
+
     /// The place of the region of this name.
     pub fn region(&self, name: &str) -> Option<usize> {
         self.regions.iter().position(|region| region.name.as_str() == name)

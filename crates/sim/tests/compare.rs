@@ -97,7 +97,7 @@ fn a_variant_differs_in_what_it_names_and_repeats() {
     let [plain, slow] = &comparison.variants[..] else { panic!("two") };
     assert!(slow.report.over.mean_pct > 1.5 * plain.report.over.mean_pct, "{comparison}");
     assert!(slow.report.bytes_per_admitted < 0.7 * plain.report.bytes_per_admitted, "{comparison}");
-    assert_eq!(plain.report.needless, Deviation::default(), "{comparison}");
+    assert_eq!(plain.report.under, Deviation::default(), "{comparison}");
     // By itself it is the same run.
     let alone = BASE.to_owned();
     let scenario = Scenario::parse(&alone, "s.toml", &folder("compare")).expect("good");
@@ -202,7 +202,7 @@ fn the_command_prints_one_table_or_json_and_exits_as_a_run() {
     for (n, name) in ["plain", "slow"].into_iter().enumerate() {
         let variant = &json["variants"][n];
         assert_eq!(variant["variant"], name);
-        for field in ["over", "under", "needless"] {
+        for field in ["over", "under"] {
             assert!(variant[field]["worst_pct"].is_f64(), "{field}: {json}");
         }
         assert!(variant["fairness_points"].is_f64() && variant["trace_hash"].is_string(), "{json}");

@@ -158,22 +158,21 @@ fn runs_with_every_load_hold() {
 #[test]
 fn plain_refuses_nothing_needlessly_and_is_unfair_to_who_is_far_away() {
     let report = result("multiple = 3.0\nsplit = \"80/20\"");
-    assert_eq!(report.needless.worst_pct, 0.0, "{report}");
+    assert_eq!(report.under.worst_pct, 0.0, "{report}");
     // The prototype measured 5.1 for three other regions.
     assert!((1.0..12.0).contains(&report.fairness_points), "{report}");
     assert!((3.0..60.0).contains(&report.bytes_per_admitted), "{report}");
 }
 
 #[test]
-fn what_a_dead_store_refuses_is_needless() {
+fn what_a_dead_store_refuses_is_lost_by_honest_callers() {
     let text = TEXT
         .replace("key = [\"user\"]", "key = [\"user\"]\non_store_failure = \"closed\"")
         .replace("LOAD", "multiple = 0.5\n[[store_fault]]\nregion = \"us\"\nstart = \"3s\"\nend = \"9s\"\ngone = 1.0");
     let scenario = Scenario::parse(&text, "s.toml", &folder("loads")).expect("good");
     let report = run(&scenario, 3).expect("little");
-    // A third of the half comes to a region that refuses all of it, in six windows of the ten measured.
-    assert!((15.0..24.0).contains(&report.needless.worst_pct), "{report}");
-    assert!((8.0..13.0).contains(&report.needless.mean_pct), "{report}");
+    // A third of the requests comes to a region that refuses all of it, in six windows of the ten measured.
+    assert!((17.0..23.0).contains(&report.honest_refused_pct.unwrap()), "{report}");
     assert!((55.0..65.0).contains(&report.fairness_points), "{report}");
 }
 

@@ -8,7 +8,7 @@ use std::{
 use tidegate_sim::{
     report::RunReport,
     run,
-    scenario::{Scenario, Variants},
+    scenario::{AdviceInput, Scenario, Variants},
     source::ScenarioSource,
 };
 
@@ -177,7 +177,10 @@ fn every_shipped_scenario_is_good() {
     for entry in fs::read_dir(folder()).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
         let name = path.file_name().expect("a file").to_string_lossy().into_owned();
-        if ["compare.toml", "customers.toml", "budgets.toml"].contains(&&*name) {
+        if name == "advise.toml" {
+            AdviceInput::load(&path).unwrap_or_else(|error| panic!("{error}"));
+            names.push(name);
+        } else if ["compare.toml", "customers.toml", "budgets.toml"].contains(&&*name) {
             let variants = Variants::load(&path).unwrap_or_else(|error| panic!("{error}"));
             assert!(variants.all.len() >= 2);
             names.push(name);
@@ -190,6 +193,7 @@ fn every_shipped_scenario_is_good() {
     }
     names.sort();
     let expected = [
+        "advise.toml",
         "budgets.toml",
         "compare.toml",
         "customers.toml",

@@ -65,7 +65,7 @@ pub struct Lie {
 }
 
 /// For a while, some calls to a region's store go wrong. The shares add up to 1 at most.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct StoreFault {
     /// Whose store, by the region's place.
     pub region: usize,

@@ -13,7 +13,7 @@ pub(super) use super::file_faults::{
     RestartTable, StoreFaultTable, StoreLossTable,
 };
 pub(super) use super::file_load::{Bursty, CostValue, Distribution, LoadTable, SplitTable};
-use super::{RetryTiming, ScenarioError, StoreSettings};
+use super::{Expectations, RetryTiming, ScenarioError, StoreSettings};
 
 /// A duration as text, such as `"50ms"`.
 #[derive(Debug, Clone, Copy)]
@@ -82,6 +82,8 @@ pub(super) struct ScenarioFile {
     pub(super) reclaim_after: DurationText,
     pub(super) tail: Option<DurationText>,
     pub(super) converge_within: Option<DurationText>,
+    #[serde(default)]
+    pub(super) expect: Expectations,
     pub(super) topology: TopologyTable,
     #[serde(default)]
     pub(super) store: ScenarioStoreTable,

@@ -10,10 +10,12 @@ use serde::{
 use tidegate_core::time::Micros;
 
 use super::file::{DurationText, one};
+use crate::workload::AccessLog;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LoadTable {
+    pub(super) name: Option<String>,
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
     pub(super) caller: Option<String>,
@@ -29,6 +31,7 @@ pub(super) struct LoadTable {
     pub(super) weights: Option<BTreeMap<String, f64>>,
     pub(super) bursty: Option<Bursty>,
     pub(super) trace: Option<String>,
+    pub(super) log: Option<AccessLog>,
     pub(super) start: Option<DurationText>,
     pub(super) end: Option<DurationText>,
     #[serde(default)]

@@ -16,6 +16,8 @@ pub use faults::{
     drifted,
 };
 
+pub use advice_input::AdviceInput;
+pub use expect::Expectations;
 pub use reloads::Reload;
 pub use variants::{Variant, Variants};
 
@@ -24,7 +26,9 @@ use crate::{queue::SimTime, topology::Topology};
 
 pub(crate) use file::DurationText;
 
+mod advice_input;
 mod build;
+mod expect;
 mod faults;
 mod file;
 mod file_faults;
@@ -141,6 +145,11 @@ impl RunSchedule {
         self.end.since(self.load_end)
     }
 
+    /// Seconds from the beginning of the load to an instant.
+    pub fn seconds_of_load(&self, at: SimTime) -> f64 {
+        at.since(self.load_start).0 as f64 / 1e6
+    }
+
     /// True cluster time at an instant.
     pub fn cluster_time(&self, now: SimTime) -> ClusterTime {
         self.epoch + Micros(now.0)
@@ -180,6 +189,10 @@ pub struct Scenario {
     pub retry: RetryTiming,
     /// The times of the run.
     pub schedule: RunSchedule,
+    /// Thresholds that a run must keep.
+    pub expect: Expectations,
+    /// Whether a run records its timeline, which takes time and memory.
+    pub has_timeline: bool,
 }
 
 impl Scenario {
@@ -211,7 +224,7 @@ impl Scenario {
     }
 }
 
-fn folder_of(path: &Path) -> PathBuf {
+pub(crate) fn folder_of(path: &Path) -> PathBuf {
     path.parent().map(PathBuf::from).unwrap_or_default()
 }
 

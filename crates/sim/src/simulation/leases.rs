@@ -20,7 +20,7 @@ use super::{
     RequestSpec, SimEvent, Simulation,
     reservations::{ClientSettlement, LAST_BEFORE_END},
 };
-use crate::{queue::SimTime, rng::RandomStream, workload::LeasingClients};
+use crate::{checker::Charge, queue::SimTime, rng::RandomStream, workload::LeasingClients};
 
 /// All clients of a run.
 pub(super) struct SimClients {
@@ -139,16 +139,15 @@ impl Simulation<'_> {
         let is_admitted = leases.spend(client_time(now), cost).is_some();
         if is_admitted {
             let true_time = self.scenario.schedule.cluster_time(now);
-            for limit in &self.subjects.all[subject].limits {
-                let key = limit.key_in(region);
-                self.ledger.record_admission(
-                    key,
-                    self.subjects.keys[key].window.id_at(true_time),
-                    cost,
-                );
+            for at in 0..self.subjects.all[subject].limits.len() {
+                let key = self.subjects.all[subject].limits[at].key_in(region);
+                let window_id = self.subjects.keys[key].window.id_at(true_time);
+                self.ledger.record_admission(key, window_id, cost);
+                self.chart_charge(now, region, &Charge { key, window_id, cost });
             }
             if measured {
                 self.ledger.record_passed(region);
+                self.outcomes.record_admission(subject, now);
             }
             self.counts[region].admitted += 1;
             self.clients.admitted += 1;

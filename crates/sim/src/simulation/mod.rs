@@ -19,12 +19,15 @@ use crate::{
     ledger::{AdmissionLedger, TooManyWindowsError},
     network::SimNetwork,
     node::SimNode,
+    outcomes::{CallerOutcomes, TimeSteps},
     pool::EntryPool,
     queue::{EventQueue, SimTime},
     rng::RandomStream,
     scenario::{ClockFault, Reload, Scenario},
     store::SimStore,
+    story::{StoryEnd, StoryRecorder},
     subjects::Subjects,
+    timeline::TimelineRecorder,
     trace::TraceHash,
     workload::ArrivalSource,
 };
@@ -38,6 +41,7 @@ mod frames;
 mod leases;
 mod lifecycle;
 mod links;
+mod recording;
 mod refunds;
 mod requests;
 mod reservations;
@@ -214,6 +218,9 @@ pub struct Simulation<'a> {
     balance: RandomStream,
     central: CentralLimiter,
     ledger: AdmissionLedger,
+    outcomes: CallerOutcomes,
+    timeline: Option<TimelineRecorder>,
+    story: Option<StoryRecorder>,
     panel: Checkers,
     calls: EntryPool<CallInFlight>,
     flights: EntryPool<FrameInFlight>,
@@ -273,6 +280,12 @@ pub struct RunResult {
     pub by_replaced: u64,
     /// Admissions by window.
     pub ledger: AdmissionLedger,
+    /// Requests by caller.
+    pub outcomes: CallerOutcomes,
+    /// The run over time, if the scenario asks for it.
+    pub timeline: Option<TimelineRecorder>,
+    /// The story, if one was [asked for](Simulation::follow).
+    pub story: Vec<String>,
     /// Callers and counted keys.
     pub subjects: Subjects,
     /// The checkers.
@@ -302,6 +315,11 @@ impl<'a> Simulation<'a> {
             SimStore::new(scenario.store, faults.collect(), time, random)
         });
         let book = Book::new(subjects.keys.clone(), regions, facts(scenario, &subjects));
+        let steps = if scenario.has_timeline {
+            TimeSteps::of_charts(schedule)
+        } else {
+            TimeSteps::new(schedule, 1)
+        };
         let mut world = Self {
             scenario,
             seed,
@@ -317,6 +335,11 @@ impl<'a> Simulation<'a> {
             balance: RandomStream::new(seed, "balance", 0),
             central: CentralLimiter::new(&subjects),
             ledger,
+            outcomes: CallerOutcomes::new(&subjects, steps),
+            timeline: scenario
+                .has_timeline
+                .then(|| TimelineRecorder::new(scenario, &subjects, seed)),
+            story: None,
             panel: Checkers::new(book),
             calls: EntryPool::default(),
             flights: EntryPool::default(),
@@ -347,6 +370,11 @@ impl<'a> Simulation<'a> {
         };
         world.prepare();
         Ok(world)
+    }
+
+    /// Records the decisions that lead to an event.
+    pub fn follow(&mut self, end: StoryEnd) {
+        self.story = Some(StoryRecorder::new(end));
     }
 
     /// Schedules all events that are known in advance.
@@ -419,6 +447,9 @@ impl<'a> Simulation<'a> {
             leased: self.clients.admitted,
             by_replaced: self.by_replaced,
             ledger: self.ledger,
+            outcomes: self.outcomes,
+            timeline: self.timeline,
+            story: self.story.map(StoryRecorder::finish).unwrap_or_default(),
             subjects: self.subjects,
             panel: self.panel,
             bytes_between_regions: self.bytes_under_load,

@@ -123,6 +123,7 @@ impl Simulation<'_> {
         for &RefundedKey { key, window_id, counted, uncounted } in refunds {
             let refund = Charge { key, window_id, cost: counted + uncounted };
             self.ledger.take_back(&self.subjects.keys[key], true_time, &refund);
+            self.chart_refund(now, life, &refund);
         }
         self.show_refunds(now, life, refunds);
     }

@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     checker::{Charge, Observation},
-    ledger::window_of,
     node::SimNode,
     queue::SimTime,
     scenario::RetryTiming,
@@ -72,7 +71,7 @@ impl Simulation<'_> {
         let Self { central, subjects, ledger, .. } = self;
         let measured = ledger.record_request(region, now);
         let mut charged = Vec::new();
-        central.offer(
+        let is_central_admitted = central.offer(
             subjects,
             arrival,
             true_time,
@@ -84,6 +83,7 @@ impl Simulation<'_> {
                 }
             },
         );
+        self.outcomes.record_request(subject, now, is_central_admitted);
         self.refund_later(now, refund_after, Refund { by: None, subject, charges: charged });
 
         let client = self.draw_client(now, region, subject);
@@ -286,7 +286,9 @@ impl Simulation<'_> {
             let held = request.reserve.map(ReservationPlan::lasts);
             for charge in &charges {
                 self.ledger.record_charge(&self.subjects.keys[charge.key], true_time, charge, held);
+                self.chart_charge(now, region, charge);
             }
+            self.record_decision(now, Arrival { region, subject, cost: request.cost }, decision);
             if !decision.allowed {
                 self.audit_refusal(now, &request, decision);
             }
@@ -329,6 +331,7 @@ impl Simulation<'_> {
         count.refused += u64::from(!allowed);
         if allowed && request.measured {
             self.ledger.record_passed(request.region);
+            self.outcomes.record_admission(request.subject, request.arrived);
         }
     }
 
@@ -364,7 +367,7 @@ impl Simulation<'_> {
         self.queue.push(at, SimEvent::Check { node, life, asked });
     }
 
-    /// Records a refusal as needless if one store for all regions would have admitted the request.
+    /// Shows a refusal to the checkers if one store for all regions would have admitted the request.
     fn audit_refusal(&mut self, now: SimTime, request: &Request, decision: &Decision) {
         let Self { subjects, ledger, panel, refunds_lost, scenario, .. } = self;
         let retries = &scenario.retries;
@@ -382,11 +385,6 @@ impl Simulation<'_> {
             let mut under_rights = Vec::new();
             for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
                 let facts = &subjects.keys[key];
-                ledger.record_needless(
-                    key,
-                    window_of(facts, true_time, verdict.label),
-                    request.cost,
-                );
                 let room = ledger.room((key, facts), true_time, verdict.label).unwrap_or_default();
                 // Regions that refuse the last request transfer its units among each other, until its client retries.
                 let wanted =

@@ -15,7 +15,6 @@ use tidegate_core::{
 use super::{SimEvent, Simulation, requests::KEYS_REMEMBERED};
 use crate::{
     checker::{Charge, Observation},
-    ledger::window_of,
     pool::EntryPool,
     queue::SimTime,
     store::ServerChoice,
@@ -66,9 +65,11 @@ impl Simulation<'_> {
         let true_time = self.scenario.schedule.cluster_time(now);
         let Self { central, subjects, ledger, .. } = self;
         let is_measured = ledger.record_request(region, now);
-        central.offer(subjects, arrival, true_time, None, |key, window_id, cost| {
-            ledger.record_central_admission(key, window_id, cost);
-        });
+        let is_central_admitted =
+            central.offer(subjects, arrival, true_time, None, |key, window_id, cost| {
+                ledger.record_central_admission(key, window_id, cost);
+            });
+        self.outcomes.record_request(subject, now, is_central_admitted);
         let node = self.draw_running_node(now, region);
         let Some(decision) =
             node.and_then(|node| self.ask_for_stream(now, node, subject, settings))
@@ -93,17 +94,18 @@ impl Simulation<'_> {
                     .1
                     .cost += cost;
                 charges.push(charge);
-            } else if !verdict.allowed
-                && self.ledger.room((key, facts), true_time, window_id) >= Some(cost)
-            {
-                self.ledger.record_needless(key, window_of(facts, true_time, window_id), cost);
             }
         }
+        self.record_decision(now, arrival, &decision);
         if !decision.allowed {
             return;
         }
+        for charge in &charges {
+            self.chart_charge(now, region, charge);
+        }
         if is_measured {
             self.ledger.record_passed(region);
+            self.outcomes.record_admission(subject, now);
         }
         self.checks += 1;
         // A reservation that was admitted without the store stays charged in full.

@@ -2,7 +2,9 @@
 
 use std::fmt::Write;
 
-use super::{FAULT_MIN, FaultKind, Swarm, world::RandomWorld};
+use tidegate_core::time::Micros;
+
+use super::{FAULT_MIN, FaultKind};
 use crate::rng::RandomStream;
 
 /// How far a node's wall clock is off, in milliseconds. A node that never reaches its store keeps this offset, and
@@ -12,21 +14,29 @@ const NODE_CLOCK_MAX: u64 = 400;
 /// A replaced server goes on for less than this, in milliseconds: less than the shortest fence.
 const LINGERS_MAX: u64 = 550;
 
-/// All faults of these kinds, as tables of a scenario file.
-pub(super) fn draw(swarm: &Swarm, seed: u64, world: &RandomWorld, kinds: &[FaultKind]) -> String {
+/// The regions and nodes that faults can hit.
+#[derive(Clone, Copy)]
+pub(super) struct FaultPlaces<'a> {
+    /// Names of regions.
+    pub(super) regions: &'a [&'a str],
+    /// Nodes in each.
+    pub(super) nodes: u64,
+}
+
+/// All faults of these kinds, as tables of a scenario file. They end within `safety` of the load's beginning.
+pub(super) fn draw(
+    safety: Micros,
+    seed: u64,
+    world: FaultPlaces<'_>,
+    kinds: &[FaultKind],
+) -> String {
     let mut text = String::new();
     // Nodes that are down already, and when.
     let mut down = Vec::new();
     for kind in kinds {
         let random = RandomStream::new(seed, kind.name(), 0);
-        FaultWriter {
-            safety: swarm.safety.as_millis(),
-            world,
-            random,
-            text: &mut text,
-            down: &mut down,
-        }
-        .write(*kind);
+        FaultWriter { safety: safety.as_millis(), world, random, text: &mut text, down: &mut down }
+            .write(*kind);
     }
     text
 }
@@ -42,18 +52,18 @@ struct Down {
 struct FaultWriter<'a> {
     /// The length of the safety phase, in milliseconds.
     safety: u64,
-    world: &'a RandomWorld,
+    world: FaultPlaces<'a>,
     random: RandomStream,
     text: &'a mut String,
     down: &'a mut Vec<Down>,
 }
 
-impl FaultWriter<'_> {
+impl<'a> FaultWriter<'a> {
     fn pick(&mut self, n: u64) -> u64 {
         self.random.below(n)
     }
 
-    fn region(&mut self) -> &'static str {
+    fn region(&mut self) -> &'a str {
         let at = self.pick(self.world.regions.len() as u64);
         self.world.regions[at as usize]
     }
@@ -272,12 +282,13 @@ impl FaultWriter<'_> {
     fn reconfigure(&mut self, round: u64) {
         let half = self.safety / 2;
         let at = 1 + round * half + self.pick(half / 2);
-        let regions = self.world.regions.clone();
+        let regions = self.world.regions;
         let mut weights: Vec<_> = regions.iter().map(|region| (*region, self.pick(10))).collect();
         if weights.iter().all(|(_, weight)| *weight == 0) {
             weights[0].1 = 1;
         }
-        let weights: Vec<_> = weights.iter().map(|(r, weight)| format!("{r} = {weight}")).collect();
+        let weights: Vec<_> =
+            weights.iter().map(|(r, weight)| format!("{r:?} = {weight}")).collect();
         let weights = weights.join(", ");
         self.line(format_args!("[[config]]\nat = \"{at}ms\"\nweights = {{ {weights} }}"));
         if self.pick(2) == 0 {

@@ -17,9 +17,11 @@ use tidegate_core::time::Micros;
 use crate::{rng::RandomStream, scenario::DurationText};
 
 pub use fault_kind::FaultKind;
+pub use own::RandomFaults;
 
 mod fault_kind;
 mod faults;
+mod own;
 mod world;
 
 /// How long the load goes on after the recovery time, so that the recovery can be observed.
@@ -237,7 +239,8 @@ impl Swarm {
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> RandomScenario {
         let world = world::RandomWorld::draw(self, seed, kinds.contains(&FaultKind::StoreFull));
         let mut text = world.text(self, seed);
-        text.push_str(&faults::draw(self, seed, &world, kinds));
+        let places = faults::FaultPlaces { regions: &world.regions, nodes: world.nodes };
+        text.push_str(&faults::draw(self.safety, seed, places, kinds));
         RandomScenario { kinds: kinds.to_vec(), text }
     }
 }

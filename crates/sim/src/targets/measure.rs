@@ -199,7 +199,6 @@ mod tests {
             under_pct: *under_pct,
             mean_over_pct: *over_pct,
             mean_under_pct: *under_pct,
-            needless_pct: 0.0,
         };
         let windows = windows.iter().enumerate().map(window).collect();
         RunSample { windows, fairness_points: 2.0, ..RunSample::default() }

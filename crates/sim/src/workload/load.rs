@@ -9,6 +9,8 @@ use super::{Bursts, Cost, Recording, TrafficShape};
 /// One stream of requests from every region.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScenarioLoad {
+    /// Its name in reports.
+    pub name: String,
     /// Attributes that all its requests have.
     pub attributes: Vec<(String, String)>,
     /// The attribute that distinguishes its callers, if there are several.
@@ -115,6 +117,12 @@ pub struct RandomTraffic {
 }
 
 impl ScenarioLoad {
+    /// The attributes of one of its callers.
+    pub fn attributes_of(&self, caller: u64) -> Vec<(String, String)> {
+        let named = self.caller.iter().map(|name| (name.clone(), self.callers.name(caller)));
+        self.attributes.iter().cloned().chain(named).collect()
+    }
+
     /// Requests per second of all regions together, on average.
     pub fn per_second(&self) -> f64 {
         match &self.requests {

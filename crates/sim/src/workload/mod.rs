@@ -6,6 +6,7 @@
 
 use tidegate_core::time::Micros;
 
+pub use access_log::AccessLog;
 pub use bursts::Bursts;
 pub use cost::{COST_MAX, Cost};
 pub use load::{
@@ -18,6 +19,7 @@ use crate::{queue::SimTime, rng::RandomStream};
 use bursts::Burstiness;
 use recording::Replay;
 
+mod access_log;
 mod bursts;
 mod cost;
 mod load;

@@ -16,7 +16,7 @@ const REQUESTS_MAX: usize = 1_000_000;
 /// Bytes of a caller's name, at most: a server accepts no longer value either.
 const CALLER_BYTES_MAX: usize = 512;
 /// Mistakes that are reported: the first ones.
-const MISTAKES_SHOWN_MAX: usize = 5;
+pub(super) const MISTAKES_SHOWN_MAX: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
 const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;
 
@@ -80,13 +80,17 @@ impl Columns {
 }
 
 /// Parses the lines of a recording.
-struct RecordingReader<'a> {
+pub(super) struct RecordingReader<'a> {
     regions: &'a [&'a str],
-    recording: Recording,
+    pub(super) recording: Recording,
     callers: BTreeMap<String, u32>,
 }
 
-impl RecordingReader<'_> {
+impl<'a> RecordingReader<'a> {
+    pub(super) fn new(regions: &'a [&'a str]) -> Self {
+        Self { regions, recording: Recording::default(), callers: BTreeMap::new() }
+    }
+
     fn take(&mut self, columns: &Columns, line: &str) -> Result<(), String> {
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
         if fields.len() != columns.count {
@@ -104,23 +108,30 @@ impl RecordingReader<'_> {
                 fields[columns.time]
             ));
         }
-        let name = fields[columns.region];
-        let region = self.regions.iter().position(|region| *region == name);
-        let region = region.ok_or_else(|| {
-            format!("no region is called `{name}`; there are {}", self.regions.join(", "))
-        })?;
+        let region = self.region(fields[columns.region])?;
         let caller = columns.caller.map_or(Ok(0), |at| self.caller(fields[at]))?;
         let cost = columns.cost.map_or(Ok(1), |at| cost(fields[at]))?;
+        self.push(RecordedRequest { at, region, caller, cost })
+    }
+
+    pub(super) fn region(&self, name: &str) -> Result<u32, String> {
+        let place = self.regions.iter().position(|region| *region == name);
+        place.map(|place| place as u32).ok_or_else(|| {
+            format!("no region is called `{name}`; there are {}", self.regions.join(", "))
+        })
+    }
+
+    pub(super) fn push(&mut self, request: RecordedRequest) -> Result<(), String> {
         if self.recording.requests.len() == REQUESTS_MAX {
             return Err(format!(
                 "more than {REQUESTS_MAX} requests, which is the most that a trace may have"
             ));
         }
-        self.recording.requests.push(RecordedRequest { at, region: region as u32, caller, cost });
+        self.recording.requests.push(request);
         Ok(())
     }
 
-    fn caller(&mut self, name: &str) -> Result<u32, String> {
+    pub(super) fn caller(&mut self, name: &str) -> Result<u32, String> {
         if let Some(place) = self.callers.get(name) {
             return Ok(*place);
         }
@@ -142,7 +153,7 @@ fn microseconds(field: &str) -> Result<u64, String> {
     if (0.0..=TIME_MAX as f64).contains(&micros) { Ok(micros as u64) } else { Err(wrong()) }
 }
 
-fn cost(field: &str) -> Result<u64, String> {
+pub(super) fn cost(field: &str) -> Result<u64, String> {
     let cost = field.parse().ok().filter(|cost| (1..=COST_MAX).contains(cost));
     cost.ok_or_else(|| format!("cost `{field}`; must be 1 to {COST_MAX}"))
 }
@@ -156,8 +167,7 @@ impl Recording {
         let (n, head) = lines.next().unwrap_or((1, ""));
         let columns =
             Columns::read(head).map_err(|why| RecordingError(vec![format!("line {n}: {why}")]))?;
-        let mut reader =
-            RecordingReader { regions, recording: Self::default(), callers: BTreeMap::new() };
+        let mut reader = RecordingReader::new(regions);
         let mut mistakes = Vec::new();
         for (n, line) in lines {
             if let Err(why) = reader.take(&columns, line) {

@@ -10,6 +10,7 @@ fn traffic(per_second: f64, shape: TrafficShape) -> RandomTraffic {
 
 fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {
     ScenarioLoad {
+        name: String::new(),
         attributes: Vec::new(),
         caller: Some("user".into()),
         callers: LoadCallers::Numbered(callers),

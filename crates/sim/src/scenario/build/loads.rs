@@ -44,10 +44,7 @@ pub(super) fn build(
     let mut loads = Vec::new();
     for (n, file) in files.iter().enumerate() {
         let place = format!("load {}", n + 1);
-        let recording = file.trace.as_ref().map(|name| {
-            shapes::unfit_beside_trace(notes, &place, file);
-            read_recording(notes, &place, &folder.join(name), topology)
-        });
+        let recording = read_recording(notes, &place, file, folder, topology);
         let callers = match &recording {
             Some(recording) if !recording.callers.is_empty() => {
                 LoadCallers::Named(recording.clone())
@@ -61,6 +58,7 @@ pub(super) fn build(
             notes.add(&place, "`end` must be after `start`");
         }
         let mut load = ScenarioLoad {
+            name: file.name.clone().unwrap_or_else(|| place.clone()),
             attributes: file.attributes.clone().into_iter().collect(),
             caller: file.caller.clone(),
             callers,
@@ -80,7 +78,7 @@ pub(super) fn build(
             }),
         };
         if files.iter().any(|file| file.streams.is_some()) {
-            check_streams(notes, &place, &load, &matched_limits(file, &load, policies));
+            check_streams(notes, &place, &load, &matched_limits(&load, policies));
         } else if (file.reserve > 0.0 || file.leases.is_some())
             && policies.policies.iter().any(|policy| policy.reserve.is_expected)
         {
@@ -109,10 +107,10 @@ pub(super) fn build(
             }
         }
         let is_fixed = |limit: &&Limit| limit.algorithm == Algorithm::FixedWindow;
-        if load.leases.is_some() && !matched_limits(file, &load, policies).iter().all(is_fixed) {
+        if load.leases.is_some() && !matched_limits(&load, policies).iter().all(is_fixed) {
             notes.add(&place, "clients take leases of fixed windows only; leave out `leases`");
         }
-        let first = first_attributes(file, &load);
+        let first = load.attributes_of(0);
         let first: Vec<_> = first.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
         let met: usize =
             policies.matching(&first).map(|policy| policy.limits_for(&first).count()).sum();
@@ -122,7 +120,7 @@ pub(super) fn build(
             );
             notes.add(&place, message);
         }
-        match subject(file, &load, policies) {
+        match subject(&load, policies) {
             None => notes.add(
                 &place,
                 "no policy applies to its requests; see `match` in the policies and `attributes` here",
@@ -191,7 +189,8 @@ fn check_callers(
     if file.callers > 1 && file.caller.is_none() {
         notes.add(place, "`callers` without `caller`; name the attribute that identifies them, such as `caller = \"api_key\"`");
     }
-    if file.callers > 1 && file.trace.is_some() && !matches!(callers, LoadCallers::Named(_)) {
+    let is_recorded = file.trace.is_some() || file.log.is_some();
+    if file.callers > 1 && is_recorded && !matches!(callers, LoadCallers::Named(_)) {
         notes
             .add(place, "`callers` beside a trace without a column `caller`; add one to the trace");
     }
@@ -203,20 +202,9 @@ fn check_callers(
     }
 }
 
-/// The attributes of a load's first caller.
-fn first_attributes(file: &file::LoadTable, load: &ScenarioLoad) -> Vec<(String, String)> {
-    let mut attributes: Vec<_> = file.attributes.clone().into_iter().collect();
-    attributes.extend(file.caller.iter().map(|name| (name.clone(), load.callers.name(0))));
-    attributes
-}
-
 /// All limits that apply to a load's first caller.
-fn matched_limits<'a>(
-    file: &file::LoadTable,
-    load: &ScenarioLoad,
-    policies: &'a PolicySet,
-) -> Vec<&'a Limit> {
-    let attributes = first_attributes(file, load);
+fn matched_limits<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Vec<&'a Limit> {
+    let attributes = load.attributes_of(0);
     let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
     let limits_of = |policy: &'a Arc<Policy>| {
         policy.limits_for(&attributes).map(|place| policy.limit(place)).collect::<Vec<_>>()
@@ -226,22 +214,14 @@ fn matched_limits<'a>(
 
 /// The limit by which a load's multiples and the run's windows are measured: the first global one that applies to the
 /// load, else the first.
-pub(super) fn subject<'a>(
-    file: &file::LoadTable,
-    load: &ScenarioLoad,
-    policies: &'a PolicySet,
-) -> Option<&'a Limit> {
-    let met = matched_limits(file, load, policies);
+pub(super) fn subject<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Option<&'a Limit> {
+    let met = matched_limits(load, policies);
     met.iter().find(|limit| limit.scope == Scope::Global).or(met.first()).copied()
 }
 
 /// The longest window of any limit that applies to a load.
-pub(super) fn longest_window(
-    files: &[file::LoadTable],
-    loads: &[ScenarioLoad],
-    policies: &PolicySet,
-) -> Micros {
-    let met = files.iter().zip(loads).flat_map(|(file, load)| matched_limits(file, load, policies));
+pub(super) fn longest_window(loads: &[ScenarioLoad], policies: &PolicySet) -> Micros {
+    let met = loads.iter().flat_map(|load| matched_limits(load, policies));
     met.map(|limit| limit.window.usual_length()).max().unwrap_or_default()
 }
 
@@ -379,29 +359,36 @@ fn build_cost(notes: &mut ScenarioMistakes, place: &str, file: Option<&file::Cos
     if notes.0.len() == told { cost } else { Cost::Constant(1) }
 }
 
+/// The requests of a load's `trace` or `log`; `None` if it has neither.
 fn read_recording(
     notes: &mut ScenarioMistakes,
     place: &str,
-    path: &Path,
+    file: &file::LoadTable,
+    folder: &Path,
     topology: &Topology,
-) -> Arc<Recording> {
-    let shown = path.display();
-    let read = || {
-        let length = fs::metadata(path).map_err(|error| vec![error.to_string()])?.len();
-        if length > BYTES_MAX {
-            return Err(vec![format!("{length} bytes; at most {BYTES_MAX} are read")]);
+) -> Option<Arc<Recording>> {
+    let regions: Vec<&str> = topology.regions.iter().map(|r| r.name.as_str()).collect();
+    let (source, read) = match (&file.trace, &file.log) {
+        (None, None) => return None,
+        (Some(name), None) => {
+            let path = folder.join(name);
+            (path.display().to_string(), read_trace(&path, &regions))
         }
-        let text = fs::read_to_string(path).map_err(|error| vec![error.to_string()])?;
-        let regions: Vec<&str> = topology.regions.iter().map(|r| r.name.as_str()).collect();
-        Recording::parse(&text, &regions).map_err(|error| error.0)
+        (None, Some(log)) => ("log".into(), log.read(folder, &regions).map_err(|error| error.0)),
+        (Some(_), Some(_)) => ("log".into(), Err(vec!["give `trace` or `log`, not both".into()])),
     };
-    match read() {
-        Ok(recording) => Arc::new(recording),
-        Err(mistakes) => {
-            for mistake in mistakes {
-                notes.add(place, format_args!("{shown}: {mistake}"));
-            }
-            Arc::default()
-        }
+    shapes::unfit_beside_trace(notes, place, file);
+    for mistake in read.as_ref().err().into_iter().flatten() {
+        notes.add(place, format_args!("{source}: {mistake}"));
     }
+    Some(Arc::new(read.unwrap_or_default()))
+}
+
+fn read_trace(path: &Path, regions: &[&str]) -> Result<Recording, Vec<String>> {
+    let length = fs::metadata(path).map_err(|error| vec![error.to_string()])?.len();
+    if length > BYTES_MAX {
+        return Err(vec![format!("{length} bytes; at most {BYTES_MAX} are read")]);
+    }
+    let text = fs::read_to_string(path).map_err(|error| vec![error.to_string()])?;
+    Recording::parse(&text, regions).map_err(|error| error.0)
 }

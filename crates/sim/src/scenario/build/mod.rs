@@ -82,10 +82,9 @@ pub(super) fn build(
     let mut topology = build_topology(&mut notes, &file.topology);
     let store = store::build(&mut notes, &file.store);
     let loads = loads::build(&mut notes, &file.load, &topology, &policies, folder);
-    let limit = file.load.first().zip(loads.first());
-    let limit = limit.and_then(|(file, load)| Some((load, loads::subject(file, load, &policies)?)));
+    let limit = loads.first().and_then(|load| Some((load, loads::subject(load, &policies)?)));
     let schedule = limit.and_then(|(load, limit)| {
-        let longest = loads::longest_window(&file.load, &loads, &policies);
+        let longest = loads::longest_window(&loads, &policies);
         let multiple = loads::multiple_of(load, limit);
         build_schedule(&mut notes, &file, &topology, limit, longest, multiple)
     });
@@ -120,6 +119,8 @@ pub(super) fn build(
         retry: file.retry.unwrap_or_default(),
         faults,
         schedule,
+        expect: file.expect,
+        has_timeline: false,
     })
 }
 

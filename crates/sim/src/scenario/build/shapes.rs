@@ -230,11 +230,12 @@ pub(super) fn unfit_beside_trace(
         ("zipf", load.zipf.is_some()),
         ("batch", load.batch.is_some()),
     ];
+    let recording = if load.trace.is_some() { "trace" } else { "log" };
     for (name, _) in given.into_iter().filter(|(_, given)| *given) {
         notes.add(
             place,
             format_args!(
-                "`{name}` beside `trace`, which already contains the requests; leave one out"
+                "`{name}` beside `{recording}`, which already contains the requests; leave one out"
             ),
         );
     }

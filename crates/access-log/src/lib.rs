@@ -1,0 +1,179 @@
+//! Reads the lines of access logs: those of nginx and Envoy in any format of theirs, and JSON lines.
+//!
+//! ```
+//! use tidegate_access_log::{LogFormat, unix_micros};
+//!
+//! let format: LogFormat = "$msec $http_x_api_key \"$request\"".parse()?;
+//! let line = format.read("1700000000.250 k1 \"GET /orders HTTP/1.1\"")?;
+//! assert_eq!(line.column("http_x_api_key")?, "k1");
+//! assert_eq!(unix_micros(&line.column(format.time_column())?)?, 1_700_000_000_250_000);
+//! # Ok::<(), String>(())
+//! ```
+//!
+//! Every error is a sentence for people, without the file and the line.
+
+use std::{borrow::Cow, str::FromStr};
+
+use jiff::Timestamp;
+use serde_json::{Map, Value};
+
+use pattern::LinePattern;
+
+mod pattern;
+
+/// The format `combined`, which is the default of nginx.
+const NGINX: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;
+/// The default format of Envoy.
+const ENVOY: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" "%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%""#;
+/// The columns in which nginx and Envoy write the time, the most precise first.
+const TIME_COLUMNS: [&str; 4] = ["msec", "START_TIME", "time_iso8601", "time_local"];
+
+/// The format of a log: `nginx`, `envoy`, `json`, or the text of a `log_format` of nginx or a format string of Envoy.
+#[derive(Debug, Clone)]
+pub struct LogFormat(Option<LinePattern>);
+
+/// One line of a log, split into columns.
+#[derive(Debug)]
+pub struct LogLine<'a>(LineColumns<'a>);
+
+#[derive(Debug)]
+enum LineColumns<'a> {
+    Text(Vec<(&'a str, &'a str)>),
+    Json(Map<String, Value>),
+}
+
+impl FromStr for LogFormat {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let pattern = match text {
+            "json" => return Ok(Self(None)),
+            "nginx" => NGINX,
+            "envoy" => ENVOY,
+            own => own.trim(),
+        };
+        LinePattern::parse(pattern).map(|pattern| Self(Some(pattern)))
+    }
+}
+
+impl LogFormat {
+    /// The column that usually has the time in this format.
+    pub fn time_column(&self) -> &'static str {
+        let is_written = |name: &&str| self.0.as_ref().is_some_and(|pattern| pattern.has(name));
+        TIME_COLUMNS.into_iter().find(is_written).unwrap_or("time")
+    }
+
+    /// Splits a line into its columns. Text after the end of the format is ignored.
+    pub fn read<'a>(&'a self, line: &'a str) -> Result<LogLine<'a>, String> {
+        let columns = match &self.0 {
+            Some(pattern) => LineColumns::Text(pattern.split(line)?),
+            None => LineColumns::Json(
+                serde_json::from_str(line).map_err(|_| "it is no JSON object".to_owned())?,
+            ),
+        };
+        Ok(LogLine(columns))
+    }
+}
+
+impl LogLine<'_> {
+    /// The value of a column. In JSON, `a.b` also names the field `b` of the object `a`, and `null` reads as `-`.
+    pub fn column(&self, name: &str) -> Result<Cow<'_, str>, String> {
+        let missing = |names: Vec<&str>| {
+            format!("no column is called `{name}`; there are {}", names.join(", "))
+        };
+        match &self.0 {
+            LineColumns::Text(columns) => {
+                let found = columns.iter().find(|(called, _)| *called == name);
+                let names = || columns.iter().map(|(called, _)| *called).collect();
+                found.map(|(_, value)| Cow::Borrowed(*value)).ok_or_else(|| missing(names()))
+            }
+            LineColumns::Json(object) => match field(object, name) {
+                Some(Value::String(text)) => Ok(Cow::Borrowed(text)),
+                Some(Value::Null) => Ok(Cow::Borrowed("-")),
+                Some(other) => Ok(Cow::Owned(other.to_string())),
+                None => Err(missing(object.keys().map(String::as_str).collect())),
+            },
+        }
+    }
+}
+
+fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+    object.get(name).or_else(|| {
+        let (outer, inner) = name.split_once('.')?;
+        field(object.get(outer)?.as_object()?, inner)
+    })
+}
+
+/// Microseconds since 1970 of a time in RFC 3339, in the form of nginx's `$time_local`, or in Unix time.
+///
+/// Unix time may be in seconds, milliseconds, microseconds or nanoseconds: its size says which.
+pub fn unix_micros(text: &str) -> Result<u64, String> {
+    let micros = match text.parse::<f64>() {
+        Ok(number) if number < 1e11 => Some(number * 1e6),
+        Ok(number) if number < 1e14 => Some(number * 1e3),
+        Ok(number) if number < 1e17 => Some(number),
+        Ok(number) if number < 1e19 => Some(number / 1e3),
+        Ok(_) => None,
+        Err(_) => {
+            let time = text.parse().or_else(|_| Timestamp::strptime("%d/%b/%Y:%H:%M:%S %z", text));
+            time.ok().map(|time| time.as_microsecond() as f64)
+        }
+    };
+    micros.filter(|micros| *micros >= 0.0).map(|micros| micros.round() as u64).ok_or_else(|| {
+        format!("`{text}` is no time such as 2027-03-28T10:00:00Z, 28/Mar/2027:10:00:00 +0000 or 1806228000.250")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The time of a line, and one more column.
+    fn read(format: &str, line: &str, column: &str) -> Result<(u64, String), String> {
+        let format: LogFormat = format.parse()?;
+        let line = format.read(line)?;
+        Ok((unix_micros(&line.column(format.time_column())?)?, line.column(column)?.into_owned()))
+    }
+
+    const TIME: u64 = 1_806_228_000_000_000;
+
+    #[test]
+    fn the_default_formats_of_nginx_and_envoy_are_known() {
+        let nginx = r#"203.0.113.7 - - [28/Mar/2027:12:00:00 +0200] "GET /a b HTTP/1.1" 200 12 "-" "curl/8 (x)" "more""#;
+        assert_eq!(read("nginx", nginx, "remote_addr"), Ok((TIME, "203.0.113.7".into())));
+        assert_eq!(read("nginx", nginx, "http_user_agent"), Ok((TIME, "curl/8 (x)".into())));
+        let envoy = r#"[2027-03-28T10:00:00.310Z] "POST /v1 HTTP/2" 204 - 154 0 226 100 "10.0.35.28" "go" "id-1" "api" "10.0.2.1:80""#;
+        assert_eq!(
+            read("envoy", envoy, "REQ(X-FORWARDED-FOR)"),
+            Ok((TIME + 310_000, "10.0.35.28".into()))
+        );
+    }
+
+    #[test]
+    fn a_format_of_ones_own_names_the_columns() {
+        let format = "${msec}s $time_local|$http_x_key";
+        assert_eq!(read(format, "1806228000.5s x|k 1", "http_x_key").unwrap().0, TIME + 500_000);
+        let line = r#"{"time": 1806228000123, "user": {"id": 7}, "key": null}"#;
+        assert_eq!(read("json", line, "user.id"), Ok((TIME + 123_000, "7".into())));
+        assert_eq!(read("json", line, "key").unwrap().1, "-");
+    }
+
+    #[test]
+    fn mistakes_say_what_was_expected() {
+        for (format, line, expected) in [
+            ("apache", "", "has no column"),
+            ("$a$b", "", "nothing separates"),
+            ("%START_TIME", "", "has no end"),
+            ("nginx", "an error", "expected ` - ` after the column `remote_addr`"),
+            ("envoy", "starting", "expected `[` at its start"),
+            ("json", "[1]", "no JSON object"),
+            ("json", r#"{"ts": 1}"#, "no column is called `time`; there are ts"),
+            ("json", r#"{"time": "noon"}"#, "`noon` is no time"),
+            ("json", r#"{"time": "NaN"}"#, "is no time"),
+            ("json", r#"{"time": -1}"#, "is no time"),
+        ] {
+            let error = read(format, line, "time").unwrap_err();
+            assert!(error.contains(expected), "{format}: {error}");
+        }
+    }
+}

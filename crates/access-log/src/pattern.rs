@@ -1,0 +1,70 @@
+//! A format of nginx or Envoy: columns, and the text between them.
+
+/// A parsed format. A column ends where the text after it first appears in the line.
+#[derive(Debug, Clone)]
+pub(crate) struct LinePattern {
+    /// The text before the first column.
+    prefix: String,
+    /// The name of each column, and the text after it.
+    columns: Vec<(String, String)>,
+}
+
+impl LinePattern {
+    /// Parses a format with the columns `$name` and `${name}` of nginx, or `%NAME%` of Envoy.
+    pub(crate) fn parse(format: &str) -> Result<Self, String> {
+        let sign = if format.contains('$') { '$' } else { '%' };
+        let (prefix, mut rest) = text_before(format, sign);
+        let mut columns = Vec::new();
+        while let Some(begun) = rest.strip_prefix(sign) {
+            let name_and_more = match (sign, begun.strip_prefix('{')) {
+                ('%', _) => begun.split_once('%'),
+                (_, Some(braced)) => braced.split_once('}'),
+                _ => {
+                    let end = begun.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+                    Some(begun.split_at(end.unwrap_or(begun.len())))
+                }
+            };
+            let (name, more) =
+                name_and_more.ok_or_else(|| format!("the column at `{rest}` has no end"))?;
+            let (text, next) = text_before(more, sign);
+            if text.is_empty() && !next.is_empty() {
+                return Err(format!("nothing separates the column `{name}` from the next"));
+            }
+            columns.push((name.to_owned(), text.to_owned()));
+            rest = next;
+        }
+        if columns.is_empty() {
+            return Err(format!(
+                "`{format}` has no column; write nginx, envoy, json, or your format with its $variables or %OPERATORS%"
+            ));
+        }
+        Ok(Self { prefix: prefix.to_owned(), columns })
+    }
+
+    pub(crate) fn has(&self, column: &str) -> bool {
+        self.columns.iter().any(|(name, _)| name == column)
+    }
+
+    /// The name and the value of each column of a line.
+    pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<Vec<(&'a str, &'a str)>, String> {
+        let unfit = |text: &str, place: &str| {
+            format!("it does not fit the format: expected `{text}` {place}")
+        };
+        let mut rest =
+            line.strip_prefix(&self.prefix).ok_or_else(|| unfit(&self.prefix, "at its start"))?;
+        let mut values = Vec::with_capacity(self.columns.len());
+        for (name, after) in &self.columns {
+            let parts = if after.is_empty() { Some((rest, "")) } else { rest.split_once(after) };
+            let (value, more) =
+                parts.ok_or_else(|| unfit(after, &format!("after the column `{name}`")))?;
+            values.push((name.as_str(), value));
+            rest = more;
+        }
+        Ok(values)
+    }
+}
+
+/// Splits a format before its next column.
+fn text_before(format: &str, sign: char) -> (&str, &str) {
+    format.split_at(format.find(sign).unwrap_or(format.len()))
+}

@@ -1,0 +1,89 @@
+//! Policy files with only one limit of the user's file.
+//!
+//! Beside other limits, a limit's figures would be theirs too: the tightest one refuses first.
+
+use tidegate_core::policy::{Limit, PolicySet};
+use toml::{Table, Value};
+
+/// One limit, with the conditions, tiers and overrides of its policy.
+pub(super) struct LimitAlone {
+    policy_name: String,
+    policy: Table,
+    /// The limit as the user's file has it.
+    pub(super) limit: Limit,
+    /// Its window as it is written.
+    pub(super) window: String,
+}
+
+/// Every limit of a valid policy file.
+pub(super) fn limits(file: &Table) -> Vec<LimitAlone> {
+    let each_limit =
+        |policy| tables(policy, "limit").filter_map(move |limit| LimitAlone::new(policy, limit));
+    tables(file, "policy").flat_map(each_limit).collect()
+}
+
+fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> + use<'a> {
+    table.get(key).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_table)
+}
+
+fn parse(policy: Table) -> Option<PolicySet> {
+    let file = Table::from_iter([("policy".to_owned(), Value::from(vec![policy]))]);
+    PolicySet::parse(&file.to_string()).ok()
+}
+
+/// Leaves a tier or an override only its quantity for one limit. Returns whether it has one.
+fn keep_quantity(entry: &mut Value, limit: &str) -> bool {
+    let Some(quantities) = entry.get_mut("quantity").and_then(Value::as_table_mut) else {
+        return false;
+    };
+    quantities.retain(|name, _| name == limit);
+    !quantities.is_empty()
+}
+
+impl LimitAlone {
+    fn new(policy: &Table, limit: &Table) -> Option<Self> {
+        let (name, mut policy) = (limit.get("name")?.as_str()?, policy.clone());
+        policy.insert("limit".into(), vec![limit.clone()].into());
+        policy.remove("shadow");
+        if let Some(tiers) = policy.get_mut("tier").and_then(Value::as_table_mut) {
+            tiers.retain(|_, tier| keep_quantity(tier, name));
+        }
+        if let Some(overrides) = policy.get_mut("override").and_then(Value::as_array_mut) {
+            overrides.retain_mut(|entry| keep_quantity(entry, name));
+        }
+        policy.retain(|key, value| match key {
+            "tier" => value.as_table().is_some_and(|tiers| !tiers.is_empty()),
+            "override" => value.as_array().is_some_and(|overrides| !overrides.is_empty()),
+            _ => true,
+        });
+        let parsed = parse(policy.clone())?;
+        let first = parsed.policies.first()?;
+        Some(Self {
+            policy_name: first.name.to_string(),
+            limit: first.limit(0).clone(),
+            window: limit.get("window")?.as_str()?.to_owned(),
+            policy,
+        })
+    }
+
+    /// `policy/limit`.
+    pub(super) fn name(&self) -> String {
+        format!("{}/{}", self.policy_name, self.limit.name)
+    }
+
+    /// The policies with another consistency; `None` if the limit cannot have it.
+    pub(super) fn with(&self, consistency: &str, overdraft_pct: Option<f64>) -> Option<PolicySet> {
+        let mut policy = self.policy.clone();
+        let limit = policy.get_mut("limit")?.get_mut(0)?.as_table_mut()?;
+        limit.insert("consistency".into(), consistency.into());
+        limit.remove("overdraft");
+        limit.extend(
+            overdraft_pct.map(|percent| ("overdraft".into(), format!("{percent}%").into())),
+        );
+        parse(policy.clone()).or_else(|| {
+            // Limits under rights cannot fail open.
+            policy.remove("on_store_failure");
+            parse(policy)
+        })
+    }
+}

@@ -1,0 +1,330 @@
+//! The scenarios behind the advice for one limit.
+
+use std::{ops::Range, sync::Arc};
+
+use serde::Serialize;
+use tidegate_core::{
+    policy::{Limit, PolicySet},
+    time::Micros,
+};
+
+use super::alone::LimitAlone;
+use crate::{
+    queue::SimTime,
+    scenario::{
+        Expectations, LEAD_IN, LoadCallers, RandomTraffic, RequestSource, RunSchedule, Scenario,
+        ScenarioLoad, StoreFault, StoreLoss,
+    },
+    topology::{LinkCut, NodeSelector, Topology},
+    workload::{COST_MAX, Cost, RecordedRequest, Recording, TrafficShape},
+};
+
+/// The measured seconds of every run.
+pub const MEASURED: u64 = 180;
+/// The seconds of them in which a region is cut off.
+pub const CUT: Range<u64> = 60..150;
+/// The seconds in which a store does not answer. Then it is back, and empty.
+pub const OUTAGE: Range<u64> = 100..110;
+/// The region whose store is lost.
+pub(super) const STORE_REGION: usize = 0;
+/// The second in which the greedy customer's quota of a long window runs out: in the middle of both faults.
+const RUNS_OUT_AT: u64 = 105;
+/// The shortest warm-up, in which forecasts and rights settle.
+const WARM_UP: Micros = Micros::from_secs(30);
+/// The time of a store call, unless the scenario has one.
+const STORE_DELAY: Micros = Micros::new(500);
+/// The consistencies, the preferred ones first.
+const CONSISTENCIES: [&str; 4] = ["eventual", "bounded", "strict", "plain"];
+/// The greedy customer asks for this multiple of a limit.
+const GREEDY_MULTIPLE: f64 = 3.0;
+/// The requests per second that it sends at least: against a short window, and against a long one.
+const GREEDY_RATES_MIN: [f64; 2] = [1.0, 10.0];
+/// Beyond this many requests per second, it sends larger ones instead.
+const GREEDY_RATE_MAX: f64 = 1_000.0;
+/// The requests in which each region charges the earlier use of a long window.
+const EARLIER_REQUESTS: u64 = 16;
+
+/// When they come, in microseconds since the window began. By then the clock of every node is in it.
+const EARLIER_AT: u64 = 1_000_000;
+
+/// What goes wrong in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Situation {
+    /// Nothing.
+    Calm,
+    /// The farthest region is cut off from all others: see [`CUT`].
+    Cut,
+    /// The first region loses its store: see [`OUTAGE`].
+    StoreLost,
+}
+
+impl Situation {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Calm, Self::Cut, Self::StoreLost];
+}
+
+/// The runs of one consistency.
+pub(super) struct ConsistencyRuns {
+    pub(super) consistency: &'static str,
+    pub(super) overdraft_pct: Option<f64>,
+    /// For each situation, the user's traffic and then the greedy customer.
+    scenarios: Vec<Scenario>,
+}
+
+/// The runs of one limit.
+pub(super) struct LimitRuns {
+    pub(super) name: String,
+    pub(super) quantity: u64,
+    pub(super) window: String,
+    pub(super) per_second: f64,
+    pub(super) greedy: GreedyCustomer,
+    pub(super) choices: Vec<ConsistencyRuns>,
+}
+
+impl LimitRuns {
+    /// Plans the runs; `None` if no load meets the limit.
+    pub(super) fn new(base: &Scenario, alone: &LimitAlone, overdraft_pct: f64) -> Option<Self> {
+        let possible = CONSISTENCIES.into_iter().filter_map(|consistency| {
+            let overdraft_pct = (consistency == "bounded").then_some(overdraft_pct);
+            Some((consistency, overdraft_pct, alone.with(consistency, overdraft_pct)?))
+        });
+        let possible: Vec<_> = possible.collect();
+        let policies = &possible.first()?.2;
+        // A tier or an override may give this load another quantity.
+        let (example, limit) =
+            base.loads.iter().find_map(|load| Some((load, limit_of(load, policies)?)))?;
+        let schedule = schedule(base, limit);
+        let length = schedule.load_end.since(schedule.load_start);
+        let loads = base.loads.iter().filter(|load| limit_of(load, policies).is_some());
+        let traffic: Vec<_> = loads.map(|load| throughout(load, length)).collect();
+        let greedy = GreedyCustomer::new(example, limit, &base.topology, &schedule);
+
+        let mut calm = Scenario {
+            loads: Vec::new(),
+            schedule,
+            expect: Expectations::default(),
+            ..base.clone()
+        };
+        if calm.store.delay == Micros::ZERO {
+            calm.store.delay = STORE_DELAY;
+        }
+        let choice = |(consistency, overdraft_pct, policies): &(_, _, PolicySet)| {
+            let scenarios = Situation::ALL.into_iter().flat_map(|situation| {
+                let mut scenario = Scenario { policies: policies.clone(), ..calm.clone() };
+                add_faults(&mut scenario, situation);
+                scenario.has_timeline = situation == Situation::Cut;
+                let own = Scenario { loads: traffic.clone(), ..scenario.clone() };
+                [
+                    own,
+                    Scenario { loads: greedy.loads.clone(), refunds: None, retries: 0, ..scenario },
+                ]
+            });
+            let (consistency, overdraft_pct) = (*consistency, *overdraft_pct);
+            ConsistencyRuns { consistency, overdraft_pct, scenarios: scenarios.collect() }
+        };
+        let choices = possible.iter().map(choice).collect();
+        Some(Self {
+            name: alone.name(),
+            quantity: limit.quantity,
+            window: alone.window.clone(),
+            per_second: traffic.iter().map(ScenarioLoad::per_second).sum(),
+            choices,
+            greedy,
+        })
+    }
+
+    pub(super) fn scenarios(&self) -> impl Iterator<Item = &Scenario> {
+        self.choices.iter().flat_map(|choice| &choice.scenarios)
+    }
+}
+
+fn seconds(time: Micros) -> f64 {
+    time.0 as f64 / 1e6
+}
+
+/// The limit of a load's first caller, unless that caller is unlimited or blocked.
+fn limit_of<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Option<&'a Limit> {
+    let attributes = load.attributes_of(0);
+    let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+    let policy = policies.policies.iter().find(|policy| policy.applies_to(&attributes))?;
+    let place = policy.limits_for(&attributes).next()?;
+    Some(policy.limit(place)).filter(|limit| limit.quantity > 0)
+}
+
+/// Whether a window is too long to be used up again and again within a run.
+fn is_long(limit: &Limit) -> bool {
+    limit.window.usual_length() > WARM_UP + Micros::from_secs(RUNS_OUT_AT)
+}
+
+/// The load begins with a window, and so does the measured time if windows are short.
+fn schedule(base: &Scenario, limit: &Limit) -> RunSchedule {
+    let (window, length) = (limit.window, limit.window.usual_length());
+    let warm_up = if is_long(limit) { WARM_UP } else { length.times(WARM_UP.0.div_ceil(length.0)) };
+    let first = window.id_at(base.schedule.cluster_time(base.schedule.load_start)).next();
+    let load_start = SimTime(0) + LEAD_IN;
+    let measured_to = load_start + warm_up + Micros::from_secs(MEASURED);
+    RunSchedule {
+        window,
+        load_start,
+        measured_from: load_start + warm_up,
+        measured_to,
+        load_end: measured_to,
+        end: measured_to + base.schedule.converge_within(),
+        epoch: window.start(first) - LEAD_IN,
+    }
+}
+
+/// A load that lasts for the whole run. Of a recording, that is its busiest part, or the whole again and again.
+fn throughout(load: &ScenarioLoad, length: Micros) -> ScenarioLoad {
+    let mut load = ScenarioLoad { start: Micros::ZERO, end: None, ..load.clone() };
+    let RequestSource::Recorded(whole) = &load.requests else { return load };
+    let all = &whole.requests;
+    let period = Micros(all.last().map_or(0, |last| last.at) + 1).as_secs_ceil() * 1_000_000;
+    let mut requests: Vec<RecordedRequest> = if period < length.0 {
+        let round = |n| all.iter().map(move |r| RecordedRequest { at: r.at + n * period, ..*r });
+        (0..length.0.div_ceil(period)).flat_map(round).collect()
+    } else {
+        let from = |first: usize| {
+            let rest = &all[first..];
+            &rest[..rest.partition_point(|request| request.at < rest[0].at + length.0)]
+        };
+        let busiest = (0..all.len()).rev().map(from).max_by_key(|part| part.len());
+        busiest.unwrap_or_default().to_vec()
+    };
+    let start = requests.first().map_or(0, |first| first.at);
+    requests.iter_mut().for_each(|request| request.at -= start);
+    load.requests = RequestSource::Recorded(Arc::new(Recording { requests, callers: Vec::new() }));
+    load
+}
+
+/// The region with the longest round trips to all others.
+pub(super) fn farthest_region(topology: &Topology) -> usize {
+    let distance =
+        |region: &usize| topology.round_trips[*region].iter().map(|trip| trip.0).sum::<u64>();
+    (0..topology.regions.len()).max_by_key(distance).unwrap_or(0)
+}
+
+fn add_faults(scenario: &mut Scenario, situation: Situation) {
+    let at = |second| scenario.schedule.measured_from + Micros::from_secs(second);
+    match situation {
+        Situation::Calm => {}
+        Situation::Cut => {
+            let far = farthest_region(&scenario.topology);
+            for other in (0..scenario.topology.regions.len()).filter(|other| *other != far) {
+                let cuts = [(far, other), (other, far)].map(|(from, to)| LinkCut {
+                    from: NodeSelector::Region(from),
+                    to: NodeSelector::Region(to),
+                    start: at(CUT.start),
+                    end: at(CUT.end),
+                });
+                scenario.topology.cuts.extend(cuts);
+            }
+        }
+        Situation::StoreLost => {
+            let (region, start, end) = (STORE_REGION, at(OUTAGE.start), at(OUTAGE.end));
+            let faults = &mut scenario.faults;
+            faults.store_faults.push(StoreFault {
+                region,
+                start,
+                end,
+                gone: 1.0,
+                ..StoreFault::default()
+            });
+            faults.store_losses.push(StoreLoss {
+                region,
+                at: start,
+                back: None,
+                lingers: Micros::ZERO,
+            });
+        }
+    }
+}
+
+/// One customer who asks for more than the limit, from all regions alike.
+pub(super) struct GreedyCustomer {
+    pub(super) per_second: f64,
+    pub(super) multiple: f64,
+    pub(super) runs_out_once: bool,
+    loads: Vec<ScenarioLoad>,
+}
+
+impl GreedyCustomer {
+    /// The first caller of `example`, with requests of the same cost.
+    fn new(
+        example: &ScenarioLoad,
+        limit: &Limit,
+        topology: &Topology,
+        schedule: &RunSchedule,
+    ) -> Self {
+        let mut cost = match &example.requests {
+            RequestSource::Random(traffic) => traffic.cost.clone(),
+            RequestSource::Recorded(recording) => Cost::Constant(recording.mean_cost() as u64),
+        };
+        // Rates are in units per second.
+        let allowed = limit.quantity as f64 / seconds(limit.window.usual_length());
+        let refill = if limit.bucket().is_some() { allowed } else { 0.0 };
+        let capacity = limit.capacity() as f64;
+        let runs_out_s = schedule.seconds_of_load(schedule.measured_from) + RUNS_OUT_AT as f64;
+        let least = GREEDY_RATES_MIN[usize::from(is_long(limit))] * cost.mean();
+        let mut demand = least.max(GREEDY_MULTIPLE * allowed);
+        if is_long(limit) {
+            demand = demand.min(refill + capacity / runs_out_s);
+        }
+        if demand / cost.mean() > GREEDY_RATE_MAX {
+            cost = Cost::Constant((libm::ceil(demand / GREEDY_RATE_MAX) as u64).min(COST_MAX));
+        }
+        let per_second = (demand / cost.mean()).min(GREEDY_RATE_MAX);
+        let regions = topology.regions.len();
+        let shape = TrafficShape::Still(vec![1.0 / regions as f64; regions]);
+        let traffic = RandomTraffic { per_second, shape, bursts: None, cost, zipf: None, batch: 1 };
+        let load = |requests, streams| ScenarioLoad {
+            name: "greedy".into(),
+            attributes: example.attributes_of(0),
+            caller: None,
+            callers: LoadCallers::Numbered(1),
+            requests,
+            start: Micros::ZERO,
+            end: None,
+            reserve: 0.0,
+            retries: 0.0,
+            leases: None,
+            streams,
+        };
+        let used_earlier = (capacity - (demand - refill) * runs_out_s) as u64;
+        let mut loads = Vec::new();
+        if used_earlier > 0 {
+            loads.push(load(RequestSource::Recorded(earlier_use(used_earlier, topology)), None));
+        }
+        // A run has only streams, or none.
+        let streams = example.streams.filter(|_| loads.is_empty());
+        loads.push(load(RequestSource::Random(traffic), streams));
+        Self {
+            per_second,
+            multiple: demand / allowed,
+            runs_out_once: is_long(limit) || used_earlier > 0,
+            loads,
+        }
+    }
+}
+
+/// Requests that use `units` at once: what the customer has used earlier in a long window.
+///
+/// Each region is asked in proportion to its weight, so that it has the rights.
+fn earlier_use(units: u64, topology: &Topology) -> Arc<Recording> {
+    let weights: u128 = topology.regions.iter().map(|region| u128::from(region.weight)).sum();
+    let mut requests = Vec::new();
+    for (region, spec) in (0..).zip(&topology.regions) {
+        let share = (u128::from(units) * u128::from(spec.weight) / weights) as u64;
+        // The cost of a simulated request has 32 bits.
+        let count = EARLIER_REQUESTS.max(share.div_ceil(u32::MAX.into()));
+        let costs = (0..count).map(|n| (share + n) / count).filter(|cost| *cost > 0);
+        requests.extend(costs.map(|cost| RecordedRequest {
+            at: EARLIER_AT,
+            region,
+            caller: 0,
+            cost,
+        }));
+    }
+    Arc::new(Recording { requests, callers: Vec::new() })
+}

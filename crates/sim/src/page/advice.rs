@@ -1,0 +1,262 @@
+//! The page of `advise`: the choice for each limit, and its reasons.
+
+use super::{
+    Caution, ChartFigure, Page, PageCell, PageColumn, PagePart, PageRow, PageTable, charts,
+    words::{self, number, percent},
+};
+use crate::{
+    advise::{
+        Advice, CALM_OVER_MAX, CALM_REFUSED_MAX, CUT, Candidate, LimitAdvice, MEASURED, OUTAGE,
+        Situation::{self, Calm, Cut, StoreLost},
+        SituationFigures,
+    },
+    scenario::Scenario,
+    timeline::Timeline,
+};
+
+impl Page {
+    /// The page of the advice for a scenario. `command` repeats it.
+    pub fn of_advice(scenario: &Scenario, advice: &Advice, command: String) -> Self {
+        let (cut_s, outage_s) = (CUT.end - CUT.start, OUTAGE.end - OUTAGE.start);
+        let violations = advice.violations();
+        let checks = match violations.as_slice() {
+            [] => "the checkers watched every run and found no violation".into(),
+            found => format!("VIOLATIONS: {}", found.join("; ")),
+        };
+        let mut facts = vec![
+            ("Regions", words::regions(&scenario.topology)),
+            (
+                "Runs",
+                format!(
+                    "each limit alone, for {MEASURED} s after a warm-up, with the same requests for all consistencies"
+                ),
+            ),
+            ("Cut", format!("{} reaches no other region for {cut_s} s", advice.cut_region)),
+            (
+                "Store lost",
+                format!(
+                    "the store of {} does not answer for {outage_s} s, and comes back empty",
+                    advice.store_region
+                ),
+            ),
+            ("Choice", rule(advice)),
+            ("Checks", checks),
+        ];
+        facts.extend(advice.left_out.iter().map(|why| ("Left out", why.clone())));
+        let parts = advice.limits.iter().map(|limit| part(advice, limit)).collect();
+        Self { title: advice.name.clone(), parts, facts, command }
+    }
+}
+
+/// How the choice is made.
+fn rule(advice: &Advice) -> String {
+    format!(
+        "the first of eventual, bounded, strict and plain that {}, and {}. `expect` in the scenario sets both",
+        over_rule(advice),
+        honest_rule(advice)
+    )
+}
+
+fn over_rule(advice: &Advice) -> String {
+    match advice.expect.over_worst {
+        None => format!("is over by {CALM_OVER_MAX} % at most on average while nothing fails"),
+        Some(0.0) => "can never be over".into(),
+        Some(most) => format!("is over by {most} % at most in every window of every run"),
+    }
+}
+
+fn honest_rule(advice: &Advice) -> String {
+    let (most, when) = match advice.expect.honest_refused {
+        None => (CALM_REFUSED_MAX, "while nothing fails"),
+        Some(most) => (most, "in every run"),
+    };
+    format!("refuses {most} % at most to customers within their limit {when}")
+}
+
+fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
+    let chosen = limit.chosen();
+    let calm = chosen.when(Calm);
+    let greedy = if limit.runs_out_once {
+        format!(
+            "A customer whose quota runs out at {} requests a second",
+            number(limit.greedy_per_second)
+        )
+    } else {
+        format!("A customer who asks for {} times the limit", number(limit.greedy_multiple))
+    };
+    let over = match (calm.over.mean_pct, calm.over.worst_pct) {
+        (0.0, 0.0) => "gets nothing above it".into(),
+        (0.0, worst) => format!("gets up to {} above it, for a moment", percent(worst)),
+        (mean, _) => format!("gets {} above it", percent(mean)),
+    };
+    let timelines = |of: fn(&SituationFigures) -> &Option<Timeline>| {
+        let others = limit.candidates.iter().filter(|other| other.consistency != limit.take);
+        let all = [chosen].into_iter().chain(others);
+        all.filter_map(|each| Some((each.name(), of(each.when(Cut)).as_ref()?))).collect::<Vec<_>>()
+    };
+    let usage = charts::usage(
+        "What the greedy customer got around the cut",
+        &limit.limit,
+        &timelines(|run| &run.greedy_timeline),
+    );
+    let figures = [
+        usage.map(|figure| ChartFigure { has_lead: true, ..figure }),
+        charts::refusals(&timelines(|run| &run.timeline)),
+    ];
+    PagePart {
+        subject: format!("{}, {} per {}", limit.limit, number(limit.quantity as f64), limit.window),
+        headline: format!("Take {}", chosen.name()),
+        emphasis: chosen.name(),
+        summary: format!("{greedy} {over}. {}", words::honest_loss(calm.honest_refused_pct)),
+        cautions: [misses(advice, limit), reason(advice, limit), trade_off(advice, limit)]
+            .into_iter()
+            .flatten()
+            .collect(),
+        tables: vec![over_table(advice, limit), price_table(advice, limit)],
+        figures: figures.into_iter().flatten().collect(),
+    }
+}
+
+fn worst(candidate: &Candidate, measure: fn(&SituationFigures) -> f64) -> f64 {
+    candidate.situations.iter().map(measure).fold(0.0, f64::max)
+}
+
+/// How a candidate misses the thresholds, as the end of a sentence; `None` if it keeps them.
+fn shortcomings(advice: &Advice, candidate: &Candidate) -> Option<String> {
+    let calm = candidate.when(Calm);
+    let over = match advice.expect.over_worst {
+        None => {
+            format!("is over by {} on average while nothing fails", percent(calm.over.mean_pct))
+        }
+        Some(0.0) => "cannot promise that the limit is never exceeded".into(),
+        Some(_) => {
+            format!("is over by up to {}", percent(worst(candidate, |run| run.over.worst_pct)))
+        }
+    };
+    let refused = match advice.expect.honest_refused {
+        None => calm.honest_refused_pct.unwrap_or(0.0),
+        Some(_) => worst(candidate, |run| run.honest_refused_pct.unwrap_or(0.0)),
+    };
+    let honest = format!("refuses {} to customers within their limit", percent(refused));
+    let missed =
+        [(!candidate.keeps_over).then_some(over), (!candidate.keeps_honest).then_some(honest)];
+    Some(missed.into_iter().flatten().collect::<Vec<_>>().join(", and "))
+        .filter(|text| !text.is_empty())
+}
+
+fn misses(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
+    let text = format!(
+        "`{}` comes closest, but {}. Raise the limit or `expect`, or give the limit a longer window.",
+        limit.take,
+        shortcomings(advice, limit.chosen())?
+    );
+    Some(Caution { title: "No consistency keeps both thresholds".into(), text, is_failure: true })
+}
+
+/// Why the preferred consistencies were passed over.
+fn reason(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
+    let before = limit.candidates.iter().take_while(|other| other.consistency != limit.take);
+    let sentences: Vec<_> = before
+        .filter_map(|other| {
+            Some(format!("`{}` {}.", other.consistency, shortcomings(advice, other)?))
+        })
+        .collect();
+    let title = "Why not the default".into();
+    (!sentences.is_empty()).then(|| Caution { title, text: sentences.join(" "), is_failure: false })
+}
+
+/// What the choice costs when something fails.
+fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
+    let (chosen, cut_s) = (limit.chosen(), CUT.end - CUT.start);
+    let refused = |candidate: &Candidate, situation| {
+        percent(candidate.when(situation).honest_refused_pct.unwrap_or(0.0))
+    };
+    if matches!(limit.take, "bounded" | "strict") {
+        let text = format!(
+            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share: customers within their limit lose {}.",
+            advice.cut_region,
+            refused(chosen, Cut),
+        );
+        return Some(Caution { title: "The price".into(), text, is_failure: false });
+    }
+    let bounded = limit.candidate("bounded")?;
+    let text = format!(
+        "When {} is cut off for {cut_s} s, that customer gets up to {} above the limit. A faster one, or a longer cut, may get more. `bounded` allows {} whatever fails, but a region refuses every request while its store is down.",
+        advice.cut_region,
+        percent(chosen.when(Cut).over.worst_pct),
+        percent(bounded.overdraft_pct?),
+    );
+    Some(Caution { title: "Unless a long cut must not cost you".into(), text, is_failure: false })
+}
+
+fn situation_title(advice: &Advice, situation: Situation) -> String {
+    match situation {
+        Calm => "No fault".into(),
+        Cut => format!("{} cut off", advice.cut_region),
+        StoreLost => "Store lost".into(),
+    }
+}
+
+fn rows(limit: &LimitAdvice, cells: impl Fn(&Candidate) -> Vec<PageCell>) -> Vec<PageRow> {
+    let row = |candidate: &Candidate| PageRow {
+        name: candidate.name(),
+        note: match candidate.consistency {
+            "eventual" => "forecasts what other regions admit",
+            "bounded" => "each region has a share, and an overdraft",
+            "strict" => "each region has a share",
+            _ => "counts only what it has received",
+        }
+        .into(),
+        is_chosen: candidate.consistency == limit.take,
+        cells: cells(candidate),
+    };
+    limit.candidates.iter().map(row).collect()
+}
+
+fn over_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
+    let column = |situation| PageColumn::new(&situation_title(advice, situation), "% of the limit");
+    PageTable {
+        title: "How far over the limit".into(),
+        caption: format!(
+            "What a greedy customer gets above the limit, on average and in the worst window. It sends {} requests a second, from all regions alike.",
+            number(limit.greedy_per_second)
+        ),
+        first: "Consistency",
+        columns: Situation::ALL.map(column).into(),
+        rows: rows(limit, |candidate| {
+            candidate.situations.iter().map(|run| PageCell::deviation(run.over)).collect()
+        }),
+    }
+}
+
+fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
+    let refused = |situation| {
+        PageColumn::new(
+            &format!("Refused: {}", situation_title(advice, situation).to_lowercase()),
+            "% of requests",
+        )
+    };
+    let others =
+        [PageColumn::new("A check, p99", "ms"), PageColumn::new("Between regions, a month", "GB")];
+    PageTable {
+        title: "What it costs".into(),
+        caption: format!(
+            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. A check waits for its own region's store, and never for another region.",
+            number(limit.per_second)
+        ),
+        first: "Consistency",
+        columns: Situation::ALL.map(refused).into_iter().chain(others).collect(),
+        rows: rows(limit, |candidate| {
+            let calm = candidate.when(Calm);
+            let refused =
+                candidate.situations.iter().map(|run| PageCell::part(run.honest_refused_pct));
+            // The calls of streams take no time, and are not measured.
+            let p99 = if calm.p99_ms > 0.0 {
+                PageCell::amount(calm.p99_ms, "ms")
+            } else {
+                PageCell::part(None)
+            };
+            refused.chain([p99, PageCell::amount(calm.gb_per_month, "GB")]).collect()
+        }),
+    }
+}

@@ -1,0 +1,42 @@
+//! Passes decisions and charges to the timeline and the story, in runs that have them.
+
+use tidegate_core::check::Decision;
+
+use super::Simulation;
+use crate::{
+    checker::Charge, ledger::window_of, queue::SimTime, story::DecisionPlace, workload::Arrival,
+};
+
+impl Simulation<'_> {
+    pub(super) fn record_decision(&mut self, now: SimTime, request: Arrival, decision: &Decision) {
+        if let Some(timeline) = &mut self.timeline {
+            timeline.record_staleness(now, request.region, decision);
+        }
+        if let Some(story) = &mut self.story {
+            let schedule = &self.scenario.schedule;
+            let place = DecisionPlace {
+                second: schedule.seconds_of_load(now),
+                time: schedule.cluster_time(now),
+                region: self.scenario.topology.regions[request.region].name.as_str(),
+            };
+            story.record(&self.subjects, place, request, decision);
+        }
+    }
+
+    pub(super) fn chart_charge(&mut self, now: SimTime, region: usize, charge: &Charge) {
+        self.chart_units(now, region, charge, charge.cost as f64);
+    }
+
+    /// Takes a refund off the region of the node whose life this is.
+    pub(super) fn chart_refund(&mut self, now: SimTime, life: usize, refund: &Charge) {
+        let region = self.panel.book().lives[life].region;
+        self.chart_units(now, region, refund, -(refund.cost as f64));
+    }
+
+    fn chart_units(&mut self, now: SimTime, region: usize, charge: &Charge, units: f64) {
+        let Some(timeline) = &mut self.timeline else { return };
+        let true_time = self.scenario.schedule.cluster_time(now);
+        let window_id = window_of(&self.subjects.keys[charge.key], true_time, charge.window_id);
+        timeline.record_units(now, region, (charge.key, window_id), units);
+    }
+}

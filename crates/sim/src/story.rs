@@ -1,0 +1,112 @@
+//! The last decisions on one caller before a missed expectation, for people.
+
+use std::collections::VecDeque;
+
+use tidegate_core::{
+    check::Decision,
+    time::{ClusterTime, WindowId},
+};
+
+use crate::{ledger::window_of, subjects::Subjects, workload::Arrival};
+
+/// The decisions that a story has, at most.
+const DECISIONS_MAX: usize = 10;
+
+/// The event with which a story ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoryEnd {
+    /// The last admission of a key in a window.
+    Admission {
+        /// The key.
+        key: usize,
+        /// The window.
+        window_id: WindowId,
+    },
+    /// The last refusal of a subject.
+    Refusal {
+        /// The subject.
+        subject: usize,
+    },
+}
+
+/// When and where a request was decided.
+#[derive(Debug, Clone, Copy)]
+pub struct DecisionPlace<'a> {
+    /// Seconds since the load began.
+    pub second: f64,
+    /// True cluster time.
+    pub time: ClusterTime,
+    /// The name of the region.
+    pub region: &'a str,
+}
+
+/// Collects a story during a run.
+#[derive(Debug)]
+pub struct StoryRecorder {
+    end: StoryEnd,
+    recent: VecDeque<String>,
+    story: VecDeque<String>,
+}
+
+impl StoryRecorder {
+    /// A recorder of the story that ends with this event.
+    pub const fn new(end: StoryEnd) -> Self {
+        Self { end, recent: VecDeque::new(), story: VecDeque::new() }
+    }
+
+    /// Records a decision, if it is about the story's caller.
+    pub fn record(
+        &mut self,
+        subjects: &Subjects,
+        place: DecisionPlace<'_>,
+        request: Arrival,
+        decision: &Decision,
+    ) {
+        let keys =
+            subjects.all[request.subject].limits.iter().map(|met| met.key_in(request.region));
+        let mut verdicts = keys.zip(&decision.limits);
+        let found = match self.end {
+            StoryEnd::Admission { key, .. } => verdicts.find(|(of, _)| *of == key),
+            // The limit that refused, or else the first.
+            StoryEnd::Refusal { subject } if subject == request.subject => {
+                verdicts.min_by_key(|(_, verdict)| verdict.allowed)
+            }
+            StoryEnd::Refusal { .. } => None,
+        };
+        let Some((key, verdict)) = found else { return };
+        let facts = &subjects.keys[key];
+        let mut parts = vec![format!(
+            "{:.3} s: {} {} a cost of {}",
+            place.second,
+            place.region,
+            if decision.allowed { "admitted" } else { "refused" },
+            request.cost,
+        )];
+        let capacity = verdict.limit().capacity();
+        parts.push(format!("counted {} of {capacity}", verdict.used));
+        parts.extend(
+            verdict
+                .staleness
+                .map(|age| format!("with counts of other regions {} ms old", age.as_millis())),
+        );
+        parts.extend(decision.degraded.then(|| "without its store".to_owned()));
+        if self.recent.len() == DECISIONS_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(parts.join(", "));
+        let is_end = match self.end {
+            StoryEnd::Admission { window_id, .. } => {
+                decision.allowed && window_of(facts, place.time, verdict.label) == window_id
+            }
+            StoryEnd::Refusal { .. } => !decision.allowed,
+        };
+        if is_end {
+            self.story.clone_from(&self.recent);
+        }
+    }
+
+    /// The decisions, the oldest first.
+    pub fn finish(self) -> Vec<String> {
+        self.story.into()
+    }
+}

@@ -1,0 +1,73 @@
+//! The faults of a scenario, named for people.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::{
+    queue::SimTime,
+    scenario::Scenario,
+    topology::{LinkCut, NodeSelector},
+};
+
+/// Faults that are shown, at most: a link that flaps has thousands.
+const BANDS_MAX: usize = 100;
+
+/// A fault and its time.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct FaultBand {
+    /// What fails, in a few words.
+    pub what: String,
+    /// When it begins.
+    pub start_s: f64,
+    /// When it ends; the same as `start_s` for a fault of an instant.
+    pub end_s: f64,
+}
+
+/// The faults of links, nodes and stores, in the order of their beginnings.
+pub(super) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
+    let Scenario { topology, faults, schedule, .. } = scenario;
+    let (regions, nodes) = (topology.region_names(), topology.nodes());
+    let node = |at: usize| format!("{}-{}", regions[nodes[at].0], at % topology.regions[0].nodes);
+    let mut all: Vec<(SimTime, SimTime, String)> = Vec::new();
+
+    // One table of the file is a cut for each pair of places.
+    let mut cuts: BTreeMap<_, Vec<&LinkCut>> = BTreeMap::new();
+    for cut in &topology.cuts {
+        cuts.entry((cut.start, cut.end)).or_default().push(cut);
+    }
+    for ((start, end), same) in cuts {
+        let is_in_all =
+            |place: &NodeSelector| same.iter().all(|c| c.from == *place || c.to == *place);
+        let place = [same[0].from, same[0].to].into_iter().find(is_in_all);
+        let what = match place.filter(|_| same.len() >= 2 * (regions.len() - 1)) {
+            Some(NodeSelector::Region(at)) => format!("{} cut off", regions[at]),
+            Some(NodeSelector::Node(at)) => format!("{} cut off", node(at)),
+            None => "links cut".into(),
+        };
+        all.push((start, end, what));
+    }
+    all.extend(topology.link_faults.iter().map(|f| (f.start, f.end, "bad link".into())));
+    all.extend(
+        faults.pauses.iter().map(|f| (f.at, f.at + f.lasts, format!("{} paused", node(f.node)))),
+    );
+    all.extend(faults.lies.iter().map(|f| (f.start, f.end, format!("{} lies", node(f.node)))));
+    for restart in &faults.restarts {
+        let end = restart.down.map_or(schedule.load_end, |_| restart.over());
+        all.push((restart.at, end, format!("{} down", node(restart.node))));
+    }
+    for fault in &faults.store_faults {
+        all.push((fault.start, fault.end, format!("store of {} fails", regions[fault.region])));
+    }
+    for loss in &faults.store_losses {
+        all.push((loss.at, loss.at, format!("store of {} loses data", regions[loss.region])));
+    }
+    all.sort();
+    all.dedup();
+    let band = |(start, end, what)| FaultBand {
+        what,
+        start_s: schedule.seconds_of_load(start),
+        end_s: schedule.seconds_of_load(end),
+    };
+    all.into_iter().take(BANDS_MAX).map(band).collect()
+}

@@ -1,0 +1,146 @@
+//! Turns access logs into recorded traffic.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{BufRead, BufReader, Read},
+    path::Path,
+};
+
+use serde::Deserialize;
+use tidegate_access_log::{LogFormat, LogLine, unix_micros};
+
+use super::{
+    RecordedRequest, Recording, RecordingError,
+    recording::{MISTAKES_SHOWN_MAX, RecordingReader, cost},
+};
+
+/// Bytes of one line, at most.
+const LINE_BYTES_MAX: u64 = 1 << 20;
+/// Lines of one file, at most, whether they are requests or not.
+const LINES_MAX: usize = 10_000_000;
+
+/// A load's table `log`: the files, their format, and the columns that matter.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AccessLog {
+    format: String,
+    /// One file for each region, by the region's name.
+    #[serde(default)]
+    files: BTreeMap<String, String>,
+    /// One file of all regions, which needs the column `region`.
+    file: Option<String>,
+    region: Option<String>,
+    time: Option<String>,
+    caller: Option<String>,
+    cost: Option<String>,
+}
+
+impl AccessLog {
+    /// Reads the files, which are relative to `folder`. The recording begins with the first request of any of them.
+    pub fn read(&self, folder: &Path, regions: &[&str]) -> Result<Recording, RecordingError> {
+        let one = |mistake: String| RecordingError(vec![mistake]);
+        let format: LogFormat =
+            self.format.parse().map_err(|why| one(format!("`format`: {why}")))?;
+        let files: Vec<(Option<&str>, &String)> = match (&self.file, &self.region) {
+            (Some(file), Some(_)) if self.files.is_empty() => vec![(None, file)],
+            (None, None) if !self.files.is_empty() => {
+                self.files.iter().map(|(region, file)| (Some(region.as_str()), file)).collect()
+            }
+            _ => return Err(one(
+                "give `files` with one file for each region, such as { eu = \"eu.log\" }, or `file` and the column `region`".into(),
+            )),
+        };
+        let mut reader = RecordingReader::new(regions);
+        for (region, file) in files {
+            let path = folder.join(file);
+            let take = |line: &str| {
+                let time_column = self.time.as_deref().unwrap_or(format.time_column());
+                self.take(&mut reader, &format.read(line)?, time_column, region)
+            };
+            read_lines(&path, take).map_err(|mistakes| {
+                let named = |why| format!("{}: {why}", path.display());
+                RecordingError(mistakes.into_iter().map(named).collect())
+            })?;
+        }
+        let mut recording = reader.recording;
+        if recording.requests.is_empty() {
+            return Err(one("there is no request in it".into()));
+        }
+        put_in_order(&mut recording.requests);
+        Ok(recording)
+    }
+
+    fn take(
+        &self,
+        reader: &mut RecordingReader<'_>,
+        line: &LogLine<'_>,
+        time_column: &str,
+        region_of_file: Option<&str>,
+    ) -> Result<(), String> {
+        let column =
+            |name: &Option<String>| name.as_ref().map(|name| line.column(name)).transpose();
+        let at = unix_micros(&line.column(time_column)?)?;
+        let region_of_line = column(&self.region)?;
+        let region = reader.region(region_of_line.as_deref().or(region_of_file).unwrap_or(""))?;
+        let cost = match column(&self.cost)?.as_deref() {
+            None => 1,
+            // The request was charged nothing.
+            Some("0" | "-" | "") => return Ok(()),
+            Some(text) => cost(text)?,
+        };
+        let caller = match column(&self.caller)?.as_deref() {
+            None => 0,
+            Some("") => reader.caller("-")?,
+            Some(name) => reader.caller(name)?,
+        };
+        reader.push(RecordedRequest { at, region, caller, cost })
+    }
+}
+
+/// Passes every line of a file to `take`, and returns the first mistakes.
+fn read_lines(
+    path: &Path,
+    mut take: impl FnMut(&str) -> Result<(), String>,
+) -> Result<(), Vec<String>> {
+    let mut file = BufReader::new(File::open(path).map_err(|error| vec![error.to_string()])?);
+    let (mut bytes, mut mistakes) = (Vec::new(), Vec::new());
+    for number in 1.. {
+        bytes.clear();
+        let read = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes);
+        if read.map_err(|error| vec![error.to_string()])? == 0 {
+            break;
+        }
+        if number > LINES_MAX {
+            return Err(vec![format!("more than {LINES_MAX} lines; take a part of it")]);
+        }
+        let line = String::from_utf8_lossy(&bytes);
+        if !line.trim().is_empty()
+            && let Err(why) = take(line.trim_end())
+        {
+            mistakes.push(format!("line {number}: {why}"));
+            if mistakes.len() == MISTAKES_SHOWN_MAX {
+                break;
+            }
+        }
+    }
+    if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
+}
+
+/// Sorts requests, and counts their times from the first.
+///
+/// In a log of whole seconds, each region's requests of one second are spread evenly over it. Otherwise all would come
+/// at one instant, before any region could learn of another.
+fn put_in_order(requests: &mut [RecordedRequest]) {
+    const SECOND: u64 = 1_000_000;
+    if requests.iter().all(|request| request.at % SECOND == 0) {
+        requests.sort_by_key(|request| (request.at, request.region));
+        for same in requests.chunk_by_mut(|a, b| (a.at, a.region) == (b.at, b.region)) {
+            let count = same.len() as u64;
+            (0..).zip(same).for_each(|(n, request)| request.at += n * SECOND / count);
+        }
+    }
+    requests.sort_by_key(|request| request.at);
+    let first = requests.first().map_or(0, |request| request.at);
+    requests.iter_mut().for_each(|request| request.at -= first);
+}

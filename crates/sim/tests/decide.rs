@@ -1,0 +1,241 @@
+//! What people decide by: advice, expectations, random faults, access logs, and reports with charts.
+
+use std::{fs, process::Command};
+
+use scratch::folder;
+use serde_json::Value;
+use tidegate_sim::{
+    advise::{Advice, Situation, advise},
+    page::Page,
+    run,
+    scenario::{AdviceInput, RequestSource, Scenario},
+    timeline::UsageScale,
+};
+
+mod scratch;
+
+/// Ten a second. Two callers stay within that, and one asks for three times as much.
+const SECOND: &str = r#"
+name = "</script>"
+duration = "20s"
+warm_up = 2
+policies = """
+[[policy]]
+name = "api"
+key = ["user"]
+[[policy.limit]]
+name = "second"
+quantity = 10
+window = "1s"
+scope = "global"
+consistency = "strict"
+"""
+[topology]
+regions = ["eu", "us"]
+[[load]]
+name = "apps"
+caller = "user"
+callers = 2
+multiple = 0.2
+[[load]]
+name = "=scraper"
+attributes = { user = "scraper" }
+multiple = 3.0
+"#;
+const OUTAGE: &str = "[[store_fault]]\nregion = 'us'\nstart = '5s'\nend = '9s'\ngone = 1.0\n";
+
+/// A quota with a tier, beside a regional limit and one that no load meets.
+const MONTH: &str = r#"
+name = "month"
+policies = """
+[[policy]]
+name = "api"
+key = ["user"]
+on_store_failure = "open"
+limit = [
+    { name = "month", quantity = 1_000, window = "month", scope = "global" },
+    { name = "here", quantity = 1, window = "1m" },
+]
+tier.gold.quantity = { month = 1_000_000, here = 2 }
+tier.silver.quantity = { here = 3 }
+[[policy]]
+name = "other"
+match = { route = "/other" }
+key = ["user"]
+limit = [{ name = "hour", quantity = 5, window = "1h", scope = "global" }]
+"""
+gossip = "500ms"
+[topology]
+regions = ["eu", "us"]
+[[load]]
+attributes = { tier = "gold" }
+caller = "user"
+per_second = 1.0
+"#;
+
+fn advice(text: &str) -> (AdviceInput, Advice) {
+    let input = AdviceInput::parse(text, "s.toml", &folder("advice")).expect("a good scenario");
+    let advice = advise(&input, 1, 2, |_| ()).expect("a global limit");
+    (input, advice)
+}
+
+/// Runs the executable in the folder of a test, with this text as `s.toml`. Returns the exit code and all output.
+fn simulate(test: &str, text: &str, arguments: &str) -> (Option<i32>, String) {
+    fs::write(folder(test).join("s.toml"), text).expect("a writable folder");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate-sim"));
+    let output = command.current_dir(folder(test)).args(arguments.split(' ')).output();
+    let output = output.expect("it can be run");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+}
+
+#[test]
+fn a_monthly_quota_runs_out_in_the_cut_and_may_be_eventual() {
+    let (input, advice) = advice(MONTH);
+    let [limit] = &advice.limits[..] else { panic!("{advice:?}") };
+    assert_eq!((limit.take, limit.quantity), ("eventual", 1_000_000));
+    assert_eq!(advice.left_out.len(), 2, "{:?}", advice.left_out);
+    assert!(advice.holds(), "{:?}", advice.violations());
+    let figures = |name, situation| limit.candidate(name).unwrap().when(situation);
+    // 450 requests are left when the cut begins, and each side is asked for as many in it.
+    let over = figures("eventual", Situation::Cut).over.worst_pct;
+    assert!((0.02..0.06).contains(&over), "{over}");
+    assert_eq!(figures("strict", Situation::Cut).over.worst_pct, 0.0);
+    // One region of two refuses for 10 s of 180.
+    let refused = |name| figures(name, Situation::StoreLost).honest_refused_pct.unwrap();
+    assert!((0.5..8.0).contains(&refused("strict")) && refused("eventual") == 0.0);
+
+    let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
+    assert!(page.contains("## api/month, 1,000,000 per month: Take eventual"), "{page}");
+}
+
+#[test]
+fn expectations_change_the_advice_and_say_why() {
+    let (input, advice) =
+        advice(&format!("expect = {{ over_worst = '0%', honest_refused = '0.1%' }}{MONTH}"));
+    assert_eq!(advice.limits[0].take, "strict");
+    assert!(!advice.holds(), "strict refuses while a store is lost");
+    let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
+    for sentence in ["No consistency keeps both thresholds", "`eventual` cannot promise"] {
+        assert!(page.contains(sentence), "{page}");
+    }
+}
+
+#[test]
+fn there_is_no_advice_without_a_choice() {
+    for (from, to, expected) in [
+        (r#"["eu", "us"]"#, r#"["eu"]"#, "name two regions or more"),
+        ("scope = \"global\"\nconsistency = \"strict\"", "", "api/second is regional"),
+        ("warm_up = 2", "expect = { over_worst = '1' }", "no percentage"),
+    ] {
+        let (code, said) = simulate("no-advice", &SECOND.replace(from, to), "advise s.toml");
+        assert!(code == Some(2) && said.contains(expected), "{said}");
+    }
+}
+
+#[test]
+fn a_timeline_shows_the_busiest_caller_and_changes_nothing() {
+    let text = format!("{SECOND}{OUTAGE}");
+    let mut scenario = Scenario::parse(&text, "s.toml", &folder("timeline")).unwrap();
+    let without = run(&scenario, 1).unwrap();
+    scenario.has_timeline = true;
+    let report = run(&scenario, 1).unwrap();
+    assert_eq!(report.trace_hash, without.trace_hash);
+    assert_eq!(report.honest_refused_pct, without.honest_refused_pct);
+    let groups: Vec<_> = report.groups.iter().map(|g| (&*g.load, g.honest, g.callers)).collect();
+    assert_eq!(groups, [("apps", true, 2), ("=scraper", false, 1)]);
+
+    let timeline = report.timeline.unwrap();
+    let usage = &timeline.limits[0];
+    assert_eq!(
+        (&*usage.caller, usage.scale, usage.allowed),
+        ("user=scraper", UsageScale::PerWindow, 10.0)
+    );
+    let [eu, us] = &usage.series.values[..] else { panic!("two regions") };
+    assert!(eu.iter().zip(us).all(|(eu, us)| (1.0..=10.0).contains(&(eu + us))), "{usage:?}");
+    assert_eq!((usage.series.start_s, &us[3..7]), (2.0, &[0.0; 4][..]), "the outage");
+    assert_eq!(timeline.faults[0].what, "store of us fails");
+    let refused = &timeline.honest_refused_pct.values[0];
+    assert!(
+        refused[..3] == [0.0; 3] && refused[3..7].iter().any(|part| *part > 0.0),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn the_ending_of_a_report_chooses_its_format_and_names_are_only_text() {
+    let arguments = "run s.toml --report r.html --report r.csv --report r.json";
+    let (code, said) = simulate("reports", SECOND, arguments);
+    assert_eq!(code, Some(0), "{said}");
+    let read = |name| fs::read_to_string(folder("reports").join(name)).unwrap();
+    let html = read("r.html");
+    assert_eq!(html.matches("</script>").count(), 2);
+    assert!(html.contains("No limit was exceeded") && !html.contains("src="));
+    let csv = read("r.csv");
+    assert!(
+        csv.contains("\"'=scraper, beyond the limit\"") && csv.contains(",\"eu\",2.000,"),
+        "{csv}"
+    );
+    let json: Value = serde_json::from_str(&read("r.json")).unwrap();
+    assert_eq!(json["timeline"]["limits"][0]["values"][0].as_array().unwrap().len(), 18);
+}
+
+#[test]
+fn a_missed_expectation_has_its_story_its_fewest_faults_and_its_command() {
+    let text = format!("expect = {{ over_worst = '0%', honest_refused = '2%' }}{SECOND}");
+    assert_eq!(simulate("story", &text, "run s.toml").0, Some(0));
+    let faults = "--faults=duplicate,region-crash";
+    let (code, said) = simulate("story", &text, &format!("explore s.toml --seeds 0..4 {faults}"));
+    assert_eq!(code, Some(1), "{said}");
+    for part in ["`honest_refused` is", "Most affected: user=caller-", "faults alone: region-crash"]
+    {
+        assert!(said.contains(part), "{said}");
+    }
+    let replay = said.lines().find_map(|line| line.strip_prefix("- run it again: tidegate-sim "));
+    assert_eq!(simulate("story", &text, replay.unwrap()).0, Some(1));
+
+    let (_, said) = simulate("story", &format!("{text}{OUTAGE}"), "run s.toml");
+    let last = said.lines().last().unwrap();
+    assert!(
+        last.contains("us refused a cost of 1") && last.ends_with("without its store"),
+        "{said}"
+    );
+    let (_, said) = simulate("story", &text.replace("strict", "plain"), "run s.toml");
+    assert!(said.contains("Most affected: user=scraper under api/second"), "{said}");
+    assert!(said.lines().last().unwrap().contains("admitted a cost of 1"), "{said}");
+}
+
+#[test]
+fn access_logs_of_several_regions_become_one_recording() {
+    let home = folder("logs");
+    let line = |ip, second| {
+        format!(
+            "{ip} - - [28/Mar/2027:10:00:0{second} +0000] \"GET / HTTP/1.1\" 200 1 \"-\" \"curl\"\n"
+        )
+    };
+    fs::write(home.join("eu.log"), [line("b", 3), line("a", 1), line("a", 1)].concat()).unwrap();
+    fs::write(home.join("us.log"), line("b", 2)).unwrap();
+    let json = "{\"ts\": 1.5, \"at\": \"us\", \"n\": 7}\n{\"ts\": 1, \"at\": \"eu\", \"n\": 0}\n";
+    fs::write(home.join("all.json"), json).unwrap();
+    let requests = |log: &str| {
+        let text = format!("{SECOND}[[load]]\ncaller = 'user'\nlog = {{ {log} }}");
+        let scenario =
+            Scenario::parse(&text, "s.toml", &home).map_err(|error| error.to_string())?;
+        let RequestSource::Recorded(recording) = &scenario.loads[2].requests else { panic!() };
+        let each = recording.requests.iter().map(|r| (r.at / 1_000, r.region, r.caller, r.cost));
+        Ok::<_, String>(each.collect::<Vec<_>>())
+    };
+    let nginx =
+        "format = 'nginx', files = { eu = 'eu.log', us = 'us.log' }, caller = 'remote_addr'";
+    let expected = vec![(0, 0, 1, 1), (500, 0, 1, 1), (1_000, 1, 0, 1), (2_000, 0, 0, 1)];
+    assert_eq!(requests(nginx), Ok(expected));
+    let json = "format = 'json', file = 'all.json', time = 'ts', region = 'at', cost = 'n'";
+    assert_eq!(requests(json), Ok(vec![(0, 1, 0, 7)]));
+    for (log, expected) in [
+        (nginx.replace("remote_addr", "ip"), "eu.log: line 1: no column is called `ip`"),
+        (nginx.replace("eu =", "mars ="), "no region is called `mars`"),
+        (json.replace("region = 'at', ", ""), "`file` and the column `region`"),
+    ] {
+        let said = requests(&log).unwrap_err();
+        assert!(said.contains(expected), "{said}");
+    }
+}
