@@ -1,5 +1,7 @@
 //! The program under the name `ratelimit`: its environment, xDS, and the front.
 
+#![expect(clippy::unwrap_used, reason = "in a helper of tests, a panic is the failure")]
+
 use std::{convert::Infallible, fs, sync::Arc, time::Duration};
 
 use hyper::{Method, Uri, body::Incoming, client, server, service::service_fn};

@@ -160,8 +160,8 @@ async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
         (Channel::to(port).await, |cost| [descriptor("tokens", "ann", Some(cost))]);
     assert_eq!(channel.remaining(&tokens(90)).await, (Passes, vec![10]));
     redis.pause().unwrap();
-    let patience = std::time::Duration::from_millis(500);
-    assert!(tokio::time::timeout(patience, channel.remaining(&tokens(50))).await.is_err());
+    let patience = Duration::from_millis(500);
+    assert!(timeout(patience, channel.remaining(&tokens(50))).await.is_err());
     // The node has seen the reset once it has answered a later call of the same connection.
     assert_eq!(channel.remaining(&[descriptor("unknown", "x", None)]).await.0, Passes);
     redis.resume().unwrap();

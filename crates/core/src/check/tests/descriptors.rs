@@ -213,7 +213,7 @@ impl CheckHarness {
                 }
                 _ => plan::decision(true, Vec::new(), None),
             };
-        for limit in crate::check::uncharged_limits(call.charges(), &decision) {
+        for limit in uncharged_limits(call.charges(), &decision) {
             let mut step =
                 self.engine.report_matched(now, core::slice::from_ref(&limit), limit.cost);
             while let UpdateStep::Send(command, ticket) = step {
