@@ -37,6 +37,10 @@ fn read_documents(path: &Path, config: &EnvoyConfig) -> Result<Vec<(String, Draf
         files_in(path, config.ignore_dot_files).map_err(|error| unreadable(path, &error))?;
     let (mut documents, mut mistakes) = (Vec::new(), Vec::new());
     for file in files {
+        if file.is_dir() {
+            warn!("{} is not read: move its files of descriptors one folder up", file.display());
+            continue;
+        }
         if file != path && !is_yaml(&file) {
             warn!(
                 "{} is not read: if it has descriptors, give it the ending .yaml",
@@ -64,7 +68,7 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
     format!("cannot read the descriptors in {}: {error}", path.display())
 }
 
-/// The files of a folder, sorted, or the path itself if it is a file. Folders within it are left out: a ConfigMap has
+/// The entries of a folder, sorted, or the path itself if it is a file. Hidden folders are left out: a ConfigMap has
 /// every file there a second time.
 fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
     if !path.metadata()?.is_dir() {
@@ -76,8 +80,8 @@ fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
             return Err(io::Error::other(format!("it has more than {FILES_MAX} files")));
         }
         let entry = entry?;
-        let is_ignored = ignore_dot_files && entry.file_name().as_encoded_bytes().starts_with(b".");
-        if !is_ignored && !entry.path().is_dir() {
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if !(is_hidden && (ignore_dot_files || entry.path().is_dir())) {
             files.push(entry.path());
         }
     }

@@ -119,7 +119,7 @@ impl RatelimitParts {
         });
         ports.serve(&backend, &view.listeners, servers, stopped);
         if let Some(xds) = xds {
-            let wait = if xds.is_optional { FIRST_DESCRIPTORS_MAX } else { Duration::MAX };
+            let is_optional = xds.is_optional;
             let (has_loaded, loaded) = watch::channel(false);
             let client = Arc::new(XdsClient { xds, config, view: Arc::clone(view), has_loaded });
             let stop = until(stopped.clone());
@@ -130,7 +130,15 @@ impl RatelimitParts {
                 }
                 Ok(())
             });
-            let _ = time::timeout(wait, until(loaded)).await;
+            if time::timeout(FIRST_DESCRIPTORS_MAX, until(loaded.clone())).await.is_err() {
+                // A server that does not know the node keeps the stream open, and sends nothing.
+                tracing::warn!(
+                    "no valid descriptors have come by xDS yet, so nothing is limited: check CONFIG_GRPC_XDS_SERVER_URL and CONFIG_GRPC_XDS_NODE_ID"
+                );
+                if !is_optional {
+                    until(loaded).await;
+                }
+            }
         }
         Arc::new(move || backend.is_healthy())
     }

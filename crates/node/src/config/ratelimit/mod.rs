@@ -200,9 +200,11 @@ fn descriptors(
     has_xds: bool,
 ) {
     let envoy = &mut node.envoy;
+    let parts_of_folder = ["RUNTIME_ROOT", "RUNTIME_SUBDIRECTORY", "RUNTIME_APPDIRECTORY"];
+    let is_folder_set = parts_of_folder.iter().any(|name| environment.text(name).is_some());
     if has_xds {
         envoy.folder = None;
-    } else if envoy.folder.is_none() || environment.text("RUNTIME_ROOT").is_some() {
+    } else if envoy.folder.is_none() || is_folder_set {
         let root = environment.text_or("RUNTIME_ROOT", "/srv/runtime_data/current");
         let middle = environment.text_or("RUNTIME_SUBDIRECTORY", "");
         let last = environment.text_or("RUNTIME_APPDIRECTORY", "config");

@@ -127,7 +127,14 @@ impl Overlay<'_> {
         const SAN: &str = "GRPC_CLIENT_TLS_SAN";
         let (cert, key) = ("GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY");
         let environment = &mut *self.environment;
-        environment.is_on(SWITCH).then_some(())?;
+        if !environment.is_on(SWITCH) {
+            // With the file's certificate, TLS would work and accept every client.
+            let unread = [CA, SAN].into_iter().find(|name| environment.text(name).is_some());
+            let name = unread.filter(|_| config.listen.tls.is_some())?;
+            let message =
+                "has no effect beside listen.cert: set listen.client_ca in that file instead";
+            return environment.refuse(name, message);
+        }
         if config.listen.tls.is_some() {
             let message = "the file of TIDEGATE_CONFIG has listen.cert too: remove one of the two";
             return environment.refuse(SWITCH, message);
@@ -169,6 +176,9 @@ impl Overlay<'_> {
         if store.kind.as_ref().is_none_or(|kind| kind.get_ref() != "redis") {
             return;
         }
+        if self.environment.text("REDIS_URL").is_none() {
+            self.refuse_parts_of_redis_url();
+        }
         if let Some(prefix) = self.environment.text("CACHE_KEY_PREFIX") {
             store.namespace = written(namespace(&prefix));
         }
@@ -183,6 +193,18 @@ impl Overlay<'_> {
                 store.breaker.get_or_insert(Spanned::new(0..0, raw::BreakerTable::default()));
             let p95 = &mut breaker.get_mut().p95;
             *p95 = p95.take().or(written("off"));
+        }
+    }
+
+    /// Refuses TLS and passwords that would silently be left out of the file's `store.url`.
+    fn refuse_parts_of_redis_url(&mut self) {
+        for name in ["REDIS_TLS", "REDIS_TLS_CACERT", "REDIS_AUTH", "REDIS_AUTH_FILE"] {
+            let value = self.environment.text(name);
+            if value.is_some_and(|value| super::environment::parse_flag(&value) != Some(false)) {
+                let message =
+                    "needs REDIS_URL; or write it into [store] of TIDEGATE_CONFIG instead";
+                self.environment.refuse::<()>(name, message);
+            }
         }
     }
 

@@ -73,6 +73,8 @@ fn a_variable_wins_over_the_file_and_the_file_over_a_default() {
         (Ok(store.url), store.timeout.as_millis()),
         (RedisUrl::parse("redis://variable:1"), 7)
     );
+    let error = read(&with_file("REDIS_TLS=true")).unwrap_err();
+    assert!(error.starts_with("REDIS_TLS: needs REDIS_URL"), "{error}");
 }
 
 #[test]
