@@ -95,6 +95,16 @@ have_client_tools() {
     node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)'
 }
 
+# Installs what the browser tests of the console need. CHROMIUM may name a browser that is not in the path.
+have_browser() {
+    have_client_tools || return 1
+    command -v "${CHROMIUM:-chromium}" >/dev/null && return
+    command -v apt-get >/dev/null || return 1
+    note "Chromium is missing; installing it with apt-get"
+    apt_install chromium >&2 || return 1
+    command -v "${CHROMIUM:-chromium}" >/dev/null
+}
+
 # Installs valgrind if it is missing. Fails if that is not possible.
 have_valgrind() {
     command -v valgrind >/dev/null && return

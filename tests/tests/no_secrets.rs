@@ -86,7 +86,7 @@ async fn no_secret_and_no_caller_shows_anywhere() {
     let _degraded = eu.node.check_raw(&[("api_key", key), ("route", "/x")], 1).await;
 
     for served in [&eu, &us] {
-        for path in ["/metrics", "/v1/cluster", "/readyz", "/v1/faults"] {
+        for path in ["/metrics", "/v1/cluster", "/v1/status", "/readyz", "/v1/faults"] {
             output += &served.node.request_admin(Method::GET, path, "").await.unwrap().text();
         }
         let log = served.process.log();

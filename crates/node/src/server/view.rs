@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tidegate_core::{
     PeerStatus,
     breaker::BreakerState,
+    check::Decision,
     engine::Engine,
     ids,
     policy::{Attributes, PolicySet},
@@ -26,8 +28,8 @@ use super::{
 use crate::{
     api::{
         admin::{
-            Admin, ClusterView, ConnectionState, Fault, FaultControl, FaultView, NodeView,
-            Readiness, RemoteRegionView, UnknownRegion,
+            Admin, ClusterView, ConnectionState, Fault, FaultControl, FaultView, NodeProblem,
+            NodeView, ProblemKind, Readiness, RemoteRegionView, UnknownRegion,
         },
         listener::{Connections, ServerTls, TURNED_AWAY_MAX},
     },
@@ -37,7 +39,7 @@ use crate::{
     guard::Mutexes,
     jwt::TokenVerifier,
     membership::Member,
-    service::Limiter,
+    service::{Limiter, RateLimiter as _, RecentCheck, UsageError},
     store::Store,
     telemetry::Metrics,
 };
@@ -185,6 +187,17 @@ impl View {
         self.store.is_reachable() && self.limiter.has_started() && self.accepts_checks()
     }
 
+    /// The state of the store, as `/readyz` names it.
+    fn store_state(&self) -> &'static str {
+        let open = |guard: store_guard::CallAdmissionStatus| guard.state == BreakerState::Open;
+        match (self.store.is_reachable(), self.store.guard_state()) {
+            (false, _) => "unreachable",
+            (true, _) if !self.store.unavailable().is_empty() => "partial",
+            (true, Some(guard)) if open(guard) => "open",
+            (true, _) => "ok",
+        }
+    }
+
     /// Whether counts arrive from each other region.
     pub(super) fn region_states(&self) -> BTreeMap<String, ConnectionState> {
         let own = self.engine.session().id.region.as_str();
@@ -262,87 +275,95 @@ impl Admin for View {
     }
 
     fn ready(&self) -> Readiness {
+        Readiness {
+            ready: self.is_ready(),
+            store: self.store_state().to_owned(),
+            sync: if self.limiter.has_started() { "done" } else { "running" }.to_owned(),
+            peers: self.region_states(),
+            reasons: self.problems().into_iter().map(|problem| problem.text).collect(),
+        }
+    }
+
+    fn problems(&self) -> Vec<NodeProblem> {
         let (reachable, synced) = (self.store.is_reachable(), self.limiter.has_started());
-        let open = |guard: store_guard::CallAdmissionStatus| guard.state == BreakerState::Open;
-        let unavailable = self.store.unavailable();
-        let store = match (reachable, self.store.guard_state()) {
-            (false, _) => "unreachable",
-            (true, _) if !unavailable.is_empty() => "partial",
-            (true, Some(guard)) if open(guard) => "open",
-            (true, _) => "ok",
-        };
-        let agreed = *self.secret_agreed.borrow();
-        let draining = *self.draining.borrow();
-        let accepted = *self.callers.borrow() == CallerAccess::Accepted;
-        let mut reasons = Vec::new();
+        let mut problems = Vec::new();
+        let mut add = |kind, text| problems.push(NodeProblem { kind, text });
         if !reachable {
-            reasons.push(match self.store.last_error() {
+            let why = match self.store.last_error() {
                 Some(refused) if refused.kind == StoreFailure::Refused => refused.to_string(),
                 Some(error) => format!("{error}: see `store.url`"),
                 None => "the store has not answered yet: see `store.url`".to_owned(),
-            });
-        } else if store == "open" {
+            };
+            add(ProblemKind::Store, why);
+        } else if self.store_state() == "open" {
             let why = "the store fails or is slow, so its circuit breaker is open: see the log";
-            reasons.push(why.to_owned());
-        } else if !agreed {
-            reasons.push("the region's secret is not known yet".to_owned());
+            add(ProblemKind::Store, why.to_owned());
+        } else if !*self.secret_agreed.borrow() {
+            add(ProblemKind::Starting, "the region's secret is not known yet".to_owned());
         } else if !synced {
-            reasons.push(
-                "initial sync: waiting for the seeds to send this region's counts".to_owned(),
-            );
-        } else if !accepted {
-            reasons.push("`listen.http` is about to open".to_owned());
+            let why = "initial sync: waiting for the seeds to send this region's counts";
+            add(ProblemKind::Starting, why.to_owned());
+        } else if *self.callers.borrow() != CallerAccess::Accepted {
+            add(ProblemKind::Starting, "`listen.http` is about to open".to_owned());
         }
         // For operators, like the reasons below: it does not make the node unready, since most callers are served.
-        if reachable {
-            reasons.extend(unavailable);
+        for why in self.store.unavailable().into_iter().filter(|_| reachable) {
+            add(ProblemKind::Store, why);
         }
         let status = self.engine.status(self.clock.now());
-        reasons.extend(status.quarantined.iter().map(|(node, left)| {
+        for (node, left) in &status.quarantined {
             let seconds = left.as_secs_ceil();
-            format!("{node} is quarantined for another {seconds} s: it reported impossible values")
-        }));
+            let why = format!(
+                "{node} is quarantined for another {seconds} s: it reported impossible values"
+            );
+            add(ProblemKind::Quarantine, why);
+        }
         // This neither: starting a copy of a node must not stop the original.
         if let Some(peer) = self.network.refused_as_duplicate() {
             let name = &self.engine.session().id;
-            reasons.push(format!(
+            let why = format!(
                 "{peer} refuses this node, because another process runs as {name} (the log has its address): give \
                  each its own `node` and certificate, or stop one"
-            ));
+            );
+            add(ProblemKind::DuplicateName, why);
         }
         // Nor this: all nodes would be unready while a new file reaches one after the other.
         let policy_hash = &self.limiter.policies().hash;
-        reasons.extend(self.drifted_nodes().iter().map(|DriftedNode { node, hash }| {
-            format!(
+        for DriftedNode { node, hash } in self.drifted_nodes() {
+            let why = format!(
                 "{node} has different policies (hash {hash}) from this node ({policy_hash}): give both the same \
                  policy file"
-            )
-        }));
-        reasons.extend(self.mismatches.lock().reported().map(|(node, it)| it.reason(node)));
-        reasons.extend(rights::reason(self, &status));
-        reasons.extend(self.policy_reload.reason());
-        reasons.extend(self.descriptor_reload.reason());
-        reasons.extend(self.certificate_reload.reason());
-        reasons.extend(self.listener_certificate_reload.reason());
-        reasons.extend(self.token_key_reload.reason());
+            );
+            add(ProblemKind::PolicyDrift, why);
+        }
+        for (node, mismatch) in self.mismatches.lock().reported() {
+            add(ProblemKind::Mismatch, mismatch.reason(node));
+        }
+        if let Some(why) = rights::reason(self, &status) {
+            add(ProblemKind::LimitsClosed, why);
+        }
+        let reloads = [
+            &self.policy_reload,
+            &self.descriptor_reload,
+            &self.certificate_reload,
+            &self.listener_certificate_reload,
+            &self.token_key_reload,
+        ];
+        for why in reloads.into_iter().filter_map(ReloadState::reason) {
+            add(ProblemKind::RejectedFile, why);
+        }
         let peers = self.region_states();
-        let silent = peers.iter().filter(|(_, state)| **state != ConnectionState::Connected);
-        reasons.extend(silent.map(|(region, _)| {
-            format!(
+        for (region, _) in peers.iter().filter(|(_, state)| **state != ConnectionState::Connected) {
+            let why = format!(
                 "no counts arrive from region {region}: check that its nodes run, and that UDP gets through to \
                  `cluster.listen` on both sides"
-            )
-        }));
-        if draining {
-            reasons.push("the node is stopping".to_owned());
+            );
+            add(ProblemKind::SilentRegion, why);
         }
-        Readiness {
-            ready: self.is_ready(),
-            store: store.to_owned(),
-            sync: if synced { "done" } else { "running" }.to_owned(),
-            peers,
-            reasons,
+        if *self.draining.borrow() {
+            add(ProblemKind::Stopping, "the node is stopping".to_owned());
         }
+        problems
     }
 
     fn cluster(&self) -> ClusterView {
@@ -370,6 +391,25 @@ impl Admin for View {
                 .collect(),
             policy_hash,
         }
+    }
+
+    fn policies(&self) -> Arc<PolicySet> {
+        self.limiter.policies()
+    }
+
+    fn usage<'a>(
+        &'a self,
+        attributes: &'a Attributes<'a>,
+    ) -> BoxFuture<'a, Result<Decision, UsageError>> {
+        Box::pin(self.limiter.usage(attributes))
+    }
+
+    fn recent_checks(&self, caller: ids::Caller) -> Vec<RecentCheck> {
+        self.limiter.recent_checks(caller)
+    }
+
+    fn metrics(&self) -> &Metrics {
+        &self.metrics
     }
 
     fn token(&self) -> Option<&BearerToken> {

@@ -25,8 +25,8 @@ pub(super) fn check(
         if peer.is_some_and(|RemoteIp(peer)| peer.is_loopback() || *peer == own_address) {
             return Ok(());
         }
-        let detail = "only a client on the node's own machine may change something here: run this there, or set \
-                      `listen.admin_token_file`";
+        let detail = "only a client on the node's own machine may change something or look up a caller here: run \
+                      this there, or set `listen.admin_token_file`";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     };
     let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());

@@ -1,4 +1,4 @@
-//! The endpoints for operators, on their own listener: health, readiness, the cluster, metrics, faults.
+//! The endpoints for operators, on their own listener: health, readiness, the cluster, metrics, faults, the console.
 
 use std::{future::Future, io, net::IpAddr, sync::Arc};
 
@@ -10,17 +10,29 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use tidegate_core::policy::Attributes;
+use futures_util::future::BoxFuture;
+use tidegate_core::{
+    check::Decision,
+    ids::Caller,
+    policy::{Attributes, PolicySet},
+};
 
 use super::listener::{
     Connections, HttpService, Listener, connections, method_not_allowed, not_found, response,
 };
-use crate::config::{BearerToken, ListenAddress, UNIX_PEER};
+use crate::{
+    config::{BearerToken, ListenAddress, UNIX_PEER},
+    service::{RecentCheck, UsageError},
+    telemetry::Metrics,
+};
 
 pub use faults::{Fault, FaultControl, FaultView, UnknownRegion};
-pub use views::{ClusterView, ConnectionState, NodeView, Readiness, RemoteRegionView};
+pub use views::{
+    ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
+};
 
 mod access;
+mod console;
 mod faults;
 mod open;
 mod page;
@@ -32,10 +44,13 @@ mod views;
 /// The format that metrics are written in.
 pub(super) const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The status of a node, for operators. Every method answers from memory, without waiting.
+/// The status of a node, for operators. Every method but `usage` answers from memory, without waiting.
 pub trait Admin: Send + Sync + 'static {
     /// Whether checks should be sent here.
     fn ready(&self) -> Readiness;
+
+    /// What is wrong: the `reasons` of [`Admin::ready`], each with its kind.
+    fn problems(&self) -> Vec<NodeProblem>;
 
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
@@ -53,6 +68,21 @@ pub trait Admin: Send + Sync + 'static {
     /// Frees the caller of a request in all regions. Returns the names of the policies that apply to it; `None`: there
     /// are too many resets.
     fn reset(&self, attributes: &Attributes<'_>) -> Option<Vec<String>>;
+
+    /// The policies in force.
+    fn policies(&self) -> Arc<PolicySet>;
+
+    /// Reads from the store how much the caller of a request has used, and charges nothing.
+    fn usage<'a>(
+        &'a self,
+        attributes: &'a Attributes<'a>,
+    ) -> BoxFuture<'a, Result<Decision, UsageError>>;
+
+    /// The recent checks of a caller that this node remembers, the newest first.
+    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
+
+    /// What the node counts about its work.
+    fn metrics(&self) -> &Metrics;
 
     /// The token that requests must have if they change something. `None`: only this machine may send them.
     fn token(&self) -> Option<&BearerToken>;
@@ -90,6 +120,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
         .route("/v1/reset", post(reset::reset))
         .route("/v1/faults", get(faults::read).put(faults::set).delete(faults::clear))
         .route("/metrics", get(metrics))
+        .merge(console::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(from_fn(refuse_strangers))

@@ -2,6 +2,7 @@
 
 use axum::{body::Body, http::Request};
 use parking_lot::Mutex;
+use serde_json::json;
 
 use super::*;
 use crate::api::listener::test_client::{Reply, get, post, send};
@@ -11,7 +12,23 @@ struct FakeAdmin {
     unready: bool,
     faults: Option<Faults>,
     token: Option<BearerToken>,
+    metrics: Metrics,
 }
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "login"
+match = { route = "/login" }
+key = ["ip"]
+limit = [{ name = "hourly", quantity = 5, window = "1h" }]
+
+[[policy]]
+name = "api"
+key = ["api_key"]
+limit = [{ name = "hourly", quantity = 10, window = "1h" }, { name = "daily", quantity = 99, window = "day" }]
+tier.premium.quantity.hourly = 50
+override = [{ match = { tenant = "acme" }, quantity = { daily = "unlimited" } }]
+"#;
 
 /// Knows one other region, `us`, whose baseline is a delay of 40 ms.
 #[derive(Default)]
@@ -99,6 +116,36 @@ impl Admin for FakeAdmin {
         }
     }
 
+    fn problems(&self) -> Vec<NodeProblem> {
+        vec![NodeProblem { kind: ProblemKind::SilentRegion, text: "no counts".into() }]
+    }
+
+    fn policies(&self) -> Arc<PolicySet> {
+        Arc::new(PolicySet::parse(POLICIES).unwrap())
+    }
+
+    fn usage<'a>(&'a self, _: &'a Attributes<'a>) -> BoxFuture<'a, Result<Decision, UsageError>> {
+        let decision = Decision {
+            allowed: true,
+            reason: None,
+            shadow: false,
+            degraded: false,
+            binding: None,
+            limits: Vec::new(),
+            reservation: None,
+        };
+        let down = UsageError::StoreUnavailable { store: "Redis", why: "is down" };
+        Box::pin(std::future::ready(if self.unready { Err(down) } else { Ok(decision) }))
+    }
+
+    fn recent_checks(&self, _: Caller) -> Vec<RecentCheck> {
+        Vec::new()
+    }
+
+    fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
     fn token(&self) -> Option<&BearerToken> {
         self.token.as_ref()
     }
@@ -160,7 +207,7 @@ async fn metrics_are_text() {
 async fn faults_are_set_read_and_cleared() {
     let front = front(FakeAdmin { faults: Some(Faults::default()), ..FakeAdmin::default() });
     let table = |cut, delay_ms: f64, loss: f64| {
-        serde_json::json!({"faults": [
+        json!({"faults": [
             {"to": "us", "cut": cut, "delay_ms": delay_ms, "jitter_ms": 0.0, "loss": loss}
         ]})
     };
@@ -218,6 +265,7 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
         [
             request("POST", "/v1/cluster/open", r#"{"region":"eu"}"#),
             request("POST", "/v1/reset", r#"{"attributes":{"api_key":"k"}}"#),
+            request("POST", "/v1/caller", r#"{"attributes":{"api_key":"k"}}"#),
             request("PUT", "/v1/faults", r#"{"to":"us","cut":true}"#),
             request("DELETE", "/v1/faults", ""),
         ]
@@ -261,4 +309,60 @@ async fn unknown_paths_and_methods_are_problems_here_too() {
     let front = front(FakeAdmin::default());
     assert_eq!(get(&front, "/v1/check").await.problem(), (404, vec![]));
     assert_eq!(post(&front, "/metrics", "").await.problem(), (405, vec![]));
+}
+
+#[tokio::test]
+async fn the_console_is_served_with_a_strict_policy() {
+    let front = front(FakeAdmin::default());
+    for (path, media_type) in [("/", "text/html"), ("/console/main.js", "text/javascript")] {
+        let reply = get(&front, path).await;
+        assert!(reply.header("content-type").unwrap().starts_with(media_type), "{path}");
+        let policy = reply.header("content-security-policy").unwrap();
+        assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"));
+    }
+    assert_eq!(get(&front, "/console/mod.rs").await.problem(), (404, vec![]));
+    assert_eq!(get(&front, "/v1/caller").await.problem(), (405, vec![]));
+}
+
+#[tokio::test]
+async fn the_status_has_names_of_attributes_and_no_values() {
+    let reply = get(&front(FakeAdmin::default()), "/v1/status").await;
+    let status = reply.json();
+    assert_eq!(status["attributes"], json!(["ip", "api_key", "route", "tenant", "tier"]));
+    assert_eq!(status["problems"], json!([{"kind": "silent_region", "text": "no counts"}]));
+    assert_eq!(status["policies"][1]["name"], "api");
+    assert!(!reply.body.contains("acme"));
+}
+
+#[tokio::test]
+async fn a_caller_is_explained_with_tier_and_override() {
+    let body = r#"{"attributes":{"api_key":"k","tier":"premium","tenant":"acme"}}"#;
+    let answer = post(&front(FakeAdmin::default()), "/v1/caller", body).await.json();
+    let limits = json!([
+        {"name": "hourly", "quantity": 50, "capacity": 50, "default_quantity": 10, "calendar": null,
+         "tier": "premium", "override": null},
+        {"name": "daily", "quantity": null, "capacity": null, "default_quantity": 99, "calendar": "day",
+         "tier": null, "override": 1},
+    ]);
+    assert_eq!(answer["explanation"][0]["limits"], limits);
+    let failed = json!([{"attribute": "route", "negated": false, "patterns": ["/login"]}]);
+    assert_eq!(answer["explanation"][1]["failed"], failed);
+
+    let without_store = front(FakeAdmin { unready: true, ..FakeAdmin::default() });
+    assert_eq!(post(&without_store, "/v1/caller", body).await.problem(), (503, vec![]));
+}
+
+#[tokio::test]
+async fn bad_look_ups_are_refused() {
+    let front = front(FakeAdmin::default());
+    let many: serde_json::Map<_, _> = (0..33).map(|n| (n.to_string(), json!("v"))).collect();
+    for (body, field) in [
+        (json!({}), "body"),
+        (json!({"attributes": {}, "cost": 1}), "body"),
+        (json!({"attributes": {"": "v"}}), "attributes"),
+        (json!({"attributes": many}), "attributes"),
+    ] {
+        let reply = post(&front, "/v1/caller", body.to_string()).await;
+        assert_eq!(reply.problem(), (400, vec![field.into()]), "{body}");
+    }
 }

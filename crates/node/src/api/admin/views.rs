@@ -31,6 +31,41 @@ pub struct Readiness {
     pub reasons: Vec<String>,
 }
 
+/// Something that is wrong with a node, or that it has detected in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct NodeProblem {
+    /// What it is about.
+    pub kind: ProblemKind,
+    /// What is wrong and how to fix it, as in the `reasons` of `/readyz`.
+    pub text: String,
+}
+
+/// What a problem is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemKind {
+    /// The store, or a part of it, does not answer.
+    Store,
+    /// The node is starting.
+    Starting,
+    /// A peer is in quarantine.
+    Quarantine,
+    /// Another process runs under this node's name.
+    DuplicateName,
+    /// Another node has different policies in force.
+    PolicyDrift,
+    /// The secret or the store of another node does not fit this node's.
+    Mismatch,
+    /// `strict` and `bounded` limits are closed.
+    LimitsClosed,
+    /// The last reload of a file was rejected.
+    RejectedFile,
+    /// No counts arrive from another region.
+    SilentRegion,
+    /// The node is stopping.
+    Stopping,
+}
+
 /// `/v1/cluster`: the cluster as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ClusterView {

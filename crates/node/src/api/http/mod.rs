@@ -46,7 +46,7 @@ mod query;
 mod reserve;
 #[cfg(test)]
 mod tests;
-mod usage;
+pub(super) mod usage;
 
 /// The meaning of `X-RateLimit-Reset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

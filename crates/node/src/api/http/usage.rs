@@ -9,7 +9,8 @@ use axum::{
 };
 use serde::{Serialize, Serializer};
 use tidegate_core::{
-    check::{LimitVerdict, RegionUse},
+    check::{Decision, LimitVerdict, RegionUse},
+    ids::Caller,
     policy::Attributes,
     time::Micros,
 };
@@ -23,10 +24,28 @@ use crate::{
 /// The most recent checks in one answer, for each policy.
 const RECENT_MAX: usize = 10;
 
+/// The use of a caller under each policy that applies, field for field as in its JSON.
 #[derive(Debug, Serialize)]
-struct Usage<'a> {
+pub(in crate::api) struct Usage<'a> {
     region: &'a str,
     policies: Vec<PolicyUsage<'a>>,
+}
+
+impl<'a> Usage<'a> {
+    /// Describes a result of [`RateLimiter::usage`]. `recent` returns the recent checks of a caller.
+    pub(in crate::api) fn new(
+        region: &'a str,
+        decision: &'a Decision,
+        attributes: &Attributes<'a>,
+        recent: impl Fn(Caller) -> Vec<RecentCheck>,
+    ) -> Self {
+        let policies = decision
+            .limits
+            .chunk_by(|one, next| Arc::ptr_eq(&one.policy, &next.policy))
+            .map(|limits| policy_usage(limits, attributes, &recent(limits[0].caller)))
+            .collect();
+        Self { region, policies }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -120,14 +139,8 @@ pub(crate) async fn get<L: RateLimiter>(
     }
     let attributes = borrowed(&query.attributes);
     let decision = api.limiter.usage(&attributes).await?;
-    let policies = decision
-        .limits
-        .chunk_by(|one, next| Arc::ptr_eq(&one.policy, &next.policy))
-        .map(|limits| {
-            policy_usage(limits, &attributes, &api.limiter.recent_checks(limits[0].caller))
-        })
-        .collect();
-    let usage = Usage { region: api.region.as_str(), policies };
+    let recent = |caller| api.limiter.recent_checks(caller);
+    let usage = Usage::new(api.region.as_str(), &decision, &attributes, recent);
     Ok(response::json(StatusCode::OK, &usage))
 }
 

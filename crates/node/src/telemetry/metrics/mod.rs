@@ -21,12 +21,15 @@ use tidegate_core::{
 };
 
 use super::sample::MetricsSample;
+use traffic::RequestCounters;
 
 pub use envoy::EnvoyMetrics;
+pub use traffic::{LimitTraffic, RequestCounts};
 
 mod envoy;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 /// Upper bounds of the histograms' buckets, in seconds.
 const BUCKETS: [f64; 15] = [
@@ -63,6 +66,9 @@ pub struct Metrics {
     reloads: Family<ReloadLabels, Counter>,
     certificate_reloads: Family<ReloadLabels, Counter>,
     policy_info: Family<HashLabels, Gauge>,
+    /// Requests in all, and by policy. They are not exported.
+    all_requests: RequestCounters,
+    by_policy: Family<PolicyLabels, RequestCounters>,
     /// The counters of each limit in force, so that a check looks up a number, not labels.
     limits: ArcSwap<BTreeMap<LimitId, LimitCounters>>,
 }
@@ -224,6 +230,8 @@ struct LimitCounters {
     near_limit: Counter,
     /// Requests without an identity, by the policy of this limit.
     anonymous: Counter,
+    /// All requests of the policy of this limit.
+    of_policy: RequestCounters,
 }
 
 /// A limit's verdicts on requests of one tier.
@@ -348,6 +356,8 @@ impl Metrics {
                 "The policies in force",
                 Family::default(),
             ),
+            all_requests: RequestCounters::default(),
+            by_policy: Family::default(),
             limits: ArcSwap::default(),
             registry,
         };
@@ -381,7 +391,10 @@ impl Metrics {
         self.check_seconds.observe(elapsed.as_secs_f64());
         let failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
         let limits = self.limits.load();
-        let mut policy = None;
+        let all = &self.all_requests;
+        let result = if decision.allowed { &all.allowed } else { &all.refused };
+        result.inc();
+        let (mut policy, mut has_refused) = (None, false);
         for verdict in &decision.limits {
             // A check that was decided by replaced policies counts if its limit still exists. Otherwise it would reopen
             // an ended series for good.
@@ -395,6 +408,14 @@ impl Metrics {
                 policy.replace(&verdict.policy).is_none_or(|p| !Arc::ptr_eq(p, &verdict.policy));
             if is_first && verdict.is_anonymous {
                 counters.anonymous.inc();
+            }
+            has_refused &= !is_first;
+            if decision.allowed && is_first {
+                counters.of_policy.allowed.inc();
+            } else if !(decision.allowed || verdict.allowed || verdict.policy.shadow || has_refused)
+            {
+                has_refused = true;
+                counters.of_policy.refused.inc();
             }
         }
     }
@@ -477,7 +498,9 @@ impl Metrics {
                 }
             }
             if !live_policies.contains(&gone.labels.policy) {
-                self.anonymous.remove(&PolicyLabels { policy: gone.labels.policy.clone() });
+                let labels = PolicyLabels { policy: gone.labels.policy.clone() };
+                self.anonymous.remove(&labels);
+                self.by_policy.remove(&labels);
             }
         }
     }
@@ -508,9 +531,10 @@ impl Metrics {
         let by_tier = std::iter::once("").chain(tiers).map(of_tier).collect();
         let exceeded = self.exceeded.get_or_create_owned(&labels);
         let near_limit = self.near_limit.get_or_create_owned(&labels);
-        let anonymous = PolicyLabels { policy: labels.policy.clone() };
-        let anonymous = self.anonymous.get_or_create_owned(&anonymous);
-        LimitCounters { labels, by_tier, exceeded, near_limit, anonymous }
+        let policy = PolicyLabels { policy: labels.policy.clone() };
+        let anonymous = self.anonymous.get_or_create_owned(&policy);
+        let of_policy = self.by_policy.get_or_create_owned(&policy);
+        LimitCounters { labels, by_tier, exceeded, near_limit, anonymous, of_policy }
     }
 }
 

@@ -232,3 +232,22 @@ fn the_text_is_what_parsers_expect() {
     assert!(families.contains("rate_limit_check_seconds histogram"));
     assert!(families.contains("tidegate_keys gauge"));
 }
+
+#[test]
+fn a_policy_counts_only_its_own_refusals_and_keeps_them_over_a_reload() {
+    let (metrics, set) = (Metrics::new(), policies(&[("a", false), ("b", false)]));
+    metrics.policies_in_force(&set);
+    metrics.observe(&decision(&set, &[], None), Duration::ZERO);
+    let mut refusal = decision(&set, &["b"], Some(Reason::Limit));
+    // Two limits of one policy have no room.
+    refusal.limits.push(refusal.limits[1].clone());
+    metrics.observe(&refusal, Duration::ZERO);
+    metrics.policies_in_force(&set);
+
+    let counts = |allowed, refused| RequestCounts { allowed, refused };
+    assert_eq!(metrics.all_requests(), counts(1, 1));
+    assert_eq!(metrics.requests_of(&set.policies[0]), counts(1, 0));
+    assert_eq!(metrics.requests_of(&set.policies[1]), counts(1, 1));
+    let hourly = LimitTraffic { name: "hourly".into(), checks: 2, near: 0, exceeded: 0 };
+    assert_eq!(metrics.limits_of(&set.policies[0]), [hourly]);
+}

@@ -1,0 +1,148 @@
+//! `POST /v1/caller`: what a caller has used, and which policies, tiers and overrides apply.
+//!
+//! It changes nothing. As a `POST`, it keeps callers' names out of URLs, and only operators may send it.
+
+use std::collections::BTreeMap;
+
+use axum::{body::Body, extract::State, http::StatusCode, response::Response};
+use serde::{Deserialize, Serialize};
+use tidegate_core::policy::{
+    Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, QuantitySource, ValuePattern,
+};
+
+use crate::{
+    api::{
+        admin::AdminState,
+        http::usage::Usage,
+        listener::{
+            body::{self, BODY_BYTES_MAX},
+            problem::HttpProblem,
+            response,
+        },
+    },
+    clock,
+    service::bounds::{ATTRIBUTES_MAX, name_mistake},
+};
+
+/// The most policies that one answer explains. Those that apply come first.
+const EXPLAINED_MAX: usize = 100;
+/// The most patterns of one condition in an answer.
+const PATTERNS_MAX: usize = 8;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CallerRequest {
+    attributes: BTreeMap<String, String>,
+}
+
+#[derive(Serialize)]
+struct CallerResponse<'a> {
+    now_ms: u64,
+    usage: Usage<'a>,
+    explanation: Vec<PolicyMatch<'a>>,
+}
+
+/// What one policy means for the request.
+#[derive(Serialize)]
+struct PolicyMatch<'a> {
+    policy: &'a str,
+    shadow: bool,
+    /// The policy applies if there are none.
+    failed: Vec<FailedCondition<'a>>,
+    key: BTreeMap<&'a str, &'a str>,
+    anonymous: bool,
+    limits: Vec<LimitSource<'a>>,
+}
+
+#[derive(Serialize)]
+struct FailedCondition<'a> {
+    attribute: &'a str,
+    negated: bool,
+    patterns: Vec<String>,
+}
+
+/// The quantity of a limit for the request, and where it comes from.
+#[derive(Serialize)]
+struct LimitSource<'a> {
+    name: &'a str,
+    /// `None` if the request is unlimited.
+    quantity: Option<u64>,
+    /// The most that may be used at a time: the burst of a bucket, else the quantity.
+    capacity: Option<u64>,
+    default_quantity: u64,
+    calendar: Option<&'static str>,
+    tier: Option<&'a str>,
+    r#override: Option<usize>,
+}
+
+/// Reads the caller's use from the store, and charges nothing.
+pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
+    let body = body::read(body, BODY_BYTES_MAX).await?;
+    let CallerRequest { attributes } = serde_json::from_slice(&body)
+        .map_err(|error| HttpProblem::field("body", error.to_string()))?;
+    if attributes.len() > ATTRIBUTES_MAX {
+        let mistake = format!("a request has at most {ATTRIBUTES_MAX} attributes");
+        return Err(HttpProblem::field("attributes", mistake));
+    }
+    if let Some(mistake) = attributes.keys().find_map(|name| name_mistake(name)) {
+        return Err(HttpProblem::field("attributes", mistake));
+    }
+    let attributes: Vec<_> =
+        attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+
+    let decision = node.usage(&attributes).await?;
+    let (region, policies) = (node.region(), node.policies());
+    let mut explained = policies.explain(&attributes);
+    explained.sort_by_key(|policy| !policy.failed.is_empty());
+    explained.truncate(EXPLAINED_MAX);
+    let answer = CallerResponse {
+        now_ms: clock::unix_time().as_millis() as u64,
+        usage: Usage::new(&region, &decision, &attributes, |caller| node.recent_checks(caller)),
+        explanation: explained.iter().map(|policy| policy_match(policy, &attributes)).collect(),
+    };
+    Ok(response::json(StatusCode::OK, &answer))
+}
+
+fn policy_match<'a>(
+    explained: &PolicyExplanation<'a>,
+    attributes: &Attributes<'_>,
+) -> PolicyMatch<'a> {
+    let limits = explained.limits.iter().filter(|_| explained.failed.is_empty());
+    PolicyMatch {
+        policy: &explained.policy.name,
+        shadow: explained.policy.shadow,
+        failed: explained.failed.iter().map(|condition| failed_condition(condition)).collect(),
+        key: explained.identity.iter().copied().collect(),
+        anonymous: explained.policy.is_anonymous(attributes),
+        limits: limits.map(limit_source).collect(),
+    }
+}
+
+fn failed_condition(condition: &Condition) -> FailedCondition<'_> {
+    let patterns = condition.patterns.iter().take(PATTERNS_MAX).map(|pattern| match pattern {
+        ValuePattern::Glob(glob) => glob.to_string(),
+        ValuePattern::Network(network) => network.to_string(),
+    });
+    FailedCondition {
+        attribute: &condition.attribute,
+        negated: condition.negated,
+        patterns: patterns.collect(),
+    }
+}
+
+fn limit_source<'a>(explained: &ExplainedLimit<'a>) -> LimitSource<'a> {
+    let (tier, r#override) = match explained.source {
+        QuantitySource::Limit => (None, None),
+        QuantitySource::Tier(tier) => (Some(tier), None),
+        QuantitySource::Override(place) => (None, Some(place)),
+    };
+    LimitSource {
+        name: &explained.limit.name,
+        quantity: explained.applied.map(|limit| limit.quantity),
+        capacity: explained.applied.map(Limit::capacity),
+        default_quantity: explained.limit.quantity,
+        calendar: explained.limit.window.unit().map(|(unit, _)| unit.as_str()),
+        tier,
+        r#override,
+    }
+}

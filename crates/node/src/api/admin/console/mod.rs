@@ -1,0 +1,58 @@
+//! The console: a web page for operators, and the two endpoints that it reads.
+//!
+//! The files in `page/` are served as they are. They need no build step, and load nothing from another host.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    http::{HeaderName, header},
+    routing::{get, post},
+};
+
+use super::Admin;
+
+mod caller;
+mod status;
+
+const HTML: &str = "text/html; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The path, the media type and the text of each file.
+const FILES: [(&str, &str, &str); 9] = [
+    ("/", HTML, include_str!("page/index.html")),
+    ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
+    ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    ("/console/main.js", SCRIPT, include_str!("page/main.js")),
+    ("/console/api.js", SCRIPT, include_str!("page/api.js")),
+    ("/console/dom.js", SCRIPT, include_str!("page/dom.js")),
+    ("/console/overview.js", SCRIPT, include_str!("page/overview.js")),
+    ("/console/map.js", SCRIPT, include_str!("page/map.js")),
+    ("/console/caller.js", SCRIPT, include_str!("page/caller.js")),
+];
+
+/// Allows only the node's own files, and no text that becomes markup. No other page may frame the console.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
+
+/// The routes of the page and of its endpoints.
+pub(super) fn routes() -> Router<Arc<dyn Admin>> {
+    let endpoints = Router::new()
+        .route("/v1/status", get(status::status))
+        .route("/v1/caller", post(caller::look_up));
+    FILES.into_iter().fold(endpoints, |router, (path, media_type, text)| {
+        router.route(path, get(async move || (headers(media_type), text)))
+    })
+}
+
+const fn headers(media_type: &'static str) -> [(HeaderName, &'static str); 5] {
+    [
+        (header::CONTENT_TYPE, media_type),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        // After an upgrade, a browser must not mix the files of two versions.
+        (header::CACHE_CONTROL, "no-cache"),
+    ]
+}

@@ -1,0 +1,48 @@
+// Sends requests to the node, and asks for the admin token when the node needs it.
+
+import { byId } from "./dom.js";
+
+const TIMEOUT_MS = 4_000;
+
+/** The admin token. It is only in memory. */
+let token = "";
+
+/** Reads `path`, or posts `body` to it. Throws an error with the node's message and `status`. */
+export async function request(path, body) {
+  const headers = token ? { authorization: `Bearer ${token}` } : {};
+  // With the page's own policy, "no-referrer", some browsers send `Origin: null`. The node refuses that.
+  const post = body && { method: "POST", body: JSON.stringify(body), headers, referrerPolicy: "same-origin" };
+  let response, answer;
+  try {
+    response = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS), ...post });
+    answer = await response.json();
+  } catch {
+    throw new Error(response ? `the answer has status ${response.status}, and no JSON` : "the node does not answer");
+  }
+  if (!response.ok) throw Object.assign(new Error(answer.detail), { status: response.status });
+  return answer;
+}
+
+/** Like `request`, but asks for the token until the node accepts it or the operator cancels. */
+export async function operatorRequest(path, body) {
+  for (;;) {
+    try {
+      return await request(path, body);
+    } catch (error) {
+      if (error.status !== 401) throw error;
+      byId("token-wrong").hidden = !token;
+      token = (await ask(byId("sign-in"))) ? byId("token").value.trim() : "";
+      byId("token").value = "";
+      if (!token) throw new Error("this needs the admin token");
+    }
+  }
+}
+
+/** Opens a dialog, and resolves to whether the operator agreed. */
+export function ask(dialog) {
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => (dialog.onclose = () => resolve(dialog.returnValue === "yes")));
+}
+
+byId("sign-in-cancel").onclick = () => byId("sign-in").close();

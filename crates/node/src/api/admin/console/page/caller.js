@@ -1,0 +1,364 @@
+// The view of one caller: use by region, refusals, a request without a charge, and a reset.
+
+import { ask, operatorRequest, request } from "./api.js";
+import {
+  bar,
+  byId,
+  count,
+  duration,
+  html,
+  key,
+  list,
+  number,
+  regionColour,
+  sentence,
+  show,
+  showLead,
+  sign,
+} from "./dom.js";
+
+/** Counts of another region are stale from this age on. Peers send every second. */
+const STALE_MS = 3_000;
+/** For how long the view mentions a reset. */
+const FREED_MS = 15_000;
+const REFUSAL_ROWS_MAX = 5;
+const UNMATCHED_ROWS_MAX = 8;
+
+const REASONS = {
+  limit: "had no room",
+  cost_exceeds_limit: "is smaller than the cost",
+  reserve_max: "was held by open reservations",
+  blocked: "blocks this caller",
+  store_closed: "was closed, since the store may have lost counts",
+  store_unavailable: "refused while the store did not answer",
+  overload: "refused while the store was overloaded",
+};
+
+/** The last answer of `/v1/status`. */
+let status;
+/** The caller in view: `attributes`, the node's `answer` or an `error`, and the result of a reset. */
+let current;
+
+/** Reads the caller in view again. `main.js` calls it every second. */
+export function refreshCaller(newStatus) {
+  status = newStatus;
+  drawFields();
+  draw();
+  // After a refusal, another request would be refused too.
+  if (current?.answer && !current.isReading && !(current.error?.status < 500)) read(current, request);
+}
+
+async function read(caller, send) {
+  caller.isReading = true;
+  try {
+    caller.answer = await send("v1/caller", { attributes: caller.attributes });
+    caller.error = undefined;
+  } catch (error) {
+    caller.error = error;
+  }
+  caller.isReading = false;
+  draw();
+}
+
+/** One field for each attribute that the policies read. Fields stay, so that a reload of policies loses no input. */
+function drawFields() {
+  const known = [...byId("fields").querySelectorAll("input")].map((input) => input.dataset.name);
+  for (const name of status.attributes.filter((name) => !known.includes(name))) {
+    const input = Object.assign(html("input"), { autocapitalize: "off" });
+    input.dataset.name = name;
+    byId("fields").append(html("label", name, input));
+  }
+}
+
+byId("other").oninput = (event) => event.target.setCustomValidity("");
+byId("find").onsubmit = (event) => {
+  event.preventDefault();
+  const others = byId("other")
+    .value.split(/\s+/)
+    .filter(Boolean)
+    .map((pair) => pair.match(/^([^=]+)=(.*)$/)?.slice(1));
+  if (others.includes(undefined)) {
+    byId("other").setCustomValidity("Write name=value, with spaces between the pairs.");
+    byId("other").reportValidity();
+    return;
+  }
+  const fields = [...byId("fields").querySelectorAll("input")].map((input) => [input.dataset.name, input.value.trim()]);
+  current = { attributes: Object.fromEntries([...fields.filter(([, value]) => value), ...others]) };
+  read(current, operatorRequest);
+};
+
+byId("cost").oninput = () => draw();
+
+byId("free").onclick = async () => {
+  const caller = current;
+  const policies = policiesOf(caller.answer);
+  show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
+  show(
+    byId("confirm-text"),
+    html("p", "Every region refunds what it has counted in the present windows of:"),
+    html(
+      "ul.rows",
+      policies
+        .filter((policy) => !policy.anonymous)
+        .map((policy) => html("li", html("b", policy.policy), " for ", whom(policy))),
+    ),
+    html("p", "The whole quantity can then be used again. You cannot undo this."),
+  );
+  if (!(await ask(byId("confirm")))) return;
+  try {
+    const { policies } = await operatorRequest("v1/reset", { attributes: caller.attributes });
+    caller.reset = { at: performance.now(), text: [html("b.ok", "Freed"), ` under ${list(policies)}.`] };
+  } catch (error) {
+    caller.reset = { at: performance.now(), text: [html("b.bad", "Not freed. "), sentence(error.message)] };
+  }
+  read(caller, request);
+};
+
+/** The policies that apply, each limit with its use. An unlimited limit has no use. */
+function policiesOf({ explanation, usage }) {
+  return explanation
+    .filter((policy) => !policy.failed.length)
+    .map((policy) => {
+      const use = usage.policies.find((other) => other.policy === policy.policy);
+      const limits = policy.limits.map((limit) => ({
+        ...limit,
+        policy,
+        use: use?.limits.find((other) => other.name === limit.name),
+      }));
+      return { ...policy, limits, recent: use?.recent ?? [] };
+    });
+}
+
+function nameOf(policies) {
+  const values = policies.map((policy) => Object.values(policy.key)).find((values) => values.length);
+  const name = values?.join(", ") ?? "this caller";
+  return name.length > 48 ? `${name.slice(0, 47)}…` : name;
+}
+
+function whom({ key, anonymous }) {
+  const pairs = Object.entries(key).map(([name, value]) => `${name}=${value}`);
+  if (pairs.length) return html("code", pairs.join(" "));
+  return anonymous ? "all requests without an identity" : "all requests together";
+}
+
+/** Estimates whether a limit has room for `cost`. `wait` is in ms, and infinite if waiting does not help. */
+function judge({ use, capacity }, cost) {
+  const needed = Math.max(1, cost);
+  if (capacity === 0) return { why: "blocks this caller", wait: Infinity };
+  if (!use) return { hasRoom: true, why: "is unlimited" };
+  if (needed > capacity) return { why: `allows ${number(capacity)} at a time`, wait: Infinity };
+  const left = `has ${number(use.remaining)} left`;
+  if (needed > use.remaining) {
+    const why = use.remaining ? `has only ${number(use.remaining)} left` : "is used up";
+    if (use.algorithm === "fixed-window") return { why, wait: use.reset_after_ms, when: "in" };
+    if (!use.algorithm.endsWith("bucket")) return { why, wait: use.reset_after_ms, when: "within" };
+    return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quantity, when: "in about" };
+  }
+  if (use.rights?.held === 0 && status.problems.some(({ kind }) => kind === "limits_closed"))
+    return { why: "is closed in this region" };
+  if (use.rights && needed > use.remaining - use.rights.stranded)
+    return { why: `${left}, but in regions that cannot transfer them` };
+  return { hasRoom: true, why: left };
+}
+
+/** Judges all limits. `refusal` is the one that refuses for longest. */
+function judgeAll(policies, cost) {
+  const all = policies.flatMap((policy) => policy.limits).map((limit) => ({ limit, ...judge(limit, cost) }));
+  const wait = (verdict) => Math.min(verdict.wait ?? Infinity, Number.MAX_VALUE);
+  const refusals = all.filter(({ hasRoom, limit }) => !hasRoom && !limit.policy.shadow);
+  return { all, refusal: refusals.sort((a, b) => wait(b) - wait(a))[0] };
+}
+
+const limitName = (limit) => [html("b", limit.name), ` of ${limit.policy.policy}`];
+
+function draw() {
+  const { answer, error, reset } = current ?? {};
+  const policies = answer ? policiesOf(answer) : [];
+  const lead = verdict(policies);
+  const isNews = reset && performance.now() - reset.at < FREED_MS;
+  showLead(byId("caller-verdict"), { ...lead, text: [isNews && [reset.text, " "], lead.text] });
+  byId("free").hidden = Boolean(error) || policies.every((policy) => policy.anonymous) || lead.isBlocked === true;
+  byId("caller-data").hidden = !answer;
+  byId("caller-data").classList.toggle("outdated", Boolean(error));
+  if (!answer) return;
+  const unmatched = unmatchedPolicies(answer.explanation);
+  show(byId("limits"), policies.length ? policies.map(policySection) : html("section", unmatched));
+  show(byId("unmatched"), policies.length > 0 && unmatched);
+  show(byId("refusals"), refusals(policies, answer.now_ms));
+  drawTry(policies);
+}
+
+function verdict(policies) {
+  if (current?.error) return { state: "warn", title: "The look-up failed", text: sentence(current.error.message) };
+  if (!current?.answer) {
+    const text =
+      "Enter the attributes of one of the caller's requests, with those that policies match. Leave the others empty.";
+    return { title: "Look up a caller", text };
+  }
+  if (!policies.length) {
+    return {
+      state: "warn",
+      title: "No policy applies",
+      text: "Every node admits a request with these attributes. Is an attribute missing?",
+    };
+  }
+  const name = nameOf(policies).replace(/^this caller$/, "This caller");
+  const { all, refusal } = judgeAll(policies, 1);
+  if (refusal) {
+    const { limit, why, wait, when } = refusal;
+    const isBlocked = limit.capacity === 0;
+    const next = isBlocked
+      ? ` To admit it, change ${sourceOf(limit)}.`
+      : when && ` The next request passes ${when} ${duration(wait)}.`;
+    return {
+      state: "bad",
+      isBlocked,
+      title: `${name} is ${isBlocked ? "blocked" : "refused"}`,
+      text: ["Limit ", limitName(limit), ` ${why}.`, next],
+    };
+  }
+  const left = ({ limit }) => limit.use.remaining / limit.capacity;
+  const [fullest] = all.filter(({ limit }) => limit.use && !limit.policy.shadow).sort((a, b) => left(a) - left(b));
+  const text = fullest
+    ? ["Its fullest limit, ", limitName(fullest.limit), `, ${fullest.why}.`]
+    : "No limit can refuse it.";
+  return { state: "ok", title: `${name} passes`, text };
+}
+
+function sourceOf({ tier, override }) {
+  return tier ? `tier ${tier}` : override && `override ${override}`;
+}
+
+function policySection(policy) {
+  const note = html("span.small", policy.shadow && "shadow mode, ", "counts ", whom(policy));
+  return html("section", html("header", html("h2", policy.policy), note), policy.limits.map(limitRow));
+}
+
+function limitRow(limit) {
+  const { use, name, capacity } = limit;
+  const source = sourceOf(limit) && `by ${sourceOf(limit)}, instead of ${number(limit.default_quantity)}`;
+  if (!use || capacity === 0) {
+    return html(
+      "div.limit",
+      html(
+        "header",
+        html("h3", name, html("span", capacity === 0 ? "blocked" : "unlimited")),
+        html("span.small", source),
+      ),
+    );
+  }
+  const parts = Object.entries(use.regions)
+    .sort(([a], [b]) => (a < b ? -1 : 1))
+    .map(([region, { used, refunded, staleness_ms: age }]) => {
+      const colour = regionColour(status.cluster, region);
+      return { region, colour, age, amount: Math.max(0, used - refunded), isStale: age === null || age >= STALE_MS };
+    });
+  // The counts of a bucket or a sliding window are not its level. So they divide the bar, but do not set its length.
+  const counted = parts.reduce((sum, part) => sum + part.amount, 0);
+  const scaled = counted
+    ? parts.map((part) => ({ ...part, amount: (part.amount * use.used) / counted }))
+    : [{ colour: "near", amount: use.used }];
+  const legend = parts.map(({ region, colour, amount, age, isStale }) =>
+    html(
+      "span",
+      key(colour, isStale),
+      `${region} `,
+      html("b", number(amount)),
+      isStale && (age === null ? ", no counts yet" : `, ${duration(age)} ago`),
+    ),
+  );
+  const amounts = [
+    html("b", number(use.used)),
+    ` of ${number(capacity)}`,
+    use.remaining === 0 && [", ", html("b.bad", "used up")],
+  ];
+  const resets =
+    use.used > 0 && `${use.algorithm === "fixed-window" ? "resets" : "back to 0"} in ${duration(use.reset_after_ms)}`;
+  const where = use.scope === "global" ? `in all regions, ${use.consistency}` : "in each region";
+  const mayExceed = parts.some((part) => part.isStale) && use.worst_over_admission > 0;
+  return html(
+    "div.limit",
+    html(
+      "header",
+      html("h3", name, html("span", `${number(use.quantity)} ${period(limit)} ${where}`)),
+      html("span", amounts),
+    ),
+    bar(scaled, Math.max(capacity, use.used), 16),
+    html("div.legend", legend, resets && html("span.small", resets)),
+    (source || mayExceed) &&
+      html(
+        "p.small.note",
+        source && `The quantity is set ${source}. `,
+        mayExceed && `Silent regions may admit up to ${number(use.worst_over_admission)} too many.`,
+      ),
+  );
+}
+
+function period({ calendar, use }) {
+  if (use.algorithm === "concurrency") return "at a time";
+  const names = { 1000: "a second", 60000: "a minute", 3600000: "an hour", 86400000: "a day" };
+  return calendar ? `a ${calendar}` : (names[use.window_ms] ?? `per ${duration(use.window_ms)}`);
+}
+
+function drawTry(policies) {
+  const text = byId("cost").value.replace(/[\s,_]/g, "");
+  if (!/^\d{1,15}$/.test(text)) {
+    show(byId("try-verdict"), "Enter a whole number.");
+    show(byId("try-limits"));
+    return;
+  }
+  const { all, refusal } = judgeAll(policies, Number(text));
+  const wait = refusal?.when
+    ? ` It passes ${refusal.when} ${duration(refusal.wait)}.`
+    : refusal?.wait === Infinity && " Waiting does not help.";
+  show(byId("try-verdict"), refusal ? [html("b.bad", "Would be refused."), wait] : html("b.ok", "Would pass."));
+  const row = ({ limit, hasRoom, why }) =>
+    html(
+      "li",
+      sign(hasRoom ? "ok" : limit.policy.shadow ? "warn" : "bad"),
+      html("p", limitName(limit), ` ${why}`, limit.policy.shadow && ", in shadow mode"),
+    );
+  show(byId("try-limits"), all.map(row));
+}
+
+function refusals(policies, now) {
+  const refused = policies.flatMap(({ policy, recent }) =>
+    recent.filter((check) => !check.allowed).map((check) => ({ ...check, policy })),
+  );
+  if (!refused.length) return html("p.empty", "This node remembers no refusal of this caller.");
+  const row = ({ policy, limit, reason, at_ms, cost, times }) =>
+    html(
+      "li",
+      html("b", limit),
+      ` of ${policy} ${REASONS[reason] ?? reason}`,
+      html(
+        "span.small",
+        `${duration(Math.max(0, now - at_ms))} ago · ${count(times, "request")} · last cost ${number(cost)}`,
+      ),
+    );
+  return html(
+    "ul.rows",
+    refused
+      .sort((a, b) => b.at_ms - a.at_ms)
+      .slice(0, REFUSAL_ROWS_MAX)
+      .map(row),
+  );
+}
+
+function unmatchedPolicies(explanation) {
+  const unmatched = explanation.filter((policy) => policy.failed.length);
+  if (!unmatched.length) return undefined;
+  const condition = ({ attribute, negated, patterns }, place) => [
+    place > 0 && " and ",
+    html("code", attribute),
+    negated ? " other than " : " like ",
+    patterns.map((pattern, place) => [place > 0 && " or ", html("code", pattern)]),
+  ];
+  const row = ({ policy, failed }) => html("li", html("b", policy), " needs ", failed.map(condition));
+  return [
+    html("header", html("h2", "Policies that do not apply")),
+    html("ul.rows", unmatched.slice(0, UNMATCHED_ROWS_MAX).map(row)),
+    unmatched.length > UNMATCHED_ROWS_MAX &&
+      html("p.small.note", html("code", "tidegate policy explain"), " lists the others."),
+  ];
+}

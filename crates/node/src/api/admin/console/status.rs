@@ -1,0 +1,86 @@
+//! `GET /v1/status`: the cluster, the problems and the traffic of a node, in one answer.
+
+use std::cmp::Reverse;
+
+use axum::{extract::State, http::StatusCode, response::Response};
+use serde::Serialize;
+use tidegate_core::policy::{Policy, PolicySet};
+
+use crate::{
+    api::{
+        admin::{AdminState, ClusterView, NodeProblem},
+        listener::response,
+    },
+    telemetry::{LimitTraffic, RequestCounts},
+};
+
+/// The most policies in one answer: those with the most requests.
+const POLICIES_MAX: usize = 100;
+/// The most problems in one answer.
+const PROBLEMS_MAX: usize = 100;
+/// The most names of attributes in one answer.
+const ATTRIBUTE_NAMES_MAX: usize = 8;
+/// How many overrides of a policy are searched for names of attributes.
+const OVERRIDES_READ_MAX: usize = 100;
+
+#[derive(Serialize)]
+struct NodeStatus<'a> {
+    cluster: ClusterView,
+    problems: Vec<NodeProblem>,
+    requests: RequestCounts,
+    policies: Vec<PolicyTraffic<'a>>,
+    policies_left_out: usize,
+    attributes: Vec<&'a str>,
+}
+
+#[derive(Serialize)]
+struct PolicyTraffic<'a> {
+    name: &'a str,
+    shadow: bool,
+    requests: RequestCounts,
+    limits: Vec<LimitTraffic>,
+}
+
+/// Answers from memory. The answer has no value of any attribute, so it needs no token.
+pub(super) async fn status(State(node): AdminState) -> Response {
+    let (in_force, metrics) = (node.policies(), node.metrics());
+    let mut policies: Vec<_> =
+        in_force.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
+    policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.refused));
+    let busiest = policies.iter().take(POLICIES_MAX).map(|(policy, requests)| PolicyTraffic {
+        name: &policy.name,
+        shadow: policy.shadow,
+        requests: *requests,
+        limits: metrics.limits_of(policy),
+    });
+    let status = NodeStatus {
+        cluster: node.cluster(),
+        problems: node.problems().into_iter().take(PROBLEMS_MAX).collect(),
+        requests: metrics.all_requests(),
+        policies: busiest.collect(),
+        policies_left_out: policies.len().saturating_sub(POLICIES_MAX),
+        attributes: attribute_names(&in_force),
+    };
+    response::json(StatusCode::OK, &status)
+}
+
+/// The attributes that the policies read. Those that identify callers come first.
+fn attribute_names(set: &PolicySet) -> Vec<&str> {
+    let keys = set.policies.iter().flat_map(|policy| policy.key.iter().flatten());
+    let matched = set.policies.iter().flat_map(|policy| matched_names(policy));
+    let mut names = Vec::new();
+    for name in keys.map(|name| &**name).chain(matched) {
+        if names.len() < ATTRIBUTE_NAMES_MAX && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// The attributes that choose a policy, its tier or its override.
+fn matched_names(policy: &Policy) -> impl Iterator<Item = &str> {
+    let overrides = policy.overrides.iter().take(OVERRIDES_READ_MAX);
+    let conditions = policy.matches.iter().chain(overrides.flat_map(|one| &one.matches));
+    let tier = (!policy.tiers.is_empty()).then_some("tier");
+    conditions.map(|condition| &*condition.attribute).chain(tier)
+}

@@ -1,0 +1,147 @@
+// The console in a real browser. Each test also fails on a script error, a violation of the content security policy,
+// or a request to another host.
+
+import assert from "node:assert/strict";
+import { execSync } from "node:child_process";
+import { after, before, test } from "node:test";
+import { chromium } from "playwright-core";
+import { startCluster, TOKEN } from "./cluster.js";
+
+// No window ends during a test.
+const POLICIES = `
+[[policy]]
+name = "api"
+match = { route = "/api/**" }
+key = ["api_key"]
+limit = [{ name = "quota", quantity = 2, window = "400d", scope = "global", consistency = "plain" }]
+tier.premium.quantity.quota = 3
+override = [{ match = { api_key = "banned" }, quantity = { quota = 0 } }]
+`;
+
+let browser, cluster;
+
+before(async () => {
+  const executablePath = process.env.CHROMIUM ?? execSync("command -v chromium", { encoding: "utf8" }).trim();
+  browser = await chromium.launch({ executablePath });
+  cluster = await startCluster(["eu", "us", "ap"], POLICIES);
+});
+
+after(() => Promise.all([browser?.close(), cluster?.stop()]));
+
+/** Opens the console of region eu, and runs `steps`. */
+async function inConsole(view, steps) {
+  const page = await browser.newPage();
+  page.setDefaultTimeout(15_000);
+  const mistakes = [];
+  page.on("pageerror", (error) => mistakes.push(error.message));
+  page.on("request", (request) => {
+    const url = new URL(request.url());
+    if (url.origin !== cluster.eu.admin || url.search) mistakes.push(`request to ${url}`);
+  });
+  await page.exposeFunction("violated", (directive) => mistakes.push(`violation of ${directive}`));
+  await page.addInitScript(() =>
+    addEventListener("securitypolicyviolation", (event) => violated(event.violatedDirective)),
+  );
+  try {
+    await page.goto(`${cluster.eu.admin}/#${view}`);
+    await steps(page, (name) => page.getByRole("heading", { name, exact: true }).waitFor());
+  } finally {
+    await page.close();
+    assert.deepEqual(mistakes, []);
+  }
+}
+
+async function check(node, attributes) {
+  const response = await fetch(`${node.http}/v1/check`, { method: "POST", body: JSON.stringify({ attributes }) });
+  return (await response.json()).allowed;
+}
+
+async function lookUp(page, attributes) {
+  for (const [name, value] of Object.entries(attributes)) await page.getByLabel(name, { exact: true }).fill(value);
+  await page.keyboard.press("Enter");
+}
+
+async function enterToken(page, token) {
+  await page.getByRole("textbox", { name: "Admin token" }).fill(token);
+  await page.keyboard.press("Enter");
+}
+
+async function setCut(node, to, cut) {
+  const request = { method: "PUT", headers: { authorization: `Bearer ${TOKEN}` }, body: JSON.stringify({ to, cut }) };
+  assert.equal((await fetch(`${node.admin}/v1/faults`, request)).status, 200);
+}
+
+test("a caller is looked up, freed after a confirmation, and admitted again", () =>
+  inConsole("caller", async (page, heading) => {
+    // The name must stay text.
+    const name = "<img src=x onerror=alert(1)>";
+    const caller = { api_key: name, route: "/api/orders", tier: "premium" };
+    for (const node of [cluster.eu, cluster.eu, cluster.us]) assert.equal(await check(node, caller), true);
+
+    await lookUp(page, caller);
+    await enterToken(page, "a-wrong-token-of-a-stranger");
+    await page.getByText("The node has refused this token.").waitFor();
+    await enterToken(page, TOKEN);
+    await heading(`${name} is refused`);
+    assert.match(
+      await page.locator(".limit").innerText(),
+      /3 of 3, used up.*ap 0.*eu 2.*us 1.*tier premium, instead of 2/s,
+    );
+    assert.equal(await check(cluster.eu, caller), false);
+    await page.getByText("quota of api had no room").waitFor();
+
+    const resets = [];
+    page.on("request", (request) => request.url().endsWith("/v1/reset") && resets.push(request));
+    await page.getByRole("button", { name: "Free this caller" }).click();
+    await page.getByRole("button", { name: "Cancel" }).click();
+    await page.getByRole("button", { name: "Free this caller" }).click();
+    assert.equal(resets.length, 0);
+    await page.getByRole("button", { name: "Free", exact: true }).click();
+    await heading(`${name} passes`);
+    await page.locator(".limit").getByText("0 of 3").waitFor();
+
+    // A try charges nothing: the whole quantity is left after it.
+    await page.getByLabel("Cost").fill("4");
+    await page.getByText("Would be refused. Waiting does not help.").waitFor();
+    await page.getByLabel("Cost").fill("3");
+    await page.getByText("Would pass.").waitFor();
+    for (const allowed of [true, true, true, false]) assert.equal(await check(cluster.eu, caller), allowed);
+  }));
+
+test("a blocked caller and a request without a policy are explained", () =>
+  inConsole("caller", async (page, heading) => {
+    await lookUp(page, { api_key: "banned" });
+    await enterToken(page, TOKEN);
+    await heading("No policy applies");
+    await page.getByText("api needs route like /api/**").waitFor();
+    await lookUp(page, { route: "/api/orders" });
+    await heading("banned is blocked");
+    await page.getByText("To admit it, change override 1.").waitFor();
+  }));
+
+test("a region that is cut off is shown within 5 s, and so is its return", (t) =>
+  inConsole("overview", async (page, heading) => {
+    await heading("All is well");
+    const start = performance.now();
+    await Promise.all([setCut(cluster.ap, "*", true), setCut(cluster.eu, "ap", true), setCut(cluster.us, "ap", true)]);
+    await heading("Region ap is cut off from eu");
+    const took = Math.round(performance.now() - start);
+    t.diagnostic(`shown after ${took} ms`);
+    assert.ok(took <= 5_000, `${took} ms`);
+    assert.match(await page.locator("#map > svg").getAttribute("aria-label"), /ap: cut off, for .* us: .* ms/);
+
+    await Promise.all([
+      setCut(cluster.ap, "*", false),
+      setCut(cluster.eu, "ap", false),
+      setCut(cluster.us, "ap", false),
+    ]);
+    await heading("All is well");
+  }));
+
+test("a rejected file and a lost node are shown", () =>
+  inConsole("overview", async (page, heading) => {
+    cluster.write("policies.toml", POLICIES.replace("window", "windw"));
+    await page.locator("#health").getByText("windw").waitFor();
+    cluster.eu.child.kill("SIGKILL");
+    await heading("The console has lost its node");
+  }));
