@@ -140,8 +140,11 @@ test("a region that is cut off is shown within 5 s, and so is its return", (t) =
 
 test("a rejected file and a lost node are shown", () =>
   inConsole("overview", async (page, heading) => {
-    cluster.write("policies.toml", POLICIES.replace("window", "windw"));
-    await page.locator("#health").getByText("windw").waitFor();
+    cluster.write("policies.toml", POLICIES.replace("400d", "a while"));
+    await page
+      .locator("#health")
+      .getByText(/Correct the file.*field "window"/)
+      .waitFor();
     cluster.eu.child.kill("SIGKILL");
     await heading("The console has lost its node");
   }));

@@ -16,11 +16,14 @@ import {
   showLead,
   sign,
 } from "./dom.js";
+import { isCut } from "./map.js";
 
 /** Counts of another region are stale from this age on. Peers send every second. */
 const STALE_MS = 3_000;
 /** For how long the view mentions a reset. */
 const FREED_MS = 15_000;
+/** For how long the answer mentions a refusal. */
+const LATELY_MS = 60_000;
 const REFUSAL_ROWS_MAX = 5;
 const UNMATCHED_ROWS_MAX = 8;
 
@@ -92,16 +95,18 @@ byId("cost").oninput = () => draw();
 byId("free").onclick = async () => {
   const caller = current;
   const policies = policiesOf(caller.answer);
+  const cut = status.cluster.regions.filter(isCut).map((region) => region.region);
   show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
   show(
     byId("confirm-text"),
-    html("p", "Every region refunds what it has counted in the present windows of:"),
+    html("p", "Every region refunds what it has counted under:"),
     html(
       "ul.rows",
       policies
         .filter((policy) => !policy.anonymous)
         .map((policy) => html("li", html("b", policy.policy), " for ", whom(policy))),
     ),
+    cut.length > 0 && html("p", `The refund of ${list(cut)} waits until the cut heals.`),
     html("p", "The whole quantity can then be used again. You cannot undo this."),
   );
   if (!(await ask(byId("confirm")))) return;
@@ -222,7 +227,11 @@ function verdict(policies) {
   const text = fullest
     ? ["Its fullest limit, ", limitName(fullest.limit), `, ${fullest.why}.`]
     : "No limit can refuse it.";
-  return { state: "ok", title: `${name} passes`, text };
+  // A larger cost, or a forecast, may be refused although a unit is left.
+  const refused = policies.flatMap((policy) => policy.recent).filter((check) => !check.allowed);
+  const age = current.answer.now_ms - Math.max(0, ...refused.map((check) => check.at_ms));
+  const lately = age < LATELY_MS && ` This node last refused it ${duration(age)} ago.`;
+  return { state: "ok", title: `${name} passes`, text: [text, lately] };
 }
 
 function sourceOf({ tier, override }) {

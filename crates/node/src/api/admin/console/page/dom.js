@@ -64,23 +64,26 @@ export function bar(parts, whole, height) {
   const pieces = parts
     .filter((part) => part.amount > 0)
     .map(({ colour, amount, isStale }) => {
-      const [isFirst, x] = [sum === 0, percent(sum)];
+      // A gap would hide a thin part.
+      const [hasGap, x] = [Math.min(sum, amount) > whole / 100, percent(sum)];
       sum += amount;
       const piece = (name) => svg("rect", { class: name, x, width: percent(amount), height });
       return [
         piece(colour),
         isStale && piece("stale"),
-        !isFirst && svg("line", { class: "gap", x1: x, x2: x, y2: height }),
+        hasGap && svg("line", { class: "gap", x1: x, x2: x, y2: height }),
       ];
     });
   const track = svg("rect", { class: "track", width: "100%", height });
   return svg("svg", { width: "100%", height, "aria-hidden": true }, track, pieces);
 }
 
+const REGION_COLOURS = 6;
+
 /** The colour of a region. It is the same in the console of every node. */
 export function regionColour(cluster, region) {
   const names = [cluster.region, ...cluster.regions.map((other) => other.region)].sort();
-  return `region-${((names.indexOf(region) + 4) % 4) + 1}`;
+  return `region-${(Math.max(0, names.indexOf(region)) % REGION_COLOURS) + 1}`;
 }
 
 /** A message of the node as a sentence. What it has in backticks becomes code. */

@@ -20,6 +20,8 @@ import { isCut, regionMap } from "./map.js";
 
 /** How far back the charts go. */
 const HISTORY_MS = 120_000;
+/** The shortest time that the charts span, while the page is new. */
+const CHART_MIN_MS = 15_000;
 /** Rates are means over this time. */
 const RATE_MS = 5_000;
 /** The time that "nearly used up" describes. */
@@ -70,6 +72,12 @@ const PROBLEMS = {
     state: "warn",
     title: "Nodes have different policies",
     effect: "They may decide the same request differently",
+  },
+  missing_node: {
+    state: "warn",
+    title: "A node is not connected",
+    effect: "Other nodes of its region still answer",
+    action: "start it, unless you have removed it",
   },
   starting: {
     state: "wait",
@@ -131,7 +139,16 @@ export function drawOverview(status, failure) {
 function problemsOf({ problems, cluster }) {
   const cut = cluster.regions.filter(isCut).map((region) => region.region);
   const kinds = Object.keys(PROBLEMS);
-  const sorted = problems.toSorted((a, b) => kinds.indexOf(a.kind) - kinds.indexOf(b.kind));
+  // The node reports only regions that are silent as a whole.
+  const missing = [cluster, ...cluster.regions.filter((region) => !isCut(region))].flatMap(({ region, nodes }) =>
+    nodes
+      .filter(isCut)
+      .map(({ node }) => ({
+        kind: "missing_node",
+        text: `nothing arrives from ${region}/${node}. A removed node is forgotten after 20 min`,
+      })),
+  );
+  const sorted = [...problems, ...missing].sort((a, b) => kinds.indexOf(a.kind) - kinds.indexOf(b.kind));
   return sorted.map(({ kind, text }) => {
     const known = PROBLEMS[kind] ?? { state: "warn", title: "This node has a problem", effect: "See below" };
     const colon = known.action ? -1 : text.lastIndexOf(": ");
@@ -205,7 +222,12 @@ function health({ cluster }, problems) {
   ];
   const passed = checks.filter((check) => check && !problems.some(({ kind }) => check.includes(kind)));
   const row = ({ state, title, action, text }) =>
-    html("li", sign(state), html("h3", title), html("p", html("b", sentence(action)), text && [" ", sentence(text)]));
+    html(
+      "li",
+      sign(state),
+      html(`h3.${state}`, title),
+      html("p", html("b", sentence(action)), text && [" ", sentence(text)]),
+    );
   const more = problems.length - PROBLEM_ROWS_MAX;
   return [
     html("header", html("h2", problems.length ? "Needs attention" : "Nothing needs attention")),
@@ -213,7 +235,7 @@ function health({ cluster }, problems) {
       html(
         "ul.signs.problems",
         problems.slice(0, PROBLEM_ROWS_MAX).map(row),
-        more > 0 && html("li", html("p", `And ${more} more in /readyz.`)),
+        more > 0 && html("li", html("p", `And ${more} more.`)),
       ),
     html(
       "ul.signs.passed",
@@ -224,7 +246,7 @@ function health({ cluster }, problems) {
 
 function traffic({ policies, policies_left_out }) {
   if (!policies.length) return html("p.empty", "No policy is in force, so the node admits every request.");
-  // The table's first row has the width of the charts, from the second drawing on.
+  // The first drawing has no table to measure, and no rates to draw.
   const width = Math.max(40, byId("policies").querySelector("th:nth-child(2)")?.clientWidth ?? 0);
   const row = ({ name, shadow }) => {
     const pick = (sample) => sample.policies.get(name)?.requests;
@@ -247,7 +269,7 @@ function traffic({ policies, policies_left_out }) {
   const head = html(
     "tr",
     html("th", "Policy"),
-    html("th", "Last 2 min"),
+    html("th", `Last ${number(Math.round(chartSpan() / 1000))} s`),
     html("th.number", key("allowed"), "Allowed"),
     html("th.number", key("refused"), "Refused"),
   );
@@ -261,6 +283,9 @@ function traffic({ policies, policies_left_out }) {
   ];
 }
 
+/** The time that the charts span. The first sample has no rate. */
+const chartSpan = () => Math.max(CHART_MIN_MS, history.at(-1).at - (history[1] ?? history[0]).at);
+
 /** Refused requests on top of allowed ones, from 0. */
 function chart(pick, width) {
   const [height, now] = [36, history.at(-1).at];
@@ -271,7 +296,7 @@ function chart(pick, width) {
   const line = (value) =>
     points.map(
       (point) =>
-        `${(width * (1 - (now - point.at) / HISTORY_MS)).toFixed(1)} ${(height * (1 - value(point) / top)).toFixed(1)}`,
+        `${(width * (1 - (now - point.at) / chartSpan())).toFixed(1)} ${(height * (1 - value(point) / top)).toFixed(1)}`,
     );
   const [ground, allowed, all] = [
     line(() => 0),
@@ -301,7 +326,7 @@ function nearlyUsedUp({ policies }) {
   );
   const share = (limit) => (limit.near + limit.exceeded) / limit.checks;
   const full = limits.filter((limit) => share(limit) > 0).sort((a, b) => share(b) - share(a));
-  if (!full.length) return html("p.empty", "No request has come near a limit while this page was open.");
+  if (!full.length) return html("p.empty", "No request has come near a limit.");
   const row = ({ policy, name, checks, near, exceeded }) =>
     html(
       "tr",
