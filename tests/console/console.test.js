@@ -18,11 +18,12 @@ tier.premium.quantity.quota = 3
 override = [{ match = { api_key = "banned" }, quantity = { quota = 0 } }]
 `;
 
-let browser, cluster;
+let browser, context, cluster;
 
 before(async () => {
   const executablePath = process.env.CHROMIUM ?? execSync("command -v chromium", { encoding: "utf8" }).trim();
   browser = await chromium.launch({ executablePath });
+  context = await browser.newContext();
   cluster = await startCluster(["eu", "us", "ap"], POLICIES);
 });
 
@@ -30,7 +31,7 @@ after(() => Promise.all([browser?.close(), cluster?.stop()]));
 
 /** Opens the console of region eu, and runs `steps`. */
 async function inConsole(view, steps) {
-  const page = await browser.newPage();
+  const page = await context.newPage();
   page.setDefaultTimeout(15_000);
   const mistakes = [];
   page.on("pageerror", (error) => mistakes.push(error.message));

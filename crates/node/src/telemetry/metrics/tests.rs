@@ -238,7 +238,7 @@ fn a_policy_counts_only_its_own_refusals_and_keeps_them_over_a_reload() {
     let (metrics, set) = (Metrics::new(), policies(&[("a", false), ("b", false)]));
     metrics.policies_in_force(&set);
     metrics.observe(&decision(&set, &[], None), Duration::ZERO);
-    let mut refusal = decision(&set, &["b"], Some(Reason::Limit));
+    let mut refusal = Decision { allowed: false, ..decision(&set, &["b"], Some(Reason::Limit)) };
     // Two limits of one policy have no room.
     refusal.limits.push(refusal.limits[1].clone());
     metrics.observe(&refusal, Duration::ZERO);
