@@ -70,8 +70,9 @@ pub fn run_with_progress(
     drop(finished);
     // Only the end of a run shows which caller was affected most, so its story takes another one.
     for missed in &mut report.missed {
+        let Some(end) = missed.end else { continue };
         let mut again = Simulation::new(scenario, seed)?;
-        again.follow(missed.end);
+        again.follow(end);
         missed.story = again.run().story;
     }
     Ok(report)

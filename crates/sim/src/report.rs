@@ -48,75 +48,71 @@ pub struct CheckerReport {
     pub told: Vec<String>,
 }
 
-/// A threshold of `expect` that a run has exceeded.
+/// A threshold of `expect` that a run has not kept.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MissedExpectation {
     /// Its key in `expect`.
     pub key: &'static str,
-    /// The threshold.
-    pub expected_pct: f64,
-    /// What the run measured.
-    pub measured_pct: f64,
-    /// The caller that was affected most.
-    pub caller: String,
+    /// What was measured, and which caller was affected most.
+    pub message: String,
     /// The last decisions on that caller before `end`.
     pub story: Vec<String>,
-    /// The event that shows the miss.
+    /// The event that shows the miss; `None` if there was nothing to measure.
     #[serde(skip)]
-    pub end: StoryEnd,
+    pub end: Option<StoryEnd>,
+}
+
+impl MissedExpectation {
+    fn exceeded(
+        key: &'static str,
+        [measured, expected]: [f64; 2],
+        caller: &str,
+        end: StoryEnd,
+    ) -> Self {
+        let measured = percent(measured);
+        let message = format!(
+            "`{key}` is {measured}, and {expected} % at most is expected. Most affected: {caller}."
+        );
+        Self { key, message, story: Vec::new(), end: Some(end) }
+    }
+
+    fn of_over_worst(run: &RunResult, measured: f64, expected: f64) -> Option<Self> {
+        let (key, window_id) =
+            (measured > expected).then(|| run.ledger.worst_window(&run.subjects))??;
+        let caller =
+            format!("{} under {}", run.subjects.keys[key].caller, run.subjects.keys[key].limit);
+        Some(Self::exceeded(
+            "over_worst",
+            [measured, expected],
+            &caller,
+            StoryEnd::Admission { key, window_id },
+        ))
+    }
+
+    fn of_honest_refused(run: &RunResult, measured: Option<f64>, expected: f64) -> Option<Self> {
+        let key = "honest_refused";
+        let Some(measured) = measured else {
+            // Otherwise a limit that is far too low would pass.
+            let message = format!("`{key}` cannot be measured: no caller stays within its limit.");
+            return Some(Self { key, message, story: Vec::new(), end: None });
+        };
+        let subject = (measured > expected).then(|| run.outcomes.most_refused())??;
+        let attributes = run.subjects.all[subject].attributes.iter();
+        let caller: Vec<_> = attributes.map(|(name, value)| format!("{name}={value}")).collect();
+        Some(Self::exceeded(
+            key,
+            [measured, expected],
+            &caller.join(" "),
+            StoryEnd::Refusal { subject },
+        ))
+    }
 }
 
 impl fmt::Display for MissedExpectation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, expected_pct, measured_pct, caller, story, .. } = self;
-        let measured = percent(*measured_pct);
-        write!(
-            f,
-            "`{key}` is {measured}, and {expected_pct} % at most is expected. Most affected: {caller}."
-        )?;
-        story.iter().try_for_each(|decision| write!(f, "\n  - {decision}"))
+        f.write_str(&self.message)?;
+        self.story.iter().try_for_each(|decision| write!(f, "\n  - {decision}"))
     }
-}
-
-/// The expectations that a run has missed, still without their stories.
-fn missed_expectations(
-    scenario: &Scenario,
-    finished: &RunResult,
-    over_worst_pct: f64,
-    honest_refused_pct: f64,
-) -> Vec<MissedExpectation> {
-    let RunResult { subjects, ledger, outcomes, .. } = finished;
-    let mut missed = Vec::new();
-    let mut add = |key, expected_pct, measured_pct, caller, end| {
-        missed.push(MissedExpectation {
-            key,
-            expected_pct,
-            measured_pct,
-            caller,
-            story: Vec::new(),
-            end,
-        });
-    };
-    if let Some(expected) = scenario.expect.over_worst.filter(|most| over_worst_pct > *most)
-        && let Some((key, window_id)) = ledger.worst_window(subjects)
-    {
-        let caller = format!("{} under {}", subjects.keys[key].caller, subjects.keys[key].limit);
-        add("over_worst", expected, over_worst_pct, caller, StoryEnd::Admission { key, window_id });
-    }
-    if let Some(expected) = scenario.expect.honest_refused.filter(|most| honest_refused_pct > *most)
-        && let Some(subject) = outcomes.most_refused()
-    {
-        let attributes = subjects.all[subject].attributes.iter();
-        let caller: Vec<_> = attributes.map(|(name, value)| format!("{name}={value}")).collect();
-        add(
-            "honest_refused",
-            expected,
-            honest_refused_pct,
-            caller.join(" "),
-            StoryEnd::Refusal { subject },
-        );
-    }
-    missed
 }
 
 /// A whole run.
@@ -224,6 +220,14 @@ impl RunReport {
             }
         }
         let all = accuracy(&|key| keys[key].enforced);
+        let missed = [
+            scenario.expect.over_worst.and_then(|most| {
+                MissedExpectation::of_over_worst(finished, all.over.worst_pct, most)
+            }),
+            scenario.expect.honest_refused.and_then(|most| {
+                MissedExpectation::of_honest_refused(finished, honest_refused_pct, most)
+            }),
+        ];
         let admitted = sum(|count| count.admitted);
         let bytes = finished.bytes_between_regions as f64;
         let load_s = scenario.schedule.seconds_of_load(scenario.schedule.load_end);
@@ -239,12 +243,7 @@ impl RunReport {
             honest_refused_pct,
             groups,
             gb_per_month: bytes / load_s * MONTH_S / 1e9,
-            missed: missed_expectations(
-                scenario,
-                finished,
-                all.over.worst_pct,
-                honest_refused_pct.unwrap_or(0.0),
-            ),
+            missed: missed.into_iter().flatten().collect(),
             timeline,
             fairness_points: finished.ledger.spread(),
             latency: finished.ledger.latency(),

@@ -205,6 +205,36 @@ fn a_missed_expectation_has_its_story_its_fewest_faults_and_its_command() {
 }
 
 #[test]
+fn an_expectation_that_cannot_be_measured_is_missed() {
+    let text = format!("expect = {{ honest_refused = '50%' }}{}", SECOND.replace("0.2", "2.0"));
+    let (code, said) = simulate("unmeasured", &text, "run s.toml");
+    assert!(code == Some(1) && said.contains("no caller stays within its limit"), "{said}");
+}
+
+#[test]
+fn a_chart_covers_a_run_of_any_length() {
+    let mut scenario =
+        Scenario::parse(&SECOND.replace("20s", "67s"), "s.toml", &folder("length")).unwrap();
+    scenario.has_timeline = true;
+    let series = &run(&scenario, 1).unwrap().timeline.unwrap().limits[0].series;
+    assert_eq!(series.step_s * series.values[0].len() as f64, 64.0);
+}
+
+#[test]
+fn advice_takes_the_busiest_minutes_of_a_trace_and_a_usual_caller() {
+    let busy = (0..100).map(|n| format!("{},eu,ann\n", 1_000 + 2 * n));
+    let trace = format!("time,region,caller\n0,us,probe\n{}", busy.collect::<String>());
+    fs::write(folder("advice").join("long.csv"), trace).unwrap();
+    let exempt = "override = [{ match = { user = 'probe' }, quantity = { month = 'unlimited' } }]";
+    let text = MONTH
+        .replace("per_second = 1.0", "trace = 'long.csv'")
+        .replace("tier.silver.quantity = { here = 3 }", exempt);
+    let limit = &advice(&text).1.limits[0];
+    assert_eq!(limit.quantity, 1_000_000);
+    assert!((0.45..0.55).contains(&limit.per_second), "{}", limit.per_second);
+}
+
+#[test]
 fn access_logs_of_several_regions_become_one_recording() {
     let home = folder("logs");
     let line = |ip, second| {

@@ -176,7 +176,6 @@ fn judge(
             SituationFigures::new(situation, next(), next())
         });
         let calm = &situations[0];
-        let refused = |figures: &SituationFigures| figures.honest_refused_pct.unwrap_or(0.0);
         let keeps_over = match expect.over_worst {
             None => calm.over.mean_pct <= CALM_OVER_MAX,
             // Others may have been lucky. Only `strict` promises it.
@@ -184,8 +183,10 @@ fn judge(
             Some(most) => situations.iter().all(|figures| figures.over.worst_pct <= most),
         };
         let keeps_honest = match expect.honest_refused {
-            None => refused(calm) <= CALM_REFUSED_MAX,
-            Some(most) => situations.iter().all(|figures| refused(figures) <= most),
+            None => calm.honest_refused_pct.is_none_or(|part| part <= CALM_REFUSED_MAX),
+            Some(most) => situations
+                .iter()
+                .all(|figures| figures.honest_refused_pct.is_some_and(|part| part <= most)),
         };
         candidates.push(Candidate {
             consistency: choice.consistency,

@@ -1,6 +1,6 @@
 //! The scenarios behind the advice for one limit.
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use serde::Serialize;
 use tidegate_core::{
@@ -91,14 +91,16 @@ impl LimitRuns {
         });
         let possible: Vec<_> = possible.collect();
         let policies = &possible.first()?.2;
-        // A tier or an override may give this load another quantity.
-        let (example, limit) =
-            base.loads.iter().find_map(|load| Some((load, limit_of(load, policies)?)))?;
+        // The greedy customer has the usual quantity if any caller has, and otherwise that of a tier or an override.
+        let callers = base.loads.iter().flat_map(|load| limited_callers(load, policies));
+        let example = callers.min_by_key(|caller| caller.limit.quantity != alone.limit.quantity)?;
+        let limit = example.limit;
         let schedule = schedule(base, limit);
         let length = schedule.load_end.since(schedule.load_start);
-        let loads = base.loads.iter().filter(|load| limit_of(load, policies).is_some());
+        let loads =
+            base.loads.iter().filter(|load| limited_callers(load, policies).next().is_some());
         let traffic: Vec<_> = loads.map(|load| throughout(load, length)).collect();
-        let greedy = GreedyCustomer::new(example, limit, &base.topology, &schedule);
+        let greedy = GreedyCustomer::new(example, &base.topology, &schedule);
 
         let mut calm = Scenario {
             loads: Vec::new(),
@@ -143,13 +145,25 @@ fn seconds(time: Micros) -> f64 {
     time.0 as f64 / 1e6
 }
 
-/// The limit of a load's first caller, unless that caller is unlimited or blocked.
-fn limit_of<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Option<&'a Limit> {
-    let attributes = load.attributes_of(0);
-    let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
-    let policy = policies.policies.iter().find(|policy| policy.applies_to(&attributes))?;
-    let place = policy.limits_for(&attributes).next()?;
-    Some(policy.limit(place)).filter(|limit| limit.quantity > 0)
+/// A caller to whom the limit applies, and who is neither unlimited nor blocked.
+#[derive(Clone, Copy)]
+struct LimitedCaller<'a> {
+    load: &'a ScenarioLoad,
+    number: u64,
+    limit: &'a Limit,
+}
+
+fn limited_callers<'a>(
+    load: &'a ScenarioLoad,
+    policies: &'a PolicySet,
+) -> impl Iterator<Item = LimitedCaller<'a>> {
+    (0..load.callers.count()).filter_map(move |number| {
+        let attributes = load.attributes_of(number);
+        let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+        let policy = policies.policies.iter().find(|policy| policy.applies_to(&attributes))?;
+        let limit = policy.limit(policy.limits_for(&attributes).next()?);
+        (limit.quantity > 0).then_some(LimitedCaller { load, number, limit })
+    })
 }
 
 /// Whether a window is too long to be used up again and again within a run.
@@ -194,7 +208,19 @@ fn throughout(load: &ScenarioLoad, length: Micros) -> ScenarioLoad {
     };
     let start = requests.first().map_or(0, |first| first.at);
     requests.iter_mut().for_each(|request| request.at -= start);
-    load.requests = RequestSource::Recorded(Arc::new(Recording { requests, callers: Vec::new() }));
+    // Every caller costs the run memory, also one without a request in it.
+    let (mut callers, mut places) = (Vec::new(), BTreeMap::new());
+    for request in requests.iter_mut().filter(|_| !whole.callers.is_empty()) {
+        request.caller = *places.entry(request.caller).or_insert_with(|| {
+            callers.push(whole.callers[request.caller as usize].clone());
+            callers.len() as u32 - 1
+        });
+    }
+    let part = Arc::new(Recording { requests, callers });
+    if !part.callers.is_empty() {
+        load.callers = LoadCallers::Named(Arc::clone(&part));
+    }
+    load.requests = RequestSource::Recorded(part);
     load
 }
 
@@ -250,13 +276,9 @@ pub(super) struct GreedyCustomer {
 }
 
 impl GreedyCustomer {
-    /// The first caller of `example`, with requests of the same cost.
-    fn new(
-        example: &ScenarioLoad,
-        limit: &Limit,
-        topology: &Topology,
-        schedule: &RunSchedule,
-    ) -> Self {
+    /// A caller like this one, with requests of the same cost.
+    fn new(like: LimitedCaller<'_>, topology: &Topology, schedule: &RunSchedule) -> Self {
+        let LimitedCaller { load: example, number, limit } = like;
         let mut cost = match &example.requests {
             RequestSource::Random(traffic) => traffic.cost.clone(),
             RequestSource::Recorded(recording) => Cost::Constant(recording.mean_cost() as u64),
@@ -280,7 +302,7 @@ impl GreedyCustomer {
         let traffic = RandomTraffic { per_second, shape, bursts: None, cost, zipf: None, batch: 1 };
         let load = |requests, streams| ScenarioLoad {
             name: "greedy".into(),
-            attributes: example.attributes_of(0),
+            attributes: example.attributes_of(number),
             caller: None,
             callers: LoadCallers::Numbered(1),
             requests,

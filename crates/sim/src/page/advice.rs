@@ -137,7 +137,12 @@ fn shortcomings(advice: &Advice, candidate: &Candidate) -> Option<String> {
         None => calm.honest_refused_pct.unwrap_or(0.0),
         Some(_) => worst(candidate, |run| run.honest_refused_pct.unwrap_or(0.0)),
     };
-    let honest = format!("refuses {} to customers within their limit", percent(refused));
+    let honest = match calm.honest_refused_pct {
+        Some(_) => format!("refuses {} to customers within their limit", percent(refused)),
+        None => {
+            "cannot be judged by `honest_refused`, since no customer stays within the limit".into()
+        }
+    };
     let missed =
         [(!candidate.keeps_over).then_some(over), (!candidate.keeps_honest).then_some(honest)];
     Some(missed.into_iter().flatten().collect::<Vec<_>>().join(", and "))
@@ -168,15 +173,17 @@ fn reason(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
 /// What the choice costs when something fails.
 fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let (chosen, cut_s) = (limit.chosen(), CUT.end - CUT.start);
-    let refused = |candidate: &Candidate, situation| {
-        percent(candidate.when(situation).honest_refused_pct.unwrap_or(0.0))
-    };
     if matches!(limit.take, "bounded" | "strict") {
-        let text = format!(
-            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share: customers within their limit lose {}.",
+        let mut text = format!(
+            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share.",
             advice.cut_region,
-            refused(chosen, Cut),
         );
+        if let Some(part) = chosen.when(Cut).honest_refused_pct {
+            text += &format!(
+                " In {MEASURED} s with a cut of {cut_s} s, customers within their limit lose {}.",
+                percent(part)
+            );
+        }
         return Some(Caution { title: "The price".into(), text, is_failure: false });
     }
     let bounded = limit.candidate("bounded")?;
@@ -241,7 +248,7 @@ fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
     PageTable {
         title: "What it costs".into(),
         caption: format!(
-            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. A check waits for its own region's store, and never for another region.",
+            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. A check waits for its own region's store, never for another region. Its time includes your clients' retries, if any.",
             number(limit.per_second)
         ),
         first: "Consistency",

@@ -102,14 +102,10 @@ fn evidence(headline: String, summary: String, reports: &NamedReports<'_>) -> Pa
 fn failures(variant: &str, report: &RunReport) -> Vec<Caution> {
     let place = if variant.is_empty() { String::new() } else { format!(" with {variant}") };
     let failure = |title, text| Caution { title, text, is_failure: true };
-    let missed = report.missed.iter().map(|missed| {
-        let (measured, expected) = (percent(missed.measured_pct), percent(missed.expected_pct));
-        let text = format!(
-            "`{}` is {measured}, and {expected} at most is expected. Most affected: {}.",
-            missed.key, missed.caller
-        );
-        failure(format!("An expectation is missed{place}"), text)
-    });
+    let missed = report
+        .missed
+        .iter()
+        .map(|missed| failure(format!("An expectation is missed{place}"), missed.message.clone()));
     let violations = report.checkers.iter().filter_map(|checker| {
         let text = format!("`{}`: {}", checker.name, checker.told.first()?);
         Some(failure(format!("A checker found a violation{place}"), text))

@@ -116,7 +116,7 @@ impl UsageRecorder {
             series
                 .values
                 .iter_mut()
-                .for_each(|row| row.truncate((measured.count / per_step) as usize));
+                .for_each(|row| row.resize((measured.count / per_step) as usize, 0.0));
             for ((window_id, _, region), units) in self.units.range((measured.first, None, 0)..) {
                 let step = (window_id.0 - measured.first.0) / per_step;
                 if let Some(value) = series.values[*region].get_mut(step as usize) {

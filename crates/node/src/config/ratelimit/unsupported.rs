@@ -33,7 +33,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", "a response may have 64 MiB; remove it"),
     (
         "LOCAL_CACHE_SIZE_IN_BYTES",
-        "counts_max in the file of TIDEGATE_CONFIG bounds the counts in memory; remove it",
+        "counts_max in the file of TIDEGATE_CONFIG bounds the counts in memory; remove the variable",
     ),
     ("EXPIRATION_JITTER_MAX_SECONDS", "Tidegate sets the expiry of its keys itself; remove it"),
     (

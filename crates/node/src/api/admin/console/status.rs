@@ -41,7 +41,7 @@ struct PolicyTraffic<'a> {
     limits: Vec<LimitTraffic>,
 }
 
-/// Answers from memory. The answer has no value of any attribute, so it needs no token.
+/// Answers from memory. The answer has nothing of any request, so it needs no token.
 pub(super) async fn status(State(node): AdminState) -> Response {
     let (in_force, metrics) = (node.policies(), node.metrics());
     let mut policies: Vec<_> =

@@ -326,7 +326,8 @@ function nearlyUsedUp({ policies }) {
   );
   const share = (limit) => (limit.near + limit.exceeded) / limit.checks;
   const full = limits.filter((limit) => share(limit) > 0).sort((a, b) => share(b) - share(a));
-  if (!full.length) return html("p.empty", "No request has come near a limit.");
+  if (history.length < 2) return html("p.empty", "Measuring…");
+  if (!full.length) return html("p.empty", "No request has come near a limit while this page was open.");
   const row = ({ policy, name, checks, near, exceeded }) =>
     html(
       "tr",
