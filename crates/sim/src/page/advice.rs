@@ -103,9 +103,10 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         usage.map(|figure| ChartFigure { has_lead: true, ..figure }),
         charts::refusals(&timelines(|run| &run.timeline)),
     ];
+    let verdict = if chosen.keeps_over && chosen.keeps_honest { "Take" } else { "Closest is" };
     PagePart {
         subject: format!("{}, {} per {}", limit.limit, number(limit.quantity as f64), limit.window),
-        headline: format!("Take {}", chosen.name()),
+        headline: format!("{verdict} {}", chosen.name()),
         emphasis: chosen.name(),
         summary: format!("{greedy} {over}. {}", words::honest_loss(calm.honest_refused_pct)),
         cautions: [misses(advice, limit), reason(advice, limit), trade_off(advice, limit)]
@@ -151,7 +152,7 @@ fn shortcomings(advice: &Advice, candidate: &Candidate) -> Option<String> {
 
 fn misses(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let text = format!(
-        "`{}` comes closest, but {}. Raise the limit or `expect`, or give the limit a longer window.",
+        "`{}` comes closest, but {}. Accept more with `expect.over_worst` or `expect.honest_refused`, raise the limit, or give the limit a longer window.",
         limit.take,
         shortcomings(advice, limit.chosen())?
     );
