@@ -167,7 +167,7 @@ pub struct RunReport {
     pub lost_though_known: u64,
     /// UDP payload between regions under load, per admitted request: frames and what QUIC adds to them.
     pub bytes_per_admitted: f64,
-    /// The same payload in a month of 30 days, in units of 10^9 bytes.
+    /// UDP payload between regions in a month of 30 days, in units of 10^9 bytes.
     pub gb_per_month: f64,
     /// The scenario's expectations that the run has missed.
     pub missed: Vec<MissedExpectation>,

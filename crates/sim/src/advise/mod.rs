@@ -89,7 +89,7 @@ pub struct LimitAdvice {
 /// The advice for all limits of a scenario.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Advice {
-    /// Of the scenario.
+    /// The scenario's name.
     pub name: String,
     /// The seed of all randomness.
     pub seed: u64,

@@ -189,7 +189,7 @@ fn schedule(base: &Scenario, limit: &Limit) -> RunSchedule {
     }
 }
 
-/// A load that lasts for the whole run. Of a recording, that is its busiest part, or the whole again and again.
+/// A load that lasts for the whole run. A long recording is cut to its busiest part, and a short one is repeated.
 fn throughout(load: &ScenarioLoad, length: Micros) -> ScenarioLoad {
     let mut load = ScenarioLoad { start: Micros::ZERO, end: None, ..load.clone() };
     let RequestSource::Recorded(whole) = &load.requests else { return load };

@@ -20,7 +20,7 @@ pub struct FaultBand {
     pub what: String,
     /// When it begins.
     pub start_s: f64,
-    /// When it ends; the same as `start_s` for a fault of an instant.
+    /// When it ends. A fault without a duration ends at `start_s`.
     pub end_s: f64,
 }
 

@@ -58,7 +58,7 @@ pub(super) struct UsageRecorder {
 }
 
 impl UsageRecorder {
-    /// A recorder for each limit: of the key whose demand is the largest multiple of its quantity.
+    /// One recorder for each limit. It follows the key with the highest demand in proportion to its quantity.
     ///
     /// Requests do not depend on answers, so this draws all of them once before the run.
     pub(super) fn of_busiest_keys(
