@@ -139,6 +139,17 @@ pub(crate) fn broken(error: &hyper::Error) -> Status {
     Status::unavailable(with_causes(error))
 }
 
+/// Whether the server has declared that it did not process a call, so that it is safe to send again (RFC 9113, 8.7).
+///
+/// A server's GOAWAY fails only the calls after the last one that it processes, and those that were about to be written.
+pub(crate) fn was_not_processed(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
+    cause.filter(|cause| cause.is_remote()).is_some_and(|cause| match cause.reason() {
+        Some(h2::Reason::NO_ERROR) => cause.is_go_away(),
+        reason => reason == Some(h2::Reason::REFUSED_STREAM),
+    })
+}
+
 /// The text of an error with its causes: that of hyper alone does not name the cause.
 fn with_causes(error: &dyn Error) -> String {
     match error.source() {
@@ -202,4 +213,38 @@ fn require_ok(headers: &HeaderMap) -> Result<(), Status> {
             Err(Status::new(status.code(), status.message()))
         },
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{self, AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    /// The error of a call whose server reads it, sends GOAWAY with this last stream, and closes the connection.
+    async fn error_after_go_away(last_stream: u8) -> hyper::Error {
+        const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        const HEADERS_OF_STREAM_1: [u8; 6] = [1, 5, 0, 0, 0, 1];
+        let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
+        let (near, mut far) = io::duplex(4_096);
+        let mut connection = handshake(near).await.expect("it only writes");
+        let server = async move {
+            let mut received = Vec::new();
+            while !received.windows(6).any(|bytes| bytes == HEADERS_OF_STREAM_1) {
+                far.read_buf(&mut received).await.expect("the client is there");
+            }
+            far.write_all(&[&SETTINGS[..], &go_away].concat()).await.expect("the client is there");
+            far.shutdown().await.expect("the client is there");
+            far
+        };
+        let target = GrpcTarget { server: Authority::from_static("node:1"), tls: None };
+        let call = connection.sender.send_request(target.request("/a", Body::empty()));
+        tokio::join!(call, server).0.expect_err("there is no answer")
+    }
+
+    #[tokio::test]
+    async fn only_calls_after_the_last_stream_of_a_go_away_may_be_sent_again() {
+        assert!(was_not_processed(&error_after_go_away(0).await));
+        assert!(!was_not_processed(&error_after_go_away(1).await));
+    }
 }

@@ -1,6 +1,6 @@
 //! The front: passes calls of `ShouldRateLimit` on to the nodes of a region, in turn (round robin).
 //!
-//! A call goes to a second node only if it was never written to the first. So no call is charged twice.
+//! A call goes to a second node only if the first cannot have processed it. So no call is charged twice.
 
 use std::{
     io,
@@ -40,7 +40,7 @@ use tracing::{info, warn};
 
 use super::{
     call::{self, GrpcCall},
-    client::{GrpcConnection, GrpcTarget, ResponseMessages, broken},
+    client::{GrpcConnection, GrpcTarget, ResponseMessages, broken, was_not_processed},
     health, reflection,
 };
 use crate::{
@@ -207,6 +207,7 @@ impl NodePool {
                     }
                     // It was never written.
                     Err(error) if error.message().is_some() => {}
+                    Err(error) if was_not_processed(error.error()) => {}
                     Err(error) => return Err(broken(&error.into_error())),
                 }
             }
