@@ -17,8 +17,11 @@ use tidegate_core::{
     policy::{Attributes, PolicySet},
 };
 
-use super::listener::{
-    Connections, HttpService, Listener, connections, method_not_allowed, not_found, response,
+use super::{
+    http::openapi,
+    listener::{
+        Connections, HttpService, Listener, connections, method_not_allowed, not_found, response,
+    },
 };
 use crate::{
     config::{BearerToken, ListenAddress, UNIX_PEER},
@@ -120,6 +123,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
         .route("/v1/reset", post(reset::reset))
         .route("/v1/faults", get(faults::read).put(faults::set).delete(faults::clear))
         .route("/metrics", get(metrics))
+        .route("/openapi.json", get(openapi::get))
         .merge(console::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)

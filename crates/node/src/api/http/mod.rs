@@ -42,6 +42,7 @@ mod fuzzing;
 pub(super) mod headers;
 mod health;
 mod json;
+pub(super) mod openapi;
 mod query;
 mod reserve;
 #[cfg(test)]
@@ -135,6 +136,7 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .route("/v1/report", post(reserve::report::<L>))
         .route("/v1/settle", post(reserve::settle::<L>))
         .route("/v1/refund", post(reserve::refund::<L>))
+        .route("/openapi.json", get(openapi::get))
         .with_state(api)
         .merge(health)
         .fallback(not_found)

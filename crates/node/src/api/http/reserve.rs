@@ -11,6 +11,7 @@ use opentelemetry_http::HeaderExtractor;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tidegate_core::time::WindowId;
+use utoipa::ToSchema;
 
 use super::{
     Api, answer,
@@ -52,25 +53,37 @@ const LABEL: ExtraField = ExtraField {
 };
 
 /// The body that settles a reservation.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct SettleBody {
+#[schema(as = Settlement)]
+pub(super) struct SettleBody {
+    /// The text from the answer to the reservation.
     reservation: String,
+    /// All use so far.
+    #[schema(value_type = u64, maximum = 9_007_199_254_740_991_u64)]
     actual: Value,
+    /// With `false`, the reservation stays open, and its time begins anew.
     #[serde(rename = "final")]
     is_final: Option<bool>,
 }
 
 /// The body that cancels a reservation.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct CancelBody {
+#[schema(as = Cancellation)]
+pub(super) struct CancelBody {
+    /// The text from the answer to the reservation.
     reservation: String,
 }
 
-#[derive(Serialize)]
-struct ChargedBody {
+/// The answer to the refund of a check.
+#[derive(Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = CheckRefundAnswer)]
+pub(super) struct ChargedBody {
+    /// Always `true`.
     settled: bool,
+    /// The part of the cost that was not refunded.
     charged: u64,
 }
 

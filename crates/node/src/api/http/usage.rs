@@ -14,8 +14,9 @@ use tidegate_core::{
     policy::Attributes,
     time::Micros,
 };
+use utoipa::ToSchema;
 
-use super::{Api, answer, attributes::borrowed, query};
+use super::{Api, answer, attributes::borrowed, openapi, query};
 use crate::{
     api::listener::{problem::HttpProblem, response},
     service::{RateLimiter, RecentCheck},
@@ -24,9 +25,10 @@ use crate::{
 /// The most recent checks in one answer, for each policy.
 const RECENT_MAX: usize = 10;
 
-/// The use of a caller under each policy that applies, field for field as in its JSON.
-#[derive(Debug, Serialize)]
+/// The use of a caller under each policy that applies.
+#[derive(Debug, Serialize, ToSchema)]
 pub(in crate::api) struct Usage<'a> {
+    /// The region of the node that answers.
     region: &'a str,
     policies: Vec<PolicyUsage<'a>>,
 }
@@ -48,19 +50,22 @@ impl<'a> Usage<'a> {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 struct PolicyUsage<'a> {
     policy: &'a str,
+    /// The attributes that name the caller.
+    #[schema(value_type = BTreeMap<String, String>)]
     key: CallerAttributes<'a>,
     limits: Vec<LimitUsage<'a>>,
     recent: Vec<RecentUse<'a>>,
 }
 
 /// Recent checks of the caller with the same result, as this node remembers them.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 struct RecentUse<'a> {
     limit: &'a str,
     allowed: bool,
+    #[schema(value_type = Option<openapi::Reason>)]
     reason: Option<&'static str>,
     /// When the last one was decided, in milliseconds since 1970.
     at_ms: u64,
@@ -68,21 +73,26 @@ struct RecentUse<'a> {
     times: u32,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 struct LimitUsage<'a> {
     name: &'a str,
     quantity: u64,
     window_ms: u64,
     label: u64,
+    #[schema(value_type = openapi::Algorithm)]
     algorithm: &'static str,
+    #[schema(value_type = openapi::Scope)]
     scope: &'static str,
+    #[schema(value_type = Option<openapi::Consistency>)]
     consistency: Option<&'static str>,
     used: u64,
     remaining: u64,
     reset_after_ms: u64,
+    /// The use in each region.
+    #[schema(value_type = BTreeMap<String, RegionUsage>)]
     regions: UsageByRegion<'a>,
     staleness_ms: Option<u64>,
-    /// Null for a regional limit, and while peers are expected and none has ever connected.
+    /// By how much all regions together may exceed the limit. Null for a regional limit, and while peers are expected and none has ever connected.
     worst_over_admission: Option<u64>,
     rights: Option<RegionRights>,
 }
@@ -97,8 +107,8 @@ impl Serialize for CallerAttributes<'_> {
     }
 }
 
-/// The rights of the region.
-#[derive(Debug, Serialize)]
+/// The region's rights to a `strict` or `bounded` limit.
+#[derive(Debug, Serialize, ToSchema)]
 struct RegionRights {
     held: u64,
     granted: u64,
@@ -109,8 +119,8 @@ struct RegionRights {
 #[derive(Debug)]
 struct UsageByRegion<'a>(&'a [RegionUse]);
 
-#[derive(Debug, Serialize)]
-struct OneRegion {
+#[derive(Debug, Serialize, ToSchema)]
+struct RegionUsage {
     used: u64,
     refunded: u64,
     staleness_ms: Option<u64>,
@@ -119,7 +129,7 @@ struct OneRegion {
 impl Serialize for UsageByRegion<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_map(self.0.iter().map(|one| {
-            let view = OneRegion {
+            let view = RegionUsage {
                 used: one.counts.used,
                 refunded: one.counts.refunded,
                 staleness_ms: one.staleness.map(Micros::as_millis),

@@ -7,6 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::response::{HeaderLines, RawResponse};
 
@@ -14,7 +15,7 @@ use super::response::{HeaderLines, RawResponse};
 pub(crate) const MISTAKES_MAX: usize = 32;
 
 /// One thing wrong in a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct FieldError {
     /// Where: `cost`, `attributes.api_key`, `checks[3].cost`, `body`, or a header's name.
     pub(crate) field: String,
@@ -70,13 +71,19 @@ pub(crate) struct HttpProblem {
     errors: Vec<FieldError>,
 }
 
-/// The fields as they are written, in this order.
-#[derive(Serialize)]
-struct ProblemJson<'a> {
+/// An error (RFC 9457).
+#[derive(Serialize, ToSchema)]
+#[schema(as = Problem)]
+pub(crate) struct ProblemJson<'a> {
+    /// Always `about:blank`.
     r#type: &'static str,
+    /// The name of the status.
     title: &'a str,
+    /// The status of the answer.
     status: u16,
+    /// What is wrong, for people.
     detail: &'a str,
+    /// Up to 32 mistakes in the request.
     errors: &'a [FieldError],
 }
 

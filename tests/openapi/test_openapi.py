@@ -1,0 +1,98 @@
+"""Sends requests that schemathesis makes from /openapi.json to a node, and compares the answers with the document."""
+
+import os
+import re
+import subprocess
+
+import pytest
+import requests
+import schemathesis
+from hypothesis import HealthCheck, settings
+from schemathesis.checks import not_a_server_error
+from schemathesis.specs.openapi import checks
+
+TOKEN = "0123456789abcdef0123456789abcdef"
+GATEWAY = {"Authorization": f"Bearer {TOKEN}"}
+CONFIG = """
+policies = "policies.toml"
+listen = { http = "127.0.0.1:0", admin = "127.0.0.1:0", token_file = "token" }
+"""
+POLICIES = """
+[[policy]]
+name = "api"
+key = ["api_key"]
+request_limits = true
+limit = [
+  { name = "daily", quantity = 20, window = "day", scope = "global", consistency = "strict" },
+  { name = "smooth", quantity = 100, window = "1s", algorithm = "leaky-bucket", shaper = true },
+]
+
+[[policy]]
+name = "trial"
+shadow = true
+key = ["api_key"]
+limit = [{ name = "hourly", quantity = 2, window = "1h", algorithm = "sliding-log" }]
+"""
+CHECKS = [
+    not_a_server_error,
+    checks.status_code_conformance,
+    checks.content_type_conformance,
+    checks.response_headers_conformance,
+    checks.response_schema_conformance,
+]
+
+
+@pytest.fixture(scope="session")
+def url(tmp_path_factory):
+    home = tmp_path_factory.mktemp("node")
+    for name, text in [("node.toml", CONFIG), ("policies.toml", POLICIES), ("token", TOKEN)]:
+        (home / name).write_text(text)
+    command = [os.environ["TIDEGATE"], "serve", "--config", home / "node.toml"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as node:
+        try:
+            lines = (re.search(r"checks are accepted http=(\S+)", line) for line in node.stderr)
+            yield "http://" + next(filter(None, lines))[1]
+        finally:
+            node.kill()
+
+
+@pytest.fixture(scope="session")
+def api(url):
+    document = requests.get(f"{url}/openapi.json").json()
+    # Clients must accept new fields. Here a field that the document lacks is a mistake.
+    for schema in document["components"]["schemas"].values():
+        if "properties" in schema:
+            schema["additionalProperties"] = False
+    api = schemathesis.openapi.from_dict(document)
+    api.config.base_url = url
+    return api
+
+
+lazy_api = schemathesis.pytest.from_fixture("api")
+
+
+@lazy_api.parametrize()
+@settings(max_examples=25, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+def test_generated_requests_get_documented_answers(case, url):
+    case.call_and_validate(base_url=url, headers=GATEWAY, checks=CHECKS)
+
+
+def test_answers_that_need_a_history_are_documented(api, url):
+    def send(path, status=200, **parts):
+        case = api[path]["POST" if "body" in parts else "GET"].Case(**parts)
+        response = case.call_and_validate(base_url=url, headers=GATEWAY, checks=CHECKS)
+        assert response.status_code == status, response.text
+        return response.json()
+
+    caller = {"attributes": {"api_key": "with a history"}}
+    token = send("/v1/reserve", body={**caller, "ttl_ms": 60_000, "on_expiry": "charge"})["reservation"]
+    assert send("/v1/settle", body={"reservation": token, "actual": 1, "final": False})["reservation"]
+    assert send("/v1/refund", body={"reservation": token})["charged"] == 1
+    own = {"name": "own", "quantity": 9, "window": "1m", "algorithm": "token-bucket", "burst": 9, "policy": "api"}
+    checked = send("/v1/check", body={**caller, "cost": 3, "limits": [own]})
+    assert checked["shadow"]
+    send("/v1/refund", body={**caller, "label": checked["limits"][0]["label"]})
+    assert not send("/v1/report", body={**caller, "cost": 50})["allowed"]
+    assert send("/v1/check", 429, body=caller)["reason"] == "limit"
+    assert not send("/v1/check/batch", body={"checks": [caller]})["results"][0]["allowed"]
+    assert send("/v1/usage", query=caller["attributes"])["policies"][0]["recent"]
