@@ -13,8 +13,8 @@ const program = process.env.TIDEGATE ?? fileURLToPath(new URL("../../target/debu
 
 export const TOKEN = "the-token-of-the-operators";
 
-/** Starts one node in each region. Returns them by region, and `stop`. */
-export async function startCluster(regions, policies) {
+/** Starts one node in each region, with this value of the setting `policies`. Returns them by region, and `stop`. */
+export async function startCluster(regions, policies, source = '"policies.toml"') {
   const cwd = mkdtempSync(join(tmpdir(), "tidegate-"));
   const write = (name, text) => writeFileSync(join(cwd, name), text, { mode: 0o600 });
   const run = (command) => execFileSync(program, command.split(" "), { cwd, stdio: "pipe" });
@@ -29,7 +29,7 @@ export async function startCluster(regions, policies) {
     const settings = `
       region = "${region}"
       node = "${region}-0"
-      policies = "policies.toml"
+      policies = ${source}
       listen = { http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token" }
       [cluster]
       listen = "${addresses[place]}"

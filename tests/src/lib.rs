@@ -14,6 +14,7 @@ pub mod idempotency;
 pub mod load;
 pub mod node;
 pub mod open_loop;
+pub mod policy_servers;
 pub mod ports;
 pub mod prometheus;
 pub mod raw_client;

@@ -14,6 +14,7 @@ pub mod certs;
 pub mod clock;
 pub mod config;
 pub mod faults;
+mod file_watch;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -22,6 +23,7 @@ pub mod jwt;
 mod log_throttle;
 pub mod membership;
 pub mod memory;
+pub mod policies;
 pub mod sanitize;
 pub mod server;
 pub mod service;

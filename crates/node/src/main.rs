@@ -51,7 +51,7 @@ enum Command {
     /// Make the certificates with which nodes authenticate each other.
     #[command(subcommand)]
     Certs(Certs),
-    /// Check, explain or import policies.
+    /// Check, explain, plan, release or import policies.
     #[command(subcommand)]
     Policy(PolicyCommand),
     /// Act on a running cluster.
@@ -108,6 +108,10 @@ fn run(command: Command) -> Result<Exit, CliError> {
         }
         Command::Policy(PolicyCommand::Explain { file, attributes }) => {
             policy::explain(&file, &attributes)
+        }
+        Command::Policy(PolicyCommand::Plan(asked)) => cli::plan::run(&asked),
+        Command::Policy(PolicyCommand::Canary(asked)) => {
+            runtime()?.block_on(cli::canary::run(&asked))
         }
         Command::ExecChild(asked) => dev::exec_child::run(&asked),
     }

@@ -88,6 +88,7 @@ const KEY_POLICY_HASH: &str = "policy_hash";
 const KEY_SECRET: &str = "secret";
 const KEY_STORE: &str = "store";
 const KEY_RESETS: &str = "resets";
+const KEY_CANARY: &str = "canary";
 
 /// A generation is a boot and, in its lowest bits, how often the gossip task was restarted in it.
 const RESTART_BITS: u32 = 10;
@@ -121,16 +122,19 @@ pub struct NodeFacts {
     pub store: String,
     /// Callers that it was told to reset; see `server/resets.rs`.
     pub resets: String,
+    /// The progress and the counts of its canary; see `server/canary.rs`.
+    pub canary: String,
 }
 
 impl NodeFacts {
-    fn keys(&self) -> [(&'static str, &str); 4] {
-        let Self { policy_hash, secret_proof, store, resets } = self;
+    fn keys(&self) -> [(&'static str, &str); 5] {
+        let Self { policy_hash, secret_proof, store, resets, canary } = self;
         [
             (KEY_POLICY_HASH, policy_hash),
             (KEY_SECRET, secret_proof),
             (KEY_STORE, store),
             (KEY_RESETS, resets),
+            (KEY_CANARY, canary),
         ]
     }
 }
@@ -489,6 +493,7 @@ fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member>
             secret_proof: text(KEY_SECRET),
             store: text(KEY_STORE),
             resets: text(KEY_RESETS),
+            canary: text(KEY_CANARY),
         },
     })
 }

@@ -139,6 +139,17 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// The first limit in shadow mode that would have refused the request, if it was admitted.
+    pub fn shadow_refusal(&self) -> Option<&LimitVerdict> {
+        let would_refuse = |verdict: &&LimitVerdict| verdict.policy.shadow && !verdict.allowed;
+        self.shadow.then(|| self.limits.iter().find(would_refuse))?
+    }
+
+    /// The capacity that one of its limits needs to admit the request: the use before it, and its cost.
+    pub const fn needed(&self, verdict: &LimitVerdict) -> u64 {
+        if self.allowed { verdict.used } else { verdict.used.saturating_add(verdict.cost) }
+    }
+
     /// The limit that describes the answer for one subject of the check; `None` if no limit applies to it.
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
         let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);

@@ -41,9 +41,10 @@ pub enum QuantitySource<'a> {
 }
 
 impl PolicySet {
-    /// Explains each policy, in file order.
+    /// Explains each policy, in file order. Of two versions in a canary, it explains the caller's.
     pub fn explain<'a>(&'a self, attributes: &Attributes<'a>) -> Vec<PolicyExplanation<'a>> {
-        self.policies.iter().map(|policy| policy.explain(attributes)).collect()
+        let own = self.policies.iter().filter(|policy| policy.is_for_caller(attributes));
+        own.map(|policy| policy.explain(attributes)).collect()
     }
 }
 

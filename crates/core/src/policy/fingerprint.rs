@@ -52,12 +52,24 @@ impl Policy {
             if at > 0 {
                 hasher.add(name);
             }
-            let value = attribute(attributes, name).unwrap_or_default();
-            let counted =
-                if **name == *"ip" { counted_address(value, self.ipv6_prefix) } else { None };
-            hasher.add(counted.as_deref().unwrap_or(value));
+            self.add_value(&mut hasher, name, attributes);
         }
         (hasher.finish(), names.is_empty() && !self.key.is_empty())
+    }
+
+    /// Hashes the attributes that name the caller of a request, without the policy's name.
+    pub(super) fn add_identity(&self, hasher: &mut CallerHasher, attributes: &Attributes<'_>) {
+        for name in self.names(self.alternative(attributes)) {
+            hasher.add(name);
+            self.add_value(hasher, name, attributes);
+        }
+    }
+
+    #[inline]
+    fn add_value(&self, hasher: &mut CallerHasher, name: &str, attributes: &Attributes<'_>) {
+        let value = attribute(attributes, name).unwrap_or_default();
+        let counted = if name == "ip" { counted_address(value, self.ipv6_prefix) } else { None };
+        hasher.add(counted.as_deref().unwrap_or(value));
     }
 
     /// The hasher after the policy's name and the first attribute name of an alternative.

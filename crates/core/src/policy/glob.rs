@@ -75,7 +75,7 @@ impl Glob {
     }
 
     /// The only text that fits, if the pattern has no wildcard.
-    pub(super) fn literal(&self) -> Option<&str> {
+    pub fn literal(&self) -> Option<&str> {
         (self.middle.is_empty() && self.suffix.is_empty()).then_some(&*self.prefix)
     }
 

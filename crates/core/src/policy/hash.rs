@@ -36,6 +36,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         // Tiers and overrides refer to these.
         adjusted: _,
         ipv6_prefix,
+        cohort,
         common_starts: _,
     } = &**policy;
     let mut hash = hash.part(name).part(on_store_failure.as_str());
@@ -48,6 +49,9 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
             .number((*request_limits).into())
             .number(reserve.is_expected.into())
             .number(max);
+    }
+    if let Some(cohort) = cohort {
+        hash = hash.part(if cohort.is_new { "new" } else { "old" }).number(cohort.share.into());
     }
     hash = conditions(hash, matches).count(key.len());
     for attributes in key {

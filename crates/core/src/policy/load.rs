@@ -419,9 +419,12 @@ pub(super) fn consistency(fields: &Fields<'_>, scope: Option<Scope>) -> Option<C
     }
 }
 
-/// A percentage as text, such as `"2%"` or `"0.25%"`, in millionths.
 fn percent(field: &Field<'_>) -> Option<u32> {
-    let text = field.text()?;
+    parse_percent(field.text()?).map_or_else(|wrong| field.refuse(wrong), Some)
+}
+
+/// Reads a percentage such as `"2%"` or `"0.25%"`, in millionths: 1 to 1,000,000. The error says what to write.
+pub fn parse_percent(text: &str) -> Result<u32, String> {
     let parsed = text.strip_suffix('%').and_then(|number| {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -431,15 +434,10 @@ fn percent(field: &Field<'_>) -> Option<u32> {
         let fraction = format!("{fraction:0<4}");
         Some(whole.parse::<u32>().ok()? * 10_000 + fraction.parse::<u32>().ok()?)
     });
-    parsed.filter(|parsed| (1..=1_000_000).contains(parsed)).map_or_else(
-        || {
-            let shown = QuotedText(text);
-            field.refuse(format_args!(
-                "{shown} is not a percentage such as \"2%\": write \"0.0001%\" to \"100%\""
-            ))
-        },
-        Some,
-    )
+    parsed.filter(|parsed| (1..=1_000_000).contains(parsed)).ok_or_else(|| {
+        let shown = QuotedText(text);
+        format!("{shown} is not a percentage such as \"2%\": write \"0.0001%\" to \"100%\"")
+    })
 }
 
 /// Rejects `on_store_failure = "open"` in a policy with limits under rights.

@@ -9,6 +9,7 @@ use crate::{
     time::{StoreTime, Window},
 };
 
+pub use canary::SHARE_ALL;
 pub use condition::{Condition, ValuePattern};
 pub use descriptors::{
     DescriptorEntry, DescriptorMatch, DescriptorRule, DescriptorSettings, Descriptors, Domain,
@@ -22,6 +23,7 @@ pub use glob::{GLOB_BYTES_MAX, Glob, GlobError};
 pub use global::GlobalMeter;
 pub use load::{
     ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, FILE_BYTES_MAX, LIMITS_MAX, NAME_CHARS_MAX, POLICIES_MAX,
+    parse_percent,
 };
 pub use nesting::{DEPTH_MAX, too_deep};
 pub use network::{IpNetwork, IpNetworkError};
@@ -29,9 +31,11 @@ pub use overrides::{Override, Overrides};
 pub use quantities::{Adjustment, Adjustments, Tier};
 pub use request::{RequestLimit, RequestLimitError};
 
+use canary::Cohort;
 use fingerprint::CommonStarts;
 use quantities::AdjustedLimit;
 
+mod canary;
 mod condition;
 mod descriptors;
 mod draft;
@@ -290,6 +294,8 @@ pub struct Policy {
     adjusted: Vec<AdjustedLimit>,
     /// How many leading bits of an IPv6 address count, where the attribute `ip` names the caller.
     ipv6_prefix: u8,
+    /// Set if this is the old or the new version of a policy in a canary.
+    cohort: Option<Box<Cohort>>,
     common_starts: CommonStarts,
 }
 
@@ -318,13 +324,24 @@ impl Policy {
             overrides: Overrides::default(),
             adjusted: Vec::new(),
             ipv6_prefix: IPV6_PREFIX,
+            cohort: None,
             common_starts: CommonStarts::default(),
         }
     }
 
     /// Whether the policy applies to a request.
     pub fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
+        self.fits(attributes) && self.is_for_caller(attributes)
+    }
+
+    /// Whether a request fits all conditions.
+    fn fits(&self, attributes: &Attributes<'_>) -> bool {
         self.matches.iter().all(|condition| condition.applies_to(attributes))
+    }
+
+    /// Whether the caller of a request has this version of the policy. Without a canary, all callers have.
+    fn is_for_caller(&self, attributes: &Attributes<'_>) -> bool {
+        self.cohort.as_ref().is_none_or(|cohort| cohort.contains(attributes))
     }
 
     /// The places of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](Self::limits),

@@ -283,7 +283,7 @@ pub(crate) enum ClusterCommand {
 pub(crate) enum PolicyCommand {
     /// List the mistakes in a policy file, or in Envoy's descriptors, one per line.
     Check {
-        /// The policy file; or a YAML file of descriptors, or a folder of them.
+        /// A policy file, a YAML file of descriptors, or a folder of either.
         file: PathBuf,
         /// Allow several files of descriptors with one domain.
         #[arg(long)]
@@ -296,12 +296,76 @@ pub(crate) enum PolicyCommand {
     },
     /// Show which policies, tiers and overrides apply to a request, who its caller is, and why the others do not apply.
     Explain {
-        /// The policy file.
+        /// The policy file, or a folder of them.
         file: PathBuf,
         /// Attributes of the request, such as `api_key=k route=/x`.
         #[arg(value_name = "NAME=VALUE", value_parser = attribute)]
         attributes: Vec<(String, String)>,
     },
+    /// Show what new policies change, and which callers they would newly refuse or admit.
+    Plan(Box<Plan>),
+    /// Show or steer the release of new policies, in all regions.
+    Canary(Canary),
+}
+
+/// `tidegate policy plan`.
+#[derive(Debug, Args)]
+pub(crate) struct Plan {
+    /// The policies in force: a file, or a folder of them.
+    pub(crate) old: PathBuf,
+    /// The new policies.
+    pub(crate) new: PathBuf,
+    /// Decide these requests by both: a CSV file with the column `time`, or an access log.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) trace: Option<PathBuf>,
+    /// The trace's format: csv (the default), nginx, envoy, json, or your own log format of nginx or Envoy.
+    #[arg(long, requires = "trace")]
+    pub(crate) format: Option<String>,
+    /// The column with an attribute, the time or the cost, such as `api_key=http_x_key`. It may be repeated.
+    #[arg(long = "column", value_name = "NAME=COLUMN", value_parser = attribute, requires = "trace")]
+    pub(crate) columns: Vec<(String, String)>,
+    /// Compare the new policies with the recent checks of a running node.
+    #[arg(long, conflicts_with = "trace")]
+    pub(crate) live: bool,
+    /// With --live: `listen.admin` of the node. Without a token it has to be on this machine.
+    #[arg(long, default_value = "http://127.0.0.1:9090", requires = "live")]
+    pub(crate) url: String,
+    #[command(flatten)]
+    pub(crate) access: AdminAccess,
+    /// How many callers are listed.
+    #[arg(long, default_value_t = 20, value_name = "N")]
+    pub(crate) top: usize,
+    /// Print JSON with all callers.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// `tidegate policy canary`.
+#[derive(Debug, Args)]
+pub(crate) struct Canary {
+    /// What to do.
+    pub(crate) action: CanaryAction,
+    /// `listen.admin` of any node. Without a token it has to be on this machine, except for `status`.
+    #[arg(long, default_value = "http://127.0.0.1:9090")]
+    pub(crate) url: String,
+    #[command(flatten)]
+    pub(crate) access: AdminAccess,
+    /// Print the node's JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// What `tidegate policy canary` does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum CanaryAction {
+    /// Try the source's new policies on the first share of callers, also again after a rollback.
+    Start,
+    /// Show the source, the policies in force and the canary.
+    Status,
+    /// Put the new policies in force for all callers now.
+    Promote,
+    /// Put the old policies in force for all callers again, also after a promotion.
+    Abort,
 }
 
 /// Reads `name=value`; the value may hold further `=`.

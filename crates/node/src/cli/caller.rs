@@ -101,7 +101,11 @@ fn policy_text(policy: &Value, now_ms: u64) -> String {
     }
     for check in policy["recent"].as_array().into_iter().flatten() {
         let number = |field: &str| check[field].as_u64().unwrap_or_default();
-        let result = if check["allowed"] == true { "admitted" } else { "refused" };
+        let result = match (check["allowed"] == true, check["shadow"] == true) {
+            (true, true) => "admitted, but refused in shadow mode",
+            (true, false) => "admitted",
+            (false, _) => "refused",
+        };
         let reason =
             check["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
         let times = match number("times") {
@@ -119,7 +123,7 @@ fn policy_text(policy: &Value, now_ms: u64) -> String {
 }
 
 /// A time in its two largest units: `2 h 5 m`, `12 s`, `340 ms`.
-fn duration_text(millis: u64) -> String {
+pub(super) fn duration_text(millis: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let Some(place) = units.iter().position(|(_, length)| millis >= *length) else {
         return format!("{millis} ms");

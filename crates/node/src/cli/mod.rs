@@ -6,12 +6,14 @@ use self::exit::CliError;
 
 pub(crate) mod arguments;
 pub(crate) mod caller;
+pub(crate) mod canary;
 pub(crate) mod commands;
 pub(crate) mod connect;
 pub(crate) mod exit;
 pub(crate) mod files;
 pub(crate) mod open_files;
 pub(crate) mod output;
+pub(crate) mod plan;
 pub(crate) mod policy;
 pub(crate) mod ratelimit;
 mod request;

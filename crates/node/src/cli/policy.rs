@@ -1,6 +1,6 @@
 //! `tidegate policy`, and the check of policies before a cluster starts.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use tidegate_core::{
     policy::{
@@ -12,6 +12,7 @@ use tidegate_core::{
 
 use tidegate_node::{
     config::{CLOCK_ERROR, EnvoyConfig},
+    policies::read_path,
     server::{is_yaml, read_descriptors},
 };
 
@@ -24,12 +25,14 @@ use super::{
 /// Prints one line per mistake in a policy file. Prints to standard error what a node with the default
 /// `cluster.clock_error` would warn of.
 pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> {
-    if file.is_dir() || is_yaml(file) {
+    let texts = read_path(file);
+    let has_no_policies = texts.as_ref().is_ok_and(|texts| texts.documents.is_empty());
+    if has_no_policies || is_yaml(file) {
         let mistakes = descriptors(file, merge_domains)?.err();
         mistakes.iter().for_each(|mistakes| output::line(mistakes));
         return Ok(if mistakes.is_none() { Exit::Done } else { Exit::Usage });
     }
-    match PolicySet::parse(&text(file)?) {
+    match texts.map_err(CliError::usage)?.validate() {
         Ok(policies) => {
             for warning in policies.warnings(CLOCK_ERROR) {
                 print_error(&format_args!("warning: {}: {warning}", file.display()));
@@ -37,9 +40,7 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
             Ok(Exit::Done)
         }
         Err(mistakes) => {
-            for mistake in &mistakes {
-                output::line(&mistake.in_source(file.display()));
-            }
+            output::line(&mistakes);
             Ok(Exit::Usage)
         }
     }
@@ -93,12 +94,13 @@ pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Ex
     Ok(Exit::No)
 }
 
-fn load(file: &Path) -> Result<PolicySet, CliError> {
-    PolicySet::parse(&text(file)?).map_err(|mistakes| {
-        let lines: Vec<_> =
-            mistakes.iter().map(|mistake| mistake.in_source(file.display())).collect();
-        CliError::usage(lines.join("\n"))
-    })
+/// The policies of a file or a folder.
+pub(super) fn load(path: &Path) -> Result<PolicySet, CliError> {
+    let texts = read_path(path).map_err(CliError::usage)?;
+    if texts.documents.is_empty() {
+        return Err(CliError::usage(format_args!("{} has no file *.toml", path.display())));
+    }
+    texts.validate().map_err(CliError::usage)
 }
 
 /// What one policy means for a request, on several lines.
@@ -128,16 +130,21 @@ fn explanation(explained: &PolicyExplanation<'_>, attributes: &Attributes<'_>) -
 /// Why a condition does not fit.
 fn reason(condition: &Condition, attributes: &Attributes<'_>) -> String {
     let name = &condition.attribute;
-    let patterns = condition.patterns.iter().map(|pattern| match pattern {
-        ValuePattern::Glob(glob) => format!("\"{glob}\""),
-        ValuePattern::Network(network) => network.to_string(),
-    });
-    let patterns = patterns.collect::<Vec<_>>().join(" or ");
+    let patterns = patterns_text(condition);
     match attribute(attributes, name) {
         Some(value) if condition.negated => format!("{name}={value} fits {patterns}"),
         Some(value) => format!("{name}={value} does not fit {patterns}"),
         None => format!("the request has no attribute {name}"),
     }
+}
+
+/// `"/a" or "/b/**"`.
+pub(super) fn patterns_text(condition: &Condition) -> String {
+    let patterns = condition.patterns.iter().map(|pattern| match pattern {
+        ValuePattern::Glob(glob) => format!("\"{glob}\""),
+        ValuePattern::Network(network) => network.to_string(),
+    });
+    patterns.collect::<Vec<_>>().join(" or ")
 }
 
 /// `  hourly: 50000 in 1h in all regions (tier "premium" instead of 1000)`.
@@ -163,7 +170,7 @@ fn limit_line(explained: &ExplainedLimit<'_>) -> String {
 }
 
 /// A window as policy files have it.
-fn window_text(window: Window) -> String {
+pub(super) fn window_text(window: Window) -> String {
     if let Some((unit, zone)) = window.unit() {
         return format!("a {} ({})", unit.as_str(), zone.name());
     }
@@ -172,12 +179,6 @@ fn window_text(window: Window) -> String {
     let whole = units.into_iter().find(|(_, length)| millis.is_multiple_of(*length));
     let (unit, length) = whole.unwrap_or(("ms", 1));
     format!("{}{unit}", millis / length)
-}
-
-fn text(file: &Path) -> Result<String, CliError> {
-    fs::read_to_string(file).map_err(|error| {
-        CliError::usage(format_args!("cannot read policies {}: {error}", file.display()))
-    })
 }
 
 #[cfg(test)]

@@ -20,11 +20,15 @@ use tidegate_core::{
 };
 
 use crate::store::RedisUrl;
+pub use policies::{
+    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
+};
 pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::CLOCK_ERROR;
 pub use secret::BearerToken;
 use variables::Variables;
 
+mod policies;
 mod problem;
 pub mod ratelimit;
 mod raw;
@@ -45,8 +49,8 @@ pub const FILE_BYTES_MAX: u64 = 64 << 10;
 pub struct NodeConfig {
     /// The node's region and name.
     pub id: NodeId,
-    /// The policy file; without one every request passes, unmatched.
-    pub policies: Option<PathBuf>,
+    /// The source of policies; without one every request passes, unmatched.
+    pub policies: Option<PolicyConfig>,
     /// Counts in memory, at most: one for each caller, limit and live window. 1,000 to 100,000,000.
     pub counts_max: usize,
     /// The addresses that it listens on.

@@ -2,9 +2,9 @@
 //!
 //! Values keep their position in the text, so that later errors name the line.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
-use serde::Deserialize;
+use serde::{Deserialize, de};
 use tidegate_core::policy::too_deep;
 use toml::{Deserializer, Spanned, de::DeTable};
 
@@ -19,7 +19,7 @@ pub(super) type SpannedText = Spanned<String>;
 pub(super) struct ConfigFile {
     pub(super) region: Option<SpannedText>,
     pub(super) node: Option<SpannedText>,
-    pub(super) policies: Option<SpannedText>,
+    pub(super) policies: Option<Spanned<PoliciesSetting>>,
     pub(super) counts_max: Option<Spanned<u64>>,
     #[serde(default)]
     pub(super) listen: ListenTable,
@@ -30,6 +30,59 @@ pub(super) struct ConfigFile {
     pub(super) identity: IdentityTable,
     #[serde(default)]
     pub(super) envoy: EnvoyTable,
+}
+
+/// `policies = "PATH"`, or `[policies]`.
+pub(super) enum PoliciesSetting {
+    File(String),
+    Table(Box<PoliciesTable>),
+}
+
+/// A derived untagged enum would lose the positions and the errors of the table.
+impl<'de> Deserialize<'de> for PoliciesSetting {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        struct EitherForm;
+
+        impl<'de> de::Visitor<'de> for EitherForm {
+            type Value = PoliciesSetting;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("the path of a file, or a table with `source`")
+            }
+
+            fn visit_str<E: de::Error>(self, path: &str) -> Result<Self::Value, E> {
+                Ok(PoliciesSetting::File(path.into()))
+            }
+
+            fn visit_map<M: de::MapAccess<'de>>(self, table: M) -> Result<Self::Value, M::Error> {
+                Deserialize::deserialize(de::value::MapAccessDeserializer::new(table))
+                    .map(PoliciesSetting::Table)
+            }
+        }
+
+        from.deserialize_any(EitherForm)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PoliciesTable {
+    pub(super) source: SpannedText,
+    pub(super) base: Option<SpannedText>,
+    pub(super) cache: Option<SpannedText>,
+    pub(super) ca: Option<SpannedText>,
+    pub(super) cert: Option<SpannedText>,
+    pub(super) key: Option<SpannedText>,
+    pub(super) canary: Option<CanaryTable>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CanaryTable {
+    pub(super) share: Option<SpannedText>,
+    pub(super) watch: Option<SpannedText>,
+    pub(super) max_refused_increase: Option<SpannedText>,
+    pub(super) start: Option<SpannedText>,
 }
 
 #[derive(Debug, Default, Deserialize)]

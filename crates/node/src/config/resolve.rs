@@ -24,6 +24,7 @@ mod envoy;
 mod identity;
 mod jwt;
 mod listen;
+mod policies;
 mod store;
 mod values;
 
@@ -87,7 +88,7 @@ impl Resolver<'_> {
     fn config(&mut self, raw: &raw::ConfigFile) -> Option<NodeConfig> {
         let id = self.id(raw);
         let policies = match &raw.policies {
-            Some(path) => self.path("policies", path).map(Some),
+            Some(written) => self.policies(written, id.as_ref()).map(Some),
             None => Some(None),
         };
         let counts_max = self.number("counts_max", raw.counts_max.as_ref(), COUNTS, COUNTS_RANGE);

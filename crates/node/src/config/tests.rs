@@ -71,7 +71,7 @@ fn the_example_says_what_it_shows() {
     let expected = NodeConfig {
         envoy: EnvoyConfig::default(),
         id: NodeId::new("eu", "eu-0").expect("names"),
-        policies: Some(path("policies.example.toml")),
+        policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
         counts_max: 4_000_000,
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),

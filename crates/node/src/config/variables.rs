@@ -14,8 +14,8 @@ use super::{ConfigError, ConfigProblem};
 
 /// What a user name or password in a URL may contain as it is.
 const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-/// The setting whose user and password may have characters that mean something in a URL.
-const URL: &str = "store.url";
+/// The settings whose user and password may have characters that mean something in a URL.
+const URLS: [&str; 2] = ["store.url", "policies.source"];
 /// Errors show values that have fewer bytes. They are no secrets, and other words may contain them.
 const SECRET_BYTES_MIN: usize = 8;
 
@@ -104,7 +104,7 @@ impl Replacer<'_, '_> {
 
     /// The text with the values of its variables. Errors never repeat a value, which may be a secret.
     fn replaced(&mut self, field: &str, written: &str, place: &Range<usize>) -> String {
-        let login = if field == URL { login_in(written) } else { 0..0 };
+        let login = if URLS.contains(&field) { login_in(written) } else { 0..0 };
         let (mut replaced, mut at) = (String::new(), 0);
         while let Some(begin) = written[at..].find("${").map(|found| at + found) {
             if let Some(before) = written[at..begin].strip_suffix('$') {

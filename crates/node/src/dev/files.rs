@@ -188,7 +188,7 @@ mod tests {
         let own = DevStore::OwnRedis(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 5));
         let config = parsed(&own);
         assert_eq!(config.id, node().id);
-        assert_eq!(config.policies.as_deref(), Some(Path::new("/etc/a \"b\" ${c}.toml")));
+        assert_eq!(config.policies.unwrap().source.to_string(), "/etc/a \"b\" ${c}.toml");
         assert_eq!(config.listen.http, config::ListenAddress::Tcp(node().http.into()));
         assert_eq!(config.listen.admin, node().admin.into());
         let config::StoreBackend::Redis(redis) = &config.store else {

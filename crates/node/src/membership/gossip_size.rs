@@ -111,8 +111,8 @@ mod tests {
 
     use super::*;
     use crate::membership::{
-        KEY_ADDRESS, KEY_NODE, KEY_POLICY_HASH, KEY_REGION, KEY_RESETS, KEY_SECRET, KEY_STORE,
-        KEY_VERSION, MEMBERS_MAX,
+        KEY_ADDRESS, KEY_CANARY, KEY_NODE, KEY_POLICY_HASH, KEY_REGION, KEY_RESETS, KEY_SECRET,
+        KEY_STORE, KEY_VERSION, MEMBERS_MAX,
     };
 
     fn id(name: &str) -> ChitchatId {
@@ -143,6 +143,7 @@ mod tests {
             (KEY_SECRET, "0123456789abcdef".into()),
             (KEY_STORE, "0123456789abcdef".into()),
             (KEY_RESETS, "0".repeat(16 * 73)),
+            (KEY_CANARY, "0".repeat(350)),
         ];
         let facts = facts.map(|(key, value)| (key.to_owned(), value));
         let name = format!("{name}/{name}");

@@ -6,11 +6,12 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 use tokio::{sync::watch, time};
 use tracing::{error, info, warn};
 
-use super::{file_watch::FileWatch, run_blocking, view::View};
+use super::{run_blocking, view::View};
 use crate::{
     certs::Validity,
     clock,
     config::{ClusterConfig, NodeConfig},
+    file_watch::FileWatch,
     telemetry::ReloadResult,
 };
 

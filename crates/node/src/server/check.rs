@@ -2,10 +2,7 @@
 
 use std::path::Path;
 
-use super::{
-    ServerError, descriptors, listener_tls, read, read_configured_policies, store_tls,
-    token_verifier,
-};
+use super::{ServerError, descriptors, listener_tls, policies, read, store_tls, token_verifier};
 use crate::{
     config::{ClusterConfig, ListenAddress, NodeConfig, StoreBackend},
     transport,
@@ -18,7 +15,7 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     let mut check = |read: Result<(), ServerError>| {
         mistakes.extend(read.err().map(|error| error.to_string()));
     };
-    check(read_configured_policies(config).map(drop));
+    check(policies::check(config).map_err(ServerError::Policies));
     check(descriptors::read_configured(config).map(drop).map_err(ServerError::Descriptors));
     check(token_verifier(config).map(drop));
     check(listener_tls(config).map(drop));

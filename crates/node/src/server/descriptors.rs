@@ -11,9 +11,11 @@ use tidegate_core::policy::{Descriptors, Draft};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use super::{file_watch::FileWatch, policies::rights_obstacle, run_blocking, view::View};
+use super::{run_blocking, view::View};
 use crate::{
     config::{EnvoyConfig, NodeConfig},
+    file_watch::FileWatch,
+    policies::node_rules::rights_obstacle,
     telemetry::ReloadResult,
 };
 

@@ -17,9 +17,7 @@ use tonic::Status;
 use tracing::{error, info};
 
 use super::{
-    LAST_ANSWERS_MAX, ServerError,
-    file_watch::FileWatch,
-    listen, listener_tls,
+    LAST_ANSWERS_MAX, ServerError, listen, listener_tls,
     ratelimit::RatelimitPorts,
     run_blocking,
     supervise::{task_result, unexpected_end},
@@ -39,6 +37,7 @@ use crate::{
         NodeConfig,
         ratelimit::{FrontConfig, RatelimitConfig},
     },
+    file_watch::FileWatch,
 };
 
 /// How long a node may take for a request to `/json`.

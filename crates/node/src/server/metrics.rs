@@ -15,7 +15,7 @@ use tidegate_core::{
     store_guard::CallAdmissionStatus,
 };
 
-use super::{mismatch::Mismatch, rights, view::View};
+use super::{canary, mismatch::Mismatch, rights, view::View};
 use crate::{
     api::{
         admin::ConnectionState,
@@ -62,6 +62,7 @@ impl View {
         }
         add_status(&mut out, &status);
         self.add_agreement(&mut out);
+        canary::add_metrics(self.policies.as_deref(), &mut out);
         add_checks(&mut out, &stats, &status);
         self.add_global_limits(&mut out, &stats);
         add_anti_entropy(&mut out, &stats);
@@ -170,6 +171,9 @@ impl View {
                 global.map(|limit| ([("policy", &*policy.name), ("limit", &*limit.name)], limit)),
             );
         }
+        // In a canary, a limit has two versions.
+        limits.sort_by_key(|(labels, _)| *labels);
+        limits.dedup_by_key(|(labels, _)| *labels);
         let over = |limit: &Limit| stats.over_admitted.get(&limit.id).copied().unwrap_or_default();
         out.counters(
             "tidegate_over_admitted",

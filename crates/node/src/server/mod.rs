@@ -57,14 +57,14 @@ use view::{CallerAccess, Listeners, View};
 pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
 pub use front::run_front;
-use policies::read_policies_for;
-pub use policies::{PolicyFileError, read_policies};
+use policies::NodePolicies;
 use resets::AnnouncedResets;
 pub use view::CONNECTIONS_BESIDE_CALLERS_MAX;
 pub use wan::{WanError, WanLinks};
 
 mod advertise;
 mod callers;
+mod canary;
 mod certificates;
 mod check;
 mod clocks;
@@ -72,7 +72,6 @@ mod departed;
 mod descriptors;
 #[cfg(test)]
 mod documented_counters;
-mod file_watch;
 mod front;
 mod heal;
 mod http_address;
@@ -116,9 +115,9 @@ pub enum ServerError {
     /// The configuration is wrong.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The policy file is wrong.
-    #[error(transparent)]
-    Policies(#[from] PolicyFileError),
+    /// The policies are wrong, or their source does not answer.
+    #[error("{0}")]
+    Policies(String),
     /// The files of Envoy's descriptors are wrong.
     #[error("{0}")]
     Descriptors(String),
@@ -222,7 +221,13 @@ pub struct Server {
 impl Server {
     /// Reads the files that the configuration names, and reserves the addresses. Must be called within a tokio runtime.
     pub async fn bind(mut config: NodeConfig, options: Options) -> Result<Self, ServerError> {
-        let policies = read_configured_policies(&config)?;
+        let node_policies = match &config.policies {
+            Some(source) => Some(Arc::new(
+                NodePolicies::load(source, &config).await.map_err(ServerError::Policies)?,
+            )),
+            None => None,
+        };
+        let policies = node_policies.as_deref().map(NodePolicies::in_force).unwrap_or_default();
         let descriptors =
             descriptors::read_configured(&config).map_err(ServerError::Descriptors)?;
         let policies = Arc::new(policies.with_descriptors(descriptors.into()));
@@ -345,6 +350,7 @@ impl Server {
             clock,
             network: peers.network(),
             faults,
+            policies: node_policies,
             policy_reload: ReloadState::new("policies"),
             descriptor_reload: ReloadState::new("descriptors"),
             policy_change: Mutex::default(),
@@ -500,7 +506,7 @@ impl Server {
         };
         let exchange = peers.run(until(rest_stopped));
         let asked = watch::Sender::new(());
-        let policies = policies::keep_reloading(asked.subscribe(), &config, &view);
+        let policies = Box::pin(policies::keep_current(asked.subscribe(), &view));
         let mut descriptors =
             Box::pin(descriptors::keep_reloading(asked.subscribe(), &config, &view));
         let certificates = certificates::keep_reloading(asked.subscribe(), &config, &view);
@@ -528,7 +534,7 @@ impl Server {
             ended = &mut admin => Err(unexpected_end("the HTTP server for operators", task_result(ended))),
             ended = &mut upkeep => Err(unexpected_end("maintenance of the store", ended)),
             () = &mut reload => Err(unexpected_end("the wait for reload signals", Ok(()))),
-            () = &mut policies => Err(unexpected_end("the watcher of policy files", Ok(()))),
+            () = &mut policies => Err(unexpected_end("the watcher of policies", Ok(()))),
             () = &mut descriptors => Err(unexpected_end("the watcher of descriptors", Ok(()))),
             () = &mut certificates => Err(unexpected_end("the watcher of certificates", Ok(()))),
             () = &mut token_keys => Err(unexpected_end("the watcher of keys for tokens", Ok(()))),
@@ -587,14 +593,6 @@ fn remove_own_seeds(cluster: &mut ClusterConfig, advertise: SocketAddr) {
     let [listen, advertise] = [cluster.listen, advertise].map(NodeAddress::Address);
     let ours = [listen, advertise, cluster.advertise.clone()];
     cluster.seeds.retain(|seed| !ours.contains(seed));
-}
-
-/// The policies of the file that the configuration names; none without one.
-fn read_configured_policies(config: &NodeConfig) -> Result<PolicySet, ServerError> {
-    match &config.policies {
-        Some(path) => Ok(read_policies_for(path, config)?),
-        None => Ok(PolicySet::default()),
-    }
 }
 
 fn token_verifier(config: &NodeConfig) -> Result<Option<TokenVerifier>, ServerError> {

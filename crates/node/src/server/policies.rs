@@ -1,218 +1,350 @@
-//! The policy file: read at the start, when it changes and on request, as a whole or not at all.
+//! Keeps a node's policies current: follows their source, and drives their canary.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{future::pending, path::Path, sync::Arc, time::Duration};
 
-use tidegate_core::{
-    ids::ConfigEpoch,
-    policy::{Limit, Policy, PolicyError, PolicySet},
-    time::Micros,
-};
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tidegate_core::policy::PolicySet;
+use tokio::{sync::watch, time};
 use tracing::{error, info, warn};
 
-use super::{file_watch::FileWatch, run_blocking, view::View};
+use super::{canary, run_blocking, view::View};
 use crate::{
+    api::admin::{
+        CanaryCommand, LiveForecast, PolicyControl, PolicyStatus, ProblemKind, VersionView,
+    },
     clock,
-    config::{NodeConfig, StoreBackend},
+    config::{NodeConfig, PolicyConfig, SourceAddress},
+    policies::{
+        PolicyDocument, PolicyTexts, cache, forecast, node_rules,
+        rollout::{PolicyVersion, Rollout},
+        source::{self, PolicySource, SourceError},
+    },
+    service::CanaryCounts,
     telemetry::ReloadResult,
 };
 
-/// A policy file that cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum PolicyFileError {
-    /// It cannot be read.
-    #[error("cannot read the policies in {}: {source}", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// It has limits that this node's configuration cannot serve, one a line.
-    #[error("{}", refusals.join("\n"))]
-    Unserved {
-        /// What they lack.
-        refusals: Vec<String>,
-    },
-    /// It has no policy, while some are in force.
-    #[error(
-        "{} has no policy, but {in_force} are in force. The file may have been read while it was being written: \
-         write a new file, then rename it into place. To remove all limits, write policy = []",
-        path.display()
-    )]
-    Emptied {
-        /// The file.
-        path: PathBuf,
-        /// How many policies are in force.
-        in_force: usize,
-    },
-    /// It holds mistakes, all of which are listed, one a line.
-    #[error("{}", lines(path, mistakes))]
-    Wrong {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong in it.
-        mistakes: Vec<PolicyError>,
-    },
+/// How often the source is read in any case. A notification may be lost.
+const READ_EVERY: Duration = Duration::from_secs(300);
+/// How often a source is tried that does not answer.
+const RETRY_EVERY: Duration = Duration::from_secs(1);
+/// The least time between two reads, so that a burst of changes is one reload.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The policies of a node that has a source.
+pub(super) struct NodePolicies {
+    pub(super) config: PolicyConfig,
+    node: NodeConfig,
+    /// Held from a change until it is in force and in the cache, so that changes keep their order.
+    change: Mutex<()>,
+    /// Held only to read or replace it.
+    state: Mutex<PolicyState>,
 }
 
-fn lines(path: &Path, mistakes: &[PolicyError]) -> String {
-    let line = |mistake| format!("{}:{mistake}", path.display());
-    mistakes.iter().map(line).collect::<Vec<_>>().join("\n")
+#[derive(Clone)]
+pub(super) struct PolicyState {
+    pub(super) rollout: Rollout,
+    /// Why the source does not answer.
+    pub(super) outage: Option<String>,
+    /// Why the cache cannot be written.
+    cache_error: Option<String>,
+    /// The counts of all canaries since the start.
+    pub(super) totals: CanaryCounts,
 }
 
-/// Reads a policy file, or returns everything that is wrong in it.
-pub fn read_policies(path: &Path) -> Result<PolicySet, PolicyFileError> {
-    parse(path, &text_of(path)?)
+/// What has caused a read of the source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadCause {
+    Signal,
+    Change,
+    Timer,
 }
 
-fn text_of(path: &Path) -> Result<String, PolicyFileError> {
-    fs::read_to_string(path)
-        .map_err(|source| PolicyFileError::Unreadable { path: path.into(), source })
-}
-
-fn parse(path: &Path, text: &str) -> Result<PolicySet, PolicyFileError> {
-    PolicySet::parse(text)
-        .map_err(|mistakes| PolicyFileError::Wrong { path: path.into(), mistakes })
-}
-
-/// Reads a policy file for a node with this configuration: `strict` and `bounded` limits need `cluster.regions`. Limits
-/// that can be served, but not well, are logged.
-pub(super) fn read_policies_for(
-    path: &Path,
-    config: &NodeConfig,
-) -> Result<PolicySet, PolicyFileError> {
-    served_by(read_policies(path)?, path, config)
-}
-
-/// Reads the file again. A file without any policy is refused while `in_force` has some, unless it says `policy = []`:
-/// it is probably half-written.
-fn read_again(
-    path: &Path,
-    config: &NodeConfig,
-    in_force: &PolicySet,
-) -> Result<PolicySet, PolicyFileError> {
-    let text = text_of(path)?;
-    let policies = parse(path, &text)?;
-    let says_so = || toml::from_str::<toml::Table>(&text).is_ok_and(|t| t.contains_key("policy"));
-    let in_force = in_force.policies.len();
-    if policies.policies.is_empty() && in_force > 0 && !says_so() {
-        return Err(PolicyFileError::Emptied { path: path.into(), in_force });
+impl NodePolicies {
+    /// Reads the source. If it is down or wrong, the node starts with the policies in the cache.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong with the source, if there is no cache.
+    pub(super) async fn load(config: &PolicyConfig, node: &NodeConfig) -> Result<Self, String> {
+        let validate = |texts| validate(texts, config, node);
+        let cached = config.cache.as_deref().and_then(|path| {
+            let unusable =
+                |why: &String| warn!("{} (`policies.cache`) is ignored: {why}", path.display());
+            cache::read(path, validate).inspect_err(unusable).ok()?
+        });
+        let read = source::read_in_time(&mut *source::open(&config.source)).await;
+        let outage = outage_of(&read, config);
+        let in_force = cached.as_ref().map(|rollout| &*rollout.current().set);
+        let new = read.map_err(|error| outage.clone().unwrap_or_else(|| error.to_string()));
+        let new = new.and_then(validate).and_then(|new| refuse_emptied(new, in_force, config));
+        let mut rollout = match (cached, new) {
+            (Some(mut rollout), Ok(new)) => {
+                rollout.handle_version(new, config.canary.as_ref());
+                rollout
+            }
+            (None, Ok(new)) => Rollout::new(new),
+            (Some(rollout), Err(why)) => {
+                warn!("starting with the last good policies, from `policies.cache`:\n{why}");
+                rollout
+            }
+            (None, Err(why)) => return Err(why),
+        };
+        if config.canary.is_none() {
+            rollout = Rollout::new(rollout.current().clone());
+        }
+        rollout.restart_step(now_ms());
+        let cache_error = write_cache(config.cache.as_deref(), &rollout);
+        let state = Mutex::new(PolicyState {
+            rollout,
+            outage,
+            cache_error,
+            totals: CanaryCounts::default(),
+        });
+        Ok(Self { config: config.clone(), node: node.clone(), change: Mutex::default(), state })
     }
-    served_by(policies, path, config)
+
+    pub(super) fn state(&self) -> PolicyState {
+        self.state.lock().clone()
+    }
+
+    /// The set that decides checks.
+    pub(super) fn in_force(&self) -> PolicySet {
+        self.state().rollout.in_force(self.config.canary.as_ref())
+    }
+
+    /// What operators should know, as sentences.
+    pub(super) fn problems(&self) -> Vec<(ProblemKind, String)> {
+        let PolicyState { rollout, outage, cache_error, .. } = self.state();
+        let outage = outage.map(|why| format!("{why}. The last good policies stay in force"));
+        let rollback = canary::rollback_problem(&rollout, &self.config);
+        let of_source =
+            [outage, cache_error].into_iter().flatten().map(|why| (ProblemKind::PolicySource, why));
+        of_source.chain(rollback.map(|why| (ProblemKind::RolledBack, why))).collect()
+    }
+
+    /// Changes the rollout. If that has an effect, it is put in force and into the cache. It may block.
+    pub(super) fn update<T>(&self, view: &View, change: impl FnOnce(&mut PolicyState) -> T) -> T {
+        let _alone = self.change.lock();
+        let before = self.state().rollout;
+        let result = change(&mut self.state.lock());
+        let rollout = self.state().rollout;
+        let progress = |rollout: &Rollout| rollout.canary.as_ref().map(|canary| canary.progress);
+        let has_changed = progress(&before) != progress(&rollout)
+            || !Arc::ptr_eq(&before.newest().set, &rollout.newest().set);
+        if has_changed {
+            let policies = self.in_force();
+            view.change_policies(|in_force| {
+                policies.with_descriptors(Arc::clone(&in_force.descriptors))
+            });
+            canary::log_change(&before, &rollout, &self.config);
+        }
+        canary::announce(view, &rollout);
+        if has_changed {
+            let cache_error = write_cache(self.config.cache.as_deref(), &rollout);
+            self.state.lock().cache_error = cache_error;
+        }
+        result
+    }
+
+    /// Handles the result of a read. Texts with a mistake change nothing.
+    fn handle_read(&self, view: &View, read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
+        let outage = outage_of(&read, &self.config);
+        match (std::mem::replace(&mut self.state.lock().outage, outage.clone()), &outage) {
+            (None, Some(why)) => warn!("{why}. The last good policies stay in force"),
+            (Some(_), None) => info!("the source of policies answers again"),
+            _ => {}
+        }
+        if outage.is_some() {
+            return;
+        }
+        let rollout = self.state().rollout;
+        let is_known =
+            |texts: &PolicyTexts| cause != ReadCause::Signal && *texts == *rollout.newest().texts;
+        let new = match read {
+            Ok(texts) if is_known(&texts) => return view.policy_reload.accept(),
+            read => read.map_err(|error| error.to_string()),
+        };
+        let new = new.and_then(|texts| validate(texts, &self.config, &self.node));
+        match new.and_then(|new| refuse_emptied(new, Some(&rollout.current().set), &self.config)) {
+            Ok(new) => {
+                let hash = new.set.hash.clone();
+                self.update(view, |state| {
+                    state.rollout.handle_version(new, self.config.canary.as_ref());
+                });
+                view.policy_reload.accept();
+                if cause == ReadCause::Signal || hash != rollout.newest().set.hash {
+                    info!(policy_hash = %hash, "policies reloaded");
+                    view.metrics.policies_reloaded(ReloadResult::Loaded);
+                }
+            }
+            // It was reported when it began.
+            Err(_) if cause == ReadCause::Timer && !view.policy_reload.is_ok() => {}
+            Err(error) => {
+                error!("policies not reloaded, the old ones stay in force:\n{error}");
+                view.policy_reload.reject(&error);
+                view.metrics.policies_reloaded(ReloadResult::Rejected);
+            }
+        }
+    }
 }
 
-fn served_by(
-    policies: PolicySet,
-    path: &Path,
-    config: &NodeConfig,
-) -> Result<PolicySet, PolicyFileError> {
-    let policies = policies.with_ipv6_prefix(config.identity.ipv6_prefix);
-    let policies = if config.cluster.is_some() { policies } else { policies.without_cluster() };
-    let spent = policies.policies.iter().flat_map(|policy| {
-        let limits = policy.limits.iter().filter(|limit| limit.has_rights());
-        limits.map(move |limit| (&**policy, limit))
-    });
-    let refuse = |(policy, limit): (&Policy, &Limit)| {
-        let (name, consistency) = (&policy.name, limit.consistency_in_words());
-        let obstacle = rights_obstacle(config)?;
-        Some(format!(
-            "{}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
-            path.display(),
-            limit.name,
-        ))
+/// Validates policies in files, as a start does. A source on another server is not read.
+pub(super) fn check(node: &NodeConfig) -> Result<(), String> {
+    let Some(config) = &node.policies else { return Ok(()) };
+    let texts = match &config.source {
+        SourceAddress::File(path) => source::read_file(path)?,
+        SourceAddress::Folder(path) => source::read_folder(path)?,
+        SourceAddress::Postgres(address) => source::read_path(&address.base)?,
+        SourceAddress::Etcd(_) => return Ok(()),
     };
-    let mut refusals: Vec<_> = spent.filter_map(refuse).collect();
-    let lacks_token = policies
-        .policies
-        .iter()
-        .filter(|policy| policy.request_limits && config.listen.token.is_none());
-    refusals.extend(lacks_token.map(|policy| {
-        format!(
-            "{}: policy \"{}\", field \"request_limits\": needs a token, or any client could choose its limit: \
-             write listen.token_file in the node's configuration",
-            path.display(),
-            policy.name,
-        )
-    }));
-    if !refusals.is_empty() {
-        return Err(PolicyFileError::Unserved { refusals });
-    }
-    let clock_error = config.cluster.as_ref().map_or(Micros::ZERO, |c| clock::span(c.clock_error));
-    for warning in policies.warnings(clock_error) {
-        warn!("{}: {warning}", path.display());
-    }
-    Ok(policies)
+    validate(texts, config, node).map(drop)
 }
 
-/// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
-pub(super) fn rights_obstacle(config: &NodeConfig) -> Option<&'static str> {
-    let Some(regions) = &config.cluster.as_ref()?.regions else {
-        return Some(
-            "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
-        );
-    };
-    let in_cluster = matches!(&config.store, StoreBackend::Redis(redis) if redis.url.is_cluster());
-    // A cluster would adopt a configuration bucket by bucket, and the region would be only as far as the last.
-    (in_cluster && regions.epoch() > ConfigEpoch(0)).then_some(
-        "is not supported if `store.url` is a Redis Cluster and `cluster.config_epoch` is above 0: write consistency = \
-         \"eventual\", or give the region a standalone Redis or one with sentinels",
-    )
+fn validate(
+    texts: PolicyTexts,
+    config: &PolicyConfig,
+    node: &NodeConfig,
+) -> Result<PolicyVersion, String> {
+    let set = node_rules::adapt(texts.validate()?, &config.source, node)?;
+    Ok(PolicyVersion { texts: texts.into(), set: set.into(), loaded_at_ms: now_ms() })
 }
 
-/// Reloads the policy file whenever it changes or `asked` is signalled, one reload at a time, so that the latest file
-/// wins. A file with mistakes changes nothing. Never returns.
-pub(super) async fn keep_reloading(
-    mut asked: watch::Receiver<()>,
-    config: &NodeConfig,
-    view: &Arc<View>,
-) {
-    let Some(path) = &config.policies else {
+/// Refuses a source without any policy while some are in force, unless it says `policy = []`. It is probably
+/// half-written, or was wiped. Without `in_force`, this is a start: an empty file is meant, but no document at all is a
+/// wrong address.
+fn refuse_emptied(
+    new: PolicyVersion,
+    in_force: Option<&PolicySet>,
+    config: &PolicyConfig,
+) -> Result<PolicyVersion, String> {
+    let (source, in_force) = (&config.source, in_force.map_or(0, |set| set.policies.len()));
+    if new.texts.documents.is_empty() {
+        return Err(format!(
+            "{source} has no policy file: check `policies.source`, or add one. For no limits, write policy = [] into it"
+        ));
+    }
+    if new.set.policies.is_empty() && in_force > 0 && !new.texts.declares_policies() {
+        return Err(format!(
+            "{source} has no policy, but {in_force} are in force. The file may have been read while it was being \
+             written: write a new file, then rename it into place. To remove all limits, write policy = []"
+        ));
+    }
+    Ok(new)
+}
+
+fn outage_of(read: &Result<PolicyTexts, SourceError>, config: &PolicyConfig) -> Option<String> {
+    let Err(SourceError::Unreachable(why)) = read else { return None };
+    Some(format!("cannot read {} (`policies.source`): {why}", config.source))
+}
+
+/// Returns why it has failed. The policies are in force all the same.
+fn write_cache(path: Option<&Path>, rollout: &Rollout) -> Option<String> {
+    let (path, error) = path.and_then(|path| Some((path, cache::write(path, rollout).err()?)))?;
+    let why = format!(
+        "cannot write {}, so a restart needs the source of policies: {}. Set `policies.cache` to a file in a writable \
+         folder",
+        path.display(),
+        error.kind()
+    );
+    warn!("{why}");
+    Some(why)
+}
+
+pub(super) fn now_ms() -> u64 {
+    clock::unix_time().as_millis() as u64
+}
+
+pub(super) fn version_view(version: &PolicyVersion) -> VersionView {
+    VersionView {
+        hash: version.set.hash.to_string(),
+        policies: version.set.policies.len(),
+        clients: version.texts.client_count(),
+        loaded_at_ms: version.loaded_at_ms,
+    }
+}
+
+/// Follows the source, and drives the canary. `asked` requests a reload. Never returns.
+pub(super) async fn keep_current(mut asked: watch::Receiver<()>, view: &Arc<View>) {
+    let Some(policies) = &view.policies else {
         while asked.changed().await.is_ok() {
             info!("cannot reload policies: the configuration names no policy file");
         }
-        return std::future::pending().await;
+        return pending().await;
     };
-    let paths = [path.as_path()];
-    let mut watch = FileWatch::new(&paths);
+    let source = source::open(&policies.config.source);
+    tokio::join!(follow(source, asked, policies, view), canary::drive(policies, view));
+}
+
+/// Reads the source whenever it changes, one read at a time, so that the latest wins.
+async fn follow(
+    mut source: Box<dyn PolicySource>,
+    mut asked: watch::Receiver<()>,
+    policies: &Arc<NodePolicies>,
+    view: &Arc<View>,
+) {
+    // A server notifies only a client that has read from it. The watch of a file begins with a change.
+    let is_server =
+        matches!(policies.config.source, SourceAddress::Etcd(_) | SourceAddress::Postgres(_));
+    let mut wait = if is_server { Duration::ZERO } else { READ_EVERY };
     loop {
-        let asked = tokio::select! {
-            // Without a sender no request will come, but the file may still change.
-            Ok(()) = asked.changed() => true,
-            () = watch.changed() => false,
+        let cause = tokio::select! {
+            // Without a sender no request will come, but the source may still change.
+            Ok(()) = asked.changed() => ReadCause::Signal,
+            () = source.changed() => ReadCause::Change,
+            () = time::sleep(wait) => ReadCause::Timer,
         };
-        let (path, view, config) = (path.clone(), Arc::clone(view), config.clone());
-        run_blocking("reloading policies", move || reload(&path, asked, &config, &view)).await;
+        let read = source::read_in_time(&mut *source).await;
+        let is_down = matches!(read, Err(SourceError::Unreachable(_)));
+        let (policies, view) = (Arc::clone(policies), Arc::clone(view));
+        run_blocking("reloading policies", move || policies.handle_read(&view, read, cause)).await;
+        time::sleep(if is_down { RETRY_EVERY } else { PAUSE }).await;
+        wait = if is_down { Duration::ZERO } else { READ_EVERY };
     }
 }
 
-/// Puts the file's policies in force, if they are valid. Policies that are in force already are set again only on
-/// request.
-fn reload(path: &Path, asked: bool, config: &NodeConfig, view: &View) {
-    let in_force = view.limiter.policies();
-    match read_again(path, config, &in_force) {
-        Ok(policies)
-            if !asked && policies.hash == in_force.with_descriptors(Arc::default()).hash =>
-        {
-            view.policy_reload.accept();
+impl View {
+    fn node_policies(&self) -> &NodePolicies {
+        self.policies.as_ref().expect("only a node with policies offers their control")
+    }
+}
+
+impl PolicyControl for View {
+    fn status(&self) -> PolicyStatus {
+        let policies = self.node_policies();
+        let PolicyState { rollout, outage, .. } = policies.state();
+        PolicyStatus {
+            source: policies.config.source.to_string(),
+            source_up: outage.is_none(),
+            error: outage.or_else(|| self.policy_reload.reason()),
+            current: version_view(rollout.current()),
+            canary: canary::view(&rollout, &policies.config),
         }
-        Ok(policies) => {
-            let hash = view.change_policies(|in_force| {
-                policies.with_descriptors(Arc::clone(&in_force.descriptors))
-            });
-            info!(policy_hash = %hash, "policies reloaded");
-            view.policy_reload.accept();
-            view.metrics.policies_reloaded(ReloadResult::Loaded);
+    }
+
+    fn command(&self, command: CanaryCommand) -> Result<(), String> {
+        let policies = self.node_policies();
+        if policies.config.canary.is_none() {
+            return Err(
+                "this node has no canary: add [policies.canary] to the configuration of all nodes"
+                    .into(),
+            );
         }
-        Err(error) => {
-            error!("policies not reloaded, the old ones stay in force:\n{error}");
-            view.policy_reload.reject(&error.to_string());
-            view.metrics.policies_reloaded(ReloadResult::Rejected);
-        }
+        Ok(policies.update(self, |state| state.rollout.handle_command(command, now_ms()))?)
+    }
+
+    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, String> {
+        let policies = self.node_policies();
+        let documents =
+            files.into_iter().map(|(name, text)| PolicyDocument { name, text }).collect();
+        let clients = policies.state().rollout.current().texts.clients.clone();
+        let new = validate(PolicyTexts { documents, clients }, &policies.config, &policies.node)?;
+        let limiter = &self.limiter;
+        Ok(forecast::of(
+            &limiter.all_recent_checks(),
+            &limiter.policies(),
+            &new.set,
+            &limiter.secret(),
+        ))
     }
 }
 
@@ -226,19 +358,22 @@ mod tests {
     #[test]
     fn a_file_that_was_emptied_is_refused_unless_it_says_that_there_is_no_policy() {
         let home = tempfile::tempdir().unwrap();
-        let config = config(home.path(), "eu", None, "");
-        let path = home.path().join("p.toml");
+        let node = config(home.path(), "eu", None, "");
+        let config = PolicyConfig::of_file("p.toml".into());
         let in_force = PolicySet::parse(ONE).unwrap();
+        let read = |texts: &[&str], in_force| {
+            let document =
+                |text: &&str| PolicyDocument { name: "p.toml".into(), text: (*text).into() };
+            let texts = texts.iter().map(document).collect::<Vec<_>>().into();
+            refuse_emptied(validate(texts, &config, &node).unwrap(), in_force, &config)
+        };
         for emptied in ["", "\n", "# policies\n"] {
-            fs::write(&path, emptied).unwrap();
-            let error = read_again(&path, &config, &in_force).unwrap_err();
-            assert!(matches!(error, PolicyFileError::Emptied { in_force: 1, .. }), "{error}");
-            let (named, told) = (path.display().to_string(), error.to_string());
-            assert!(told.contains(&named) && told.contains("policy = []"), "{told}");
+            let error = read(&[emptied], Some(&in_force)).unwrap_err();
+            assert!(error.starts_with("p.toml") && error.contains("policy = []"), "{error}");
             // Without policies in force nothing is lost, and a node may start like this.
-            assert!(read_again(&path, &config, &PolicySet::default()).is_ok());
+            assert!(read(&[emptied], None).is_ok());
         }
-        fs::write(&path, "policy = []\n").unwrap();
-        assert!(read_again(&path, &config, &in_force).unwrap().policies.is_empty());
+        assert!(read(&[], None).is_err());
+        assert!(read(&["policy = []\n"], Some(&in_force)).unwrap().set.policies.is_empty());
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::{error, info};
 
-use super::{file_watch::FileWatch, run_blocking, view::View};
+use super::{run_blocking, view::View};
+use crate::file_watch::FileWatch;
 use crate::jwt::TokenVerifier;
 
 /// Reloads the keys whenever their file changes or `asked` is signalled, one reload at a time. A file with a mistake

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::{
     mismatch::Mismatches,
+    policies::NodePolicies,
     policy_drift::{self, DriftedNode},
     reload_state::ReloadState,
     replication::ClusterNetwork,
@@ -29,7 +30,7 @@ use crate::{
     api::{
         admin::{
             Admin, ClusterView, ConnectionState, Fault, FaultControl, FaultView, NodeProblem,
-            NodeView, ProblemKind, Readiness, RemoteRegionView, UnknownRegion,
+            NodeView, PolicyControl, ProblemKind, Readiness, RemoteRegionView, UnknownRegion,
         },
         listener::{Connections, ServerTls, TURNED_AWAY_MAX},
     },
@@ -83,6 +84,8 @@ pub(super) struct View {
     pub(super) clock: SystemClock,
     pub(super) network: Arc<ClusterNetwork>,
     pub(super) faults: Option<Arc<FaultInjector>>,
+    /// Set if the node has a source of policies.
+    pub(super) policies: Option<Arc<NodePolicies>>,
     pub(super) policy_reload: ReloadState,
     pub(super) descriptor_reload: ReloadState,
     /// Held while policies or descriptors are replaced, so that neither change undoes the other.
@@ -352,6 +355,9 @@ impl Admin for View {
         for why in reloads.into_iter().filter_map(ReloadState::reason) {
             add(ProblemKind::RejectedFile, why);
         }
+        for (kind, why) in self.policies.iter().flat_map(|policies| policies.problems()) {
+            add(kind, why);
+        }
         let peers = self.region_states();
         for (region, _) in peers.iter().filter(|(_, state)| **state != ConnectionState::Connected) {
             let why = format!(
@@ -395,6 +401,10 @@ impl Admin for View {
 
     fn policies(&self) -> Arc<PolicySet> {
         self.limiter.policies()
+    }
+
+    fn policy_control(&self) -> Option<&dyn PolicyControl> {
+        self.policies.is_some().then_some(self)
     }
 
     fn usage<'a>(

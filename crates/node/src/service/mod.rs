@@ -33,8 +33,8 @@ use tidegate_core::{
 use crate::telemetry::TraceSpan;
 
 pub use error::{BatchError, CheckError, FailedCheck, SettleError, UsageError};
-pub use limiter::{Limiter, LimiterSettings};
-pub use recent::RecentCheck;
+pub use limiter::{CanaryCounts, Limiter, LimiterSettings};
+pub use recent::{RecentCheck, RecordedRequest};
 
 mod batch;
 pub mod bounds;

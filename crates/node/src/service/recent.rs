@@ -1,11 +1,15 @@
 //! A sample of the recent checks, by caller. It shows operators why a request was refused.
 //!
-//! All refusals are recorded, and a part of the admitted requests. Repeated ones of a caller are counted in one record.
+//! All refusals are recorded, also those in shadow mode, and a part of the admitted requests. Repeated ones of a caller are counted in one record.
 //! The memory is divided by callers, so that a flood of one of them leaves most of the others' records alone.
 
 use std::{
     collections::VecDeque,
-    sync::atomic::{AtomicU32, Ordering},
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,6 +17,7 @@ use parking_lot::Mutex;
 use tidegate_core::{
     check::{Decision, Reason},
     ids::{Caller, LimitId},
+    policy::Attributes,
 };
 
 /// Into how many parts the callers are divided.
@@ -25,9 +30,12 @@ const ADMITTED_SAMPLE: u32 = 64;
 const LOOK_BACK: usize = 8;
 /// Later than this, a repeated request gets a record of its own.
 const REPEATED_WITHIN: Duration = Duration::from_secs(10);
+/// Longer attributes of a request are not recorded, in bytes.
+const ATTRIBUTE_BYTES_MAX: usize = 512;
+const SEPARATOR: &str = "\0";
 
 /// Recent checks of one caller with the same result.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecentCheck {
     /// Whom it was counted for.
     pub caller: Caller,
@@ -35,6 +43,8 @@ pub struct RecentCheck {
     pub limit: LimitId,
     /// Whether the request was admitted.
     pub allowed: bool,
+    /// Whether it was admitted only because the limit is in shadow mode.
+    pub shadow: bool,
     /// Why it was refused, or decided without the store.
     pub reason: Option<Reason>,
     /// When the last one was decided, as the time since 1970.
@@ -43,6 +53,49 @@ pub struct RecentCheck {
     pub cost: u64,
     /// How many were recorded, up to 4,294,967,295.
     pub times: u32,
+    /// The one that has needed the most of the limit; `None` if its attributes are too long or not known.
+    pub peak: Option<Arc<RecordedRequest>>,
+}
+
+/// A request, and what it has needed of each limit. It shows whether other quantities would admit it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RecordedRequest {
+    /// Names and values in turn, each followed by [`SEPARATOR`].
+    attributes: Box<str>,
+    needed: Box<[(LimitId, Caller, u64)]>,
+}
+
+impl RecordedRequest {
+    fn new(attributes: &Attributes<'_>, decision: &Decision) -> Option<Self> {
+        let texts = || attributes.iter().flat_map(|(name, value)| [*name, *value]);
+        let bytes = texts().map(|text| text.len() + 1).sum();
+        if bytes > ATTRIBUTE_BYTES_MAX || texts().any(|text| text.contains(SEPARATOR)) {
+            return None;
+        }
+        let mut joined = String::with_capacity(bytes);
+        joined.extend(texts().flat_map(|text| [text, SEPARATOR]));
+        let needed =
+            decision.limits.iter().map(|one| (one.limit().id, one.caller, decision.needed(one)));
+        Some(Self { attributes: joined.into(), needed: needed.collect() })
+    }
+
+    /// The attributes of the request.
+    pub fn attributes(&self) -> Vec<(&str, &str)> {
+        let mut texts = self.attributes.split_terminator(SEPARATOR);
+        std::iter::from_fn(|| texts.next().zip(texts.next())).collect()
+    }
+
+    /// The caller's use of a limit before the request, and its cost. `None` if the limit did not apply.
+    pub fn needed(&self, limit: LimitId, caller: Caller) -> Option<u64> {
+        self.needed.iter().find(|found| (found.0, found.1) == (limit, caller)).map(|found| found.2)
+    }
+}
+
+impl fmt::Debug for RecordedRequest {
+    /// Attributes may be API keys.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RecordedRequest")
+    }
 }
 
 /// The recorded checks.
@@ -59,12 +112,18 @@ impl Default for RecentChecks {
 }
 
 impl RecentChecks {
-    /// Records a decision, if it is in the sample. `unix_now` is called only then.
-    pub(super) fn note(&self, decision: &Decision, unix_now: impl FnOnce() -> Duration) {
-        let Some(verdict) = decision.binding.and_then(|place| decision.limits.get(place)) else {
-            return;
-        };
+    /// Records a decision, if it is in the sample. `unix_now` is called only then. `attributes` are those of
+    /// the check, if it has one subject and only the limits of policies.
+    pub(super) fn note(
+        &self,
+        decision: &Decision,
+        attributes: Option<&Attributes<'_>>,
+        unix_now: impl FnOnce() -> Duration,
+    ) {
+        let binding = || decision.limits.get(decision.binding?);
+        let Some(verdict) = decision.shadow_refusal().or_else(binding) else { return };
         let is_sampled = !decision.allowed
+            || decision.shadow
             || self.admitted.fetch_add(1, Ordering::Relaxed).is_multiple_of(ADMITTED_SAMPLE);
         if !is_sampled {
             return;
@@ -73,34 +132,46 @@ impl RecentChecks {
             caller: verdict.caller,
             limit: verdict.limit().id,
             allowed: decision.allowed,
+            shadow: decision.shadow,
             reason: decision.reason,
             at: unix_now(),
             cost: verdict.cost,
             times: 1,
+            peak: None,
         };
+        let record = || RecordedRequest::new(attributes?, decision).map(Arc::new);
         let mut records = self.part(new.caller).lock();
         let same = records.iter_mut().rev().take(LOOK_BACK).find(|known| {
-            (known.caller, known.limit, known.allowed, known.reason)
-                == (new.caller, new.limit, new.allowed, new.reason)
+            (known.caller, known.limit, known.allowed, known.shadow, known.reason)
+                == (new.caller, new.limit, new.allowed, new.shadow, new.reason)
                 && new.at.saturating_sub(known.at) < REPEATED_WITHIN
         });
         if let Some(known) = same {
-            *known = RecentCheck { times: known.times.saturating_add(1), ..new };
+            let is_peak = |peak: &Arc<RecordedRequest>| {
+                peak.needed(new.limit, new.caller) >= Some(decision.needed(verdict))
+            };
+            let peak = known.peak.take().filter(is_peak).or_else(record);
+            *known = RecentCheck { times: known.times.saturating_add(1), peak, ..new };
             return;
         }
         if records.len() >= RECORDS_MAX {
             records.pop_front();
         }
-        records.push_back(new);
+        records.push_back(RecentCheck { peak: record(), ..new });
     }
 
     /// The records of a caller, the newest first.
     pub(super) fn of(&self, caller: Caller) -> Vec<RecentCheck> {
         let records = self.part(caller).lock();
         let mut of_caller: Vec<_> =
-            records.iter().filter(|check| check.caller == caller).copied().collect();
+            records.iter().filter(|check| check.caller == caller).cloned().collect();
         of_caller.sort_by_key(|check| std::cmp::Reverse(check.at));
         of_caller
+    }
+
+    /// The records of all callers.
+    pub(super) fn all(&self) -> Vec<RecentCheck> {
+        self.parts.iter().flat_map(|part| part.lock().clone()).collect()
     }
 
     fn part(&self, caller: Caller) -> &Mutex<VecDeque<RecentCheck>> {
@@ -111,8 +182,6 @@ impl RecentChecks {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tidegate_core::{
         check::LimitVerdict,
         policy::PolicySet,
@@ -159,7 +228,7 @@ mod tests {
     fn refusals_of_a_caller_are_counted_and_found_again() {
         let recent = RecentChecks::default();
         for second in [1, 2, 30] {
-            recent.note(&decision(7, false), || Duration::from_secs(second));
+            recent.note(&decision(7, false), None, || Duration::from_secs(second));
         }
         let found = recent.of(Caller([7, 0]));
         let shown: Vec<_> = found.iter().map(|check| (check.at.as_secs(), check.times)).collect();
@@ -170,9 +239,9 @@ mod tests {
     #[test]
     fn a_flood_takes_no_more_than_its_part() {
         let recent = RecentChecks::default();
-        recent.note(&decision(1, false), || Duration::ZERO);
+        recent.note(&decision(1, false), None, || Duration::ZERO);
         for caller in (0..10_000).map(|n| n * PARTS as u64) {
-            recent.note(&decision(caller, false), || Duration::from_secs(1));
+            recent.note(&decision(caller, false), None, || Duration::from_secs(1));
         }
         assert_eq!(recent.of(Caller([1, 0])).len(), 1);
         assert_eq!(recent.parts[0].lock().len(), RECORDS_MAX);
@@ -182,7 +251,7 @@ mod tests {
     fn few_of_the_admitted_are_recorded() {
         let recent = RecentChecks::default();
         for second in 0..ADMITTED_SAMPLE {
-            recent.note(&decision(1, true), || Duration::from_secs(second.into()));
+            recent.note(&decision(1, true), None, || Duration::from_secs(second.into()));
         }
         assert_eq!(recent.of(Caller([1, 0])).len(), 1);
     }

@@ -30,6 +30,10 @@ use crate::{
 };
 
 pub use faults::{Fault, FaultControl, FaultView, UnknownRegion};
+pub use policies::{
+    CallerForecast, CanaryCommand, CanaryState, CanaryView, LiveForecast, PolicyControl,
+    PolicyStatus, VersionView,
+};
 pub use views::{
     ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
 };
@@ -39,6 +43,7 @@ mod console;
 mod faults;
 mod open;
 mod page;
+mod policies;
 mod reset;
 #[cfg(test)]
 mod tests;
@@ -74,6 +79,9 @@ pub trait Admin: Send + Sync + 'static {
 
     /// The policies in force.
     fn policies(&self) -> Arc<PolicySet>;
+
+    /// The source of the policies and their canary; `None` if the node has no source.
+    fn policy_control(&self) -> Option<&dyn PolicyControl>;
 
     /// Reads from the store how much the caller of a request has used, and charges nothing.
     fn usage<'a>(
@@ -124,6 +132,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
         .route("/v1/faults", get(faults::read).put(faults::set).delete(faults::clear))
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::get))
+        .merge(policies::routes())
         .merge(console::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)

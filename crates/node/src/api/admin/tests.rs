@@ -66,6 +66,10 @@ impl Admin for FakeAdmin {
 
     fn open_rights(&self) {}
 
+    fn policy_control(&self) -> Option<&dyn PolicyControl> {
+        None
+    }
+
     fn reset(&self, attributes: &Attributes<'_>) -> Option<Vec<String>> {
         let names = attributes.iter().filter(|(name, _)| *name == "api_key");
         Some(names.map(|_| "api".to_owned()).collect())

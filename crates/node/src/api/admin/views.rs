@@ -60,6 +60,10 @@ pub enum ProblemKind {
     LimitsClosed,
     /// The last reload of a file was rejected.
     RejectedFile,
+    /// The source of policies does not answer, or their cache cannot be written.
+    PolicySource,
+    /// The source has policies whose canary was rolled back.
+    RolledBack,
     /// No counts arrive from another region.
     SilentRegion,
     /// The node is stopping.

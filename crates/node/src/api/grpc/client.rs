@@ -1,4 +1,4 @@
-//! Connections to other gRPC servers: the management server for xDS, and the nodes behind a front.
+//! Connections to other gRPC servers: the management server for xDS, etcd, and the nodes behind a front.
 
 use std::{error::Error, fmt, fs, path::Path, sync::Arc, time::Duration};
 
@@ -101,8 +101,15 @@ async fn handshake(
     Ok(GrpcConnection { sender, closed })
 }
 
-/// Reads the files for TLS. An error names the variable.
+/// Reads the files for TLS with HTTP/2. An error names the variable.
 pub(crate) fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
+    let mut config = tls_config(tls)?;
+    config.alpn_protocols = vec![b"h2".into()];
+    Ok(Arc::new(config).into())
+}
+
+/// Reads the files for TLS with any protocol. An error names the variable.
+pub(crate) fn tls_config(tls: &ClientTls) -> Result<ClientConfig, String> {
     let [ca_name, cert_name, key_name] = tls.variables;
     let wrong = |name: &str, path: &Path, why: &dyn fmt::Display| {
         format!("{name}: `{}` cannot be used: {why}", path.display())
@@ -121,7 +128,7 @@ pub(crate) fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
-    let mut config = match &tls.client {
+    Ok(match &tls.client {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
             let secret = PrivateKeyDer::from_pem_slice(&read(key_name, key)?);
@@ -129,9 +136,7 @@ pub(crate) fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
             let config = config.with_client_auth_cert(certificates(cert_name, cert)?, secret);
             config.map_err(|error| wrong(key_name, key, &error))?
         }
-    };
-    config.alpn_protocols = vec![b"h2".into()];
-    Ok(Arc::new(config).into())
+    })
 }
 
 /// The status of a call whose connection has failed.

@@ -39,6 +39,11 @@ pub(crate) fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     out.raw(r#","retry_after_ms":"#).number(retry_after);
     out.raw(r#","reason":"#).word(decision.reason.map(reason));
     out.raw(r#","shadow":"#).flag(decision.shadow);
+    if let Some(verdict) = decision.shadow_refusal() {
+        out.raw(r#","would_refuse":{"policy":"#).text(Some(&verdict.policy.name));
+        out.raw(r#","limit":"#).text(Some(&verdict.limit().name));
+        out.raw("}");
+    }
     out.raw(r#","degraded":"#).flag(decision.degraded);
     out.raw(r#","consistency":"#).word(limit.and_then(consistency));
     let staleness = binding.and_then(|verdict| verdict.staleness).map(Micros::as_millis);

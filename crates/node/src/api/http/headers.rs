@@ -58,6 +58,10 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
         if let Some(why) = decision.reason {
             lines.field("tidegate-reason").raw(reason(why));
         }
+    } else if let Some(verdict) = decision.shadow_refusal() {
+        let shadow = lines.field("tidegate-shadow");
+        shadow.text(&verdict.policy.name);
+        shadow.raw("/").text(&verdict.limit().name);
     }
     lines
 }

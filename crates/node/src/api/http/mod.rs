@@ -26,7 +26,7 @@ use crate::{
     telemetry::{TraceSpan, Tracer},
 };
 
-pub use authorize::Gateway;
+pub use authorize::{Gateway, path::route_of};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};
 pub use health::IsReady;

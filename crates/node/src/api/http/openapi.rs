@@ -25,12 +25,16 @@ use super::{
 use crate::api::listener::problem::ProblemJson;
 
 /// The headers of an answer with limits.
-const LIMIT_HEADERS: [(&str, &str); 5] = [
+const LIMIT_HEADERS: [(&str, &str); 6] = [
     ("RateLimit-Policy", "All limits, with their quantity and their window in seconds."),
     ("RateLimit", "All limits, with what remains and the seconds until their reset."),
     ("X-RateLimit-Limit", "The quantity of the limit that describes the answer."),
     ("X-RateLimit-Remaining", "What remains of that limit."),
     ("X-RateLimit-Reset", "When its window ends, in seconds since 1970."),
+    (
+        "Tidegate-Shadow",
+        "The limit in shadow mode that would have refused the request, as `policy/limit`.",
+    ),
 ];
 
 /// The further headers of a refusal.
@@ -278,6 +282,8 @@ struct Answer {
     reason: Option<Reason>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
     shadow: bool,
+    #[schema(required = false)]
+    would_refuse: ShadowRefusal,
     /// Whether `on_store_failure` has decided, and not the store.
     degraded: bool,
     #[schema(required)]
@@ -299,6 +305,15 @@ struct Answer {
     /// What stays charged. Present only for a settlement.
     #[schema(required = false)]
     charged: u64,
+}
+
+/// The limit in shadow mode that would have refused the request. Present only with `shadow`.
+#[derive(ToSchema)]
+struct ShadowRefusal {
+    /// The name of its policy.
+    policy: String,
+    /// The name of the limit.
+    limit: String,
 }
 
 /// The verdict of one limit.

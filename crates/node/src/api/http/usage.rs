@@ -65,6 +65,8 @@ struct PolicyUsage<'a> {
 struct RecentUse<'a> {
     limit: &'a str,
     allowed: bool,
+    /// Whether this limit is in shadow mode, and would have refused them.
+    shadow: bool,
     #[schema(value_type = Option<openapi::Reason>)]
     reason: Option<&'static str>,
     /// When the last one was decided, in milliseconds since 1970.
@@ -167,6 +169,7 @@ fn policy_usage<'a>(
         Some(RecentUse {
             limit: &limit.name,
             allowed: check.allowed,
+            shadow: check.shadow,
             reason: check.reason.map(answer::reason),
             at_ms: check.at.as_millis() as u64,
             cost: check.cost,

@@ -31,6 +31,7 @@ use tokio::{
 };
 use tracing::error;
 
+use canary::CanaryComparison;
 use coalesce::{CheckCoalescer, CoalesceRole};
 
 use super::{
@@ -45,6 +46,9 @@ use crate::{
     telemetry::{Metrics, TraceSpan},
 };
 
+pub use canary::CanaryCounts;
+
+mod canary;
 mod coalesce;
 mod descriptors;
 mod span;
@@ -85,6 +89,7 @@ struct LimiterInner {
     /// How long a check waits for the store.
     deadline: Duration,
     recent: RecentChecks,
+    canary: CanaryComparison,
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
     /// Until the start is over, checks are answered by `on_store_failure`.
@@ -110,6 +115,7 @@ impl Limiter {
             engine,
             store,
             failure_log: ThrottledLog::default(),
+            canary: CanaryComparison::new(&policies),
             policies: ArcSwap::new(policies),
             secret: ArcSwap::from_pointee(settings.secret),
             metrics,
@@ -162,7 +168,13 @@ impl Limiter {
     /// Puts other policies in force, for every check that begins from now on.
     pub fn set_policies(&self, policies: Arc<PolicySet>) {
         self.0.metrics.policies_in_force(&policies);
+        self.0.canary.follow(&policies);
         self.0.policies.store(policies);
+    }
+
+    /// The recent checks of all callers that this node remembers.
+    pub fn all_recent_checks(&self) -> Vec<RecentCheck> {
+        self.0.recent.all()
     }
 
     /// The secret that callers are hashed with.
@@ -568,7 +580,11 @@ impl RateLimiter for Limiter {
         }
         let (decision, _) = result?;
         inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
-        inner.recent.note(&decision, clock::unix_time);
+        let is_plain = request.further.is_empty() && request.limits.is_empty();
+        inner.recent.note(&decision, is_plain.then_some(request.attributes), clock::unix_time);
+        if inner.canary.is_on() && request.limits.is_empty() {
+            self.compare_with_old(subjects, &decision);
+        }
         Ok(decision)
     }
 

@@ -19,7 +19,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, the media type and the text of each file.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -27,6 +27,7 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/console/api.js", SCRIPT, include_str!("page/api.js")),
     ("/console/dom.js", SCRIPT, include_str!("page/dom.js")),
     ("/console/overview.js", SCRIPT, include_str!("page/overview.js")),
+    ("/console/release.js", SCRIPT, include_str!("page/release.js")),
     ("/console/map.js", SCRIPT, include_str!("page/map.js")),
     ("/console/caller.js", SCRIPT, include_str!("page/caller.js")),
 ];

@@ -8,7 +8,7 @@ use tidegate_core::policy::{Policy, PolicySet};
 
 use crate::{
     api::{
-        admin::{AdminState, ClusterView, NodeProblem},
+        admin::{AdminState, ClusterView, NodeProblem, PolicyControl, PolicyStatus},
         listener::response,
     },
     telemetry::{LimitTraffic, RequestCounts},
@@ -31,6 +31,7 @@ struct NodeStatus<'a> {
     policies: Vec<PolicyTraffic<'a>>,
     policies_left_out: usize,
     attributes: Vec<&'a str>,
+    release: Option<PolicyStatus>,
 }
 
 #[derive(Serialize)]
@@ -46,6 +47,8 @@ pub(super) async fn status(State(node): AdminState) -> Response {
     let (in_force, metrics) = (node.policies(), node.metrics());
     let mut policies: Vec<_> =
         in_force.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
+    // In a canary, the two versions of a policy follow each other, and share their counts.
+    policies.dedup_by(|(new, _), (old, _)| new.is_in_canary() && new.name == old.name);
     policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.refused));
     let busiest = policies.iter().take(POLICIES_MAX).map(|(policy, requests)| PolicyTraffic {
         name: &policy.name,
@@ -60,6 +63,7 @@ pub(super) async fn status(State(node): AdminState) -> Response {
         policies: busiest.collect(),
         policies_left_out: policies.len().saturating_sub(POLICIES_MAX),
         attributes: attribute_names(&in_force),
+        release: node.policy_control().map(PolicyControl::status),
     };
     response::json(StatusCode::OK, &status)
 }

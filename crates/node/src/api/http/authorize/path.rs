@@ -5,7 +5,7 @@ use std::{borrow::Cow, fmt::Write as _};
 use crate::config::IdentityConfig;
 
 /// The route of a path or a full URL, in the form that the settings choose.
-pub(super) fn route_of<'a>(uri: &'a str, settings: &IdentityConfig) -> Cow<'a, str> {
+pub fn route_of<'a>(uri: &'a str, settings: &IdentityConfig) -> Cow<'a, str> {
     let path = path_of(uri);
     let path = if settings.decode_slashes && path.contains('%') {
         Cow::Owned(path.replace("%2F", "/").replace("%2f", "/"))

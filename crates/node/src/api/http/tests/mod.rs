@@ -160,7 +160,7 @@ impl RateLimiter for FakeLimiter {
     }
 
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
-        self.recent.iter().filter(|check| check.caller == caller).copied().collect()
+        self.recent.iter().filter(|check| check.caller == caller).cloned().collect()
     }
 }
 

@@ -332,14 +332,14 @@ function drawTry(policies) {
 
 function refusals(policies, now) {
   const refused = policies.flatMap(({ policy, recent }) =>
-    recent.filter((check) => !check.allowed).map((check) => ({ ...check, policy })),
+    recent.filter((check) => !check.allowed || check.shadow).map((check) => ({ ...check, policy })),
   );
   if (!refused.length) return html("p.empty", "This node remembers no refusal of this caller.");
-  const row = ({ policy, limit, reason, at_ms, cost, times }) =>
+  const row = ({ policy, limit, reason, shadow, at_ms, cost, times }) =>
     html(
       "li",
       html("b", limit),
-      ` of ${policy} ${REASONS[reason] ?? reason}`,
+      ` of ${policy} ${shadow ? "would have refused, but is in shadow mode" : (REASONS[reason] ?? reason)}`,
       html(
         "span.small",
         `${duration(Math.max(0, now - at_ms))} ago · ${count(times, "request")} · last cost ${number(cost)}`,

@@ -17,6 +17,7 @@ import {
   svg,
 } from "./dom.js";
 import { isCut, regionMap } from "./map.js";
+import { releaseSection } from "./release.js";
 
 /** How far back the charts go. */
 const HISTORY_MS = 120_000;
@@ -67,6 +68,18 @@ const PROBLEMS = {
     title: "A file was rejected",
     effect: "The node goes on with the last valid one",
     action: "correct the file",
+  },
+  policy_source: {
+    state: "warn",
+    title: "The source of policies needs attention",
+    effect: "The last good policies stay in force",
+    action: "check the source and its cache",
+  },
+  rolled_back: {
+    state: "warn",
+    title: "New policies were rolled back",
+    effect: "The old ones hold for all callers again",
+    action: "correct the policies in their source",
   },
   policy_drift: {
     state: "warn",
@@ -134,6 +147,7 @@ export function drawOverview(status, failure) {
   show(byId("health"), health(status, problems));
   show(byId("policies"), traffic(status));
   show(byId("near"), nearlyUsedUp(status));
+  show(byId("release"), status.release && releaseSection(status.release));
 }
 
 function problemsOf({ problems, cluster }) {
@@ -358,7 +372,7 @@ function nearlyUsedUp({ policies }) {
     ),
     html(
       "p.small.note",
-      "Near: the caller had used 80 % or more. The node keeps no names of callers.",
+      "Near: the caller had used 80 % or more.",
       more > 0 && ` ${number(more)} more are not shown.`,
     ),
   ];

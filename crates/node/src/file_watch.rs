@@ -50,7 +50,7 @@ fn stamp(path: &Path) -> Option<Stamp> {
 }
 
 /// Watches files that belong together.
-pub(super) struct FileWatch {
+pub(crate) struct FileWatch {
     list: FileList,
     look: Interval,
     /// The last state that was reported: `Some(None)` if a file was gone. At first there is none, so that a change
@@ -59,13 +59,13 @@ pub(super) struct FileWatch {
 }
 
 impl FileWatch {
-    pub(super) fn new(paths: &[&Path]) -> Self {
+    pub(crate) fn new(paths: &[&Path]) -> Self {
         let paths: Vec<_> = paths.iter().map(|path| path.to_path_buf()).collect();
         Self::of_list(move || Some(paths.clone()))
     }
 
     /// Watches files that come and go. `list` is called at each poll, and may block.
-    pub(super) fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
+    pub(crate) fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
         let mut look = time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { list: Arc::new(list), look, reported: None }
@@ -74,7 +74,7 @@ impl FileWatch {
     /// Waits until a file differs from the last reported state, and no file has changed since the poll before. So a
     /// half-done replacement of several files is seldom reported. A missing file is waited for; if it stays away, that
     /// is a change too.
-    pub(super) async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let mut before = None;
         let mut looks_alike = 0;
         loop {

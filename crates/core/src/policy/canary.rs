@@ -1,0 +1,179 @@
+//! A canary release: old and new policies in one set, each for a share of callers.
+//!
+//! Both versions of a limit have the same [`LimitId`] unless its shape has changed. So a caller keeps his counts when he
+//! moves from one version to the other, as when his tier changes.
+
+use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
+
+use super::{Attributes, Consistency, GlobalMeter, Limit, Policy, PolicySet};
+use crate::ids::{CallerHasher, LimitId, Secret};
+
+/// All callers, in millionths.
+pub const SHARE_ALL: u32 = 1_000_000;
+
+/// The callers that one version of a policy applies to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Cohort {
+    /// Whether this is the new version, which applies inside the share. The old one applies outside.
+    pub(super) is_new: bool,
+    /// The share of callers with the new version, in millionths.
+    pub(super) share: u32,
+    /// The policy whose key names the callers. Both versions have the same, so exactly one applies to each caller.
+    keyed_by: Arc<Policy>,
+    /// The hash of the new policies, so that each release is tried on other callers.
+    salt: Box<str>,
+}
+
+impl Cohort {
+    /// Whether the caller of a request is inside the share. It depends on no secret and no policy's name, so all regions
+    /// and all policies with the same key agree. A larger share contains every smaller one.
+    fn is_in_share(&self, attributes: &Attributes<'_>) -> bool {
+        let mut hasher = CallerHasher::new(&Secret([0; 16])).part(&self.salt);
+        self.keyed_by.add_identity(&mut hasher, attributes);
+        hasher.finish().0[0] % u64::from(SHARE_ALL) < u64::from(self.share)
+    }
+
+    pub(super) fn contains(&self, attributes: &Attributes<'_>) -> bool {
+        self.is_in_share(attributes) == self.is_new
+    }
+}
+
+impl PolicySet {
+    /// These policies for most callers, and `new` for `share` millionths of them. Policies are paired by name. Those
+    /// that are equal in both sets apply to all callers.
+    #[must_use]
+    pub fn with_canary(&self, new: &Self, share: u32) -> Self {
+        let version = |policy: &Policy, keyed_by: &Arc<Policy>, is_new| {
+            let cohort =
+                Cohort { is_new, share, keyed_by: Arc::clone(keyed_by), salt: new.hash.clone() };
+            Arc::new(Policy { cohort: Some(cohort.into()), ..policy.clone() })
+        };
+        let mut both = Vec::new();
+        for old in &self.policies {
+            match new.named(&old.name) {
+                Some(same) if same == old => both.push(Arc::clone(old)),
+                changed => {
+                    both.push(version(old, old, false));
+                    both.extend(changed.map(|changed| version(changed, old, true)));
+                }
+            }
+        }
+        let added = new.policies.iter().filter(|policy| self.named(&policy.name).is_none());
+        both.extend(added.map(|policy| version(policy, policy, true)));
+        Self::with_parts(both, Arc::clone(&self.descriptors))
+    }
+
+    /// The first policy with this name.
+    pub fn named(&self, name: &str) -> Option<&Arc<Policy>> {
+        self.policies.iter().find(|policy| &*policy.name == name)
+    }
+
+    /// The old policies that would apply to a request, if the canary did not. `None` if the canary changes nothing for
+    /// this request.
+    pub fn replaced_by_canary(&self, attributes: &Attributes<'_>) -> Option<Vec<&Arc<Policy>>> {
+        let mut replaced = None;
+        for policy in &self.policies {
+            let Some(cohort) = &policy.cohort else { continue };
+            if policy.fits(attributes) && cohort.is_in_share(attributes) {
+                replaced.get_or_insert_with(Vec::new).extend((!cohort.is_new).then_some(policy));
+            }
+        }
+        replaced
+    }
+
+    /// These policies as a single store decides them, without rights. With one region, every consistency is exact.
+    #[must_use]
+    pub fn in_one_region(self) -> Self {
+        let without_rights = |policy: Arc<Policy>| {
+            let mut policy = Arc::unwrap_or_clone(policy);
+            let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
+            policy.limits.iter_mut().chain(adjusted).for_each(Limit::drop_rights);
+            Arc::new(policy)
+        };
+        let policies = self.policies.into_iter().map(without_rights).collect();
+        Self::with_parts(policies, self.descriptors).without_cluster()
+    }
+}
+
+impl Policy {
+    /// Whether this is the old or the new version of a policy that a canary changes.
+    pub const fn is_in_canary(&self) -> bool {
+        self.cohort.is_some()
+    }
+
+    /// A policy with a copy of one limit that has counts of its own, and needs no rights. A check by it shows what the
+    /// limit would have decided.
+    pub fn baseline_of(&self, limit: &Limit) -> Self {
+        let id = LimitId::of(&[&limit.id.0.to_string(), "baseline"]);
+        let mut copy = Limit { id, ..limit.clone() };
+        copy.drop_rights();
+        Self::new(&self.name, Vec::from([copy]))
+    }
+}
+
+impl Limit {
+    fn drop_rights(&mut self) {
+        if self.has_rights() {
+            self.consistency = Consistency::Plain;
+            self.meter = self.meter.and(GlobalMeter::of(self.algorithm, false));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::format;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Policies with one limit each, from their name, key and quantity.
+    fn set(policies: &[(&str, &str, u64)]) -> PolicySet {
+        let text = policies.iter().map(|(name, key, quantity)| {
+            format!(
+                "[[policy]]\nname = '{name}'\nkey = ['{key}']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '1h' }}]\n"
+            )
+        });
+        PolicySet::parse(&text.collect::<Vec<_>>().concat()).expect("a policy file")
+    }
+
+    fn quantities(set: &PolicySet, attributes: &Attributes<'_>) -> Vec<u64> {
+        set.matching(attributes).map(|policy| policy.limits[0].quantity).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn a_caller_has_all_old_or_all_new_policies(
+            user in "[a-z]{1,6}", ip in "[0-9]{1,3}", share in 0..=SHARE_ALL, more in 0..=SHARE_ALL,
+        ) {
+            let old = set(&[("same", "user", 1), ("rekeyed", "user", 2), ("removed", "user", 3)]);
+            let new = set(&[("same", "user", 1), ("rekeyed", "ip", 20), ("added", "user", 40)]);
+            let attributes = [("user", &*user), ("ip", &*ip)];
+            let both = old.with_canary(&new, share);
+            if let Some(replaced) = both.replaced_by_canary(&attributes) {
+                prop_assert_eq!(quantities(&both, &attributes), [1, 20, 40]);
+                let replaced: Vec<_> = replaced.iter().map(|old| old.limits[0].quantity).collect();
+                prop_assert_eq!(replaced, [2, 3]);
+                let larger = old.with_canary(&new, share + more);
+                prop_assert_eq!(quantities(&larger, &attributes), [1, 20, 40]);
+            } else {
+                prop_assert_eq!(quantities(&both, &attributes), [1, 2, 3]);
+            }
+            prop_assert_eq!(both.explain(&attributes).len(), 3);
+        }
+    }
+
+    #[test]
+    fn the_share_is_met_and_each_release_has_other_callers() {
+        let old = set(&[("api", "user", 100)]);
+        let in_share = |quantity| {
+            let both = old.with_canary(&set(&[("api", "user", quantity)]), 50_000);
+            let is_in = |n: &u32| both.replaced_by_canary(&[("user", &n.to_string())]).is_some();
+            (0..10_000).filter(is_in).collect::<Vec<_>>()
+        };
+        let (one, other) = (in_share(10), in_share(11));
+        assert!((420..580).contains(&one.len()), "{}", one.len());
+        assert!(one.iter().filter(|user| other.contains(user)).count() < 60);
+    }
+}

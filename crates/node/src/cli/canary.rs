@@ -1,0 +1,75 @@
+//! `tidegate policy canary`: shows or steers the release of new policies.
+
+use hyper::Method;
+use tidegate_node::{
+    api::admin::{CanaryState, PolicyStatus, VersionView},
+    clock,
+};
+
+use super::{
+    arguments::{Canary, CanaryAction},
+    caller::duration_text,
+    exit::{CliError, Exit},
+    output,
+    request::NodeRequest,
+};
+
+/// Sends the command, and prints the state after it. `status` ends with 1 while the source's policies are rejected or
+/// rolled back.
+pub(crate) async fn run(asked: &Canary) -> Result<Exit, CliError> {
+    let (method, path) = match asked.action {
+        CanaryAction::Status => (Method::GET, "/v1/policies"),
+        CanaryAction::Start => (Method::POST, "/v1/policies/canary/start"),
+        CanaryAction::Promote => (Method::POST, "/v1/policies/canary/promote"),
+        CanaryAction::Abort => (Method::POST, "/v1/policies/canary/abort"),
+    };
+    let request = NodeRequest {
+        method,
+        url: &asked.url,
+        listener: "listen.admin",
+        path: path.into(),
+        body: String::new(),
+        token_file: asked.access.token_file.as_deref(),
+        tls: &asked.access.tls,
+    };
+    let status: PolicyStatus = serde_json::from_value(request.send().await?).map_err(|error| {
+        CliError::broken(format_args!("the node's answer cannot be read: {error}"))
+    })?;
+    if asked.json {
+        output::json(&status);
+    } else {
+        output::line(&text(&status));
+    }
+    let is_rolled_back =
+        status.canary.is_some_and(|canary| canary.state == CanaryState::RolledBack);
+    let has_failed =
+        asked.action == CanaryAction::Status && (is_rolled_back || status.error.is_some());
+    Ok(if has_failed { Exit::No } else { Exit::Done })
+}
+
+fn text(status: &PolicyStatus) -> String {
+    let mut lines = vec![
+        format!("source:   {}", status.source),
+        format!("in force: {}", version(&status.current)),
+    ];
+    lines.extend(status.error.iter().map(|error| format!("error:    {error}")));
+    let Some(canary) = &status.canary else { return lines.join("\n") + "\ncanary:   none" };
+    lines.push(format!("new:      {}", version(&canary.new)));
+    lines.push(format!("canary:   {}", canary.summary));
+    if canary.state == CanaryState::Running {
+        let counts = canary.counts;
+        lines.push(format!(
+            "so far:   of {} requests, the new policies refused {}, and the old ones would have refused {}",
+            counts.requests, counts.refused_new, counts.refused_old
+        ));
+    }
+    lines.join("\n")
+}
+
+fn version(version: &VersionView) -> String {
+    let age =
+        duration_text((clock::unix_time().as_millis() as u64).saturating_sub(version.loaded_at_ms));
+    let rows =
+        if version.clients > 0 { format!(", rows: {}", version.clients) } else { String::new() };
+    format!("{} (policies: {}{rows}), loaded {age} ago", version.hash, version.policies)
+}

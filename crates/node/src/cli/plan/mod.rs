@@ -1,0 +1,177 @@
+//! `tidegate policy plan`: what new policies change, and for which callers.
+
+use std::{collections::BTreeSet, path::Path};
+
+use hyper::Method;
+use serde_json::json;
+use tidegate_core::policy::PolicySet;
+use tidegate_node::{
+    api::admin::{CallerForecast, LiveForecast},
+    policies::read_path,
+    sanitize::sanitize,
+};
+
+use super::{
+    arguments::Plan,
+    exit::{CliError, Exit},
+    output, policy, print_error,
+    request::NodeRequest,
+    runtime,
+};
+use replay::{CallerChange, TraceComparison};
+use trace::Trace;
+
+mod replay;
+mod trace;
+mod words;
+
+/// Prints the plan. It ends with 1 if a caller gets another answer or, without requests, if the policies differ.
+pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
+    let (old, new) = (policy::load(&asked.old)?, policy::load(&asked.new)?);
+    let changes = words::changes(&old, &new);
+    let mut text = if changes.is_empty() {
+        vec!["The policies decide alike.".to_owned()]
+    } else {
+        changes.clone()
+    };
+    let mut answer = json!({ "changes": changes });
+    let has_effect = if let Some(path) = &asked.trace {
+        let trace =
+            Trace::read(path, asked.format.as_deref(), &asked.columns).map_err(CliError::usage)?;
+        warn_of_missing_attributes(&trace, [&old, &new]);
+        let comparison = replay::compare(&trace, old, new).map_err(CliError::usage)?;
+        text.extend(trace_text(&comparison, asked.top));
+        answer["trace"] = json!(comparison);
+        !comparison.callers.is_empty()
+    } else if asked.live {
+        let forecast = runtime()?.block_on(forecast(asked, &asked.new))?;
+        text.extend(live_text(&forecast, asked.top));
+        answer["live"] = json!(forecast);
+        // A limit that cannot be judged must not pass a pipeline.
+        !(forecast.newly_refused.is_empty()
+            && forecast.newly_admitted.is_empty()
+            && forecast.unknown_limits.is_empty())
+            || (forecast.callers == 0 && !changes.is_empty())
+    } else {
+        !changes.is_empty()
+    };
+    if asked.json {
+        output::json(&answer);
+    } else {
+        output::line(&text.join("\n"));
+    }
+    Ok(if has_effect { Exit::No } else { Exit::Done })
+}
+
+/// A trace without the attribute that names callers would show one caller with all requests.
+fn warn_of_missing_attributes(trace: &Trace, sets: [&PolicySet; 2]) {
+    let mut warnings = BTreeSet::new();
+    for policy in sets.into_iter().flat_map(|set| &set.policies) {
+        let matched = policy.matches.iter().map(|condition| &*condition.attribute);
+        let keys = policy.key.iter().flatten().map(|name| &**name);
+        let tier = (!policy.tiers.is_empty()).then_some("tier");
+        for name in matched.chain(keys).chain(tier).filter(|name| !trace.has(name)) {
+            warnings.insert(format!(
+                "warning: policy \"{}\" reads `{name}`, but no request in the trace has it: add --column {name}=COLUMN",
+                policy.name
+            ));
+        }
+    }
+    warnings.iter().for_each(print_error);
+}
+
+fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
+    let TraceComparison {
+        requests,
+        refused_old,
+        refused_new,
+        newly_refused,
+        newly_admitted,
+        callers,
+    } = comparison;
+    let mut lines = vec![
+        String::new(),
+        format!(
+            "Of {requests} requests, the old policies refuse {refused_old}, and the new ones {refused_new}."
+        ),
+    ];
+    if callers.is_empty() {
+        lines.push("No request gets another answer.".into());
+        return lines;
+    }
+    lines.push(format!(
+        "Newly refused: {newly_refused}. Newly admitted: {newly_admitted}. Callers: {}.",
+        callers.len()
+    ));
+    lines.push(format!(
+        "\n{:>9} {:>14} {:>15}  caller (limits)",
+        "requests", "newly refused", "newly admitted"
+    ));
+    let row = |one: &CallerChange| {
+        let limits = one.limits.iter().cloned().collect::<Vec<_>>().join(", ");
+        format!(
+            "{:>9} {:>14} {:>15}  {} ({limits})",
+            one.requests,
+            one.newly_refused,
+            one.newly_admitted,
+            shown(&one.caller)
+        )
+    };
+    lines.extend(callers.iter().take(top).map(row).chain(rest(callers.len(), top)));
+    lines
+}
+
+fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
+    let mut lines = vec![
+        String::new(),
+        format!("Callers in the node's sample of recent checks: {}.", forecast.callers),
+    ];
+    let row = |CallerForecast { caller, limit, needed, capacity }: &CallerForecast| {
+        let room =
+            capacity.map(|capacity| format!(", which would admit {capacity}")).unwrap_or_default();
+        format!("  {} needed {needed} of {limit}{room}", shown(caller))
+    };
+    for (title, callers) in
+        [("refused", &forecast.newly_refused), ("admitted", &forecast.newly_admitted)]
+    {
+        lines.push(format!("Newly {title}: {}", callers.len()));
+        lines.extend(callers.iter().take(top).map(row).chain(rest(callers.len(), top)));
+    }
+    if !forecast.unknown_limits.is_empty() {
+        let limits = forecast.unknown_limits.join(", ");
+        lines.push(format!(
+            "Not judged, since they have no counts yet: {limits}. Use --trace, or shadow = true."
+        ));
+    }
+    lines
+}
+
+fn shown(caller: &str) -> String {
+    if caller.is_empty() { "all requests without a key".into() } else { sanitize(caller) }
+}
+
+fn rest(all: usize, top: usize) -> Option<String> {
+    (all > top).then(|| format!("and {} more: see --top and --json", all - top))
+}
+
+/// Sends the new policies to a node, which compares them with its recent checks.
+async fn forecast(asked: &Plan, new: &Path) -> Result<LiveForecast, CliError> {
+    let documents = read_path(new).map_err(CliError::usage)?.documents;
+    let files: Vec<_> = documents.into_iter().map(|one| (one.name, one.text)).collect();
+    let request = NodeRequest {
+        method: Method::POST,
+        url: &asked.url,
+        listener: "listen.admin",
+        path: "/v1/policies/plan".into(),
+        body: json!({ "files": files }).to_string(),
+        token_file: asked.access.token_file.as_deref(),
+        tls: &asked.access.tls,
+    };
+    // Exit code 1 means that callers are affected.
+    let answer = request.send().await.map_err(|error| match error.exit {
+        Exit::No => CliError::usage(error),
+        _ => error,
+    })?;
+    serde_json::from_value(answer)
+        .map_err(|error| CliError::usage(format_args!("the node's answer cannot be read: {error}")))
+}

@@ -1,0 +1,177 @@
+//! Replays a trace through the engine and the store of a node, in the trace's own time, once for each set of policies.
+//!
+//! All requests go to one region, and all counts begin at zero.
+
+use std::collections::{BTreeSet, HashMap};
+
+use rand::{SeedableRng as _, rngs::StdRng};
+use serde::Serialize;
+use tidegate_core::{
+    check::{CheckSubject, Decision, Purpose},
+    engine::{CheckPlan, Completion, Engine, EngineSettings},
+    guard::OneThread,
+    ids::{Boot, NodeId, Secret, Session, StoreEpoch},
+    policy::{Attributes, PolicySet},
+    store::RecordTable,
+    time::{ClusterTime, MonoTime, StoreTime},
+};
+
+use super::trace::{Trace, TraceRequest};
+
+/// The most counts that are kept at a time: one for each caller, limit and live window.
+const COUNTS_MAX: usize = 50_000_000;
+/// How many records are looked at for each request, to drop those that have expired.
+const SWEEP_BUDGET: usize = 4;
+
+/// How the answers to a trace differ.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct TraceComparison {
+    pub(super) requests: usize,
+    pub(super) refused_old: u64,
+    pub(super) refused_new: u64,
+    pub(super) newly_refused: u64,
+    pub(super) newly_admitted: u64,
+    /// The callers with another answer, those with the most new refusals first.
+    pub(super) callers: Vec<CallerChange>,
+}
+
+/// How the answers to one caller differ.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct CallerChange {
+    /// The attributes that name the caller in the policy that refuses.
+    pub(super) caller: String,
+    /// All requests in the trace with these attributes.
+    pub(super) requests: u64,
+    pub(super) newly_refused: u64,
+    pub(super) newly_admitted: u64,
+    /// The limits that refuse these requests, as `policy/limit`.
+    pub(super) limits: BTreeSet<String>,
+}
+
+/// A node of one region, with virtual time.
+struct ReplayNode {
+    policies: PolicySet,
+    engine: Engine<OneThread>,
+    store: RecordTable,
+    /// The time of the first request, in microseconds since 1970.
+    start: u64,
+    next_upkeep: MonoTime,
+}
+
+impl ReplayNode {
+    fn new(policies: PolicySet, start: u64) -> Self {
+        let id = NodeId::new("plan", "plan-0").expect("the names are valid");
+        let mut settings = EngineSettings::new(Session { id, boot: Boot(1) });
+        settings.cells_max = COUNTS_MAX;
+        let random = Box::new(StdRng::seed_from_u64(0));
+        Self {
+            policies: policies.in_one_region(),
+            engine: Engine::new(settings, MonoTime(0), ClusterTime(start), random)
+                .expect("its settings are constants"),
+            store: RecordTable::new(COUNTS_MAX, StoreEpoch(1)),
+            start,
+            next_upkeep: MonoTime(0),
+        }
+    }
+
+    /// Decides a request. `None` if no limit applies.
+    fn check(
+        &mut self,
+        request: &TraceRequest,
+        attributes: &Attributes<'_>,
+    ) -> Result<Option<Decision>, String> {
+        let full = || {
+            format!(
+                "the trace has more than {COUNTS_MAX} callers and limits at a time: use a shorter one"
+            )
+        };
+        let (now, clock) = (MonoTime(request.time - self.start), StoreTime(request.time));
+        if now >= self.next_upkeep {
+            self.engine.handle_store_clock(now, now, clock);
+            self.engine.handle_timeout(now);
+            self.next_upkeep = self.engine.next_deadline(now);
+        }
+        self.store.sweep(clock, SWEEP_BUDGET);
+        let subject = CheckSubject { attributes, cost: request.cost };
+        let plan =
+            self.engine.plan(&self.policies, &Secret([0; 16]), now, &[subject], Purpose::Charge);
+        let (mut command, mut ticket) = match plan.map_err(|error| error.to_string())? {
+            CheckPlan::Send(command, ticket) => (command, ticket),
+            CheckPlan::Full(_) => return Err(full()),
+            _ => return Ok(None),
+        };
+        // The engine repeats a command once at most.
+        loop {
+            let reply = self.store.apply(&command, clock).map_err(|_| full())?;
+            match self.engine.complete(now, ticket, Ok(reply)) {
+                Completion::Decided(decision) => return Ok(Some(decision)),
+                Completion::Retry(again, same) => (command, ticket) = (again, same),
+                Completion::IdempotencyMismatch => unreachable!("it has no idempotency key"),
+            }
+        }
+    }
+}
+
+/// Decides each request of a trace by both sets. The trace has at least one.
+pub(super) fn compare(
+    trace: &Trace,
+    old: PolicySet,
+    new: PolicySet,
+) -> Result<TraceComparison, String> {
+    let mut nodes = [old, new].map(|policies| ReplayNode::new(policies, trace.requests[0].time));
+    let mut all = TraceComparison { requests: trace.requests.len(), ..TraceComparison::default() };
+    let mut callers = HashMap::<String, CallerChange>::new();
+    // The combinations of attributes that name these callers.
+    let mut keys = BTreeSet::<Vec<String>>::new();
+    for request in &trace.requests {
+        let attributes = trace.attributes(request);
+        let [old, new] = nodes.each_mut().map(|node| node.check(request, &attributes));
+        let [old, new] = [old?, new?].map(|decision| decision.filter(|decision| !decision.allowed));
+        all.refused_old += u64::from(old.is_some());
+        all.refused_new += u64::from(new.is_some());
+        let is_newly_refused = new.is_some();
+        let Some(refusal) = old.xor(new) else { continue };
+        let verdict = &refusal.limits[refusal.binding.unwrap_or(0)];
+        let identity = verdict.policy.identity(&attributes);
+        keys.insert(identity.iter().map(|(name, _)| (*name).to_owned()).collect());
+        let caller = callers.entry(name_of(&identity)).or_default();
+        caller.limits.insert(format!("{}/{}", verdict.policy.name, verdict.limit().name));
+        caller.newly_refused += u64::from(is_newly_refused);
+        caller.newly_admitted += u64::from(!is_newly_refused);
+    }
+    count_requests(trace, &keys, &mut callers);
+    all.callers =
+        callers.into_iter().map(|(caller, change)| CallerChange { caller, ..change }).collect();
+    all.callers.sort_by(|a, b| {
+        (b.newly_refused, b.newly_admitted, &a.caller).cmp(&(
+            a.newly_refused,
+            a.newly_admitted,
+            &b.caller,
+        ))
+    });
+    all.newly_refused = all.callers.iter().map(|caller| caller.newly_refused).sum();
+    all.newly_admitted = all.callers.iter().map(|caller| caller.newly_admitted).sum();
+    Ok(all)
+}
+
+fn count_requests(
+    trace: &Trace,
+    keys: &BTreeSet<Vec<String>>,
+    callers: &mut HashMap<String, CallerChange>,
+) {
+    for request in &trace.requests {
+        let attributes = trace.attributes(request);
+        for key in keys {
+            let pair = |name: &String| attributes.iter().find(|(own, _)| own == name).copied();
+            let identity: Option<Vec<_>> = key.iter().map(pair).collect();
+            if let Some(caller) = identity.and_then(|identity| callers.get_mut(&name_of(&identity)))
+            {
+                caller.requests += 1;
+            }
+        }
+    }
+}
+
+fn name_of(identity: &Attributes<'_>) -> String {
+    identity.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+}

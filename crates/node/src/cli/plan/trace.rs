@@ -1,0 +1,273 @@
+//! Reads requests from a CSV file or an access log, and sorts them by time.
+
+use std::{
+    borrow::Cow,
+    fs::File,
+    io::{BufRead as _, BufReader},
+    path::Path,
+};
+
+use tidegate_access_log::{LogFormat, LogLine, unix_micros};
+use tidegate_node::{
+    api::http::route_of,
+    config::IdentityConfig,
+    service::bounds::{COST_EXPECTED, is_cost},
+};
+
+/// The most requests of a trace. Each takes about 100 bytes of memory.
+const REQUESTS_MAX: usize = 50_000_000;
+/// Separates the values of a request. A value that has it is refused.
+const SEPARATOR: char = '\0';
+/// The attributes in the usual columns of nginx and Envoy.
+const USUAL_COLUMNS: [(&str, &str); 9] = [
+    ("ip", "remote_addr"),
+    ("ip", "REQ(X-FORWARDED-FOR)"),
+    ("method", "request"),
+    ("method", "REQ(:METHOD)"),
+    ("route", "request"),
+    ("route", "REQ(X-ENVOY-ORIGINAL-PATH?:PATH)"),
+    ("api_key", "http_x_api_key"),
+    ("user", "http_x_user_id"),
+    ("tenant", "http_x_tenant_id"),
+];
+
+/// Requests in the order of their times.
+#[derive(Default)]
+pub(super) struct Trace {
+    /// The names of the attributes, and whether any request has a value for each.
+    names: Vec<(String, bool)>,
+    pub(super) requests: Vec<TraceRequest>,
+    /// Routes get the spelling that a node gives them by default.
+    identity: IdentityConfig,
+}
+
+pub(super) struct TraceRequest {
+    /// In microseconds since 1970.
+    pub(super) time: u64,
+    pub(super) cost: u64,
+    /// The value of each attribute; empty if the request lacks it.
+    values: Box<str>,
+}
+
+/// The columns that are read.
+struct TraceColumns {
+    time: String,
+    cost: Option<String>,
+    /// Attributes, each with its column.
+    attributes: Vec<(String, String)>,
+}
+
+impl TraceColumns {
+    /// Takes the last column that is named for each of `time`, `cost` and the attributes.
+    fn new(named: impl IntoIterator<Item = (String, String)>) -> Self {
+        let mut columns = Self { time: "time".into(), cost: None, attributes: Vec::new() };
+        for (name, column) in named {
+            match name.as_str() {
+                "time" => columns.time = column,
+                "cost" => columns.cost = Some(column),
+                _ => {
+                    columns.attributes.retain(|(known, _)| *known != name);
+                    columns.attributes.push((name, column));
+                }
+            }
+        }
+        columns
+    }
+}
+
+impl Trace {
+    /// Reads a file. `named` has the user's own pairs of attribute and column. An error names the file and the line.
+    pub(super) fn read(
+        path: &Path,
+        format: Option<&str>,
+        named: &[(String, String)],
+    ) -> Result<Self, String> {
+        let in_file = |why: String| format!("{}: {why}", path.display());
+        let file = File::open(path).map_err(|error| in_file(error.to_string()))?;
+        let mut trace = Self::default();
+        match format {
+            None | Some("csv") => trace.read_csv(file, named).map_err(in_file)?,
+            Some(format) => {
+                let format = format.parse().map_err(|why| format!("--format: {why}"))?;
+                trace.read_log(file, &format, named).map_err(in_file)?;
+            }
+        }
+        if trace.requests.is_empty() {
+            return Err(in_file("it has no request".into()));
+        }
+        // A log has each request when it ends.
+        trace.requests.sort_by_key(|request| request.time);
+        Ok(trace)
+    }
+
+    fn read_csv(&mut self, file: File, named: &[(String, String)]) -> Result<(), String> {
+        let mut reader = csv::Reader::from_reader(file);
+        let header = reader.headers().map_err(|error| error.to_string())?.clone();
+        let own_names = header.iter().map(|name| (name.to_owned(), name.to_owned()));
+        let columns = TraceColumns::new(own_names.chain(named.iter().cloned()));
+        if !header.iter().any(|name| name == columns.time) {
+            return Err(format!(
+                "its first line names no column `{}`. For an access log, add --format nginx, envoy or json",
+                columns.time
+            ));
+        }
+        for record in reader.records() {
+            let record = record.map_err(|error| error.to_string())?;
+            let column = |name: &str| {
+                let place = header.iter().position(|called| called == name);
+                place
+                    .map(|place| record[place].into())
+                    .ok_or_else(|| format!("no column is called `{name}`"))
+            };
+            let line = record.position().map_or(0, csv::Position::line);
+            self.add(&columns, column).map_err(|why| format!("line {line}: {why}"))?;
+        }
+        Ok(())
+    }
+
+    fn read_log(
+        &mut self,
+        file: File,
+        format: &LogFormat,
+        named: &[(String, String)],
+    ) -> Result<(), String> {
+        let columns_of = |first: &LogLine<'_>| {
+            let usual =
+                USUAL_COLUMNS.into_iter().filter(|(_, column)| first.column(column).is_ok());
+            let usual = usual.chain([("time", format.time_column())]);
+            TraceColumns::new(
+                usual
+                    .map(|(name, column)| (name.into(), column.into()))
+                    .chain(named.iter().cloned()),
+            )
+        };
+        let mut columns = None;
+        for (index, bytes) in BufReader::new(file).split(b'\n').enumerate() {
+            let bytes = bytes.map_err(|error| error.to_string())?;
+            let text = String::from_utf8_lossy(bytes.trim_ascii_end());
+            if text.is_empty() {
+                continue;
+            }
+            let added = format.read(&text).and_then(|line| {
+                let columns = columns.get_or_insert_with(|| columns_of(&line));
+                self.add(columns, |name| line.column(name))
+            });
+            added.map_err(|why| format!("line {}: {why}", index + 1))?;
+        }
+        Ok(())
+    }
+
+    fn add<'a>(
+        &mut self,
+        columns: &TraceColumns,
+        column: impl Fn(&str) -> Result<Cow<'a, str>, String>,
+    ) -> Result<(), String> {
+        if self.requests.len() == REQUESTS_MAX {
+            return Err(format!("there are more than {REQUESTS_MAX} requests: use a shorter time"));
+        }
+        if self.requests.is_empty() {
+            self.names = columns.attributes.iter().map(|(name, _)| (name.clone(), false)).collect();
+        }
+        let time = unix_micros(&column(&columns.time)?)?;
+        let cost = match columns.cost.as_deref().map(&column).transpose()?.as_deref() {
+            None | Some("" | "-") => 1,
+            Some(text) => text
+                .parse()
+                .ok()
+                .filter(|cost| is_cost(*cost))
+                .ok_or_else(|| format!("cost: {COST_EXPECTED}"))?,
+        };
+        let mut values = String::new();
+        for ((name, source), (_, is_present)) in columns.attributes.iter().zip(&mut self.names) {
+            let text = column(source)?;
+            let value = value_of(name, source, &text, &self.identity);
+            if value.contains(SEPARATOR) {
+                return Err(format!("`{source}` has a zero byte"));
+            }
+            *is_present |= !value.is_empty();
+            values.push_str(&value);
+            values.push(SEPARATOR);
+        }
+        self.requests.push(TraceRequest { time, cost, values: values.into() });
+        Ok(())
+    }
+
+    /// Whether any request has this attribute.
+    pub(super) fn has(&self, attribute: &str) -> bool {
+        self.names.iter().any(|(name, is_present)| name == attribute && *is_present)
+    }
+
+    pub(super) fn attributes<'a>(&'a self, request: &'a TraceRequest) -> Vec<(&'a str, &'a str)> {
+        let names = self.names.iter().map(|(name, _)| name.as_str());
+        names.zip(request.values.split(SEPARATOR)).filter(|(_, value)| !value.is_empty()).collect()
+    }
+}
+
+/// An attribute as a node would get it from a gateway; empty if the request lacks it.
+fn value_of<'a>(
+    attribute: &str,
+    column: &str,
+    text: &'a str,
+    identity: &IdentityConfig,
+) -> Cow<'a, str> {
+    // The request line of nginx: `GET /orders?page=2 HTTP/1.1`.
+    let word = |place| text.split(' ').nth(place).unwrap_or_default();
+    match (attribute, column) {
+        _ if matches!(text, "" | "-") => "".into(),
+        ("method", "request") => word(0).into(),
+        ("route", "request") => route_of(word(1), identity),
+        ("route", _) => route_of(text, identity),
+        ("ip", _) => text.rsplit(',').next().unwrap_or(text).trim().into(),
+        _ => text.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    /// Each request as one line: time, cost, attributes.
+    fn read(
+        text: &str,
+        format: Option<&str>,
+        named: &[(&str, &str)],
+    ) -> Result<Vec<String>, String> {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        let named: Vec<_> =
+            named.iter().map(|(name, column)| ((*name).into(), (*column).into())).collect();
+        let trace = Trace::read(file.path(), format, &named)?;
+        let line = |request| {
+            let pairs: Vec<_> = trace
+                .attributes(request)
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect();
+            format!("{} {} {}", request.time / 1_000_000, request.cost, pairs.join(" "))
+        };
+        Ok(trace.requests.iter().map(line).collect())
+    }
+
+    #[test]
+    fn each_format_gives_the_attributes_that_a_gateway_would_send() {
+        let csv = "time,user,cost\n9,\"a,b\",2\n7,,\n";
+        assert_eq!(read(csv, None, &[]).unwrap(), ["7 1 ", "9 2 user=a,b"]);
+        let nginx = r#"192.0.2.1 - ann [01/Jan/1970:00:00:05 +0000] "GET //a/../b?x=1 HTTP/1.1" 200 12 "-" "curl""#;
+        let found = read(nginx, Some("nginx"), &[("user", "remote_user")]);
+        assert_eq!(found.unwrap(), ["5 1 ip=192.0.2.1 method=GET route=/b user=ann"]);
+        let envoy = r#"[1970-01-01T00:00:06.1Z] "POST /v1?a HTTP/2" 204 - 1 0 2 1 "10.0.0.1, 10.0.0.2" "go" "id" "api" "-""#;
+        assert_eq!(
+            read(envoy, Some("envoy"), &[]).unwrap(),
+            ["6 1 ip=10.0.0.2 method=POST route=/v1"]
+        );
+    }
+
+    #[test]
+    fn a_mistake_names_its_line() {
+        assert!(read("time,cost\n1,1\n2,x\n", None, &[]).unwrap_err().contains("line 3: cost"));
+        assert!(read("192.0.2.1 - -", None, &[]).unwrap_err().contains("--format nginx"));
+        assert!(read("time\n", None, &[]).unwrap_err().contains("no request"));
+    }
+}

@@ -1,0 +1,181 @@
+//! The differences between two sets of policies, in words.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidegate_core::policy::{Adjustment, Adjustments, Condition, Limit, Policy, PolicySet, Scope};
+
+use crate::cli::policy::{patterns_text, window_text};
+
+/// Named settings, each with its value in words.
+type SettingTexts = BTreeMap<String, String>;
+
+/// One line for each policy that differs, followed by indented lines for what differs in it.
+pub(super) fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
+    let mut lines = Vec::new();
+    for policy in old.policies.iter().filter(|policy| new.named(&policy.name).is_none()) {
+        lines.push(format!("policy \"{}\" is removed", policy.name));
+    }
+    for policy in &new.policies {
+        match old.named(&policy.name) {
+            None => {
+                lines.push(format!("policy \"{}\" is added", policy.name));
+                let set =
+                    settings(policy).into_iter().filter(|(name, value)| !is_default(name, value));
+                lines.extend(set.map(|(name, value)| format!("  {name}: {value}")));
+            }
+            Some(before) => {
+                let found = differences(before, policy);
+                lines.extend(
+                    (!found.is_empty()).then(|| format!("policy \"{}\" changes", policy.name)),
+                );
+                lines.extend(found.iter().map(|line| format!("  {line}")));
+            }
+        }
+    }
+    if lines.is_empty() && old.hash != new.hash {
+        lines.push("the order of the policies changes".into());
+    }
+    lines
+}
+
+fn is_default(name: &str, value: &str) -> bool {
+    settings(&Policy::new("", Vec::new()))
+        .get(name)
+        .is_some_and(|default| name != "key" && default == value)
+}
+
+fn differences(old: &Policy, new: &Policy) -> Vec<String> {
+    let (before, after) = (settings(old), settings(new));
+    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let line = |name: &String| match (before.get(name), after.get(name)) {
+        (Some(before), Some(after)) if before != after => {
+            Some(format!("{name}: {before} → {after}"))
+        }
+        (Some(before), None) => Some(format!("{name} is removed; it was {before}")),
+        (None, Some(after)) => Some(format!("{name} is added: {after}")),
+        _ => None,
+    };
+    let mut lines: Vec<_> = names.into_iter().filter_map(line).collect();
+    for limit in &new.limits {
+        let Some(before) = old.limits.iter().find(|before| before.name == limit.name) else {
+            continue;
+        };
+        if before.id != limit.id || old.key != new.key {
+            lines.push(format!("limit \"{}\": its counts may start anew", limit.name));
+        }
+    }
+    // The first override that applies counts.
+    let order = |policy: &Policy, other: &SettingTexts| {
+        let names = policy.overrides.iter().map(|one| override_name(&one.matches));
+        names.filter(|name| other.contains_key(name)).collect::<Vec<_>>()
+    };
+    if order(old, &after) != order(new, &before) {
+        lines.push("the order of the overrides changes".into());
+    }
+    lines
+}
+
+fn settings(policy: &Policy) -> SettingTexts {
+    let key =
+        policy.key.iter().map(|names| names.join(" and ")).collect::<Vec<_>>().join(", else ");
+    let reserve_max =
+        policy.reserve.max_per_million.map(|max| format!("{}%", f64::from(max) / 1e4));
+    let own = [
+        ("match", conditions_text(&policy.matches)),
+        ("key", if key.is_empty() { "all requests together".into() } else { key }),
+        ("on_store_failure", policy.on_store_failure.as_str().into()),
+        ("shadow", policy.shadow.to_string()),
+        ("reserve", if policy.reserve.is_expected { "expected" } else { "full" }.into()),
+        ("reserve_max", reserve_max.unwrap_or_else(|| "none".into())),
+        ("request_limits", policy.request_limits.to_string()),
+    ];
+    let mut all: SettingTexts = own.into_iter().map(|(name, value)| (name.into(), value)).collect();
+    all.extend(
+        policy.limits.iter().map(|limit| (format!("limit \"{}\"", limit.name), limit_text(limit))),
+    );
+    for tier in &policy.tiers {
+        all.insert(format!("tier \"{}\"", tier.name), quantities_text(policy, &tier.quantities));
+    }
+    for one in policy.overrides.iter() {
+        all.entry(override_name(&one.matches))
+            .or_insert_with(|| quantities_text(policy, &one.quantities));
+    }
+    all
+}
+
+fn override_name(conditions: &[Condition]) -> String {
+    format!("override where {}", conditions_text(conditions))
+}
+
+fn conditions_text(conditions: &[Condition]) -> String {
+    let text = |one: &Condition| {
+        format!(
+            "{} {} {}",
+            one.attribute,
+            if one.negated { "is not" } else { "is" },
+            patterns_text(one)
+        )
+    };
+    let texts: Vec<_> = conditions.iter().map(text).collect();
+    if texts.is_empty() { "all requests".into() } else { texts.join(" and ") }
+}
+
+/// `100 in 1m (token-bucket, burst 20, global, eventual)`; defaults are left out.
+fn limit_text(limit: &Limit) -> String {
+    let mut details = Vec::new();
+    details.extend(Some(limit.algorithm.as_str().to_owned()).filter(|name| name != "fixed-window"));
+    details.extend(limit.bucket().map(|bucket| format!("burst {}", bucket.capacity)));
+    details.extend(limit.shapes().then(|| "shaper".into()));
+    if limit.scope == Scope::Global {
+        details.push(format!("global, {}", limit.consistency.as_str()));
+    }
+    let overdraft = limit.consistency.overdraft();
+    details.extend((overdraft > 0).then(|| format!("overdraft {}%", f64::from(overdraft) / 1e4)));
+    let details =
+        if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) };
+    format!("{} in {}{details}", limit.quantity, window_text(limit.window))
+}
+
+fn quantities_text(policy: &Policy, quantities: &Adjustments) -> String {
+    let text = |(place, limit): (usize, &Limit)| {
+        Some(match quantities.of(place)? {
+            Adjustment::Unlimited => format!("{} unlimited", limit.name),
+            Adjustment::Quantity(own) => {
+                format!("{} {}", limit.name, policy.limit(own as usize).quantity)
+            }
+        })
+    };
+    policy.limits.iter().enumerate().filter_map(text).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_difference_has_a_line() {
+        let old = "[[policy]]\nname = 'api'\nkey = ['user']\n\
+            limit = [{ name = 'a', quantity = 100, window = '1m' }, { name = 'b', quantity = 5, window = '1s' }]\n\
+            tier.gold.quantity.a = 500\noverride = [{ match = { user = 'ann' }, quantity = { b = 0 } }]\n\
+            [[policy]]\nname = 'login'\nkey = []\nlimit = [{ name = 'a', quantity = 1, window = 'day' }]";
+        let new = old.replace("100", "10").replace("'1s'", "'1s', algorithm = 'token-bucket'");
+        let new =
+            new.replace("500", "'unlimited'").replace("ann", "bob").replace("login", "sign-in");
+        let (old, new) = (PolicySet::parse(old).unwrap(), PolicySet::parse(&new).unwrap());
+        let expected = [
+            "policy \"login\" is removed",
+            "policy \"api\" changes",
+            "  limit \"a\": 100 in 1m → 10 in 1m",
+            "  limit \"b\": 5 in 1s → 5 in 1s (token-bucket, burst 5)",
+            "  override where user is \"ann\" is removed; it was b 0",
+            "  override where user is \"bob\" is added: b 0",
+            "  tier \"gold\": a 500 → a unlimited",
+            "  limit \"b\": its counts may start anew",
+            "policy \"sign-in\" is added",
+            "  key: all requests together",
+            "  limit \"a\": 1 in a day (UTC)",
+        ];
+        assert_eq!(changes(&old, &new), expected);
+        assert!(changes(&old, &old).is_empty());
+    }
+}

@@ -1,0 +1,126 @@
+//! Where a node's policies come from, and how new ones are released.
+
+use std::{fmt, path::PathBuf, time::Duration};
+
+use axum::http::uri::Authority;
+use tokio_postgres::config::Host;
+
+use super::ratelimit::ClientTls;
+
+/// The settings in `[policies]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PolicyConfig {
+    /// Where the policies are.
+    pub source: SourceAddress,
+    /// The file that keeps the last good policies. Without one, a start needs the source.
+    pub cache: Option<PathBuf>,
+    /// Set if new policies hold for a share of callers first.
+    pub canary: Option<CanaryConfig>,
+}
+
+impl PolicyConfig {
+    /// What `policies = "PATH"` means.
+    pub const fn of_file(path: PathBuf) -> Self {
+        Self { source: SourceAddress::File(path), cache: None, canary: None }
+    }
+}
+
+/// The settings in `[policies.canary]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CanaryConfig {
+    /// The share of callers in the first step, in millionths.
+    pub share: u32,
+    /// How long each step lasts: 1 s to 24 h.
+    pub watch: Duration,
+    /// By how much the share of refused requests may rise, in millionths of all requests.
+    pub max_refused_increase: u32,
+    /// Whether new policies wait for `tidegate policy canary start`.
+    pub is_manual: bool,
+}
+
+/// A source of policies. It is shown without its credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SourceAddress {
+    /// A policy file.
+    File(PathBuf),
+    /// A folder of policy files.
+    Folder(PathBuf),
+    /// Keys in etcd.
+    Etcd(Box<EtcdAddress>),
+    /// A table in PostgreSQL.
+    Postgres(Box<PostgresAddress>),
+}
+
+/// The keys in etcd whose values are policy files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EtcdAddress {
+    /// At least one.
+    pub servers: Vec<Authority>,
+    /// It begins and ends with `/`.
+    pub prefix: String,
+    /// Set if etcd needs a user.
+    pub login: Option<EtcdLogin>,
+    /// Set for `etcds://`.
+    pub tls: Option<ClientTls>,
+}
+
+/// A user of etcd.
+#[derive(Clone, PartialEq, Eq)]
+pub struct EtcdLogin {
+    /// The user's name.
+    pub user: String,
+    /// It is never shown.
+    pub password: String,
+}
+
+impl fmt::Debug for EtcdLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("EtcdLogin")
+    }
+}
+
+/// A table with the tiers and quantities of clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PostgresAddress {
+    /// How to connect.
+    pub server: tokio_postgres::Config,
+    /// The table, with or without its schema. It needs no quotes in SQL.
+    pub table: String,
+    /// The file or the folder with the policies that the rows refer to.
+    pub base: PathBuf,
+    /// The certificates, if `server` requires TLS.
+    pub tls: ClientTls,
+}
+
+impl fmt::Display for SourceAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => path.display().fmt(f),
+            Self::Folder(path) => write!(f, "dir:{}", path.display()),
+            Self::Etcd(address) => {
+                let EtcdAddress { servers, prefix, tls, .. } = &**address;
+                let servers: Vec<_> = servers.iter().map(Authority::as_str).collect();
+                write!(
+                    f,
+                    "etcd{}://{}{prefix}",
+                    if tls.is_some() { "s" } else { "" },
+                    servers.join(",")
+                )
+            }
+            Self::Postgres(address) => {
+                let hosts = address.server.get_hosts().iter().map(|host| match host {
+                    Host::Tcp(name) => name.clone(),
+                    Host::Unix(folder) => folder.display().to_string(),
+                });
+                let (hosts, database) = (hosts.collect::<Vec<_>>(), address.server.get_dbname());
+                write!(
+                    f,
+                    "postgres://{}/{}?table={}",
+                    hosts.join(","),
+                    database.unwrap_or_default(),
+                    address.table
+                )
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The source of policies, and the canary.
+
+use std::{ops::RangeInclusive, path::PathBuf};
+
+use axum::http::uri::Authority;
+use percent_encoding::percent_decode_str;
+use tidegate_core::{ids::NodeId, policy::parse_percent, time::Micros};
+use tokio_postgres::config::SslMode;
+use toml::Spanned;
+
+use super::Resolver;
+use crate::config::{
+    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
+    ratelimit::ClientTls,
+    raw::{CanaryTable, PoliciesSetting, PoliciesTable, SpannedText},
+};
+
+/// 5 %, in millionths.
+const FIVE_PERCENT: u32 = 50_000;
+const WATCH: Micros = Micros::from_secs(600);
+const WATCH_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(86_400);
+const SOURCE_EXPECTED: &str = "must be \"file:PATH\", \"dir:PATH\", \"etcd://host:2379/prefix/\" or \
+    \"postgres://user@host/database?table=rate_limits\"";
+
+impl Resolver<'_> {
+    pub(super) fn policies(
+        &mut self,
+        written: &Spanned<PoliciesSetting>,
+        id: Option<&NodeId>,
+    ) -> Option<PolicyConfig> {
+        let table = match written.get_ref() {
+            PoliciesSetting::File(path) if path.contains("://") || path.starts_with("dir:") => {
+                return self.refuse(
+                    "policies",
+                    written,
+                    "is the path of a file: write source = \"…\" under [policies]",
+                );
+            }
+            PoliciesSetting::File(path) => {
+                let path = Spanned::new(written.span(), path.clone());
+                return self.path("policies", &path).map(PolicyConfig::of_file);
+            }
+            PoliciesSetting::Table(table) => table,
+        };
+        let source = self.source(table);
+        let cache = match &table.cache {
+            Some(path) => self.path("policies.cache", path),
+            None => id.map(|id| self.directory.join(format!("{}.policies.json", id.node))),
+        };
+        let canary =
+            table.canary.as_ref().map_or(Some(None), |canary| self.canary(canary).map(Some));
+        Some(PolicyConfig { source: source?, cache: Some(cache?), canary: canary? })
+    }
+
+    fn source(&mut self, table: &PoliciesTable) -> Option<SourceAddress> {
+        let tls = self.source_tls(table)?;
+        let base = self.optional_path("policies.base", table.base.as_ref())?;
+        let base = base.unwrap_or_else(|| self.directory.join("policies.toml"));
+        let url = table.source.get_ref();
+        let source = match url.split_once(':') {
+            Some(("file", path)) if !path.is_empty() => {
+                Ok(SourceAddress::File(self.directory.join(path)))
+            }
+            Some(("dir", path)) if !path.is_empty() => {
+                Ok(SourceAddress::Folder(self.directory.join(path)))
+            }
+            Some(("etcd", rest)) => etcd(rest, None),
+            Some(("etcds", rest)) => etcd(rest, Some(tls)),
+            Some(("postgres" | "postgresql", _)) => postgres(url, base, tls),
+            _ => Err(SOURCE_EXPECTED.into()),
+        };
+        let source = self.taken("policies.source", &table.source, source)?;
+        let (has_tls, has_base) = match &source {
+            SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
+            SourceAddress::Postgres(postgres) => {
+                (postgres.server.get_ssl_mode() == SslMode::Require, true)
+            }
+            _ => (false, false),
+        };
+        if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
+            return self.refuse("policies.base", base, "is for PostgreSQL: leave it out");
+        }
+        if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
+            let message =
+                "has no TLS, but there are certificates: write etcds://, or sslmode=require";
+            return self.refuse("policies.source", &table.source, message);
+        }
+        Some(source)
+    }
+
+    fn optional_path(
+        &mut self,
+        field: &str,
+        text: Option<&SpannedText>,
+    ) -> Option<Option<PathBuf>> {
+        text.map_or(Some(None), |text| self.path(field, text).map(Some))
+    }
+
+    fn source_tls(&mut self, table: &PoliciesTable) -> Option<ClientTls> {
+        let variables @ [ca, cert, key] = ["policies.ca", "policies.cert", "policies.key"];
+        let client = match (&table.cert, &table.key) {
+            (Some(one), Some(other)) => Some((self.path(cert, one)?, self.path(key, other)?)),
+            (Some(one), None) => return self.missing(key, one.span(), "policies.cert needs it"),
+            (None, Some(other)) => {
+                return self.missing(cert, other.span(), "policies.key needs it");
+            }
+            (None, None) => None,
+        };
+        Some(ClientTls {
+            ca: self.optional_path(ca, table.ca.as_ref())?,
+            client,
+            server_name: None,
+            variables,
+        })
+    }
+
+    fn canary(&mut self, table: &CanaryTable) -> Option<CanaryConfig> {
+        let mut percent = |field, text: &Option<SpannedText>| {
+            text.as_ref().map_or(Some(FIVE_PERCENT), |text| {
+                self.taken(field, text, parse_percent(text.get_ref()))
+            })
+        };
+        let share = percent("policies.canary.share", &table.share);
+        let increase = percent("policies.canary.max_refused_increase", &table.max_refused_increase);
+        let watch = self.span("policies.canary.watch", table.watch.as_ref(), WATCH, WATCH_RANGE);
+        let is_manual =
+            table.start.as_ref().map_or(Some(false), |text| match text.get_ref().as_str() {
+                "automatic" => Some(false),
+                "manual" => Some(true),
+                _ => self.refuse(
+                    "policies.canary.start",
+                    text,
+                    "must be \"automatic\" or \"manual\"",
+                ),
+            });
+        Some(CanaryConfig {
+            share: share?,
+            watch: watch?,
+            max_refused_increase: increase?,
+            is_manual: is_manual?,
+        })
+    }
+}
+
+/// Reads `//user:password@host:port,host:port/prefix/`. Errors never repeat it.
+fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, String> {
+    let rest = rest.strip_prefix("//").ok_or(SOURCE_EXPECTED)?;
+    let (login, rest) =
+        rest.rsplit_once('@').map_or((None, rest), |(login, rest)| (Some(login), rest));
+    let login = login.map(|login| {
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let [user, password] =
+            [user, password].map(|text| percent_decode_str(text).decode_utf8_lossy().into_owned());
+        EtcdLogin { user, password }
+    });
+    let (servers, prefix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    if !prefix.ends_with('/') {
+        return Err(
+            "must end with a prefix and \"/\", such as \"etcd://host:2379/tidegate/policies/\""
+                .into(),
+        );
+    }
+    let server =
+        |text: &str| text.parse::<Authority>().ok().filter(|server| server.port().is_some());
+    let servers = servers.split(',').map(server).collect::<Option<_>>();
+    let servers = servers
+        .ok_or("must have a port for each server, such as \"etcd://a:2379,b:2379/tidegate/\"")?;
+    Ok(SourceAddress::Etcd(Box::new(EtcdAddress { servers, prefix: prefix.into(), login, tls })))
+}
+
+/// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
+fn postgres(url: &str, base: PathBuf, tls: ClientTls) -> Result<SourceAddress, String> {
+    let (server, query) = url.split_once('?').unwrap_or((url, ""));
+    let (mut table, mut others) = ("rate_limits", Vec::new());
+    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        match parameter.strip_prefix("table=") {
+            Some(name) => table = name,
+            // The server's certificate is verified in any case.
+            None if parameter == "sslmode=verify-full" => others.push("sslmode=require"),
+            None => others.push(parameter),
+        }
+    }
+    let is_plain = |name: &str| {
+        name.starts_with(|first: char| first.is_ascii_lowercase())
+            && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+    };
+    if !table.splitn(2, '.').all(is_plain) {
+        return Err("must name a table of small letters, digits and \"_\", such as table=billing.rate_limits".into());
+    }
+    let mut server: tokio_postgres::Config =
+        format!("{server}?{}", others.join("&")).parse().map_err(|error| {
+            let cause =
+                std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+            format!("is no URL of PostgreSQL: {cause}")
+        })?;
+    if server.get_hosts().is_empty() {
+        return Err(SOURCE_EXPECTED.into());
+    }
+    if others.contains(&"sslmode=prefer") {
+        return Err("has sslmode=prefer, which is not supported: write require or disable".into());
+    }
+    if server.get_ssl_mode() != SslMode::Require {
+        server.ssl_mode(SslMode::Disable);
+    }
+    Ok(SourceAddress::Postgres(Box::new(PostgresAddress {
+        server,
+        table: table.into(),
+        base,
+        tls,
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::config::NodeConfig;
+
+    fn read(settings: &str) -> Result<String, String> {
+        let config = NodeConfig::parse(&format!("[policies]\n{settings}"), Path::new("/etc"));
+        let policies = config.map_err(|error| error.to_string())?.policies.expect("they are set");
+        assert!(!format!("{policies:?}").contains("secret"));
+        Ok(policies.source.to_string())
+    }
+
+    #[test]
+    fn sources_are_shown_without_their_passwords() {
+        for (source, shown) in [
+            ("file:p.toml", "/etc/p.toml"),
+            ("dir:p.d", "dir:/etc/p.d"),
+            ("etcds://ann:secret@a:1,[::1]:2/t/", "etcds://a:1,[::1]:2/t/"),
+            ("postgres://ann:secret@db/shop", "postgres://db/shop?table=rate_limits"),
+            (
+                "postgresql://db/shop?table=a.b&sslmode=verify-full&password=secret",
+                "postgres://db/shop?table=a.b",
+            ),
+        ] {
+            assert_eq!(read(&format!("source = '{source}'")).as_deref(), Ok(shown));
+        }
+    }
+
+    #[test]
+    fn mistakes_name_their_setting() {
+        for (settings, expected) in [
+            ("source = 'p.toml'", "2: field \"policies.source\": must be \"file:PATH\""),
+            ("source = 'etcd://u:secret@a:1/t'", "must end with a prefix"),
+            ("source = 'etcd://a/t/'", "must have a port"),
+            ("source = 'postgres://u:secret@db/x?table=a;drop'", "must name a table"),
+            ("source = 'postgres://u:secret@db/x?tabel=a'", "unknown option `tabel`"),
+            ("source = 'postgres://db/x'\nca = 'ca.pem'", "has no TLS"),
+            ("source = 'dir:a'\nbase = 'b'", "3: field \"policies.base\""),
+            ("source = 'dir:a'\ncanary.share = '5'", "3: field \"policies.canary.share\""),
+            ("source = 'dir:a'\ncanary.wach = '5s'", "unknown field `wach`"),
+            ("cache = 'a'", "missing field `source`"),
+        ] {
+            let error = read(settings).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The last good policies in a file, so that a node can start without their source.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    path::Path,
+};
+
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+
+use super::{
+    PolicyTexts,
+    rollout::{CanaryProgress, PolicyVersion, Rollout},
+};
+
+/// The content of the file, in JSON.
+#[derive(Serialize, Deserialize)]
+struct CacheFile {
+    stable: CachedVersion,
+    canary: Option<(CachedVersion, CanaryProgress)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct CachedVersion {
+    texts: PolicyTexts,
+    loaded_at_ms: u64,
+}
+
+/// Replaces the file as a whole. Only its owner may read it, since policies can name API keys.
+pub(crate) fn write(path: &Path, rollout: &Rollout) -> io::Result<()> {
+    let cached = |version: &PolicyVersion| CachedVersion {
+        texts: (*version.texts).clone(),
+        loaded_at_ms: version.loaded_at_ms,
+    };
+    let content = CacheFile {
+        stable: cached(&rollout.stable),
+        canary: rollout.canary.as_ref().map(|canary| (cached(&canary.new), canary.progress)),
+    };
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let mut file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+    file.write_all(&serde_json::to_vec(&content)?)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
+}
+
+/// Reads the file, if there is one. `load` validates the policies in it anew.
+///
+/// # Errors
+///
+/// Why the file cannot be used, without its path.
+pub(crate) fn read(
+    path: &Path,
+    load: impl Fn(PolicyTexts) -> Result<PolicyVersion, String>,
+) -> Result<Option<Rollout>, String> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| error.to_string())?,
+    };
+    let CacheFile { stable, canary } =
+        serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+    let restore = |CachedVersion { texts, loaded_at_ms }| {
+        load(texts).map(|version| PolicyVersion { loaded_at_ms, ..version })
+    };
+    let mut rollout = Rollout::new(restore(stable)?);
+    if let Some((new, progress)) = canary {
+        rollout.resume(restore(new)?, progress);
+    }
+    Ok(Some(rollout))
+}

@@ -1,0 +1,129 @@
+//! What new policies would make of a node's recent checks, for `tidegate policy plan --live`.
+//!
+//! Each recorded check has what its caller had used then, in all regions. That use is compared with the new quantities.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidegate_core::{
+    check::Reason,
+    ids::{Caller, Secret},
+    policy::{Attributes, Policy, PolicySet},
+};
+
+use super::clients::abridged;
+use crate::{
+    api::admin::{CallerForecast, LiveForecast},
+    service::{RecentCheck, RecordedRequest},
+};
+
+/// The most callers that a forecast lists, for each direction.
+const CALLERS_MAX: usize = 1_000;
+
+/// Compares recent checks, which `old` has decided, with what `new` would decide.
+pub(crate) fn of(
+    checks: &[RecentCheck],
+    old: &PolicySet,
+    new: &PolicySet,
+    secret: &Secret,
+) -> LiveForecast {
+    let (mut refused, mut admitted) = (BTreeMap::new(), BTreeMap::new());
+    let (mut unknown_limits, mut callers) = (BTreeSet::new(), BTreeSet::new());
+    for check in checks {
+        let Some(request) = &check.peak else { continue };
+        callers.insert(check.caller.0);
+        let attributes = request.attributes();
+        let verdict = judge(request, &attributes, new, secret);
+        let is_certain = verdict.unknown_limits.is_empty();
+        unknown_limits.extend(verdict.unknown_limits);
+        let was_refused =
+            !check.allowed && matches!(check.reason, Some(Reason::Limit | Reason::Blocked));
+        match verdict.refusal {
+            Some((caller, refusal)) if check.allowed => keep_worst(&mut refused, caller, refusal),
+            None if was_refused && is_certain => {
+                let Some((policy, limit)) = old.limit(check.limit) else { continue };
+                let needed = request.needed(check.limit, check.caller).unwrap_or(check.cost);
+                keep_worst(
+                    &mut admitted,
+                    check.caller,
+                    entry(policy, &limit.name, &attributes, needed, None),
+                );
+            }
+            _ => {}
+        }
+    }
+    let listed = |all: BTreeMap<_, CallerForecast>| {
+        let mut all: Vec<_> = all.into_values().collect();
+        all.sort_by_key(|caller| std::cmp::Reverse(caller.needed));
+        all.truncate(CALLERS_MAX);
+        all
+    };
+    LiveForecast {
+        callers: callers.len(),
+        newly_refused: listed(refused),
+        newly_admitted: listed(admitted),
+        unknown_limits: unknown_limits.into_iter().collect(),
+    }
+}
+
+/// What new policies make of one request.
+#[derive(Default)]
+struct RequestVerdict {
+    /// The first limit that has no room.
+    refusal: Option<(Caller, CallerForecast)>,
+    /// Limits without counts so far, as `policy/limit`.
+    unknown_limits: Vec<String>,
+}
+
+fn judge(
+    request: &RecordedRequest,
+    attributes: &Attributes<'_>,
+    new: &PolicySet,
+    secret: &Secret,
+) -> RequestVerdict {
+    let mut verdict = RequestVerdict::default();
+    for policy in new.matching(attributes).filter(|policy| !policy.shadow) {
+        let caller = policy.caller(secret, attributes);
+        for limit in policy.limits_for(attributes).map(|place| policy.limit(place)) {
+            let known = request.needed(limit.id, caller);
+            let needed = known.unwrap_or(1);
+            if needed > limit.capacity() {
+                let refusal =
+                    || entry(policy, &limit.name, attributes, needed, Some(limit.capacity()));
+                verdict.refusal.get_or_insert_with(|| (caller, refusal()));
+            } else if known.is_none() {
+                verdict.unknown_limits.push(format!("{}/{}", policy.name, limit.name));
+            }
+        }
+    }
+    verdict
+}
+
+fn entry(
+    policy: &Policy,
+    limit: &str,
+    attributes: &Attributes<'_>,
+    needed: u64,
+    capacity: Option<u64>,
+) -> CallerForecast {
+    let shown = |(name, value): (&str, &str)| match name {
+        "api_key" => format!("{name}={}", abridged(value)),
+        _ => format!("{name}={value}"),
+    };
+    let identity: Vec<_> = policy.identity(attributes).into_iter().map(shown).collect();
+    CallerForecast {
+        caller: identity.join(" "),
+        limit: format!("{}/{limit}", policy.name),
+        needed,
+        capacity,
+    }
+}
+
+fn keep_worst(
+    all: &mut BTreeMap<([u64; 2], String), CallerForecast>,
+    caller: Caller,
+    found: CallerForecast,
+) {
+    let needed = found.needed;
+    let known = all.entry((caller.0, found.limit.clone())).or_insert(found);
+    known.needed = known.needed.max(needed);
+}

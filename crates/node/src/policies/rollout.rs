@@ -1,0 +1,338 @@
+//! Which policies are in force: the stable ones, or a canary release of new ones. A state machine without IO.
+//!
+//! There is no leader. Each node gossips its [`CanaryProgress`], which is a CRDT: the furthest progress wins, and a
+//! rollback is further than a promotion. So regions agree again after a cut.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use tidegate_core::policy::{PolicySet, SHARE_ALL};
+
+use super::PolicyTexts;
+use crate::{
+    api::admin::{CanaryCommand, CanaryState},
+    config::CanaryConfig,
+    service::CanaryCounts,
+};
+
+/// Each step has this many times the callers of the one before.
+const STEP_FACTOR: u32 = 5;
+/// Fewer additional refusals never cause a rollback. The very first request alone would be 100 %.
+const ADDITIONAL_REFUSALS_MIN: u64 = 10;
+
+/// Valid policies, and what they were made from.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PolicyVersion {
+    pub(crate) texts: Arc<PolicyTexts>,
+    pub(crate) set: Arc<PolicySet>,
+    /// When they were read from the source, in milliseconds since 1970.
+    pub(crate) loaded_at_ms: u64,
+}
+
+/// How far a canary has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CanaryProgress {
+    /// How many commands operators have given. A command outranks all that happened before it.
+    round: u32,
+    pub(crate) state: CanaryState,
+    /// From 0 on.
+    step: u32,
+    /// When the step began, in milliseconds since 1970.
+    pub(crate) since_ms: u64,
+    /// The counts of all nodes that have caused a rollback; `None` if an operator has.
+    pub(crate) harm: Option<CanaryCounts>,
+}
+
+impl CanaryProgress {
+    fn rank(&self) -> impl Ord + use<> {
+        (self.round, self.state, self.step, Reverse(self.since_ms))
+    }
+
+    fn is_same_step(&self, other: &Self) -> bool {
+        (self.round, self.state, self.step) == (other.round, other.state, other.step)
+    }
+}
+
+/// What a node gossips about its canary.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CanaryReport {
+    /// The hash of the new policies.
+    hash: String,
+    progress: CanaryProgress,
+    /// The node's own counts in this step.
+    counts: CanaryCounts,
+}
+
+/// New policies that are, or were, tried on a share of callers.
+#[derive(Debug, Clone)]
+pub(crate) struct Canary {
+    pub(crate) new: PolicyVersion,
+    pub(crate) progress: CanaryProgress,
+    /// This node's counts in this step.
+    own: CanaryCounts,
+    /// The counts of all nodes in this step.
+    pub(crate) all: CanaryCounts,
+}
+
+impl Canary {
+    /// The share of callers in the current or last step, in millionths.
+    pub(crate) fn share(&self, config: &CanaryConfig) -> u32 {
+        config.share.saturating_mul(STEP_FACTOR.saturating_pow(self.progress.step)).min(SHARE_ALL)
+    }
+
+    fn move_to(&mut self, progress: CanaryProgress) {
+        if progress.state == CanaryState::Running && !progress.is_same_step(&self.progress) {
+            (self.own, self.all) = Default::default();
+        }
+        self.progress = progress;
+    }
+}
+
+/// The policies of a node.
+#[derive(Debug, Clone)]
+pub(crate) struct Rollout {
+    /// The policies before the canary. They are kept after its promotion, for a rollback.
+    pub(crate) stable: PolicyVersion,
+    pub(crate) canary: Option<Canary>,
+}
+
+impl Rollout {
+    pub(crate) fn new(stable: PolicyVersion) -> Self {
+        Self { stable, canary: None }
+    }
+
+    /// Continues a canary after a restart, or begins one.
+    pub(super) fn resume(&mut self, new: PolicyVersion, progress: CanaryProgress) {
+        let (own, all) = Default::default();
+        self.canary = Some(Canary { new, progress, own, all });
+    }
+
+    /// Begins the step of a running canary anew. A node that was down has watched nothing.
+    pub(crate) fn restart_step(&mut self, now_ms: u64) {
+        if let Some(canary) = self.running() {
+            canary.progress.since_ms = now_ms;
+        }
+    }
+
+    fn running(&mut self) -> Option<&mut Canary> {
+        self.canary.as_mut().filter(|canary| canary.progress.state == CanaryState::Running)
+    }
+
+    /// The policies of all callers outside a running canary.
+    pub(crate) fn current(&self) -> &PolicyVersion {
+        match &self.canary {
+            Some(canary) if canary.progress.state == CanaryState::Promoted => &canary.new,
+            _ => &self.stable,
+        }
+    }
+
+    /// The policies that the source had last.
+    pub(crate) fn newest(&self) -> &PolicyVersion {
+        self.canary.as_ref().map_or(&self.stable, |canary| &canary.new)
+    }
+
+    /// The set that decides checks.
+    pub(crate) fn in_force(&self, config: Option<&CanaryConfig>) -> PolicySet {
+        match self.canary.as_ref().zip(config) {
+            Some((canary, config)) if canary.progress.state == CanaryState::Running => {
+                self.stable.set.with_canary(&canary.new.set, canary.share(config))
+            }
+            _ => (*self.current().set).clone(),
+        }
+    }
+
+    /// Handles what the source has now. Without `config`, it is in force at once.
+    pub(crate) fn handle_version(&mut self, new: PolicyVersion, config: Option<&CanaryConfig>) {
+        let is_change = self.current().set.hash != new.set.hash;
+        match (&mut self.canary, config) {
+            (Some(canary), Some(_)) if canary.new.set.hash == new.set.hash => canary.new = new,
+            (_, Some(config)) if is_change => {
+                let state =
+                    if config.is_manual { CanaryState::Waiting } else { CanaryState::Running };
+                let since_ms = new.loaded_at_ms;
+                self.stable = self.current().clone();
+                self.resume(new, CanaryProgress { round: 0, state, step: 0, since_ms, harm: None });
+            }
+            _ => *self = Self::new(new),
+        }
+    }
+
+    /// Handles an operator's command. Returns why it is not possible.
+    pub(crate) fn handle_command(
+        &mut self,
+        command: CanaryCommand,
+        now_ms: u64,
+    ) -> Result<(), &'static str> {
+        let canary = self.canary.as_mut().ok_or(
+            "the source has no new policies: change them there first. `tidegate policy canary status` shows errors",
+        )?;
+        let before = canary.progress;
+        let (state, step) = match (command, before.state) {
+            (CanaryCommand::Start, CanaryState::Promoted) => {
+                return Err("the new policies are in force for all callers already");
+            }
+            (CanaryCommand::Start, _) => (CanaryState::Running, 0),
+            (CanaryCommand::Promote, _) => (CanaryState::Promoted, before.step),
+            (CanaryCommand::Abort, _) => (CanaryState::RolledBack, before.step),
+        };
+        if state != before.state {
+            let round = before.round.saturating_add(1);
+            canary.move_to(CanaryProgress { round, state, step, since_ms: now_ms, harm: None });
+        }
+        Ok(())
+    }
+
+    /// Handles this node's counts since the last call, and the reports of all other nodes. Rolls back, or goes on to
+    /// the next step, if that is due.
+    pub(crate) fn handle_tick(
+        &mut self,
+        now_ms: u64,
+        counted: CanaryCounts,
+        reports: &[CanaryReport],
+        config: &CanaryConfig,
+    ) {
+        let Some(canary) = &mut self.canary else { return };
+        canary.own = canary.own + counted;
+        let hash = canary.new.set.hash.clone();
+        let reports = reports.iter().filter(|report| *report.hash == *hash);
+        let furthest =
+            reports.clone().map(|report| report.progress).max_by_key(CanaryProgress::rank);
+        if let Some(furthest) = furthest.filter(|theirs| theirs.rank() > canary.progress.rank()) {
+            canary.move_to(furthest);
+        }
+        let Some(canary) = self.running() else { return };
+        let same_step = reports.filter(|report| report.progress.is_same_step(&canary.progress));
+        canary.all = same_step.fold(canary.own, |sum, report| sum + report.counts);
+
+        let next = CanaryProgress { since_ms: now_ms, ..canary.progress };
+        if is_harmful(canary.all, config) {
+            canary.move_to(CanaryProgress {
+                state: CanaryState::RolledBack,
+                harm: Some(canary.all),
+                ..next
+            });
+        } else if u128::from(now_ms.saturating_sub(canary.progress.since_ms))
+            >= config.watch.as_millis()
+        {
+            canary.move_to(match canary.share(config) {
+                SHARE_ALL => CanaryProgress { state: CanaryState::Promoted, ..next },
+                _ => CanaryProgress { step: next.step + 1, ..next },
+            });
+        }
+    }
+
+    /// What this node gossips; `None` without a canary.
+    pub(crate) fn report(&self) -> Option<CanaryReport> {
+        let Canary { new, progress, own, .. } = self.canary.as_ref()?;
+        Some(CanaryReport { hash: new.set.hash.to_string(), progress: *progress, counts: *own })
+    }
+}
+
+/// Whether the share of refused requests has risen by more than `max_refused_increase`.
+fn is_harmful(counts: CanaryCounts, config: &CanaryConfig) -> bool {
+    let additional = counts.refused_new.saturating_sub(counts.refused_old);
+    let tolerated = u128::from(counts.requests) * u128::from(config.max_refused_increase);
+    additional >= ADDITIONAL_REFUSALS_MIN
+        && u128::from(additional) * u128::from(SHARE_ALL) > tolerated
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use CanaryState::{Promoted, RolledBack, Running, Waiting};
+
+    const CONFIG: CanaryConfig = CanaryConfig {
+        share: 50_000,
+        watch: Duration::from_secs(1),
+        max_refused_increase: 50_000,
+        is_manual: false,
+    };
+
+    fn version(quantity: u64) -> PolicyVersion {
+        let text = format!(
+            "[[policy]]\nname = 'p'\nkey = ['user']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '1h' }}]"
+        );
+        PolicyVersion { set: PolicySet::parse(&text).unwrap().into(), ..Default::default() }
+    }
+
+    /// A node whose source has changed the quantity from 100 to 10.
+    fn node(config: &CanaryConfig) -> Rollout {
+        let mut rollout = Rollout::new(version(100));
+        rollout.handle_version(version(10), Some(config));
+        rollout
+    }
+
+    fn state(rollout: &Rollout) -> (CanaryState, Vec<u64>) {
+        let in_force = rollout.in_force(Some(&CONFIG));
+        let quantities = in_force.policies.iter().map(|policy| policy.limits[0].quantity);
+        (rollout.canary.as_ref().unwrap().progress.state, quantities.collect())
+    }
+
+    fn counts(requests: u64, refused_old: u64, refused_new: u64) -> CanaryCounts {
+        CanaryCounts { requests, refused_new, refused_old }
+    }
+
+    #[test]
+    fn a_harmless_canary_goes_on_in_steps_and_can_still_be_rolled_back() {
+        let mut rollout = node(&CONFIG);
+        for (second, share) in [(1, 50_000), (2, 250_000), (3, SHARE_ALL)] {
+            rollout.handle_tick(second * 1_000 - 1, counts(1_000, 400, 450), &[], &CONFIG);
+            assert_eq!(state(&rollout), (Running, vec![100, 10]));
+            assert_eq!(rollout.canary.as_ref().unwrap().share(&CONFIG), share);
+            rollout.handle_tick(second * 1_000, CanaryCounts::default(), &[], &CONFIG);
+        }
+        assert_eq!(state(&rollout), (Promoted, vec![10]));
+        let mut next = rollout.clone();
+        next.handle_version(version(20), Some(&CONFIG));
+        assert_eq!(state(&next), (Running, vec![10, 20]));
+        rollout.handle_command(CanaryCommand::Abort, 5_000).unwrap();
+        assert_eq!(state(&rollout), (RolledBack, vec![100]));
+    }
+
+    #[test]
+    fn the_counts_of_all_nodes_cause_a_rollback_that_outranks_a_promotion() {
+        let (mut eu, mut us, mut cut_off) = (node(&CONFIG), node(&CONFIG), node(&CONFIG));
+        eu.handle_tick(1, counts(9, 0, 9), &[], &CONFIG);
+        assert_eq!(state(&eu).0, Running);
+        us.handle_tick(2, counts(90, 0, 1), &[eu.report().unwrap()], &CONFIG);
+        assert_eq!(state(&us), (RolledBack, vec![100]));
+        for second in 1..=3 {
+            cut_off.handle_tick(second * 1_000, CanaryCounts::default(), &[], &CONFIG);
+        }
+        assert_eq!(state(&cut_off).0, Promoted);
+        cut_off.handle_tick(4_000, CanaryCounts::default(), &[us.report().unwrap()], &CONFIG);
+        assert_eq!(state(&cut_off), (RolledBack, vec![100]));
+        assert_eq!(cut_off.canary.unwrap().progress.harm, Some(counts(99, 0, 10)));
+
+        // The same policies do not start again by themselves, and the old ones end the canary.
+        us.handle_version(version(10), Some(&CONFIG));
+        assert_eq!(state(&us).0, RolledBack);
+        us.handle_version(version(100), Some(&CONFIG));
+        assert!(us.canary.is_none());
+    }
+
+    #[test]
+    fn a_command_to_one_node_reaches_the_others() {
+        let config = CanaryConfig { is_manual: true, ..CONFIG };
+        let (mut eu, mut us) = (node(&config), node(&config));
+        us.handle_tick(9_000, CanaryCounts::default(), &[], &config);
+        assert_eq!(state(&us), (Waiting, vec![100]));
+        let commands = [
+            CanaryCommand::Start,
+            CanaryCommand::Abort,
+            CanaryCommand::Start,
+            CanaryCommand::Promote,
+        ];
+        for (command, expected) in
+            commands.into_iter().zip([Running, RolledBack, Running, Promoted])
+        {
+            eu.handle_command(command, 9_000).unwrap();
+            us.handle_tick(9_000, CanaryCounts::default(), &[eu.report().unwrap()], &config);
+            assert_eq!(state(&us).0, expected);
+        }
+        assert!(eu.handle_command(CanaryCommand::Start, 9_000).is_err());
+        assert!(Rollout::new(version(1)).handle_command(CanaryCommand::Start, 0).is_err());
+    }
+}

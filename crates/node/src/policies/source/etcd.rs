@@ -1,0 +1,215 @@
+//! etcd as a source: each key under a prefix has the text of a policy file.
+//!
+//! It uses three calls of [etcd's API](https://etcd.io/docs/v3.5/learning/api/), over the gRPC client that xDS has. The
+//! crate `etcd-client` would need `protoc` on every machine that builds Tidegate.
+
+use std::{convert::Infallible, time::Duration};
+
+use async_trait::async_trait;
+use axum::{body::Body, http::HeaderValue};
+use futures_util::{StreamExt as _, stream};
+use prost::Message;
+use tokio::time;
+use tonic::{Code, Status};
+
+use super::{PolicySource, SourceError};
+use crate::{
+    api::grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages},
+    config::EtcdAddress,
+    policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
+    sanitize::sanitize,
+};
+
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// The pause after a watch has failed. If watches never work, the source is polled at this rate.
+const PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct EtcdSource {
+    address: EtcdAddress,
+    /// How many connections were tried. Each goes to the next server.
+    attempts: usize,
+    /// The connection of the last read, and the revision that it has returned.
+    last_read: Option<(EtcdSession, i64)>,
+}
+
+struct EtcdSession {
+    target: GrpcTarget,
+    connection: GrpcConnection,
+    token: Option<HeaderValue>,
+}
+
+impl EtcdSource {
+    pub(super) fn new(address: EtcdAddress) -> Self {
+        Self { address, attempts: 0, last_read: None }
+    }
+
+    /// The keys with the prefix. It ends with `/`, and `0` is the next character.
+    fn keys(&self) -> KeyRange {
+        let prefix = &self.address.prefix;
+        KeyRange {
+            key: prefix.clone(),
+            range_end: format!("{}0", &prefix[..prefix.len() - 1]),
+            start_revision: 0,
+        }
+    }
+
+    /// Reads all keys over a new connection, so that no token has expired.
+    async fn read_next_server(&mut self) -> Result<RangeResponse, Status> {
+        let EtcdAddress { servers, tls, login, .. } = &self.address;
+        let target =
+            GrpcTarget { server: servers[self.attempts % servers.len()].clone(), tls: tls.clone() };
+        self.attempts += 1;
+        let connection =
+            target.connect(target.server.as_str()).await.map_err(Status::unavailable)?;
+        let mut session = EtcdSession { target, connection, token: None };
+        if let Some(login) = login {
+            let request =
+                AuthenticateRequest { name: login.user.clone(), password: login.password.clone() };
+            let AuthenticateResponse { token } = session.call(AUTHENTICATE, &request).await?;
+            session.token = HeaderValue::try_from(token).ok();
+        }
+        let found: RangeResponse = session.call(RANGE, &self.keys()).await?;
+        self.last_read = Some((session, found.header.as_ref().map_or(0, |header| header.revision)));
+        Ok(found)
+    }
+
+    /// Waits for the first change after the last read.
+    async fn watch(&mut self) -> Result<(), Status> {
+        let keys = self.keys();
+        let (session, revision) =
+            self.last_read.as_mut().ok_or_else(|| Status::unavailable("no connection"))?;
+        let create = Some(KeyRange { start_revision: *revision + 1, ..keys });
+        let request = Ok::<_, Infallible>(client::encode(&WatchRequest { create }));
+        // The watch lasts as long as its request.
+        let body = Body::from_stream(stream::iter([request]).chain(stream::pending()));
+        let mut responses = session.send(WATCH, body).await?;
+        while let Some(message) = responses.next().await? {
+            let WatchResponse { canceled, events } = client::decode(&message)?;
+            if !events.is_empty() {
+                return Ok(());
+            }
+            if canceled {
+                break;
+            }
+        }
+        Err(Status::unavailable("the watch has ended"))
+    }
+}
+
+impl EtcdSession {
+    async fn send(&mut self, method: &'static str, body: Body) -> Result<ResponseMessages, Status> {
+        let mut request = self.target.request(method, body);
+        // A member that is cut off from the others then fails, and does not stay silent.
+        request.headers_mut().insert("hasleader", HeaderValue::from_static("true"));
+        if let Some(token) = &self.token {
+            request.headers_mut().insert("token", token.clone());
+        }
+        let response = self.connection.sender.send_request(request).await;
+        ResponseMessages::new(response.map_err(|error| client::broken(&error))?, SOURCE_BYTES_MAX)
+    }
+
+    async fn call<R: Message + Default>(
+        &mut self,
+        method: &'static str,
+        request: &impl Message,
+    ) -> Result<R, Status> {
+        client::decode(&self.send(method, client::encode(request).into()).await?.only().await?)
+    }
+}
+
+#[async_trait]
+impl PolicySource for EtcdSource {
+    async fn read(&mut self) -> Result<PolicyTexts, SourceError> {
+        self.last_read = None;
+        let mut found = self.read_next_server().await;
+        for _ in 1..self.address.servers.len() {
+            if found.is_err() {
+                found = self.read_next_server().await;
+            }
+        }
+        let found = found.map_err(|status| match status.code() {
+            Code::ResourceExhausted => SourceError::Wrong(sanitize(status.message())),
+            _ => SourceError::Unreachable(sanitize(status.message())),
+        })?;
+        let documents = found.kvs.into_iter().map(|KeyValue { key, value }| {
+            let name = sanitize(&String::from_utf8_lossy(&key));
+            match String::from_utf8(value) {
+                Ok(text) => Ok(PolicyDocument { name, text }),
+                Err(_) => Err(SourceError::Wrong(format!("{name}: the value is not UTF-8"))),
+            }
+        });
+        Ok(documents.collect::<Result<Vec<_>, _>>()?.into())
+    }
+
+    async fn changed(&mut self) {
+        if self.watch().await.is_err() {
+            time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// The fields that `RangeRequest` and `WatchCreateRequest` have in common. In a range, field 3 is a limit: 0 is none.
+#[derive(Clone, PartialEq, Message)]
+struct KeyRange {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    range_end: String,
+    #[prost(int64, tag = "3")]
+    start_revision: i64,
+}
+
+/// The keys are sorted.
+#[derive(Clone, PartialEq, Message)]
+struct RangeResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ResponseHeader {
+    #[prost(int64, tag = "3")]
+    revision: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct KeyValue {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "5")]
+    value: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct WatchRequest {
+    #[prost(message, optional, tag = "1")]
+    create: Option<KeyRange>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct WatchResponse {
+    #[prost(bool, tag = "4")]
+    canceled: bool,
+    /// They are not read: each change is followed by a read of all keys.
+    #[prost(message, repeated, tag = "11")]
+    events: Vec<()>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct AuthenticateRequest {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    password: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct AuthenticateResponse {
+    #[prost(string, tag = "2")]
+    token: String,
+}

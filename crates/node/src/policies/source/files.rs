@@ -1,0 +1,100 @@
+//! A policy file, or a folder of them, as a source.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use async_trait::async_trait;
+use tokio::task;
+
+use super::{PolicySource, SourceError};
+use crate::{
+    file_watch::FileWatch,
+    policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
+};
+
+/// The most files of a folder.
+const FILES_MAX: usize = 1_000;
+
+pub(super) struct FileSource {
+    path: PathBuf,
+    read: fn(&Path) -> Result<PolicyTexts, String>,
+    watch: FileWatch,
+}
+
+impl FileSource {
+    pub(super) fn file(path: &Path) -> Self {
+        Self { path: path.into(), read: read_file, watch: FileWatch::new(&[path]) }
+    }
+
+    pub(super) fn folder(path: &Path) -> Self {
+        let folder = path.to_owned();
+        let watch = FileWatch::of_list(move || policy_files(&folder).ok());
+        Self { path: path.into(), read: read_folder, watch }
+    }
+}
+
+#[async_trait]
+impl PolicySource for FileSource {
+    async fn read(&mut self) -> Result<PolicyTexts, SourceError> {
+        let (read, path) = (self.read, self.path.clone());
+        let texts = task::spawn_blocking(move || read(&path)).await;
+        texts.unwrap_or_else(|panic| Err(panic.to_string())).map_err(SourceError::Wrong)
+    }
+
+    async fn changed(&mut self) {
+        self.watch.changed().await;
+    }
+}
+
+/// Reads a policy file, or all policy files of a folder. The error names what cannot be read.
+pub fn read_path(path: &Path) -> Result<PolicyTexts, String> {
+    if path.is_dir() { read_folder(path) } else { read_file(path) }
+}
+
+pub(crate) fn read_file(path: &Path) -> Result<PolicyTexts, String> {
+    Ok(vec![document(path)?].into())
+}
+
+pub(crate) fn read_folder(folder: &Path) -> Result<PolicyTexts, String> {
+    let (mut documents, mut bytes) = (Vec::new(), 0);
+    for path in policy_files(folder).map_err(|error| unreadable(folder, &error))? {
+        let document = document(&path)?;
+        bytes += document.text.len();
+        if bytes > SOURCE_BYTES_MAX {
+            return Err(format!(
+                "{} has more than {SOURCE_BYTES_MAX} bytes of policies",
+                folder.display()
+            ));
+        }
+        documents.push(document);
+    }
+    Ok(documents.into())
+}
+
+fn document(path: &Path) -> Result<PolicyDocument, String> {
+    let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
+    Ok(PolicyDocument { name: path.display().to_string(), text })
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> String {
+    format!("cannot read the policies in {}: {error}", path.display())
+}
+
+/// The files `*.toml` of a folder, sorted by name. Names with a leading dot belong to editors and to Kubernetes.
+fn policy_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let name = entry?.file_name();
+        let bytes = name.as_encoded_bytes();
+        if bytes.ends_with(b".toml") && !bytes.starts_with(b".") {
+            files.push(folder.join(name));
+        }
+        if files.len() > FILES_MAX {
+            return Err(io::Error::other(format!("it has more than {FILES_MAX} files")));
+        }
+    }
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,65 @@
+//! Where policies come from. A source reads texts and notices changes. It validates nothing.
+
+use std::{fmt, time::Duration};
+
+use async_trait::async_trait;
+use tokio::time;
+
+use super::PolicyTexts;
+use crate::config::SourceAddress;
+
+pub use files::read_path;
+pub(crate) use files::{read_file, read_folder};
+
+mod etcd;
+mod files;
+mod postgres;
+
+/// How long a source may take to return all that it has.
+const READ_MAX: Duration = Duration::from_secs(10);
+
+/// Why a source has returned no texts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SourceError {
+    /// Its server does not answer, or refuses the request. Another attempt may succeed.
+    Unreachable(String),
+    /// What it has cannot be used, until that changes.
+    Wrong(String),
+}
+
+impl fmt::Display for SourceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Unreachable(why) | Self::Wrong(why)) = self;
+        f.write_str(why)
+    }
+}
+
+/// A place that has policies. The caller may drop the future of either method at any time.
+#[async_trait]
+pub(crate) trait PolicySource: Send + Sync {
+    /// Returns all that the source has now.
+    async fn read(&mut self) -> Result<PolicyTexts, SourceError>;
+
+    /// Completes when the source may differ from the last read. It may complete without a change.
+    async fn changed(&mut self);
+}
+
+/// The source at an address. It connects with its first read.
+pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
+    match address {
+        SourceAddress::File(path) => Box::new(files::FileSource::file(path)),
+        SourceAddress::Folder(path) => Box::new(files::FileSource::folder(path)),
+        SourceAddress::Etcd(address) => Box::new(etcd::EtcdSource::new((**address).clone())),
+        SourceAddress::Postgres(address) => {
+            Box::new(postgres::PostgresSource::new((**address).clone()))
+        }
+    }
+}
+
+/// Reads a source, and gives up after [`READ_MAX`].
+pub(crate) async fn read_in_time(
+    source: &mut dyn PolicySource,
+) -> Result<PolicyTexts, SourceError> {
+    let late = || SourceError::Unreachable(format!("it did not answer within {READ_MAX:?}"));
+    time::timeout(READ_MAX, source.read()).await.unwrap_or_else(|_| Err(late()))
+}

@@ -1,0 +1,165 @@
+//! What a source has, and the validator that makes one set of policies from it.
+
+use std::collections::HashMap;
+
+use serde::{Deserialize, Serialize};
+use tidegate_core::policy::{
+    Draft, DraftValue, FILE_BYTES_MAX, POLICIES_MAX, PolicyError, PolicySet,
+};
+
+use super::clients::{self, ClientTable};
+
+/// The most bytes of all documents of a source together.
+pub(super) const SOURCE_BYTES_MAX: usize = 16 << 20;
+
+/// All that a source has at one time, not validated yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyTexts {
+    /// In the order in which their policies apply.
+    pub documents: Vec<PolicyDocument>,
+    /// Tiers and quantities of single clients, if the source is a database.
+    pub(crate) clients: Option<ClientTable>,
+}
+
+/// The text of a policy file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyDocument {
+    /// Its path or its key, for error messages.
+    pub name: String,
+    /// TOML.
+    pub text: String,
+}
+
+impl From<Vec<PolicyDocument>> for PolicyTexts {
+    fn from(documents: Vec<PolicyDocument>) -> Self {
+        Self { documents, clients: None }
+    }
+}
+
+impl PolicyTexts {
+    /// Returns the policies of all documents, with the quantities of all clients.
+    ///
+    /// # Errors
+    ///
+    /// Every mistake, one a line. A conflict names both places.
+    pub fn validate(&self) -> Result<PolicySet, String> {
+        let (mut policies, mut mistakes) = (Vec::new(), Vec::new());
+        let mut places = HashMap::new();
+        for document in &self.documents {
+            match self.validate_one(document) {
+                Ok((set, draft)) => {
+                    for (policy, table) in set.policies.into_iter().zip(elements(&draft, "policy"))
+                    {
+                        let line = field(table, "name").map_or(0, |name| name.at.line);
+                        let place = format!("{}:{line}", document.name);
+                        let name = &policy.name;
+                        if let Some(first) = places.insert(name.clone(), place.clone()) {
+                            mistakes.push(format!(
+                                "{place}: policy \"{name}\": {first} has this name already: names are unique"
+                            ));
+                        }
+                        policies.push(policy);
+                    }
+                }
+                Err(found) => mistakes.extend(found),
+            }
+        }
+        if policies.len() > POLICIES_MAX {
+            mistakes.push(format!("all documents together have more than {POLICIES_MAX} policies"));
+        }
+        let set = PolicySet::new(policies);
+        if mistakes.is_empty() {
+            mistakes.extend(same_numbers(&set, &places));
+            mistakes.extend(self.clients.iter().flat_map(|table| table.without_policy(&set)));
+        }
+        if mistakes.is_empty() { Ok(set) } else { Err(mistakes.join("\n")) }
+    }
+
+    /// The policies of one document with their clients, and its draft.
+    fn validate_one(&self, document: &PolicyDocument) -> Result<(PolicySet, Draft), Vec<String>> {
+        let PolicyDocument { name, text } = document;
+        if text.len() > FILE_BYTES_MAX {
+            return Err(vec![format!("{name}:1: the file has more than {FILE_BYTES_MAX} bytes")]);
+        }
+        let in_document = |mistakes: Vec<PolicyError>| {
+            mistakes.iter().map(|mistake| mistake.in_source(name)).collect::<Vec<_>>()
+        };
+        let mut draft = Draft::from_toml(text).map_err(|mistake| in_document(vec![mistake]))?;
+        let set = PolicySet::from_draft(&draft).map_err(in_document)?;
+        let set = match &self.clients {
+            Some(table) => clients::add(table, &set, &mut draft, name)?,
+            None => set,
+        };
+        Ok((set, draft))
+    }
+
+    /// How many rows of a table there are.
+    pub(crate) fn client_count(&self) -> usize {
+        self.clients.as_ref().map_or(0, |table| table.rows.len())
+    }
+
+    /// Whether a document says `policy = []`, so that an empty set is meant.
+    pub(crate) fn declares_policies(&self) -> bool {
+        let drafts = self.documents.iter().filter_map(|one| Draft::from_toml(&one.text).ok());
+        drafts.into_iter().any(|draft| field(&draft, "policy").is_some())
+    }
+}
+
+/// Finds limits of different documents that would share their counts.
+fn same_numbers(set: &PolicySet, places: &HashMap<Box<str>, String>) -> Vec<String> {
+    let (mut owners, mut mistakes) = (HashMap::new(), Vec::new());
+    for policy in &set.policies {
+        for limit in &policy.limits {
+            let (place, policy) = (&places[&policy.name], &policy.name);
+            let own = format!("{place}: policy \"{policy}\", limit \"{}\"", limit.name);
+            if let Some(other) = owners.insert(limit.id, own.clone()) {
+                mistakes.push(format!(
+                    "{own}: has by chance the same number as {other}: rename one of them"
+                ));
+            }
+        }
+    }
+    mistakes
+}
+
+/// A field of a table.
+fn field<'a>(table: &'a Draft, name: &str) -> Option<&'a Draft> {
+    let DraftValue::Table(fields) = &table.value else { return None };
+    fields.get(name).map(|(_, value)| value)
+}
+
+/// The elements of a field that is a list; none if there is no such field.
+pub(super) fn elements<'a>(table: &'a Draft, name: &str) -> &'a [Draft] {
+    match field(table, name).map(|list| &list.value) {
+        Some(DraftValue::List(elements)) => elements,
+        _ => &[],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn document(name: &str, policy: &str) -> PolicyDocument {
+        let limit = "limit = [{ name = 'l', quantity = 1, window = '1h' }]";
+        let text = format!("# A team's\n[[policy]]\nname = '{policy}'\nkey = []\n{limit}\n");
+        PolicyDocument { name: name.into(), text }
+    }
+
+    #[test]
+    fn documents_are_one_set_and_a_conflict_names_both_places() {
+        let (one, other) = (document("a.toml", "api"), document("b.toml", "login"));
+        let whole = PolicySet::parse(&format!("{}{}", one.text, other.text)).unwrap();
+        let mut texts = PolicyTexts::from(vec![one, other]);
+        assert_eq!(texts.validate().unwrap().hash, whole.hash);
+
+        texts.documents.extend([document("c.toml", "api"), document("d.toml", "a b")]);
+        let error = texts.validate().unwrap_err();
+        let lines: Vec<_> = error.lines().collect();
+        assert!(
+            lines[0].starts_with("c.toml:3: policy \"api\": a.toml:3 has this name"),
+            "{error}"
+        );
+        assert!(lines[1].starts_with("d.toml:3: "), "{error}");
+    }
+}

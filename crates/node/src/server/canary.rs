@@ -1,0 +1,155 @@
+//! Drives a canary: exchanges counts and progress with all other nodes by gossip, and describes it for operators.
+
+use std::{sync::Arc, time::Duration};
+
+use tidegate_core::policy::SHARE_ALL;
+use tracing::{info, warn};
+
+use super::{
+    policies::{NodePolicies, now_ms, version_view},
+    run_blocking,
+    view::View,
+};
+use crate::{
+    api::admin::{CanaryState, CanaryView},
+    clock,
+    config::{CanaryConfig, PolicyConfig},
+    policies::rollout::{Canary, CanaryReport, Rollout},
+    telemetry::MetricsSample,
+};
+
+/// How often a canary is evaluated.
+const TICK: Duration = Duration::from_millis(250);
+
+/// Evaluates the canary again and again. Returns at once if none is configured.
+pub(super) async fn drive(policies: &Arc<NodePolicies>, view: &Arc<View>) {
+    let Some(config) = policies.config.canary else { return };
+    let mut ticks = clock::ticks(TICK);
+    loop {
+        ticks.tick().await;
+        let (policies, view) = (Arc::clone(policies), Arc::clone(view));
+        run_blocking("evaluating the canary", move || {
+            let reports = reports_of_others(&view);
+            policies.update(&view, |state| {
+                let counted = view.limiter.take_canary_counts();
+                state.totals = state.totals + counted;
+                state.rollout.handle_tick(now_ms(), counted, &reports, &config);
+            });
+        })
+        .await;
+    }
+}
+
+fn reports_of_others(view: &View) -> Vec<CanaryReport> {
+    let own = &view.engine.session().id;
+    let others =
+        view.network.members().into_iter().filter(|member| member.live && member.id != *own);
+    others.filter_map(|member| serde_json::from_str(&member.facts.canary).ok()).collect()
+}
+
+/// Gossips this node's counts and progress, if they have changed.
+pub(super) fn announce(view: &View, rollout: &Rollout) {
+    let report = rollout.report().and_then(|report| serde_json::to_string(&report).ok());
+    view.network.announce(|facts| facts.canary = report.unwrap_or_default());
+}
+
+/// The canary for operators, if there is one.
+pub(super) fn view(rollout: &Rollout, config: &PolicyConfig) -> Option<CanaryView> {
+    let (canary, config) = rollout.canary.as_ref().zip(config.canary.as_ref())?;
+    Some(CanaryView {
+        state: canary.progress.state,
+        summary: summary(canary, config),
+        new: version_view(&canary.new),
+        share: f64::from(canary.share(config)) / f64::from(SHARE_ALL),
+        counts: canary.progress.harm.unwrap_or(canary.all),
+    })
+}
+
+fn summary(canary: &Canary, config: &CanaryConfig) -> String {
+    let share = percent(canary.share(config).into(), SHARE_ALL.into());
+    match (canary.progress.state, canary.progress.harm) {
+        (CanaryState::Waiting, _) => "new policies wait for `tidegate policy canary start`".into(),
+        (CanaryState::Running, _) => {
+            let end = canary.progress.since_ms.saturating_add(config.watch.as_millis() as u64);
+            let left = end.saturating_sub(now_ms()).div_ceil(1_000);
+            format!("new policies hold for {share} of callers, and this step ends in {left} s")
+        }
+        (CanaryState::Promoted, _) => "the new policies hold for all callers".into(),
+        (CanaryState::RolledBack, None) => "an operator has rolled back the new policies".into(),
+        (CanaryState::RolledBack, Some(harm)) => format!(
+            "the new policies were rolled back at {share} of callers. They refused {} of {} requests, and the old \
+             ones would have refused {}. `max_refused_increase` is {}",
+            percent(harm.refused_new, harm.requests),
+            harm.requests,
+            percent(harm.refused_old, harm.requests),
+            percent(config.max_refused_increase.into(), SHARE_ALL.into()),
+        ),
+    }
+}
+
+/// `12.5 %`, with two decimals at most.
+fn percent(part: u64, whole: u64) -> String {
+    format!("{} %", (1e4 * part as f64 / whole.max(1) as f64).round() / 100.0)
+}
+
+/// Says that the source has policies that were rolled back, if it has.
+pub(super) fn rollback_problem(rollout: &Rollout, config: &PolicyConfig) -> Option<String> {
+    let canary = view(rollout, config).filter(|canary| canary.state == CanaryState::RolledBack)?;
+    Some(format!(
+        "{}. The source still has them: change it, before a node starts without its cache",
+        canary.summary
+    ))
+}
+
+/// Logs each new state and step.
+pub(super) fn log_change(before: &Rollout, now: &Rollout, config: &PolicyConfig) {
+    let stage = |canary: &CanaryView| (canary.new.hash.clone(), canary.state, canary.share);
+    let Some(canary) = view(now, config) else { return };
+    if view(before, config).is_some_and(|before| stage(&before) == stage(&canary)) {
+        return;
+    }
+    let policy_hash = canary.new.hash;
+    match canary.state {
+        CanaryState::RolledBack => warn!(%policy_hash, "canary: {}", canary.summary),
+        _ => info!(%policy_hash, "canary: {}", canary.summary),
+    }
+}
+
+/// Adds the metrics of the source and of the canary.
+pub(super) fn add_metrics(policies: Option<&NodePolicies>, out: &mut MetricsSample) {
+    let state = policies.map(NodePolicies::state);
+    let counts = state.as_ref().map(|state| state.totals).unwrap_or_default();
+    let results = |policies, refused| {
+        let with = |result| [("policies", policies), ("result", result)];
+        [(with("allowed"), counts.requests - refused), (with("refused"), refused)]
+    };
+    out.counters(
+        "tidegate_canary_requests",
+        "Requests whose policies a canary has changed, by what the new ones have decided and the old ones would have",
+        results("old", counts.refused_old).into_iter().chain(results("new", counts.refused_new)),
+    );
+    let Some((policies, state)) = policies.zip(state) else { return };
+    out.gauges(
+        "tidegate_policy_source_up",
+        "Whether the source of policies has answered the last attempt to read it (1) or not (0)",
+        [([("source", &*policies.config.source.to_string())], state.outage.is_none())],
+    );
+    out.gauge(
+        "tidegate_policy_loaded_timestamp_seconds",
+        "When the policies outside a canary were read from their source, in seconds since 1970",
+        state.rollout.current().loaded_at_ms / 1_000,
+    );
+    let canary = view(&state.rollout, &policies.config);
+    let share_in =
+        |state| canary.as_ref().filter(|canary| canary.state == state).map(|canary| canary.share);
+    out.gauge(
+        "tidegate_canary_share",
+        "The share of callers that a running canary has, from 0 to 1",
+        share_in(CanaryState::Running).unwrap_or(0.0),
+    );
+    out.gauge(
+        "tidegate_canary_rolled_back",
+        "Whether the source has policies that were rolled back (1) or not (0)",
+        share_in(CanaryState::RolledBack).is_some(),
+    );
+}

@@ -1,0 +1,164 @@
+//! Measures a canary: what the old policies would have decided for the requests that the new ones have.
+//!
+//! The real counts cannot show that, since they stop at the new quantity. So each such request is checked a second
+//! time, in the background, by copies of the old limits that have counts of their own.
+
+use std::{
+    mem,
+    ops::Add,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tidegate_core::{
+    check::{CheckOptions, CheckSubject, Decision, LimitVerdict, MatchedLimit, Purpose},
+    ids::Caller,
+    policy::{Algorithm, Limit, Policy, PolicySet},
+};
+use tokio::sync::Semaphore;
+
+use super::Limiter;
+
+/// The most second checks that wait for the store. Further requests are not compared.
+const COMPARISONS_MAX: usize = 256;
+
+/// The requests that a canary has changed the policies of.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CanaryCounts {
+    /// All that were compared.
+    pub requests: u64,
+    /// Those that were refused.
+    pub refused_new: u64,
+    /// Those that the old policies would have refused.
+    pub refused_old: u64,
+}
+
+impl Add for CanaryCounts {
+    type Output = Self;
+
+    fn add(self, more: Self) -> Self {
+        Self {
+            requests: self.requests.saturating_add(more.requests),
+            refused_new: self.refused_new.saturating_add(more.refused_new),
+            refused_old: self.refused_old.saturating_add(more.refused_old),
+        }
+    }
+}
+
+/// The state of the comparison.
+pub(super) struct CanaryComparison {
+    /// Whether the policies in force have a canary. Without one, a check reads only this.
+    is_on: AtomicBool,
+    places: Arc<Semaphore>,
+    counts: Mutex<CanaryCounts>,
+}
+
+impl CanaryComparison {
+    pub(super) fn new(policies: &PolicySet) -> Self {
+        let places = Arc::new(Semaphore::new(COMPARISONS_MAX));
+        let comparison = Self { is_on: false.into(), places, counts: Mutex::default() };
+        comparison.follow(policies);
+        comparison
+    }
+
+    pub(super) fn follow(&self, policies: &PolicySet) {
+        self.is_on.store(policies.policies.iter().any(|policy| policy.is_in_canary()), Relaxed);
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        self.is_on.load(Relaxed)
+    }
+
+    fn count(&self, is_refused_new: bool, is_refused_old: bool) {
+        let mut counts = self.counts.lock();
+        *counts = *counts
+            + CanaryCounts {
+                requests: 1,
+                refused_new: is_refused_new.into(),
+                refused_old: is_refused_old.into(),
+            };
+    }
+}
+
+impl Limiter {
+    /// The counts of the canary since the last call.
+    pub fn take_canary_counts(&self) -> CanaryCounts {
+        mem::take(&mut self.0.canary.counts.lock())
+    }
+
+    /// Counts a check, if the canary has changed its policies.
+    pub(super) fn compare_with_old(&self, subjects: &[CheckSubject<'_>], decision: &Decision) {
+        let (policies, secret) = (self.policies(), self.secret());
+        let refuses = |verdict: &LimitVerdict| !verdict.allowed && !verdict.policy.shadow;
+        let mut is_refused_old =
+            decision.limits.iter().any(|one| refuses(one) && !one.policy.is_in_canary());
+        let (mut baseline, mut is_changed) = (Vec::<MatchedLimit>::new(), false);
+        for CheckSubject { attributes, cost } in subjects {
+            let Some(replaced) = policies.replaced_by_canary(attributes) else { continue };
+            is_changed = true;
+            for policy in replaced.into_iter().filter(|policy| !policy.shadow) {
+                let caller = policy.caller(&secret, attributes);
+                for limit in policy.limits_for(attributes).map(|place| policy.limit(place)) {
+                    match known_refusal(limit, caller, decision) {
+                        Some(refuses) => is_refused_old |= refuses,
+                        None => add(&mut baseline, policy.baseline_of(limit), caller, *cost),
+                    }
+                }
+            }
+        }
+        if !is_changed || decision.degraded {
+            return;
+        }
+        // Each request needs a place, so that those which are left out are not of one kind.
+        let Ok(place) = Arc::clone(&self.0.canary.places).try_acquire_owned() else { return };
+        let is_refused_new = !decision.allowed;
+        if is_refused_old || baseline.is_empty() {
+            return self.0.canary.count(is_refused_new, is_refused_old);
+        }
+        let limiter = self.clone();
+        tokio::spawn(async move {
+            let (inner, _place) = (&limiter.0, place);
+            let options = CheckOptions { matched: &baseline, ..CheckOptions::default() };
+            let old = limiter.decide(
+                inner.clock.now(),
+                inner.deadline,
+                &[],
+                Purpose::Charge,
+                &options,
+                None,
+            );
+            if let Ok((old, None)) = old.await {
+                inner.canary.count(is_refused_new, !old.allowed);
+            }
+        });
+    }
+}
+
+/// Whether an old limit would have refused, if the real decision shows that.
+fn known_refusal(old: &Limit, caller: Caller, decision: &Decision) -> Option<bool> {
+    let same_counts =
+        decision.limits.iter().find(|new| (new.limit().id, new.caller) == (old.id, caller));
+    match same_counts {
+        Some(new) if new.limit() == old => Some(!new.allowed),
+        // This includes use from before the canary, which the copy lacks.
+        Some(new) if decision.needed(new) > old.capacity() => Some(true),
+        // No settlement would release the places of a copy.
+        _ if old.algorithm == Algorithm::Concurrency => Some(false),
+        _ => None,
+    }
+}
+
+/// Adds the copy of a limit. Subjects of the same caller share one.
+fn add(baseline: &mut Vec<MatchedLimit>, policy: Policy, caller: Caller, cost: u64) {
+    let is_same = |one: &&mut MatchedLimit| {
+        one.caller == caller && one.policy.limit(0).id == policy.limit(0).id
+    };
+    match baseline.iter_mut().find(is_same) {
+        Some(same) => same.cost = (same.cost + cost).min(crate::service::bounds::COST_MAX),
+        None => baseline.push(MatchedLimit { policy: Arc::new(policy), caller, cost }),
+    }
+}

@@ -1,0 +1,225 @@
+//! Real servers that have policies: etcd and PostgreSQL. Each has its files in a directory of its own.
+
+use std::{
+    ffi::OsString,
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use rcgen::generate_simple_self_signed;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::{child::Process, eventually};
+
+/// How long a server may take to start.
+const START_MAX: Duration = Duration::from_secs(60);
+/// The password of the user that nodes have. It needs escapes in a URL.
+const PASSWORD: &str = "p@ss/word";
+const PASSWORD_IN_URL: &str = "p%40ss%2Fword";
+
+/// Runs a command line in `home`, and returns its error output if it fails.
+async fn run(line: &[OsString], home: &Path) -> Result<(), String> {
+    let output = Command::new(&line[0]).args(&line[1..]).current_dir(home).output().await;
+    let output =
+        output.unwrap_or_else(|error| panic!("{:?}: {error}; scripts/test installs it", line[0]));
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into())
+    }
+}
+
+fn start(name: &str, line: &[OsString], home: &Path) -> Process {
+    Process::start_program(name, Path::new(&line[0]), &line[1..], &home.join("server.log"), home)
+}
+
+fn words(text: &str) -> Vec<OsString> {
+    text.split_whitespace().map(OsString::from).collect()
+}
+
+/// A directory that every user may write to, with `tls.crt` and `tls.key` for `localhost`.
+fn home_with_certificate() -> TempDir {
+    let home = tempfile::tempdir().expect("a directory can be made");
+    fs::set_permissions(home.path(), Permissions::from_mode(0o777)).expect("it is ours");
+    let made = generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
+    fs::write(home.path().join("tls.crt"), made.cert.pem()).expect("it can be written");
+    fs::write(home.path().join("tls.key"), made.signing_key.serialize_pem())
+        .expect("it can be written");
+    home
+}
+
+/// One member of etcd, with TLS and a password.
+#[derive(Debug)]
+pub struct EtcdServer {
+    /// Its process.
+    pub process: Process,
+    home: TempDir,
+    line: Vec<OsString>,
+    port: u16,
+}
+
+impl EtcdServer {
+    /// Starts it on these ports for clients and for peers, and waits until it answers.
+    ///
+    /// # Panics
+    ///
+    /// If it does not.
+    pub async fn start(port: u16, peer_port: u16) -> Self {
+        let home = home_with_certificate();
+        let line = words(&format!(
+            "etcd --data-dir data --listen-client-urls https://127.0.0.1:{port} --advertise-client-urls \
+             https://localhost:{port} --listen-peer-urls http://127.0.0.1:{peer_port} --cert-file tls.crt --key-file \
+             tls.key --bcrypt-cost 4"
+        ));
+        let server = Self { process: start("etcd", &line, home.path()), home, line, port };
+        for command in
+            [&format!("user add root:{PASSWORD}"), "user grant-role root root", "auth enable"]
+        {
+            server.control(&words(command)).await;
+        }
+        server
+    }
+
+    async fn control(&self, command: &[OsString]) {
+        let access = format!(
+            "etcdctl --endpoints https://localhost:{} --cacert tls.crt --user root:{PASSWORD}",
+            self.port
+        );
+        let line = [&words(&access), command].concat();
+        eventually(START_MAX, "etcd answers", async || run(&line, self.home.path()).await).await;
+    }
+
+    /// The settings of `[policies]` for the prefix `/t/`. The first server in them does not exist.
+    pub fn settings(&self) -> String {
+        let (port, ca) = (self.port, self.home.path().join("tls.crt"));
+        format!(
+            "source = 'etcds://root:{PASSWORD_IN_URL}@localhost:1,localhost:{port}/t/', ca = {ca:?}"
+        )
+    }
+
+    /// Writes a key.
+    pub async fn put(&self, key: &str, value: &str) {
+        self.control(&["put".into(), key.into(), value.into()]).await;
+    }
+
+    /// Starts it again with its data, after its process was killed.
+    pub fn restart(&mut self) {
+        self.process = start("etcd", &self.line, self.home.path());
+    }
+}
+
+/// PostgreSQL with TLS, a password, and the table of `config/rate_limits.sql`.
+#[derive(Debug)]
+pub struct PostgresServer {
+    process: Process,
+    home: TempDir,
+    line: Vec<OsString>,
+    port: u16,
+}
+
+/// A command line for a program of PostgreSQL, which refuses to run as root.
+fn postgres_line(program: &str, arguments: &str) -> Vec<OsString> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let installed = versions
+        .map(|version| version.path().join("bin").join(program))
+        .filter(|path| path.exists());
+    let mut line = as_ordinary_user();
+    line.push(installed.max().unwrap_or_else(|| PathBuf::from(program)).into());
+    [line, words(arguments)].concat()
+}
+
+fn as_ordinary_user() -> Vec<OsString> {
+    let is_root = rustix::process::geteuid().is_root();
+    words(if is_root {
+        "setpriv --reuid nobody --regid nogroup --clear-groups --pdeathsig KILL"
+    } else {
+        ""
+    })
+}
+
+impl PostgresServer {
+    /// Starts it on this port, and waits until it answers.
+    ///
+    /// # Panics
+    ///
+    /// If it does not.
+    pub async fn start(port: u16) -> Self {
+        let home = home_with_certificate();
+        let create = postgres_line(
+            "initdb",
+            "-D data -U admin --no-sync --auth-local trust --auth-host scram-sha-256",
+        );
+        run(&create, home.path()).await.expect("a database can be made");
+        let copy = [as_ordinary_user(), words("install -m 600 tls.crt tls.key data")].concat();
+        run(&copy, home.path()).await.expect("the certificate can be copied");
+        let arguments = format!(
+            "-D data -p {port} -k {} -c listen_addresses=127.0.0.1 -c fsync=off -c ssl=on -c ssl_cert_file=tls.crt \
+             -c ssl_key_file=tls.key -c shared_buffers=1MB -c dynamic_shared_memory_type=mmap",
+            home.path().display()
+        );
+        let line = postgres_line("postgres", &arguments);
+        let server = Self { process: start("postgres", &line, home.path()), home, line, port };
+        server.execute(include_str!("../../config/rate_limits.sql")).await;
+        server
+            .execute(&format!(
+                "CREATE USER node PASSWORD '{PASSWORD}'; GRANT SELECT ON rate_limits TO node"
+            ))
+            .await;
+        server
+    }
+
+    /// The settings of `[policies]` for its table.
+    pub fn settings(&self) -> String {
+        let (port, ca) = (self.port, self.home.path().join("tls.crt"));
+        let url = format!(
+            "postgres://node:{PASSWORD_IN_URL}@localhost:{port}/postgres?table=rate_limits&sslmode=require"
+        );
+        format!("source = '{url}', ca = {ca:?}")
+    }
+
+    /// Runs SQL as the owner, as soon as the server answers.
+    pub async fn execute(&self, sql: &str) {
+        let access = format!(
+            "-X -h {} -p {} -U admin -d postgres -c",
+            self.home.path().display(),
+            self.port
+        );
+        let line = [postgres_line("psql", &access), vec![sql.into()]].concat();
+        eventually(START_MAX, "PostgreSQL answers", async || run(&line, self.home.path()).await)
+            .await;
+    }
+
+    /// Sends a signal to all its processes. Each connection has one of its own.
+    pub fn signal(&self, signal: Signal) {
+        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let marks = ["Pid", "PPid"].map(|field| format!("\n{field}:\t{}\n", self.process.pid()));
+        let own = processes.filter(|one| {
+            let status = fs::read_to_string(one.path().join("status")).unwrap_or_default();
+            marks.iter().any(|mark| status.contains(mark))
+        });
+        for pid in own.filter_map(|one| Pid::from_raw(one.file_name().to_str()?.parse().ok()?)) {
+            // It may have ended meanwhile.
+            let _sent = kill_process(pid, signal);
+        }
+    }
+
+    /// Starts it again with its data, after it was killed.
+    pub async fn restart(&mut self) {
+        // It refuses to start while other processes of the last run are left.
+        let is_up = postgres_line(
+            "pg_isready",
+            &format!("-h {} -p {}", self.home.path().display(), self.port),
+        );
+        eventually(START_MAX, "PostgreSQL runs again", async || {
+            if self.process.has_ended() {
+                self.process = start("postgres", &self.line, self.home.path());
+            }
+            run(&is_up, self.home.path()).await
+        })
+        .await;
+    }
+}

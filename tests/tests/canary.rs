@@ -1,0 +1,206 @@
+//! New policies are released by canary in three regions. With `--no-capture`, the tests print what a bad one has cost.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use hyper::Method;
+use serde_json::{Value, json};
+use tidegate_tests::{
+    binary,
+    dev::wait_connected,
+    ensure, eventually,
+    node::NodeClient,
+    redis_server::RedisServer,
+    site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
+};
+use tokio::time::Instant;
+
+const SOON: Duration = Duration::from_secs(30);
+const CALLERS: usize = 400;
+
+fn policies(quantity: u64) -> String {
+    let limit =
+        format!("{{ name = 'l', quantity = {quantity}, window = '400d', scope = 'global' }}");
+    format!("[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{limit}]\n")
+}
+
+/// Three regions with one node and one Redis each. The limit is 100 at first.
+struct World {
+    site: Site,
+    nodes: Vec<TestNode>,
+    configs: Vec<(TestNodeSpec, String)>,
+    _stores: Vec<RedisServer>,
+}
+
+impl World {
+    async fn start(canary: &str) -> Self {
+        let site = Site::new(&policies(100));
+        let places = ["eu", "us", "ap"].map(|region| site.place(region, &format!("{region}-0")));
+        let (mut nodes, mut configs, mut stores) = (Vec::new(), Vec::new(), Vec::new());
+        for place in &places {
+            let store = RedisServer::start().await.expect("Redis starts");
+            let config =
+                site.config_with(place, &places.each_ref(), &store_with_long_timeout(&store.url()));
+            let settings = format!("{{ source = 'file:policies.toml', canary = {{ {canary} }} }}");
+            let config = config.replace("\"policies.toml\"", &settings);
+            nodes.push(site.serve(place, &config));
+            configs.push((place.clone(), config));
+            stores.push(store);
+        }
+        for one in &nodes {
+            one.node.ready(SOON).await;
+        }
+        wait_connected(nodes.iter().map(|one| &one.node), SOON).await;
+        Self { site, nodes, configs, _stores: stores }
+    }
+
+    fn node(&self, turn: usize) -> &NodeClient {
+        &self.nodes[turn % self.nodes.len()].node
+    }
+
+    /// Waits until all nodes have a canary in this state.
+    async fn reaches(&self, state: &str) {
+        for turn in 0..self.nodes.len() {
+            eventually(SOON, state, async || {
+                let canary = canary(self.node(turn)).await;
+                ensure(canary["state"] == state, || canary.to_string())
+            })
+            .await;
+        }
+    }
+
+    /// Runs `tidegate policy canary` at a node, and returns its exit code and its output.
+    fn command(&self, action: &str, turn: usize) -> (Option<i32>, String) {
+        let url = format!("http://{}", self.node(turn).admin);
+        let output = binary::run(["policy", "canary", action, "--url", &url]);
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
+        )
+    }
+}
+
+async fn canary(node: &NodeClient) -> Value {
+    node.request_admin(Method::GET, "/v1/policies", "").await.expect("it runs").json()["canary"]
+        .clone()
+}
+
+/// The callers that have this quantity at a node.
+async fn callers_with(node: &NodeClient, quantity: u64) -> BTreeSet<usize> {
+    let mut found = BTreeSet::new();
+    for caller in 0..CALLERS {
+        let usage =
+            node.usage(&[("api_key", &caller.to_string())]).await.expect("the store answers");
+        found.extend((usage["quantity"] == quantity).then_some(caller));
+    }
+    found
+}
+
+#[tokio::test]
+async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
+    let mut world = World::start("share = '5%', watch = '10m'").await;
+    for caller in 0..CALLERS {
+        world.node(caller).check(&[("api_key", &caller.to_string())], 30).await;
+    }
+    world.site.write("policies.toml", &policies(10));
+    world.reaches("running").await;
+    let in_canary = callers_with(world.node(0), 10).await;
+    assert!((8..40).contains(&in_canary.len()), "{in_canary:?}");
+    assert_eq!(callers_with(world.node(1), 10).await, in_canary);
+
+    let began = Instant::now();
+    let (mut refusals, mut last_refusal) = (Vec::new(), began);
+    let traffic = async {
+        for caller in (0..CALLERS).cycle() {
+            if !world.node(caller).check(&[("api_key", &caller.to_string())], 1).await.allowed {
+                refusals.push(caller);
+                last_refusal = Instant::now();
+            }
+        }
+    };
+    tokio::select! {
+        () = traffic => {}
+        () = world.reaches("rolled_back") => {}
+    }
+    let harmed: BTreeSet<_> = refusals.iter().copied().collect();
+    println!(
+        "{} of {CALLERS} callers had {} refusals; the last after {:?}; all regions were back after {:?}",
+        harmed.len(),
+        refusals.len(),
+        last_refusal - began,
+        began.elapsed()
+    );
+    assert!(harmed.is_subset(&in_canary), "{harmed:?}");
+    let (code, text) = world.command("status", 2);
+    assert!(
+        code == Some(1) && text.contains("refused 100 % of") && text.contains("refused 0 %"),
+        "{text}"
+    );
+
+    // The source still has the mistake, and a restart must not bring it back.
+    world.nodes[1].process.kill().await;
+    let (place, config) = &world.configs[1];
+    world.nodes[1] = world.site.serve_ready(place, config).await;
+    for (turn, caller) in in_canary.iter().enumerate() {
+        let check = world.node(turn).check(&[("api_key", &caller.to_string())], 1).await;
+        assert!(check.allowed && check.quantity == Some(100), "{check:?}");
+    }
+    assert!(world.node(1).readyz().await.unwrap().1["reasons"].to_string().contains("rolled back"));
+    world.site.write("policies.toml", &policies(100));
+    eventually(SOON, "the canary ends", async || {
+        ensure(canary(world.node(1)).await.is_null(), String::new)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
+    let world = World::start(
+        "share = '100%', watch = '10m', max_refused_increase = '20%', start = 'manual'",
+    )
+    .await;
+    let (node, exhausted, greedy) =
+        (world.node(0), [("api_key", "exhausted")], [("api_key", "greedy")]);
+    assert!(node.check(&exhausted, 100).await.allowed);
+    assert!(world.command("start", 0).1.contains("no new policies"));
+    world.site.write("policies.toml", &policies(90));
+    world.reaches("waiting").await;
+    assert_eq!(node.usage(&greedy).await.unwrap()["quantity"], 100);
+    assert_eq!(world.command("start", 1).0, Some(0));
+    world.reaches("running").await;
+
+    // The real count of the greedy caller stops at 90, and would never reach the old quantity.
+    assert_eq!((node.spend(&exhausted, 50).await, node.spend(&greedy, 150).await), (0, 90));
+    let counts = json!({ "requests": 200, "refused_new": 110, "refused_old": 100 });
+    eventually(SOON, "another region has the counts", async || {
+        let canary = canary(world.node(2)).await;
+        ensure(canary["counts"] == counts && canary["state"] == "running", || canary.to_string())
+    })
+    .await;
+    let series = r#"tidegate_canary_requests_total{policies="old",result="refused"}"#;
+    assert_eq!(node.metric(series).await, Ok(100.0));
+
+    for (turn, (action, state, quantity)) in
+        [("promote", "promoted", 90), ("abort", "rolled_back", 100)].into_iter().enumerate()
+    {
+        assert_eq!(world.command(action, turn).0, Some(0));
+        world.reaches(state).await;
+        eventually(SOON, "it is in force", async || {
+            let usage = world.node(2).usage(&greedy).await?;
+            ensure(usage["quantity"] == quantity && usage["used"] == 90, || usage.to_string())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_harmless_change_reaches_all_callers_by_itself() {
+    let world = World::start("share = '20%', watch = '1s'").await;
+    world.site.write("policies.toml", &policies(200));
+    world.reaches("promoted").await;
+    assert_eq!(callers_with(world.node(2), 200).await.len(), CALLERS);
+    let log: String = world.nodes.iter().map(|one| one.process.log()).collect();
+    assert!(
+        log.contains("hold for 20 % of callers") && log.contains("hold for 100 % of callers"),
+        "{log}"
+    );
+}

@@ -1,0 +1,126 @@
+//! `tidegate policy plan` says what really happens, and a policy in shadow mode shows what it would refuse.
+
+use std::{collections::BTreeMap, fmt::Write as _};
+
+use serde_json::{Value, json};
+use tidegate_tests::{
+    binary,
+    site::{Site, TestNode},
+};
+
+/// No window ends, and no bucket refills, while a test runs.
+fn policies(all: u64, search: u64, gold: u64) -> String {
+    format!(
+        "[[policy]]\nname = 'api'\nkey = ['user']\ntier.gold.quantity.all = {gold}\n\
+         limit = [{{ name = 'all', quantity = {all}, window = '400d', scope = 'global', consistency = 'strict' }}]\n\
+         [[policy]]\nname = 'search'\nmatch = {{ route = '/search' }}\nkey = ['user']\n\
+         limit = [{{ name = 'bucket', quantity = {search}, window = '30d', algorithm = 'token-bucket' }}]\n"
+    )
+}
+
+async fn start(site: &Site, name: &str, file: &str) -> TestNode {
+    let place = site.place("eu", name);
+    let config = site.config_alone(&place, "kind = 'memory'").replace("policies.toml", file);
+    site.serve_ready(&place, &config).await
+}
+
+/// Runs `tidegate policy plan` from `policies.toml` to `new`, and returns its exit code and its JSON.
+fn plan(site: &Site, new: &str, more: &[&str]) -> (Option<i32>, Value) {
+    let [old, new] =
+        ["policies.toml", new].map(|name| site.home().join(name).display().to_string());
+    let output = binary::run(["policy", "plan", &old, &new, "--json"].iter().chain(more));
+    let json = serde_json::from_slice(&output.stdout);
+    (
+        output.status.code(),
+        json.unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr))),
+    )
+}
+
+#[tokio::test]
+async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
+    let site = Site::new(&policies(40, 10, 50));
+    site.write("new.toml", &policies(30, 6, 90));
+    let (old, new) =
+        (start(&site, "old", "policies.toml").await, start(&site, "new", "new.toml").await);
+    let (mut trace, mut expected) =
+        ("time,user,tier,route,cost\n".to_owned(), BTreeMap::<_, [u64; 2]>::new());
+    for n in 0..600_u64 {
+        let user = (n * n + n / 7) % 13;
+        let (tier, route) =
+            (if user % 4 == 0 { "gold" } else { "free" }, if n % 5 == 0 { "/search" } else { "/" });
+        let (user, cost) = (format!("u{user}"), 1 + n % 3);
+        writeln!(trace, "1800000000.{n:03},{user},{tier},{route},{cost}").unwrap();
+        let attributes = [("user", &*user), ("tier", tier), ("route", route)];
+        let (before, after) =
+            (old.node.check(&attributes, cost).await, new.node.check(&attributes, cost).await);
+        if before.allowed != after.allowed {
+            expected.entry(format!("user={user}")).or_default()[usize::from(after.allowed)] += 1;
+        }
+    }
+    assert!(
+        [0, 1].iter().all(|at| expected.values().any(|counts| counts[*at] > 0)),
+        "{expected:?}"
+    );
+    let trace = site.write("trace.csv", &trace).display().to_string();
+    let (code, answer) = plan(&site, "new.toml", &["--trace", &trace]);
+    let counts =
+        |one: &Value| ["newly_refused", "newly_admitted"].map(|name| one[name].as_u64().unwrap());
+    let callers = answer["trace"]["callers"].as_array().unwrap().iter();
+    let found: BTreeMap<_, _> =
+        callers.map(|one| (one["caller"].as_str().unwrap().to_owned(), counts(one))).collect();
+    assert_eq!((code, found), (Some(1), expected));
+
+    // A change that no request of the trace meets passes a pipeline.
+    site.write(
+        "harmless.toml",
+        &policies(40, 10, 50).replace("tier.gold", "tier.new.quantity.all = 1\ntier.gold"),
+    );
+    assert_eq!(plan(&site, "harmless.toml", &["--trace", &trace]).0, Some(0));
+    assert_eq!(plan(&site, "harmless.toml", &[]).0, Some(1));
+}
+
+#[tokio::test]
+async fn a_live_plan_compares_recent_checks_with_the_new_quantities() {
+    let site = Site::new(&policies(200, 10, 5));
+    let running = start(&site, "eu-0", "policies.toml").await;
+    assert_eq!(running.node.spend(&[("user", "busy")], 129).await, 129);
+    assert_eq!(running.node.spend(&[("user", "rich"), ("tier", "gold")], 6).await, 5);
+    let live = ["--live", "--url", &format!("http://{}", running.node.admin)];
+    site.write("new.toml", &policies(100, 10, 50));
+    let (code, answer) = plan(&site, "new.toml", &live);
+    assert_eq!(code, Some(1));
+    let refused =
+        json!([{ "caller": "user=busy", "limit": "api/all", "needed": 129, "capacity": 100 }]);
+    assert_eq!(answer["live"]["newly_refused"], refused);
+    assert_eq!(answer["live"]["newly_admitted"][0]["caller"], "user=rich");
+
+    site.write("new.toml", &policies(150, 10, 5));
+    assert_eq!(plan(&site, "new.toml", &live).0, Some(0));
+    site.write("new.toml", &policies(200, 10, 5).replace("400d", "300d"));
+    let (code, answer) = plan(&site, "new.toml", &live);
+    assert_eq!((code, &answer["live"]["unknown_limits"]), (Some(1), &json!(["api/all"])));
+}
+
+#[tokio::test]
+async fn a_shadow_refusal_is_in_the_answer_and_in_the_recent_checks() {
+    let site = Site::new(&policies(100, 1, 5).replace("match =", "shadow = true\nmatch ="));
+    let node = &start(&site, "eu-0", "policies.toml").await;
+    let (node, caller) = (&node.node, [("user", "ann"), ("route", "/search")]);
+    let first = node.check_raw(&caller, 1).await;
+    assert!(
+        first.header("tidegate-shadow").is_none() && first.json().get("would_refuse").is_none()
+    );
+    node.spend(&caller, 2).await;
+    let answer = node.check_raw(&caller, 1).await;
+    assert_eq!((answer.status, answer.header("tidegate-shadow")), (200, Some("search/bucket")));
+    assert_eq!(answer.json()["would_refuse"], json!({ "policy": "search", "limit": "bucket" }));
+    let output = binary::run([
+        "usage",
+        "--url",
+        &format!("http://{}", node.http),
+        "user=ann",
+        "route=/search",
+    ]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("refused in shadow mode 3 times by bucket"), "{text}");
+}

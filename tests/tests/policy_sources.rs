@@ -1,0 +1,220 @@
+//! Sources of policies are changed, wrong, frozen, killed and back again, under load: no error, and no count is reset.
+//!
+//! `CHECKS_PER_SECOND` sets the load. With `--no-capture`, the tests print how long each change took.
+#![expect(clippy::print_stdout, reason = "the times are for people who measure")]
+
+use std::{env, fs, time::Duration};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tidegate_tests::{
+    binary, child, ensure, eventually,
+    node::NodeClient,
+    policy_servers::{EtcdServer, PostgresServer},
+    site::{Site, TestNode, TestNodeSpec},
+};
+use tokio::{process::Command, sync::oneshot, time::Instant};
+
+const SOON: Duration = Duration::from_secs(30);
+const CALLER: [(&str, &str); 1] = [("api_key", "load")];
+/// All quantities are this much more than the tests say, so that the load is never refused.
+const ROOM: u64 = 1_000_000_000;
+
+fn policy(name: &str, quantity: u64) -> String {
+    let limit = format!("{{ name = 'l', quantity = {}, window = '400d' }}", ROOM + quantity);
+    format!("[[policy]]\nname = '{name}'\nkey = ['api_key']\nlimit = [{limit}]\n")
+}
+
+/// A node with a source of policies.
+struct World {
+    site: Site,
+    place: TestNodeSpec,
+    config: String,
+    running: TestNode,
+}
+
+impl World {
+    async fn start(site: Site, settings: &str) -> Self {
+        let place = site.place("eu", "eu-0");
+        let config = site.config_alone(&place, "kind = 'memory'");
+        let config = config.replace("\"policies.toml\"", &format!("{{ {settings} }}"));
+        let running = site.serve_ready(&place, &config).await;
+        Self { site, place, config, running }
+    }
+
+    fn node(&self) -> &NodeClient {
+        &self.running.node
+    }
+
+    /// Waits until the caller has this quantity.
+    async fn has_quantity(&self, quantity: u64, after: &str) {
+        let began = Instant::now();
+        eventually(SOON, after, async || {
+            let found = self.node().usage(&CALLER).await?["quantity"].clone();
+            ensure(found == ROOM + quantity, || found.to_string())
+        })
+        .await;
+        println!("in force {:?} after {after}", began.elapsed());
+    }
+
+    /// Waits until `/readyz` has a reason with all these texts, and is a 200 all the same.
+    async fn reports(&self, texts: &[&str]) {
+        eventually(SOON, texts[0], async || {
+            let (status, body) = self.node().readyz().await?;
+            let reasons = body["reasons"].to_string();
+            ensure(status == 200 && texts.iter().all(|text| reasons.contains(text)), || reasons)
+        })
+        .await;
+    }
+
+    /// Runs `faults` under load. All requests must be admitted, and counted.
+    async fn under_load(&self, faults: impl AsyncFnOnce()) {
+        let rate = env::var("CHECKS_PER_SECOND").unwrap_or_else(|_| "200".into());
+        let (stop, mut stopped) = oneshot::channel();
+        let load = async {
+            let mut admitted = 0;
+            while stopped.try_recv().is_err() {
+                let mut bench = Command::new(binary::tidegate());
+                bench.args([
+                    "bench",
+                    "--json",
+                    "--duration",
+                    "2s",
+                    "--connections",
+                    "256",
+                    "--rate",
+                    &rate,
+                ]);
+                bench.args([
+                    "--attribute=api_key=load",
+                    "--url",
+                    &format!("http://{}", self.node().http),
+                ]);
+                let output = bench.output().await.expect("it starts");
+                let report: Value = serde_json::from_slice(&output.stdout).expect("it reports");
+                assert!(report["errors"] == 0 && report["sent"] == report["allowed"], "{report}");
+                admitted += report["allowed"].as_u64().expect("a number");
+            }
+            admitted
+        };
+        let (admitted, _) = tokio::join!(load, async {
+            faults().await;
+            stop.send(())
+        });
+        println!("{admitted} requests, all admitted");
+        assert_eq!(self.node().used(&CALLER).await, Ok(admitted));
+        assert_eq!(
+            self.node().readyz().await.expect("it runs").1["reasons"],
+            Value::Array(Vec::new())
+        );
+        assert!(!self.running.process.log().contains("ss%2Fword"));
+    }
+
+    /// Restarts the node while its source is gone. It has its last policies, and without its cache it does not start.
+    async fn restarts_without_source(&mut self, quantity: u64) {
+        self.running.process.kill().await;
+        self.running = self.site.serve_ready(&self.place, &self.config).await;
+        self.has_quantity(quantity, "a restart without the source").await;
+        self.running.process.kill().await;
+        fs::remove_file(self.site.home().join("eu-0.policies.json")).expect("there is a cache");
+        let (code, log) = self.site.refused(&self.place, &self.config).await;
+        assert!(code == Some(2) && log.contains("cannot read"), "{code:?} {log}");
+    }
+}
+
+#[tokio::test]
+async fn a_folder_is_one_set() {
+    let site = Site::new("");
+    let folder = site.home().join("policies.d");
+    fs::create_dir(&folder).unwrap();
+    site.write("policies.d/a.toml", &policy("api", 1));
+    site.write("policies.d/.a.toml", "an editor's");
+    let mut world = World::start(site, "source = 'dir:policies.d'").await;
+    world
+        .under_load(async || {
+            world.site.write("policies.d/a.toml", &policy("api", 2));
+            world.has_quantity(2, "a write to the folder").await;
+            world.site.write("policies.d/b.toml", &policy("api", 3));
+            world.reports(&["b.toml:2", "a.toml:2"]).await;
+            world.has_quantity(2, "a conflict").await;
+            fs::remove_file(folder.join("a.toml")).unwrap();
+            world.has_quantity(3, "the end of the conflict").await;
+        })
+        .await;
+    fs::remove_dir_all(&folder).unwrap();
+    world.restarts_without_source(3).await;
+}
+
+#[tokio::test]
+async fn etcd_is_wrong_frozen_killed_and_back() {
+    let site = Site::new("");
+    let mut etcd = EtcdServer::start(site.port(), site.port()).await;
+    etcd.put("/t/a", &policy("api", 1)).await;
+    etcd.put("/t0", "not under the prefix").await;
+    let mut world = World::start(site, &etcd.settings()).await;
+    world
+        .under_load(async || {
+            for quantity in 2..=4 {
+                etcd.put("/t/a", &policy("api", quantity)).await;
+                world.has_quantity(quantity, "a write to etcd").await;
+            }
+            etcd.put("/t/b", &policy("api", 9)).await;
+            world.reports(&["/t/b:2", "/t/a:2"]).await;
+            etcd.put("/t/b", "policy = []").await;
+
+            child::pause(etcd.process.pid());
+            child::hang_up(world.running.process.pid());
+            world.reports(&["did not answer within"]).await;
+            etcd.process.kill().await;
+            world.reports(&["etcds://localhost:1,", "refused"]).await;
+            world.has_quantity(4, "the loss of etcd").await;
+            etcd.restart();
+            etcd.put("/t/a", &policy("api", 5)).await;
+            world.has_quantity(5, "the return of etcd").await;
+        })
+        .await;
+    let metrics = world.node().metrics().await.unwrap();
+    let is_up = |line: &str| {
+        line.starts_with("tidegate_policy_source_up{source=\"etcds://localhost")
+            && line.ends_with(" 1")
+    };
+    assert!(metrics.lines().any(is_up), "{metrics}");
+    etcd.process.kill().await;
+    world.restarts_without_source(5).await;
+}
+
+#[tokio::test]
+async fn postgres_is_wrong_frozen_killed_and_back() {
+    let site = Site::new(&format!("{}tier.premium.quantity.l = {}", policy("api", 1), ROOM + 2));
+    let mut postgres = PostgresServer::start(site.port()).await;
+    let mut world = World::start(site, &postgres.settings()).await;
+    let set = |quantity| {
+        format!("UPDATE rate_limits SET quantities = '{{\"l\": {}}}', tier = NULL", ROOM + quantity)
+    };
+    world
+        .under_load(async || {
+            postgres
+                .execute("INSERT INTO rate_limits VALUES ('api', 'load', 'premium', NULL)")
+                .await;
+            world.has_quantity(2, "a new row").await;
+            for quantity in 3..=4 {
+                postgres.execute(&set(quantity)).await;
+                world.has_quantity(quantity, "a write to PostgreSQL").await;
+            }
+            postgres.execute("UPDATE rate_limits SET tier = 'gold'").await;
+            world.reports(&["table rate_limits", "load", "policy.tier.gold"]).await;
+
+            postgres.signal(Signal::STOP);
+            child::hang_up(world.running.process.pid());
+            world.reports(&["did not answer within"]).await;
+            postgres.signal(Signal::KILL);
+            world.reports(&["postgres://localhost/postgres", "refused"]).await;
+            world.has_quantity(4, "the loss of PostgreSQL").await;
+            postgres.restart().await;
+            postgres.execute(&set(5)).await;
+            world.has_quantity(5, "the return of PostgreSQL").await;
+        })
+        .await;
+    postgres.signal(Signal::KILL);
+    world.restarts_without_source(5).await;
+}
