@@ -2,9 +2,8 @@
 // or a request to another host.
 
 import assert from "node:assert/strict";
-import { execSync } from "node:child_process";
 import { after, before, test } from "node:test";
-import { chromium } from "playwright-core";
+import { launchBrowser } from "./browser.js";
 import { startCluster, TOKEN } from "./cluster.js";
 
 // No window ends during a test.
@@ -21,8 +20,7 @@ override = [{ match = { api_key = "banned" }, quantity = { quota = 0 } }]
 let browser, context, cluster;
 
 before(async () => {
-  const executablePath = process.env.CHROMIUM ?? execSync("command -v chromium", { encoding: "utf8" }).trim();
-  browser = await chromium.launch({ executablePath });
+  browser = await launchBrowser();
   context = await browser.newContext();
   cluster = await startCluster(["eu", "us", "ap"], POLICIES);
 });
@@ -94,6 +92,7 @@ test("a caller is looked up, freed after a confirmation, and admitted again", ()
     const resets = [];
     page.on("request", (request) => request.url().endsWith("/v1/reset") && resets.push(request));
     await page.getByRole("button", { name: "Free this caller" }).click();
+    await page.getByText("quota: 3 of 3 used").waitFor();
     await page.getByRole("button", { name: "Cancel" }).click();
     await page.getByRole("button", { name: "Free this caller" }).click();
     assert.equal(resets.length, 0);
@@ -118,6 +117,29 @@ test("a blocked caller and a request without a policy are explained", () =>
     await lookUp(page, { route: "/api/orders" });
     await heading("banned is blocked");
     await page.getByText("To admit it, change override 1.").waitFor();
+  }));
+
+test("the API view lists every endpoint, unfolds by keyboard, and fits a narrow screen", () =>
+  inConsole("api", async (page, heading) => {
+    await page.setViewportSize({ width: 390, height: 800 });
+    await heading("The HTTP API");
+    const { paths } = await (await fetch(`${cluster.eu.admin}/openapi.json`)).json();
+    const expected = Object.entries(paths).flatMap(([path, item]) =>
+      Object.keys(item)
+        .filter((method) => item[method].responses)
+        .map((method) => `${method.toUpperCase()} ${path}`),
+    );
+    const titles = await page.locator(".endpoint > summary").allTextContents();
+    assert.deepEqual(titles.map((title) => title.split(" ", 2).join(" ")).sort(), expected.sort());
+
+    const endpoint = page.locator(".endpoint").nth(titles.findIndex((title) => title.startsWith("POST /v1/check ")));
+    assert.doesNotMatch(await endpoint.innerText(), /Responses/);
+    await endpoint.locator("> summary").press("Enter");
+    assert.match(await endpoint.innerText(), /Request.*attributes map of .*cost integer.*Responses.*allowed boolean/s);
+
+    await page.locator("details").evaluateAll((all) => all.forEach((details) => (details.open = true)));
+    assert.doesNotMatch(await page.locator("#endpoints").innerText(), /\bundefined\b|\[object /);
+    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
   }));
 
 test("a region that is cut off is shown within 5 s, and so is its return", (t) =>

@@ -32,7 +32,7 @@ const REASONS = {
   cost_exceeds_limit: "is smaller than the cost",
   reserve_max: "was held by open reservations",
   blocked: "blocks this caller",
-  store_closed: "was closed, since the store may have lost counts",
+  store_closed: "refused as a precaution, since the store may have lost counts",
   store_unavailable: "refused while the store did not answer",
   overload: "refused while the store was overloaded",
 };
@@ -99,15 +99,11 @@ byId("free").onclick = async () => {
   show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
   show(
     byId("confirm-text"),
-    html("p", "Every region refunds what it has counted under:"),
-    html(
-      "ul.rows",
-      policies
-        .filter((policy) => !policy.anonymous)
-        .map((policy) => html("li", html("b", policy.policy), " for ", whom(policy))),
-    ),
-    cut.length > 0 && html("p", `The refund of ${list(cut)} waits until the cut heals.`),
-    html("p", "The whole quantity can then be used again. You cannot undo this."),
+    html("p", "This sets the usage of these limits back to 0, in every region:"),
+    html("ul.rows", policies.filter((policy) => !policy.anonymous).map(resetRow)),
+    cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the cut heals.`),
+    html("p", "The caller can then use the whole quantity again. The limits themselves do not change."),
+    html("p", "You cannot undo this."),
   );
   if (!(await ask(byId("confirm")))) return;
   try {
@@ -118,6 +114,25 @@ byId("free").onclick = async () => {
   }
   read(caller, request);
 };
+
+/** What a reset does to one policy. */
+function resetRow(policy) {
+  const isKept = (limit) => limit.use?.algorithm === "concurrency";
+  const usage = (limit) =>
+    html(
+      "span.small",
+      `${limit.name}: ${number(limit.use.used)} of ${number(limit.capacity)} used`,
+      isKept(limit) && ". Running requests keep their places.",
+    );
+  const isShared = !Object.keys(policy.key).length;
+  return html(
+    "li",
+    html("b", policy.policy),
+    " for ",
+    isShared ? html("b.warn", "all callers, who share this policy") : whom(policy),
+    policy.limits.filter((limit) => limit.use).map(usage),
+  );
+}
 
 /** The policies that apply, each limit with its use. An unlimited limit has no use. */
 function policiesOf({ explanation, usage }) {
@@ -160,7 +175,7 @@ function judge({ use, capacity }, cost) {
     return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quantity, when: "in about" };
   }
   if (use.rights?.held === 0 && status.problems.some(({ kind }) => kind === "limits_closed"))
-    return { why: "is closed in this region" };
+    return { why: "refuses all requests in this region as a precaution (see the overview)" };
   if (use.rights && needed > use.remaining - use.rights.stranded)
     return { why: `${left}, but in regions that cannot transfer them` };
   return { hasRoom: true, why: left };
@@ -182,7 +197,7 @@ function draw() {
   const lead = verdict(policies);
   const isNews = reset && performance.now() - reset.at < FREED_MS;
   showLead(byId("caller-verdict"), { ...lead, text: [isNews && [reset.text, " "], lead.text] });
-  byId("free").hidden = Boolean(error) || policies.every((policy) => policy.anonymous) || lead.isBlocked === true;
+  byId("free-offer").hidden = Boolean(error) || policies.every((policy) => policy.anonymous) || lead.isBlocked === true;
   byId("caller-data").hidden = !answer;
   byId("caller-data").classList.toggle("outdated", Boolean(error));
   if (!answer) return;
@@ -273,7 +288,7 @@ function limitRow(limit) {
       key(colour, isStale),
       `${region} `,
       html("b", number(amount)),
-      isStale && (age === null ? ", no counts yet" : `, ${duration(age)} ago`),
+      isStale && (age === null ? ", no counts yet" : `, as of ${duration(age)} ago`),
     ),
   );
   const amounts = [
@@ -284,7 +299,7 @@ function limitRow(limit) {
   const resets =
     use.used > 0 && `${use.algorithm === "fixed-window" ? "resets" : "back to 0"} in ${duration(use.reset_after_ms)}`;
   const where = use.scope === "global" ? `in all regions, ${use.consistency}` : "in each region";
-  const mayExceed = parts.some((part) => part.isStale) && use.worst_over_admission > 0;
+  const stale = parts.filter((part) => part.isStale).map((part) => part.region);
   return html(
     "div.limit",
     html(
@@ -294,11 +309,13 @@ function limitRow(limit) {
     ),
     bar(scaled, Math.max(capacity, use.used), 16),
     html("div.legend", legend, resets && html("span.small", resets)),
-    (source || mayExceed) &&
+    source && html("p.small.note", `The quantity is set ${source}.`),
+    stale.length > 0 &&
       html(
         "p.small.note",
-        source && `The quantity is set ${source}. `,
-        mayExceed && `Silent regions may admit up to ${number(use.worst_over_admission)} too many.`,
+        `Stripes mark old counts: none arrive from ${list(stale)}, so the real usage may be higher.`,
+        use.worst_over_admission > 0 &&
+          ` All regions together may exceed the limit by up to ${number(use.worst_over_admission)}.`,
       ),
   );
 }

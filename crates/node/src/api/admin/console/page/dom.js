@@ -89,7 +89,7 @@ export function regionColour(cluster, region) {
 /** A message of the node as a sentence. What it has in backticks becomes code. */
 export function sentence(message) {
   // Names of nodes and settings keep their case.
-  const text = message.replace(/^[a-z]+[ :]/, (word) => word[0].toUpperCase() + word.slice(1));
+  const text = message.replace(/^[a-z]+[ :,]/, (word) => word[0].toUpperCase() + word.slice(1));
   return (/[.?]$/.test(text) ? text : `${text}.`)
     .split("`")
     .map((part, place) => (place % 2 ? html("code", part) : part));

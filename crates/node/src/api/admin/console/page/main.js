@@ -3,10 +3,11 @@
 import { request } from "./api.js";
 import { refreshCaller } from "./caller.js";
 import { byId, html, show } from "./dom.js";
+import { drawApi } from "./openapi.js";
 import { drawOverview, record } from "./overview.js";
 
 const REFRESH_MS = 1_000;
-const VIEWS = ["overview", "caller"];
+const VIEWS = ["overview", "caller", "api"];
 
 /** The last answer of `/v1/status`, and the error of a later request. */
 let status, failure;
@@ -25,6 +26,7 @@ function draw() {
     document.title = `${failure || status.problems.length ? "(!) " : ""}${node} · Tidegate`;
   }
   if (view() === "overview") drawOverview(status, failure);
+  if (view() === "api" && !document.hidden) drawApi();
 }
 
 async function refresh() {

@@ -53,8 +53,8 @@ const PROBLEMS = {
   },
   limits_closed: {
     state: "bad",
-    title: "Strict and bounded limits are closed",
-    effect: "They refuse requests meanwhile",
+    title: "Strict and bounded limits refuse requests as a precaution",
+    effect: "They are closed: this node cannot be sure how much is left, so it refuses even callers within their limit",
     action: "wait, or fix the cause",
   },
   quarantine: {
@@ -231,7 +231,7 @@ function health({ cluster }, problems) {
       "policy_drift",
       "mismatch",
     ],
-    ["No limit is closed", "limits_closed", "store", "starting"],
+    ["No limit refuses as a precaution", "limits_closed", "store", "starting"],
     ["No file was rejected", "rejected_file"],
   ];
   const passed = checks.filter((check) => check && !problems.some(({ kind }) => check.includes(kind)));
@@ -291,7 +291,7 @@ function traffic({ policies, policies_left_out }) {
     html("table.traffic", html("thead", head), html("tbody", shown.map(row))),
     html(
       "p.small.note",
-      "Requests a second. Each chart has its own scale.",
+      `Requests a second, as means over ${RATE_MS / 1000} s. Refused counts all limits of the policy. Each chart has its own scale.`,
       more > 0 && ` ${number(more)} more with fewer requests are not shown.`,
     ),
   ];
@@ -358,8 +358,8 @@ function nearlyUsedUp({ policies }) {
         ),
         html(
           "div.legend",
-          exceeded > 0 && html("span", key("refused"), html("b", percent(exceeded, checks)), " over it"),
-          near > 0 && html("span", key("near"), html("b", percent(near, checks)), " near it"),
+          exceeded > 0 && html("span", key("refused"), html("b", percent(exceeded, checks)), policy.shadow ? " would be refused" : " refused by this limit"),
+          near > 0 && html("span", key("near"), html("b", percent(near, checks)), " allowed, but near it"),
         ),
       ),
     );
@@ -372,7 +372,8 @@ function nearlyUsedUp({ policies }) {
     ),
     html(
       "p.small.note",
-      "Near: the caller had used 80 % or more.",
+      "Near: the caller had used 80 % or more. ",
+      `These shares cover up to a minute, while those under "Requests by policy" cover ${RATE_MS / 1000} s.`,
       more > 0 && ` ${number(more)} more are not shown.`,
     ),
   ];

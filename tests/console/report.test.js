@@ -1,0 +1,57 @@
+// The simulator's HTML report in a real browser.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { dirname, join } from "node:path";
+import { test } from "node:test";
+import { pathToFileURL } from "node:url";
+import { launchBrowser } from "./browser.js";
+import { program } from "./cluster.js";
+
+const SCENARIO = `
+name = "Two regions, and a store that fails"
+duration = "20s"
+warm_up = 2
+policies = """
+[[policy]]
+name = "api"
+key = ["user"]
+limit = [{ name = "second", quantity = 10, window = "1s", scope = "global" }]
+"""
+topology.regions = ["eu", "us"]
+load = [
+  { name = "apps", caller = "user", callers = 2, multiple = 0.2 },
+  { name = "scraper", attributes = { user = "scraper" }, multiple = 3.0 },
+]
+store_fault = [{ region = "us", start = "5s", end = "9s", gone = 1.0 }]
+`;
+
+test("a report draws its charts, fits a narrow screen, and loads nothing", async (t) => {
+  const folder = mkdtempSync(join(tmpdir(), "tidegate-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  const [scenario, report] = [join(folder, "scenario.toml"), join(folder, "out.html")];
+  writeFileSync(scenario, SCENARIO);
+  execFileSync(join(dirname(program), "tidegate-sim"), ["run", scenario, "--report", report], { stdio: "pipe" });
+
+  const browser = await launchBrowser();
+  t.after(() => browser.close());
+  const page = await browser.newPage({ viewport: { width: 390, height: 800 } });
+  const [errors, requests] = [[], []];
+  page.on("pageerror", (error) => errors.push(error.message));
+  page.on("request", (request) => requests.push(request.url()));
+  const address = pathToFileURL(report).href;
+  await page.goto(address, { waitUntil: "networkidle" });
+
+  assert.deepEqual(errors, []);
+  assert.deepEqual(requests, [address]);
+  // A chart counts as drawn if one of its series is wide enough to see.
+  const areDrawn = await page
+    .locator(".charts svg")
+    .evaluateAll((charts) =>
+      charts.map((chart) => [...chart.querySelectorAll("path")].some((path) => path.getBBox().width > 200)),
+    );
+  assert.ok(areDrawn.length >= 2 && areDrawn.every(Boolean), `charts drawn: ${areDrawn}`);
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+});
