@@ -106,6 +106,54 @@ fn a_monthly_quota_runs_out_in_the_cut_and_may_be_eventual() {
 
     let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
     assert!(page.contains("## api/month, 1,000,000 per month: Take eventual"), "{page}");
+    let units = figures("eventual", Situation::Cut).over_units.unwrap();
+    assert_eq!(units, (over * 1e4).round() as u64);
+    assert!(page.contains(&format!("gets up to {units} units (0.0")), "{page}");
+}
+
+#[test]
+fn the_loss_of_a_customer_of_one_region_is_shown_beside_the_mean() {
+    let text = format!("expect = {{ over_worst = '0%' }}{SECOND}")
+        .replace("quantity = 10\nwindow = \"1s\"", "quantity = 20\nwindow = \"10s\"")
+        .replace("warm_up = 2", "gossip = '500ms'")
+        .replace(r#"["eu", "us"]"#, r#"["eu", "us", "ap"]"#);
+    let (input, advice) = advice(&text);
+    assert!(advice.holds(), "{:?}", advice.violations());
+    let lost = |name| advice.limits[0].candidate(name).unwrap().one_region_refused_pct.unwrap();
+    // In half of the run, the region holds 7 of the 12 units that the customer requests.
+    assert!((15.0..30.0).contains(&lost("strict")), "{}", lost("strict"));
+    assert_eq!(lost("eventual"), 0.0);
+    let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
+    for part in ["**Customers of one region.** A customer who uses 60 %", "**Bounded or strict.**"]
+    {
+        assert!(page.contains(part), "{page}");
+    }
+}
+
+#[test]
+fn an_override_of_another_limit_still_hides_later_overrides() {
+    let overrides = "override = [
+        { match = { user = 'caller-0' }, quantity = { here = 3 } },
+        { match = { user = 'caller-*' }, quantity = { month = 5_000 } },
+    ]";
+    let text = MONTH.replace("tier.silver.quantity = { here = 3 }", overrides);
+    let (_, advice) = advice(&text);
+    assert_eq!(advice.limits[0].quantity, 1_000_000, "the quantity of the tier");
+    assert_eq!(advice.limits[0].chosen().when(Situation::Calm).honest_refused_pct, Some(0.0));
+    assert!(advice.holds(), "{:?}", advice.violations());
+}
+
+#[test]
+fn advice_reports_what_it_read_of_an_access_log() {
+    let log = "1000 eu ann 1\n\n1100 us bob 0\n1200 us eve 2\n1600 eu ann 1\n";
+    fs::write(folder("advice").join("access.log"), log).unwrap();
+    let load = "name = 'gateway'\nlog = { format = '$time $at $who $n', file = 'access.log', \
+                region = 'at', caller = 'who', cost = 'n' }";
+    let (input, advice) = advice(&MONTH.replace("per_second = 1.0", load));
+    let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
+    let read = "load `gateway` has 5 lines, with 3 requests of 2 callers in 10 min. \
+                Skipped as empty or without a cost: 2 lines.";
+    assert!(page.contains(read), "{page}");
 }
 
 #[test]

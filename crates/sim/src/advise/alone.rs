@@ -26,6 +26,10 @@ fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> + 
     table.get(key).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_table)
 }
 
+fn table<const N: usize>(entries: [(&str, Value); N]) -> Value {
+    Value::Table(entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+}
+
 fn parse(policy: Table) -> Option<PolicySet> {
     let file = Table::from_iter([("policy".to_owned(), Value::from(vec![policy]))]);
     PolicySet::parse(&file.to_string()).ok()
@@ -40,6 +44,30 @@ fn keep_quantity(entry: &mut Value, limit: &str) -> bool {
     !quantities.is_empty()
 }
 
+/// Leaves the overrides of a policy only their quantities for one limit.
+///
+/// Only the first matching override applies. So an override that does not name the limit still hides later ones, and
+/// must stay. An override cannot be empty, so it names a placeholder limit that is unlimited for every request.
+fn reduce_overrides(policy: &mut Table, limit: &str) -> Option<()> {
+    let overrides = policy.get_mut("override")?.as_array_mut()?;
+    let names_limit: Vec<_> =
+        overrides.iter_mut().map(|entry| keep_quantity(entry, limit)).collect();
+    overrides.truncate(names_limit.iter().rposition(|names| *names).map_or(0, |last| last + 1));
+    if !names_limit[..overrides.len()].contains(&false) {
+        return Some(());
+    }
+    let placeholder = if limit == "unused" { "spare" } else { "unused" };
+    // The last override matches all other requests.
+    overrides.push(table([("match", Table::new().into()), ("quantity", Table::new().into())]));
+    for entry in overrides {
+        entry.get_mut("quantity")?.as_table_mut()?.insert(placeholder.into(), "unlimited".into());
+    }
+    let placeholder =
+        table([("name", placeholder.into()), ("quantity", 1.into()), ("window", "1s".into())]);
+    policy.get_mut("limit")?.as_array_mut()?.push(placeholder);
+    Some(())
+}
+
 impl LimitAlone {
     fn new(policy: &Table, limit: &Table) -> Option<Self> {
         let (name, mut policy) = (limit.get("name")?.as_str()?, policy.clone());
@@ -48,8 +76,8 @@ impl LimitAlone {
         if let Some(tiers) = policy.get_mut("tier").and_then(Value::as_table_mut) {
             tiers.retain(|_, tier| keep_quantity(tier, name));
         }
-        if let Some(overrides) = policy.get_mut("override").and_then(Value::as_array_mut) {
-            overrides.retain_mut(|entry| keep_quantity(entry, name));
+        if policy.contains_key("override") {
+            reduce_overrides(&mut policy, name)?;
         }
         policy.retain(|key, value| match key {
             "tier" => value.as_table().is_some_and(|tiers| !tiers.is_empty()),

@@ -2,11 +2,12 @@
 //!
 //! Each limit is simulated alone, in every consistency and every [`Situation`], twice. The user's traffic shows what
 //! honest customers lose, and what is sent between regions. A greedy customer shows how far the limit can be exceeded.
+//! One more run shows what the cut costs a customer who calls only one region.
 
 use serde::Serialize;
 use tidegate_core::policy::{Consistency, Scope};
 
-pub use runs::{CUT, MEASURED, OUTAGE, Situation};
+pub use runs::{CUT, MEASURED, ONE_REGION_PCT, OUTAGE, Situation};
 
 use crate::{
     ledger::{Deviation, TooManyWindowsError},
@@ -34,6 +35,8 @@ pub struct SituationFigures {
     pub situation: Situation,
     /// How far the greedy customer was over the limit, or the user's own traffic where that was more.
     pub over: Deviation,
+    /// The greedy customer's worst window, in units above the limit; null if the user's traffic was further over.
+    pub over_units: Option<u64>,
     /// The part of honest customers' requests that was refused, in percent; null if none is honest.
     pub honest_refused_pct: Option<f64>,
     /// The 99th percentile of the time until a request's last answer.
@@ -61,6 +64,11 @@ pub struct Candidate {
     pub keeps_honest: bool,
     /// In the order of [`Situation::ALL`].
     pub situations: Vec<SituationFigures>,
+    /// What the cut refuses to a customer who calls only the region that is cut off, in percent of its requests.
+    /// It is null for a quota that runs out only once.
+    pub one_region_refused_pct: Option<f64>,
+    /// The checkers' descriptions of violations in that customer's run.
+    pub one_region_violations: Vec<String>,
 }
 
 /// The advice for one limit.
@@ -171,10 +179,10 @@ fn judge(
 ) -> LimitAdvice {
     let mut candidates = Vec::new();
     for choice in &plan.choices {
-        let situations = Situation::ALL.map(|situation| {
-            let mut next = || reports.next().expect("every scenario has a report");
-            SituationFigures::new(situation, next(), next())
-        });
+        let mut next = || reports.next().expect("every scenario has a report");
+        let situations = Situation::ALL
+            .map(|situation| SituationFigures::new(situation, plan.capacity, next(), next()));
+        let one_region = choice.one_region.is_some().then(next);
         let calm = &situations[0];
         let keeps_over = match expect.over_worst {
             None => calm.over.mean_pct <= CALM_OVER_MAX,
@@ -194,6 +202,8 @@ fn judge(
             keeps_over,
             keeps_honest,
             situations: situations.into(),
+            one_region_refused_pct: one_region.as_ref().and_then(|run| run.honest_refused_pct),
+            one_region_violations: one_region.iter().flat_map(violations).collect(),
         });
     }
     // If none keeps both thresholds, one that the user has set counts more than a default.
@@ -216,21 +226,27 @@ fn judge(
     }
 }
 
+/// The first violation that each checker found in a run.
+fn violations(run: &RunReport) -> impl Iterator<Item = String> {
+    run.checkers
+        .iter()
+        .filter_map(|checker| Some(format!("{}: {}", checker.name, checker.told.first()?)))
+}
+
 impl SituationFigures {
-    fn new(situation: Situation, traffic: RunReport, greedy: RunReport) -> Self {
-        let checkers = traffic.checkers.iter().chain(&greedy.checkers);
-        let violations = checkers
-            .filter_map(|checker| Some(format!("{}: {}", checker.name, checker.told.first()?)));
+    fn new(situation: Situation, capacity: u64, traffic: RunReport, greedy: RunReport) -> Self {
+        let over_units = libm::round(greedy.over.worst_pct * capacity as f64 / 100.0) as u64;
         Self {
             situation,
             over: Deviation {
                 mean_pct: greedy.over.mean_pct.max(traffic.over.mean_pct),
                 worst_pct: greedy.over.worst_pct.max(traffic.over.worst_pct),
             },
+            over_units: (greedy.over.worst_pct >= traffic.over.worst_pct).then_some(over_units),
             honest_refused_pct: traffic.honest_refused_pct,
             p99_ms: traffic.latency.p99_ms,
             gb_per_month: traffic.gb_per_month,
-            violations: violations.collect(),
+            violations: violations(&traffic).chain(violations(&greedy)).collect(),
             greedy_timeline: greedy.timeline,
             timeline: traffic.timeline,
         }
@@ -271,6 +287,7 @@ impl Advice {
         for limit in &self.limits {
             for candidate in &limit.candidates {
                 let found = candidate.situations.iter().flat_map(|figures| &figures.violations);
+                let found = found.chain(&candidate.one_region_violations);
                 all.extend(
                     found.map(|text| format!("{}, {}, {text}", limit.limit, candidate.consistency)),
                 );

@@ -25,6 +25,8 @@ pub const MEASURED: u64 = 180;
 pub const CUT: Range<u64> = 60..150;
 /// The seconds in which a store does not answer. Then it is back, and empty.
 pub const OUTAGE: Range<u64> = 100..110;
+/// The part of the limit that the one-region customer requests, in percent.
+pub const ONE_REGION_PCT: f64 = 60.0;
 /// The region whose store is lost.
 pub(super) const STORE_REGION: usize = 0;
 /// The second in which the greedy customer's quota of a long window runs out: in the middle of both faults.
@@ -70,12 +72,16 @@ pub(super) struct ConsistencyRuns {
     pub(super) overdraft_pct: Option<f64>,
     /// For each situation, the user's traffic and then the greedy customer.
     scenarios: Vec<Scenario>,
+    /// The one-region customer in the cut. A quota that runs out only once has no such run.
+    pub(super) one_region: Option<Scenario>,
 }
 
 /// The runs of one limit.
 pub(super) struct LimitRuns {
     pub(super) name: String,
     pub(super) quantity: u64,
+    /// What over-admission is a percentage of: the quantity, or the size of a bucket.
+    pub(super) capacity: u64,
     pub(super) window: String,
     pub(super) per_second: f64,
     pub(super) greedy: GreedyCustomer,
@@ -101,6 +107,8 @@ impl LimitRuns {
             base.loads.iter().filter(|load| limited_callers(load, policies).next().is_some());
         let traffic: Vec<_> = loads.map(|load| throughout(load, length)).collect();
         let greedy = GreedyCustomer::new(example, &base.topology, &schedule);
+        let one_region =
+            (!greedy.runs_out_once).then(|| one_region_customer(example, &base.topology, length));
 
         let mut calm = Scenario {
             loads: Vec::new(),
@@ -122,13 +130,25 @@ impl LimitRuns {
                     Scenario { loads: greedy.loads.clone(), refunds: None, retries: 0, ..scenario },
                 ]
             });
+            let one_region = one_region.clone().map(|load| {
+                let (policies, loads) = (policies.clone(), vec![load]);
+                let mut scenario = Scenario { policies, loads, refunds: None, ..calm.clone() };
+                add_faults(&mut scenario, Situation::Cut);
+                scenario
+            });
             let (consistency, overdraft_pct) = (*consistency, *overdraft_pct);
-            ConsistencyRuns { consistency, overdraft_pct, scenarios: scenarios.collect() }
+            ConsistencyRuns {
+                consistency,
+                overdraft_pct,
+                scenarios: scenarios.collect(),
+                one_region,
+            }
         };
         let choices = possible.iter().map(choice).collect();
         Some(Self {
             name: alone.name(),
             quantity: limit.quantity,
+            capacity: limit.capacity(),
             window: alone.window.clone(),
             per_second: traffic.iter().map(ScenarioLoad::per_second).sum(),
             choices,
@@ -137,7 +157,7 @@ impl LimitRuns {
     }
 
     pub(super) fn scenarios(&self) -> impl Iterator<Item = &Scenario> {
-        self.choices.iter().flat_map(|choice| &choice.scenarios)
+        self.choices.iter().flat_map(|choice| choice.scenarios.iter().chain(&choice.one_region))
     }
 }
 
@@ -151,6 +171,38 @@ struct LimitedCaller<'a> {
     load: &'a ScenarioLoad,
     number: u64,
     limit: &'a Limit,
+}
+
+impl LimitedCaller<'_> {
+    /// The cost of its requests.
+    fn cost(self) -> Cost {
+        match &self.load.requests {
+            RequestSource::Random(traffic) => traffic.cost.clone(),
+            RequestSource::Recorded(recording) => Cost::Constant(recording.mean_cost() as u64),
+        }
+    }
+
+    /// The limit's rate, in units per second.
+    fn allowed_rate(self) -> f64 {
+        self.limit.quantity as f64 / seconds(self.limit.window.usual_length())
+    }
+
+    /// A load of this caller alone.
+    fn load_of(self, name: &str, requests: RequestSource) -> ScenarioLoad {
+        ScenarioLoad {
+            name: name.into(),
+            attributes: self.load.attributes_of(self.number),
+            caller: None,
+            callers: LoadCallers::Numbered(1),
+            requests,
+            start: Micros::ZERO,
+            end: None,
+            reserve: 0.0,
+            retries: 0.0,
+            leases: None,
+            streams: None,
+        }
+    }
 }
 
 fn limited_callers<'a>(
@@ -216,7 +268,7 @@ fn throughout(load: &ScenarioLoad, length: Micros) -> ScenarioLoad {
             callers.len() as u32 - 1
         });
     }
-    let part = Arc::new(Recording { requests, callers });
+    let part = Arc::new(Recording { requests, callers, log_lines: None });
     if !part.callers.is_empty() {
         load.callers = LoadCallers::Named(Arc::clone(&part));
     }
@@ -267,6 +319,25 @@ fn add_faults(scenario: &mut Scenario, situation: Situation) {
     }
 }
 
+/// A customer who requests [`ONE_REGION_PCT`] of the limit, all in the region that is cut off.
+///
+/// Its requests are small and evenly spaced, so that a central limiter admits all of them.
+fn one_region_customer(
+    like: LimitedCaller<'_>,
+    topology: &Topology,
+    length: Micros,
+) -> ScenarioLoad {
+    let demand = like.allowed_rate() * ONE_REGION_PCT / 100.0;
+    let small = like.cost().mean().min(like.limit.capacity() as f64 / 10.0);
+    let cost = (libm::ceil(small.max(demand / GREEDY_RATE_MAX)) as u64).clamp(1, COST_MAX);
+    let per_second = (demand / cost as f64).min(GREEDY_RATE_MAX);
+    let region = farthest_region(topology) as u32;
+    let times = (0..length.0).step_by((1e6 / per_second) as usize);
+    let requests = times.map(|at| RecordedRequest { at, region, caller: 0, cost }).collect();
+    let recording = Recording { requests, ..Recording::default() };
+    like.load_of("one region", RequestSource::Recorded(Arc::new(recording)))
+}
+
 /// One customer who asks for more than the limit, from all regions alike.
 pub(super) struct GreedyCustomer {
     pub(super) per_second: f64,
@@ -278,13 +349,9 @@ pub(super) struct GreedyCustomer {
 impl GreedyCustomer {
     /// A caller like this one, with requests of the same cost.
     fn new(like: LimitedCaller<'_>, topology: &Topology, schedule: &RunSchedule) -> Self {
-        let LimitedCaller { load: example, number, limit } = like;
-        let mut cost = match &example.requests {
-            RequestSource::Random(traffic) => traffic.cost.clone(),
-            RequestSource::Recorded(recording) => Cost::Constant(recording.mean_cost() as u64),
-        };
+        let (limit, mut cost) = (like.limit, like.cost());
         // Rates are in units per second.
-        let allowed = limit.quantity as f64 / seconds(limit.window.usual_length());
+        let allowed = like.allowed_rate();
         let refill = if limit.bucket().is_some() { allowed } else { 0.0 };
         let capacity = limit.capacity() as f64;
         let runs_out_s = schedule.seconds_of_load(schedule.measured_from) + RUNS_OUT_AT as f64;
@@ -300,26 +367,14 @@ impl GreedyCustomer {
         let regions = topology.regions.len();
         let shape = TrafficShape::Still(vec![1.0 / regions as f64; regions]);
         let traffic = RandomTraffic { per_second, shape, bursts: None, cost, zipf: None, batch: 1 };
-        let load = |requests, streams| ScenarioLoad {
-            name: "greedy".into(),
-            attributes: example.attributes_of(number),
-            caller: None,
-            callers: LoadCallers::Numbered(1),
-            requests,
-            start: Micros::ZERO,
-            end: None,
-            reserve: 0.0,
-            retries: 0.0,
-            leases: None,
-            streams,
-        };
+        let load = |requests, streams| ScenarioLoad { streams, ..like.load_of("greedy", requests) };
         let used_earlier = (capacity - (demand - refill) * runs_out_s) as u64;
         let mut loads = Vec::new();
         if used_earlier > 0 {
             loads.push(load(RequestSource::Recorded(earlier_use(used_earlier, topology)), None));
         }
         // A run has only streams, or none.
-        let streams = example.streams.filter(|_| loads.is_empty());
+        let streams = like.load.streams.filter(|_| loads.is_empty());
         loads.push(load(RequestSource::Random(traffic), streams));
         Self {
             per_second,
@@ -348,5 +403,5 @@ fn earlier_use(units: u64, topology: &Topology) -> Arc<Recording> {
             cost,
         }));
     }
-    Arc::new(Recording { requests, callers: Vec::new() })
+    Arc::new(Recording { requests, ..Recording::default() })
 }

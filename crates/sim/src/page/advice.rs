@@ -2,15 +2,16 @@
 
 use super::{
     Caution, ChartFigure, Page, PageCell, PageColumn, PagePart, PageRow, PageTable, charts,
-    words::{self, number, percent},
+    words::{self, count, number, percent},
 };
 use crate::{
     advise::{
-        Advice, CALM_OVER_MAX, CALM_REFUSED_MAX, CUT, Candidate, LimitAdvice, MEASURED, OUTAGE,
+        Advice, CALM_OVER_MAX, CALM_REFUSED_MAX, CUT, Candidate, LimitAdvice, MEASURED,
+        ONE_REGION_PCT, OUTAGE,
         Situation::{self, Calm, Cut, StoreLost},
         SituationFigures,
     },
-    scenario::Scenario,
+    scenario::{RequestSource, Scenario, ScenarioLoad},
     timeline::Timeline,
 };
 
@@ -42,10 +43,50 @@ impl Page {
             ("Choice", rule(advice)),
             ("Checks", checks),
         ];
+        facts.extend(scenario.loads.iter().filter_map(recorded_traffic));
         facts.extend(advice.left_out.iter().map(|why| ("Left out", why.clone())));
         let parts = advice.limits.iter().map(|limit| part(advice, limit)).collect();
         Self { title: advice.name.clone(), parts, facts, command }
     }
+}
+
+/// The fact that describes the access log or the trace of a load.
+fn recorded_traffic(load: &ScenarioLoad) -> Option<(&'static str, String)> {
+    let RequestSource::Recorded(recording) = &load.requests else { return None };
+    let requests = &recording.requests;
+    let found = format!(
+        "{} of {} in {}",
+        count(requests.len() as u64, "request"),
+        count(load.callers.count(), "caller"),
+        words::duration((requests.last()?.at - requests.first()?.at) as f64 / 1e6),
+    );
+    let (topic, read) = match recording.log_lines {
+        None => ("Trace", found),
+        Some(lines) => {
+            let skipped = match lines - requests.len() {
+                0 => "No line was skipped".into(),
+                skipped => {
+                    format!("Skipped as empty or without a cost: {}", count(skipped as u64, "line"))
+                }
+            };
+            ("Access log", format!("{}, with {found}. {skipped}", count(lines as u64, "line")))
+        }
+    };
+    let replay = "A run replays the busiest minutes, or repeats a shorter recording";
+    Some((topic, format!("load `{}` has {read}. {replay}", load.name)))
+}
+
+/// Over-admission in units, for a quota that runs out once. A percentage of a large quota hides the amount.
+fn over_units(limit: &LimitAdvice, run: &SituationFigures) -> Option<String> {
+    run.over_units
+        .filter(|units| limit.runs_out_once && *units > 0)
+        .map(|units| count(units, "unit"))
+}
+
+/// The over-admission of the worst window, such as `12 %` or `450 units (0.05 %)`.
+fn worst_over(limit: &LimitAdvice, run: &SituationFigures) -> String {
+    let part = percent(run.over.worst_pct);
+    over_units(limit, run).map_or_else(|| part.clone(), |units| format!("{units} ({part})"))
 }
 
 /// How the choice is made.
@@ -86,7 +127,8 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
     };
     let over = match (calm.over.mean_pct, calm.over.worst_pct) {
         (0.0, 0.0) => "gets nothing above it".into(),
-        (0.0, worst) => format!("gets up to {} above it, for a moment", percent(worst)),
+        (0.0, _) => format!("gets up to {} above it, for a moment", worst_over(limit, calm)),
+        _ if limit.runs_out_once => format!("gets {} above it", worst_over(limit, calm)),
         (mean, _) => format!("gets {} above it", percent(mean)),
     };
     let timelines = |of: fn(&SituationFigures) -> &Option<Timeline>| {
@@ -109,10 +151,16 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         headline: format!("{verdict} {}", chosen.name()),
         emphasis: chosen.name(),
         summary: format!("{greedy} {over}. {}", words::honest_loss(calm.honest_refused_pct)),
-        cautions: [misses(advice, limit), reason(advice, limit), trade_off(advice, limit)]
-            .into_iter()
-            .flatten()
-            .collect(),
+        cautions: [
+            misses(advice, limit),
+            reason(advice, limit),
+            trade_off(advice, limit),
+            one_region(advice, limit),
+            bounded_or_strict(limit),
+        ]
+        .into_iter()
+        .flatten()
+        .collect(),
         tables: vec![over_table(advice, limit), price_table(advice, limit)],
         figures: figures.into_iter().flatten().collect(),
     }
@@ -191,10 +239,36 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let text = format!(
         "When {} is cut off for {cut_s} s, that customer gets up to {} above the limit. A faster one, or a longer cut, may get more. `bounded` allows {} whatever fails, but a region refuses every request while its store is down.",
         advice.cut_region,
-        percent(chosen.when(Cut).over.worst_pct),
+        worst_over(limit, chosen.when(Cut)),
         percent(bounded.overdraft_pct?),
     );
     Some(Caution { title: "Unless a long cut must not cost you".into(), text, is_failure: false })
+}
+
+/// What the cut costs a customer of one region. The mean over all customers hides that.
+fn one_region(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
+    let region = &advice.cut_region;
+    let text = match limit.chosen().one_region_refused_pct {
+        Some(part) if part > CALM_REFUSED_MAX => format!(
+            "A customer who uses {ONE_REGION_PCT} % of the limit, all in {region}, loses {} of its requests in the run with the cut. `advise` adds this customer, and the choice does not depend on it.",
+            percent(part)
+        ),
+        None if matches!(limit.take, "bounded" | "strict") => format!(
+            "During the cut, a customer who calls only {region} can use only the share that this region holds. It may be refused although its quota is not used up."
+        ),
+        _ => return None,
+    };
+    Some(Caution { title: "Customers of one region".into(), text, is_failure: false })
+}
+
+/// The difference between the two consistencies with shares, if one of them is the choice.
+fn bounded_or_strict(limit: &LimitAdvice) -> Option<Caution> {
+    let text = format!(
+        "`strict` never exceeds the limit. `bounded` may exceed it by {}: a region whose share is used up admits from this overdraft, where `strict` refuses.",
+        percent(limit.candidate("bounded")?.overdraft_pct?)
+    );
+    let title = "Bounded or strict".into();
+    matches!(limit.take, "bounded" | "strict").then_some(Caution { title, text, is_failure: false })
 }
 
 fn situation_title(advice: &Advice, situation: Situation) -> String {
@@ -210,8 +284,8 @@ fn rows(limit: &LimitAdvice, cells: impl Fn(&Candidate) -> Vec<PageCell>) -> Vec
         name: candidate.name(),
         note: match candidate.consistency {
             "eventual" => "forecasts what other regions admit",
-            "bounded" => "each region has a share, and an overdraft",
-            "strict" => "each region has a share",
+            "bounded" => "like strict, but may exceed by its overdraft",
+            "strict" => "each region has a share, and never exceeds it",
             _ => "counts only what it has received",
         }
         .into(),
@@ -223,6 +297,14 @@ fn rows(limit: &LimitAdvice, cells: impl Fn(&Candidate) -> Vec<PageCell>) -> Vec
 
 fn over_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
     let column = |situation| PageColumn::new(&situation_title(advice, situation), "% of the limit");
+    let cell = |run: &SituationFigures| {
+        let mut cell = PageCell::deviation(run.over);
+        if let Some(units) = over_units(limit, run) {
+            cell.detail =
+                if cell.detail.is_empty() { units } else { format!("{}, {units}", cell.detail) };
+        }
+        cell
+    };
     PageTable {
         title: "How far over the limit".into(),
         caption: format!(
@@ -231,9 +313,7 @@ fn over_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
         ),
         first: "Consistency",
         columns: Situation::ALL.map(column).into(),
-        rows: rows(limit, |candidate| {
-            candidate.situations.iter().map(|run| PageCell::deviation(run.over)).collect()
-        }),
+        rows: rows(limit, |candidate| candidate.situations.iter().map(cell).collect()),
     }
 }
 
@@ -244,16 +324,27 @@ fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
             "% of requests",
         )
     };
+    let has_one_region = limit.candidates.iter().any(|each| each.one_region_refused_pct.is_some());
+    let one_region =
+        has_one_region.then(|| PageColumn::new("Refused: one-region customer", "% of requests"));
+    let one_region_note = if has_one_region {
+        format!(
+            " The one-region customer uses {ONE_REGION_PCT} % of the limit, all in {}, in the run with the cut.",
+            advice.cut_region
+        )
+    } else {
+        String::new()
+    };
     let others =
         [PageColumn::new("A check, p99", "ms"), PageColumn::new("Between regions, a month", "GB")];
     PageTable {
         title: "What it costs".into(),
         caption: format!(
-            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. A check waits for its own region's store, never for another region. Its time includes your clients' retries, if any.",
+            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s.{one_region_note} A check waits for its own region's store, never for another region. Its time includes your clients' retries, if any.",
             number(limit.per_second)
         ),
         first: "Consistency",
-        columns: Situation::ALL.map(refused).into_iter().chain(others).collect(),
+        columns: Situation::ALL.map(refused).into_iter().chain(one_region).chain(others).collect(),
         rows: rows(limit, |candidate| {
             let calm = candidate.when(Calm);
             let refused =
@@ -264,7 +355,12 @@ fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
             } else {
                 PageCell::part(None)
             };
-            refused.chain([p99, PageCell::amount(calm.gb_per_month, "GB")]).collect()
+            let one_region =
+                has_one_region.then(|| PageCell::part(candidate.one_region_refused_pct));
+            refused
+                .chain(one_region)
+                .chain([p99, PageCell::amount(calm.gb_per_month, "GB")])
+                .collect()
         }),
     }
 }

@@ -21,6 +21,19 @@ pub(super) fn percent(value: f64) -> String {
     format!("{} %", number(value))
 }
 
+/// A number and its noun, such as `1 line` or `1,200 lines`.
+pub(super) fn count(amount: u64, noun: &str) -> String {
+    format!("{} {noun}{}", number(amount as f64), if amount == 1 { "" } else { "s" })
+}
+
+/// A time in the largest unit of which it has at least two.
+pub(super) fn duration(seconds: f64) -> String {
+    let units = [("days", 86_400.0), ("h", 3_600.0), ("min", 60.0)];
+    let (unit, length) =
+        units.into_iter().find(|(_, length)| seconds >= 2.0 * length).unwrap_or(("s", 1.0));
+    format!("{} {unit}", number(seconds / length))
+}
+
 /// The sentence on what honest customers lose.
 pub(super) fn honest_loss(refused_pct: Option<f64>) -> String {
     match refused_pct {

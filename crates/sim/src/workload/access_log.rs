@@ -52,18 +52,19 @@ impl AccessLog {
             )),
         };
         let mut reader = RecordingReader::new(regions);
+        let mut lines = 0;
         for (region, file) in files {
             let path = folder.join(file);
             let take = |line: &str| {
                 let time_column = self.time.as_deref().unwrap_or(format.time_column());
                 self.take(&mut reader, &format.read(line)?, time_column, region)
             };
-            read_lines(&path, take).map_err(|mistakes| {
+            lines += read_lines(&path, take).map_err(|mistakes| {
                 let named = |why| format!("{}: {why}", path.display());
                 RecordingError(mistakes.into_iter().map(named).collect())
             })?;
         }
-        let mut recording = reader.recording;
+        let mut recording = Recording { log_lines: Some(lines), ..reader.recording };
         if recording.requests.is_empty() {
             return Err(one("there is no request in it".into()));
         }
@@ -98,19 +99,21 @@ impl AccessLog {
     }
 }
 
-/// Passes every line of a file to `take`, and returns the first mistakes.
+/// Passes every line of a file to `take`, and returns the number of lines or the first mistakes.
 fn read_lines(
     path: &Path,
     mut take: impl FnMut(&str) -> Result<(), String>,
-) -> Result<(), Vec<String>> {
+) -> Result<usize, Vec<String>> {
     let mut file = BufReader::new(File::open(path).map_err(|error| vec![error.to_string()])?);
     let (mut bytes, mut mistakes) = (Vec::new(), Vec::new());
-    for number in 1.. {
+    let mut number = 0;
+    loop {
         bytes.clear();
         let read = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes);
         if read.map_err(|error| vec![error.to_string()])? == 0 {
             break;
         }
+        number += 1;
         if number > LINES_MAX {
             return Err(vec![format!("more than {LINES_MAX} lines; take a part of it")]);
         }
@@ -124,7 +127,7 @@ fn read_lines(
             }
         }
     }
-    if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
+    if mistakes.is_empty() { Ok(number) } else { Err(mistakes) }
 }
 
 /// Sorts requests, and counts their times from the first.

@@ -40,6 +40,8 @@ pub struct Recording {
     pub requests: Vec<RecordedRequest>,
     /// Names of all callers, in the order of their first requests; empty if the file has no such column.
     pub callers: Vec<String>,
+    /// The lines of all files, if it was read from access logs. Some lines are no requests.
+    pub log_lines: Option<usize>,
 }
 
 /// The first mistakes in a recording, each with its line.
