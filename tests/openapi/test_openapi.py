@@ -7,7 +7,7 @@ import subprocess
 import pytest
 import requests
 import schemathesis
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings
 from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi import checks
 
@@ -68,13 +68,17 @@ def api(url):
     return api
 
 
-lazy_api = schemathesis.pytest.from_fixture("api")
+def test_generated_requests_get_documented_answers(api, url):
+    operations = [result.ok() for result in api.get_all_operations()]
+    assert len(operations) == 9
+    for operation in operations:
 
+        @given(operation.as_strategy())
+        @settings(max_examples=25, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+        def check(case):
+            case.call_and_validate(base_url=url, headers=GATEWAY, checks=CHECKS)
 
-@lazy_api.parametrize()
-@settings(max_examples=25, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
-def test_generated_requests_get_documented_answers(case, url):
-    case.call_and_validate(base_url=url, headers=GATEWAY, checks=CHECKS)
+        check()
 
 
 def test_answers_that_need_a_history_are_documented(api, url):

@@ -204,3 +204,27 @@ async fn a_harmless_change_reaches_all_callers_by_itself() {
         "{log}"
     );
 }
+
+#[tokio::test]
+async fn a_bucket_with_a_tenth_of_the_rate_is_rolled_back() {
+    let bucket = |quantity| {
+        let limit = format!(
+            "{{ name = 'l', quantity = {quantity}, window = '1s', algorithm = 'token-bucket', burst = 5 }}"
+        );
+        format!("[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{limit}]\n")
+    };
+    let site = Site::new(&bucket(10));
+    let place = site.place("eu", "eu-0");
+    let settings = "{ source = 'file:policies.toml', canary.share = '100%' }";
+    let config =
+        site.config_alone(&place, "kind = 'memory'").replace("\"policies.toml\"", settings);
+    let running = site.serve_ready(&place, &config).await;
+    site.write("policies.toml", &bucket(1));
+    eventually(SOON, "it is rolled back", async || {
+        running.node.check(&[("api_key", "k")], 1).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let canary = canary(&running.node).await;
+        ensure(canary["state"] == "rolled_back", || canary.to_string())
+    })
+    .await;
+}

@@ -103,10 +103,11 @@ impl World {
         });
         println!("{admitted} requests, all admitted");
         assert_eq!(self.node().used(&CALLER).await, Ok(admitted));
-        assert_eq!(
-            self.node().readyz().await.expect("it runs").1["reasons"],
-            Value::Array(Vec::new())
-        );
+        eventually(SOON, "nothing is wrong any more", async || {
+            let reasons = self.node().readyz().await?.1["reasons"].to_string();
+            ensure(reasons == "[]", || reasons)
+        })
+        .await;
         assert!(!self.running.process.log().contains("ss%2Fword"));
     }
 
@@ -166,7 +167,7 @@ async fn etcd_is_wrong_frozen_killed_and_back() {
             child::hang_up(world.running.process.pid());
             world.reports(&["did not answer within"]).await;
             etcd.process.kill().await;
-            world.reports(&["etcds://localhost:1,", "refused"]).await;
+            world.reports(&["etcds://localhost:1,", "(os error 111). The last"]).await;
             world.has_quantity(4, "the loss of etcd").await;
             etcd.restart();
             etcd.put("/t/a", &policy("api", 5)).await;
@@ -217,4 +218,31 @@ async fn postgres_is_wrong_frozen_killed_and_back() {
         .await;
     postgres.signal(Signal::KILL);
     world.restarts_without_source(5).await;
+}
+
+#[tokio::test]
+async fn rows_hold_at_once_and_leave_a_rollback_alone() {
+    let site = Site::new(&policy("api", 1));
+    let postgres = PostgresServer::start(site.port()).await;
+    let world =
+        World::start(site, &format!("{}, canary.share = '100%'", postgres.settings())).await;
+    world.site.write("policies.toml", &policy("api", 2));
+    world.has_quantity(2, "the start of a canary").await;
+    let abort = binary::run([
+        "policy",
+        "canary",
+        "abort",
+        "--url",
+        &format!("http://{}", world.node().admin),
+    ]);
+    assert!(abort.status.success());
+    postgres
+        .execute(&format!(
+            "INSERT INTO rate_limits VALUES ('api', 'load', NULL, '{{\"l\": {}}}')",
+            ROOM + 3
+        ))
+        .await;
+    world.has_quantity(3, "a new row").await;
+    assert_eq!(world.node().usage(&[("api_key", "another")]).await.unwrap()["quantity"], ROOM + 1);
+    world.reports(&["rolled back"]).await;
 }

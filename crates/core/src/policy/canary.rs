@@ -5,7 +5,9 @@
 
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
-use super::{Attributes, Consistency, GlobalMeter, Limit, Policy, PolicySet};
+use super::{
+    Algorithm, Attributes, Consistency, GlobalMeter, Limit, Policy, PolicySet, QUANTITY_MAX,
+};
 use crate::ids::{CallerHasher, LimitId, Secret};
 
 /// All callers, in millionths.
@@ -20,7 +22,7 @@ pub(super) struct Cohort {
     pub(super) share: u32,
     /// The policy whose key names the callers. Both versions have the same, so exactly one applies to each caller.
     keyed_by: Arc<Policy>,
-    /// The hash of the new policies, so that each release is tried on other callers.
+    /// Names the release, so that each release is tried on other callers.
     salt: Box<str>,
 }
 
@@ -40,12 +42,12 @@ impl Cohort {
 
 impl PolicySet {
     /// These policies for most callers, and `new` for `share` millionths of them. Policies are paired by name. Those
-    /// that are equal in both sets apply to all callers.
+    /// that are equal in both sets apply to all callers. `salt` chooses the callers.
     #[must_use]
-    pub fn with_canary(&self, new: &Self, share: u32) -> Self {
+    pub fn with_canary(&self, new: &Self, share: u32, salt: &str) -> Self {
         let version = |policy: &Policy, keyed_by: &Arc<Policy>, is_new| {
             let cohort =
-                Cohort { is_new, share, keyed_by: Arc::clone(keyed_by), salt: new.hash.clone() };
+                Cohort { is_new, share, keyed_by: Arc::clone(keyed_by), salt: salt.into() };
             Arc::new(Policy { cohort: Some(cohort.into()), ..policy.clone() })
         };
         let mut both = Vec::new();
@@ -68,6 +70,13 @@ impl PolicySet {
         self.policies.iter().find(|policy| &*policy.name == name)
     }
 
+    /// The limits of the policy that has the limit `id`. In a canary, those of both its versions.
+    pub(crate) fn limits_beside(&self, id: LimitId) -> impl Iterator<Item = &Limit> {
+        let name = self.limit(id).map(|(policy, _)| &policy.name);
+        let versions = self.policies.iter().filter(move |policy| Some(&policy.name) == name);
+        versions.flat_map(|policy| &policy.limits)
+    }
+
     /// The old policies that would apply to a request, if the canary did not. `None` if the canary changes nothing for
     /// this request.
     pub fn replaced_by_canary(&self, attributes: &Attributes<'_>) -> Option<Vec<&Arc<Policy>>> {
@@ -81,16 +90,22 @@ impl PolicySet {
         replaced
     }
 
-    /// These policies as a single store decides them, without rights. With one region, every consistency is exact.
+    /// These policies for the replay of a trace in one region, where every consistency is exact. A trace does not show
+    /// when requests end, so concurrency limits refuse only callers that they block.
     #[must_use]
-    pub fn in_one_region(self) -> Self {
-        let without_rights = |policy: Arc<Policy>| {
+    pub fn for_replay(self) -> Self {
+        let simplified = |policy: Arc<Policy>| {
             let mut policy = Arc::unwrap_or_clone(policy);
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
-            policy.limits.iter_mut().chain(adjusted).for_each(Limit::drop_rights);
+            for limit in policy.limits.iter_mut().chain(adjusted) {
+                limit.drop_rights();
+                if limit.algorithm == Algorithm::Concurrency && limit.quantity > 0 {
+                    (limit.algorithm, limit.quantity) = (Algorithm::FixedWindow, QUANTITY_MAX);
+                }
+            }
             Arc::new(policy)
         };
-        let policies = self.policies.into_iter().map(without_rights).collect();
+        let policies = self.policies.into_iter().map(simplified).collect();
         Self::with_parts(policies, self.descriptors).without_cluster()
     }
 }
@@ -150,12 +165,12 @@ mod tests {
             let old = set(&[("same", "user", 1), ("rekeyed", "user", 2), ("removed", "user", 3)]);
             let new = set(&[("same", "user", 1), ("rekeyed", "ip", 20), ("added", "user", 40)]);
             let attributes = [("user", &*user), ("ip", &*ip)];
-            let both = old.with_canary(&new, share);
+            let both = old.with_canary(&new, share, "a");
             if let Some(replaced) = both.replaced_by_canary(&attributes) {
                 prop_assert_eq!(quantities(&both, &attributes), [1, 20, 40]);
                 let replaced: Vec<_> = replaced.iter().map(|old| old.limits[0].quantity).collect();
                 prop_assert_eq!(replaced, [2, 3]);
-                let larger = old.with_canary(&new, share + more);
+                let larger = old.with_canary(&new, share + more, "a");
                 prop_assert_eq!(quantities(&larger, &attributes), [1, 20, 40]);
             } else {
                 prop_assert_eq!(quantities(&both, &attributes), [1, 2, 3]);
@@ -167,12 +182,12 @@ mod tests {
     #[test]
     fn the_share_is_met_and_each_release_has_other_callers() {
         let old = set(&[("api", "user", 100)]);
-        let in_share = |quantity| {
-            let both = old.with_canary(&set(&[("api", "user", quantity)]), 50_000);
+        let in_share = |salt| {
+            let both = old.with_canary(&set(&[("api", "user", 10)]), 50_000, salt);
             let is_in = |n: &u32| both.replaced_by_canary(&[("user", &n.to_string())]).is_some();
             (0..10_000).filter(is_in).collect::<Vec<_>>()
         };
-        let (one, other) = (in_share(10), in_share(11));
+        let (one, other) = (in_share("a"), in_share("b"));
         assert!((420..580).contains(&one.len()), "{}", one.len());
         assert!(one.iter().filter(|user| other.contains(user)).count() < 60);
     }

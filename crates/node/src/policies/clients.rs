@@ -50,7 +50,7 @@ impl ClientTable {
 }
 
 /// The two ends of a client's name, which may be an API key. Errors reach the log and `/readyz`.
-pub(super) fn abridged(client: &str) -> String {
+pub fn abridged(client: &str) -> String {
     const WHOLE_MAX: usize = 15;
     const END: usize = 4;
     let characters: Vec<_> = client.chars().collect();

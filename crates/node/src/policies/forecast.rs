@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidegate_core::{
     check::Reason,
     ids::{Caller, Secret},
-    policy::{Attributes, Policy, PolicySet},
+    policy::{Attributes, Limit, Policy, PolicySet},
 };
 
 use super::clients::abridged;
@@ -32,14 +32,18 @@ pub(crate) fn of(
         let Some(request) = &check.peak else { continue };
         callers.insert(check.caller.0);
         let attributes = request.attributes();
-        let verdict = judge(request, &attributes, new, secret);
+        // An overdraft or a lack of rights decides otherwise than quantities alone. So both sets are judged alike.
+        let lacked_room = judge(request, &attributes, [old, old], secret).refusal.is_some();
+        let verdict = judge(request, &attributes, [old, new], secret);
         let is_certain = verdict.unknown_limits.is_empty();
         unknown_limits.extend(verdict.unknown_limits);
         let was_refused =
             !check.allowed && matches!(check.reason, Some(Reason::Limit | Reason::Blocked));
         match verdict.refusal {
-            Some((caller, refusal)) if check.allowed => keep_worst(&mut refused, caller, refusal),
-            None if was_refused && is_certain => {
+            Some((caller, refusal)) if check.allowed && !lacked_room => {
+                keep_worst(&mut refused, caller, refusal)
+            }
+            None if was_refused && lacked_room && is_certain => {
                 let Some((policy, limit)) = old.limit(check.limit) else { continue };
                 let needed = request.needed(check.limit, check.caller).unwrap_or(check.cost);
                 keep_worst(
@@ -70,14 +74,14 @@ pub(crate) fn of(
 struct RequestVerdict {
     /// The first limit that has no room.
     refusal: Option<(Caller, CallerForecast)>,
-    /// Limits without counts so far, as `policy/limit`.
+    /// Limits that recent checks say nothing about, as `policy/limit`.
     unknown_limits: Vec<String>,
 }
 
 fn judge(
     request: &RecordedRequest,
     attributes: &Attributes<'_>,
-    new: &PolicySet,
+    [old, new]: [&PolicySet; 2],
     secret: &Secret,
 ) -> RequestVerdict {
     let mut verdict = RequestVerdict::default();
@@ -90,12 +94,26 @@ fn judge(
                 let refusal =
                     || entry(policy, &limit.name, attributes, needed, Some(limit.capacity()));
                 verdict.refusal.get_or_insert_with(|| (caller, refusal()));
-            } else if known.is_none() {
+            } else if known.is_none() || drains_slower(limit, policy, attributes, old) {
                 verdict.unknown_limits.push(format!("{}/{}", policy.name, limit.name));
             }
         }
     }
     verdict
+}
+
+/// Whether a bucket has a lower rate than before. Then its recorded levels are too low.
+fn drains_slower(
+    limit: &Limit,
+    policy: &Policy,
+    attributes: &Attributes<'_>,
+    old: &PolicySet,
+) -> bool {
+    let Some(before) = old.named(&policy.name).filter(|_| limit.bucket().is_some()) else {
+        return false;
+    };
+    let mut limits = before.limits_for(attributes).map(|place| before.limit(place));
+    limits.any(|before| before.id == limit.id && before.quantity > limit.quantity)
 }
 
 fn entry(

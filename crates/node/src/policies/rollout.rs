@@ -25,6 +25,8 @@ const ADDITIONAL_REFUSALS_MIN: u64 = 10;
 pub(crate) struct PolicyVersion {
     pub(crate) texts: Arc<PolicyTexts>,
     pub(crate) set: Arc<PolicySet>,
+    /// The hash of the policies without the rows of a table. Rows change too often for a canary, and hold at once.
+    pub(crate) id: Box<str>,
     /// When they were read from the source, in milliseconds since 1970.
     pub(crate) loaded_at_ms: u64,
 }
@@ -56,8 +58,8 @@ impl CanaryProgress {
 /// What a node gossips about its canary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CanaryReport {
-    /// The hash of the new policies.
-    hash: String,
+    /// The id of the new policies.
+    id: String,
     progress: CanaryProgress,
     /// The node's own counts in this step.
     counts: CanaryCounts,
@@ -94,11 +96,13 @@ pub(crate) struct Rollout {
     /// The policies before the canary. They are kept after its promotion, for a rollback.
     pub(crate) stable: PolicyVersion,
     pub(crate) canary: Option<Canary>,
+    /// Whether other nodes have not released `stable`. A node that starts without its cache has nothing older.
+    pub(crate) is_premature: bool,
 }
 
 impl Rollout {
     pub(crate) fn new(stable: PolicyVersion) -> Self {
-        Self { stable, canary: None }
+        Self { stable, canary: None, is_premature: false }
     }
 
     /// Continues a canary after a restart, or begins one.
@@ -135,25 +139,27 @@ impl Rollout {
     pub(crate) fn in_force(&self, config: Option<&CanaryConfig>) -> PolicySet {
         match self.canary.as_ref().zip(config) {
             Some((canary, config)) if canary.progress.state == CanaryState::Running => {
-                self.stable.set.with_canary(&canary.new.set, canary.share(config))
+                self.stable.set.with_canary(&canary.new.set, canary.share(config), &canary.new.id)
             }
             _ => (*self.current().set).clone(),
         }
     }
 
-    /// Handles what the source has now. Without `config`, it is in force at once.
+    /// Handles what the source has now. Without `config`, it is in force at once. So is a return to the stable
+    /// policies.
     pub(crate) fn handle_version(&mut self, new: PolicyVersion, config: Option<&CanaryConfig>) {
-        let is_change = self.current().set.hash != new.set.hash;
+        let is_return = self.stable.id == new.id;
+        let is_premature = self.is_premature;
         match (&mut self.canary, config) {
-            (Some(canary), Some(_)) if canary.new.set.hash == new.set.hash => canary.new = new,
-            (_, Some(config)) if is_change => {
+            (Some(canary), Some(_)) if canary.new.id == new.id => canary.new = new,
+            (_, Some(config)) if !is_return && !is_premature => {
                 let state =
                     if config.is_manual { CanaryState::Waiting } else { CanaryState::Running };
                 let since_ms = new.loaded_at_ms;
                 self.stable = self.current().clone();
                 self.resume(new, CanaryProgress { round: 0, state, step: 0, since_ms, harm: None });
             }
-            _ => *self = Self::new(new),
+            _ => *self = Self { is_premature: is_premature && is_return, ..Self::new(new) },
         }
     }
 
@@ -191,10 +197,16 @@ impl Rollout {
         reports: &[CanaryReport],
         config: &CanaryConfig,
     ) {
+        let of_stable = reports.iter().filter(|report| *report.id == *self.stable.id);
+        if let Some(furthest) =
+            of_stable.map(|report| report.progress).max_by_key(CanaryProgress::rank)
+        {
+            self.is_premature = self.canary.is_none() && furthest.state != CanaryState::Promoted;
+        }
         let Some(canary) = &mut self.canary else { return };
         canary.own = canary.own + counted;
-        let hash = canary.new.set.hash.clone();
-        let reports = reports.iter().filter(|report| *report.hash == *hash);
+        let id = canary.new.id.clone();
+        let reports = reports.iter().filter(|report| *report.id == *id);
         let furthest =
             reports.clone().map(|report| report.progress).max_by_key(CanaryProgress::rank);
         if let Some(furthest) = furthest.filter(|theirs| theirs.rank() > canary.progress.rank()) {
@@ -224,7 +236,7 @@ impl Rollout {
     /// What this node gossips; `None` without a canary.
     pub(crate) fn report(&self) -> Option<CanaryReport> {
         let Canary { new, progress, own, .. } = self.canary.as_ref()?;
-        Some(CanaryReport { hash: new.set.hash.to_string(), progress: *progress, counts: *own })
+        Some(CanaryReport { id: new.id.to_string(), progress: *progress, counts: *own })
     }
 }
 
@@ -254,7 +266,8 @@ mod tests {
         let text = format!(
             "[[policy]]\nname = 'p'\nkey = ['user']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '1h' }}]"
         );
-        PolicyVersion { set: PolicySet::parse(&text).unwrap().into(), ..Default::default() }
+        let set = PolicySet::parse(&text).unwrap();
+        PolicyVersion { id: set.hash.clone(), set: set.into(), ..Default::default() }
     }
 
     /// A node whose source has changed the quantity from 100 to 10.
@@ -311,6 +324,25 @@ mod tests {
         assert_eq!(state(&us).0, RolledBack);
         us.handle_version(version(100), Some(&CONFIG));
         assert!(us.canary.is_none());
+    }
+
+    #[test]
+    fn a_return_to_the_stable_policies_needs_no_canary() {
+        let mut promoted = node(&CONFIG);
+        promoted.handle_command(CanaryCommand::Promote, 0).unwrap();
+        let mut without_cache = Rollout::new(version(10));
+        without_cache.handle_tick(
+            1,
+            CanaryCounts::default(),
+            &[node(&CONFIG).report().unwrap()],
+            &CONFIG,
+        );
+        assert!(without_cache.is_premature);
+        for mut rollout in [promoted, without_cache] {
+            rollout.handle_version(version(100), Some(&CONFIG));
+            assert!(rollout.canary.is_none() && !rollout.is_premature);
+            assert_eq!(rollout.current().id, version(100).id);
+        }
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl NodePolicies {
         let new = new.and_then(validate).and_then(|new| refuse_emptied(new, in_force, config));
         let mut rollout = match (cached, new) {
             (Some(mut rollout), Ok(new)) => {
-                rollout.handle_version(new, config.canary.as_ref());
+                handle_version(&mut rollout, new, config, node);
                 rollout
             }
             (None, Ok(new)) => Rollout::new(new),
@@ -116,33 +116,41 @@ impl NodePolicies {
     pub(super) fn problems(&self) -> Vec<(ProblemKind, String)> {
         let PolicyState { rollout, outage, cache_error, .. } = self.state();
         let outage = outage.map(|why| format!("{why}. The last good policies stay in force"));
+        let premature = rollout.is_premature.then(|| {
+            "this node has started without its cache, and enforces policies that other nodes have not released. Stop \
+             it, correct the source, or promote them"
+                .to_owned()
+        });
         let rollback = canary::rollback_problem(&rollout, &self.config);
-        let of_source =
-            [outage, cache_error].into_iter().flatten().map(|why| (ProblemKind::PolicySource, why));
+        let of_source = [outage, cache_error, premature]
+            .into_iter()
+            .flatten()
+            .map(|why| (ProblemKind::PolicySource, why));
         of_source.chain(rollback.map(|why| (ProblemKind::RolledBack, why))).collect()
     }
 
     /// Changes the rollout. If that has an effect, it is put in force and into the cache. It may block.
     pub(super) fn update<T>(&self, view: &View, change: impl FnOnce(&mut PolicyState) -> T) -> T {
         let _alone = self.change.lock();
-        let before = self.state().rollout;
-        let result = change(&mut self.state.lock());
-        let rollout = self.state().rollout;
+        let mut state = self.state();
+        let before = state.rollout.clone();
+        let result = change(&mut state);
+        let PolicyState { rollout, totals, mut cache_error, .. } = state;
         let progress = |rollout: &Rollout| rollout.canary.as_ref().map(|canary| canary.progress);
         let has_changed = progress(&before) != progress(&rollout)
             || !Arc::ptr_eq(&before.newest().set, &rollout.newest().set);
+        canary::announce(view, &rollout);
         if has_changed {
-            let policies = self.in_force();
+            let policies = rollout.in_force(self.config.canary.as_ref());
             view.change_policies(|in_force| {
                 policies.with_descriptors(Arc::clone(&in_force.descriptors))
             });
             canary::log_change(&before, &rollout, &self.config);
+            cache_error = write_cache(self.config.cache.as_deref(), &rollout);
         }
-        canary::announce(view, &rollout);
-        if has_changed {
-            let cache_error = write_cache(self.config.cache.as_deref(), &rollout);
-            self.state.lock().cache_error = cache_error;
-        }
+        // Operators see a state only when it holds.
+        let mut shown = self.state.lock();
+        (shown.rollout, shown.totals, shown.cache_error) = (rollout, totals, cache_error);
         result
     }
 
@@ -169,7 +177,7 @@ impl NodePolicies {
             Ok(new) => {
                 let hash = new.set.hash.clone();
                 self.update(view, |state| {
-                    state.rollout.handle_version(new, self.config.canary.as_ref());
+                    handle_version(&mut state.rollout, new, &self.config, &self.node);
                 });
                 view.policy_reload.accept();
                 if cause == ReadCause::Signal || hash != rollout.newest().set.hash {
@@ -178,12 +186,36 @@ impl NodePolicies {
                 }
             }
             // It was reported when it began.
-            Err(_) if cause == ReadCause::Timer && !view.policy_reload.is_ok() => {}
+            Err(error) if cause != ReadCause::Signal && view.policy_reload.has_rejected(&error) => {
+            }
             Err(error) => {
                 error!("policies not reloaded, the old ones stay in force:\n{error}");
                 view.policy_reload.reject(&error);
                 view.metrics.policies_reloaded(ReloadResult::Rejected);
             }
+        }
+    }
+}
+
+/// Handles what the source has now. New rows of a table also hold for the callers outside a canary, unless they need
+/// the new policies.
+fn handle_version(
+    rollout: &mut Rollout,
+    new: PolicyVersion,
+    config: &PolicyConfig,
+    node: &NodeConfig,
+) {
+    let texts = Arc::clone(&new.texts);
+    rollout.handle_version(new, config.canary.as_ref());
+    let stable = &mut rollout.stable;
+    if stable.texts.clients != texts.clients {
+        let with_rows = PolicyTexts {
+            documents: stable.texts.documents.clone(),
+            clients: texts.clients.clone(),
+        };
+        match validate(with_rows, config, node) {
+            Ok(version) => *stable = version,
+            Err(why) => warn!("the policies before the canary keep their last rows:\n{why}"),
         }
     }
 }
@@ -206,7 +238,11 @@ fn validate(
     node: &NodeConfig,
 ) -> Result<PolicyVersion, String> {
     let set = node_rules::adapt(texts.validate()?, &config.source, node)?;
-    Ok(PolicyVersion { texts: texts.into(), set: set.into(), loaded_at_ms: now_ms() })
+    let id = match texts.clients {
+        Some(_) => PolicyTexts::from(texts.documents.clone()).validate()?.hash,
+        None => set.hash.clone(),
+    };
+    Ok(PolicyVersion { id, texts: texts.into(), set: set.into(), loaded_at_ms: now_ms() })
 }
 
 /// Refuses a source without any policy while some are in force, unless it says `policy = []`. It is probably

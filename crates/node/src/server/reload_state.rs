@@ -26,6 +26,15 @@ impl ReloadState {
 
     /// Records that the files are invalid: `error` has one mistake a line.
     pub(super) fn reject(&self, error: &str) {
+        *self.rejected.lock() = Some(self.reason_of(error));
+    }
+
+    /// Whether the last reload was rejected for the same reason.
+    pub(super) fn has_rejected(&self, error: &str) -> bool {
+        self.reason() == Some(self.reason_of(error))
+    }
+
+    fn reason_of(&self, error: &str) -> String {
         let mut mistakes = error.lines();
         let first = mistakes.next().unwrap_or_default();
         let more = match mistakes.count() {
@@ -33,8 +42,7 @@ impl ReloadState {
             more => format!(" (and {more} more, see the log)"),
         };
         let what = self.what;
-        let reason = format!("{what} were not reloaded, the old ones stay in force: {first}{more}");
-        *self.rejected.lock() = Some(reason);
+        format!("{what} were not reloaded, the old ones stay in force: {first}{more}")
     }
 
     pub(super) fn is_ok(&self) -> bool {

@@ -140,8 +140,7 @@ impl<G: GuardFamily> Engine<G> {
                 known.is_under_way = true;
                 Some((known.reset, known.next?))
             })?;
-            let limits = policies.limit(reset.limit).map(|(policy, _)| &policy.limits);
-            let Some(limit) = limits.and_then(|limits| limits.get(step.limit)) else {
+            let Some(limit) = policies.limits_beside(reset.limit).nth(step.limit) else {
                 self.end_reset_step(reset.id, None, now);
                 continue;
             };

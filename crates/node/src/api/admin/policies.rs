@@ -113,7 +113,7 @@ pub struct LiveForecast {
     pub newly_refused: Vec<CallerForecast>,
     /// Up to 1,000 callers that were refused, and would be admitted.
     pub newly_admitted: Vec<CallerForecast>,
-    /// New limits that have no counts to compare with, as `policy/limit`.
+    /// New limits, and buckets with a lower rate, which cannot be judged, as `policy/limit`.
     pub unknown_limits: Vec<String>,
 }
 

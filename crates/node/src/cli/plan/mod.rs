@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, path::Path};
 
 use hyper::Method;
 use serde_json::json;
-use tidegate_core::policy::PolicySet;
+use tidegate_core::policy::{Algorithm, PolicySet};
 use tidegate_node::{
     api::admin::{CallerForecast, LiveForecast},
-    policies::read_path,
+    policies::{abridged, read_path},
     sanitize::sanitize,
 };
 
@@ -38,7 +38,7 @@ pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
     let has_effect = if let Some(path) = &asked.trace {
         let trace =
             Trace::read(path, asked.format.as_deref(), &asked.columns).map_err(CliError::usage)?;
-        warn_of_missing_attributes(&trace, [&old, &new]);
+        warn_of_gaps(&trace, [&old, &new]);
         let comparison = replay::compare(&trace, old, new).map_err(CliError::usage)?;
         text.extend(trace_text(&comparison, asked.top));
         answer["trace"] = json!(comparison);
@@ -63,8 +63,8 @@ pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
     Ok(if has_effect { Exit::No } else { Exit::Done })
 }
 
-/// A trace without the attribute that names callers would show one caller with all requests.
-fn warn_of_missing_attributes(trace: &Trace, sets: [&PolicySet; 2]) {
+/// Warns of what a trace cannot show. Without the attribute that names callers, one caller would have all requests.
+fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
     let mut warnings = BTreeSet::new();
     for policy in sets.into_iter().flat_map(|set| &set.policies) {
         let matched = policy.matches.iter().map(|condition| &*condition.attribute);
@@ -74,6 +74,13 @@ fn warn_of_missing_attributes(trace: &Trace, sets: [&PolicySet; 2]) {
             warnings.insert(format!(
                 "warning: policy \"{}\" reads `{name}`, but no request in the trace has it: add --column {name}=COLUMN",
                 policy.name
+            ));
+        }
+        for limit in policy.limits.iter().filter(|limit| limit.algorithm == Algorithm::Concurrency)
+        {
+            warnings.insert(format!(
+                "warning: {}/{} is not judged, since a trace does not show when requests end",
+                policy.name, limit.name
             ));
         }
     }
@@ -140,14 +147,22 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
     if !forecast.unknown_limits.is_empty() {
         let limits = forecast.unknown_limits.join(", ");
         lines.push(format!(
-            "Not judged, since they have no counts yet: {limits}. Use --trace, or shadow = true."
+            "Not judged, since they are new, or buckets with a lower rate: {limits}. Use --trace, or shadow = true."
         ));
     }
     lines
 }
 
+/// A caller for the log of a pipeline, which must not have whole API keys.
 fn shown(caller: &str) -> String {
-    if caller.is_empty() { "all requests without a key".into() } else { sanitize(caller) }
+    let pair = |pair: &str| match pair.strip_prefix("api_key=") {
+        Some(key) => format!("api_key={}", abridged(key)),
+        None => sanitize(pair),
+    };
+    match caller {
+        "" => "all requests without a key".into(),
+        _ => caller.split(' ').map(pair).collect::<Vec<_>>().join(" "),
+    }
 }
 
 fn rest(all: usize, top: usize) -> Option<String> {

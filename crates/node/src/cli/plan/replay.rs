@@ -65,7 +65,7 @@ impl ReplayNode {
         settings.cells_max = COUNTS_MAX;
         let random = Box::new(StdRng::seed_from_u64(0));
         Self {
-            policies: policies.in_one_region(),
+            policies: policies.for_replay(),
             engine: Engine::new(settings, MonoTime(0), ClusterTime(start), random)
                 .expect("its settings are constants"),
             store: RecordTable::new(COUNTS_MAX, StoreEpoch(1)),

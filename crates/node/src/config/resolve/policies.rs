@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, path::PathBuf};
 use axum::http::uri::Authority;
 use percent_encoding::percent_decode_str;
 use tidegate_core::{ids::NodeId, policy::parse_percent, time::Micros};
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{Host, SslMode};
 use toml::Spanned;
 
 use super::Resolver;
@@ -193,6 +193,12 @@ fn postgres(url: &str, base: PathBuf, tls: ClientTls) -> Result<SourceAddress, S
                 std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
             format!("is no URL of PostgreSQL: {cause}")
         })?;
+    if server.get_hosts().iter().any(|host| matches!(host, Host::Tcp(name) if name.contains('@'))) {
+        return Err(
+            "has a password with \"@\": write %40, or take it from a variable such as ${PASSWORD}"
+                .into(),
+        );
+    }
     if server.get_hosts().is_empty() {
         return Err(SOURCE_EXPECTED.into());
     }
@@ -246,6 +252,7 @@ mod tests {
             ("source = 'etcd://u:secret@a:1/t'", "must end with a prefix"),
             ("source = 'etcd://a/t/'", "must have a port"),
             ("source = 'postgres://u:secret@db/x?table=a;drop'", "must name a table"),
+            ("source = 'postgres://u:p@secret@db/x'", "write %40"),
             ("source = 'postgres://u:secret@db/x?tabel=a'", "unknown option `tabel`"),
             ("source = 'postgres://db/x'\nca = 'ca.pem'", "has no TLS"),
             ("source = 'dir:a'\nbase = 'b'", "3: field \"policies.base\""),

@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{PolicySource, SourceError};
+use super::{PolicySource, READ_MAX, SourceError};
 use crate::{
     api::grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages},
     config::EtcdAddress,
@@ -29,8 +29,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct EtcdSource {
     address: EtcdAddress,
-    /// How many connections were tried. Each goes to the next server.
-    attempts: usize,
+    /// How many reads have failed. After each, the next server is used.
+    failures: usize,
     /// The connection of the last read, and the revision that it has returned.
     last_read: Option<(EtcdSession, i64)>,
 }
@@ -43,7 +43,7 @@ struct EtcdSession {
 
 impl EtcdSource {
     pub(super) fn new(address: EtcdAddress) -> Self {
-        Self { address, attempts: 0, last_read: None }
+        Self { address, failures: 0, last_read: None }
     }
 
     /// The keys with the prefix. It ends with `/`, and `0` is the next character.
@@ -57,11 +57,10 @@ impl EtcdSource {
     }
 
     /// Reads all keys over a new connection, so that no token has expired.
-    async fn read_next_server(&mut self) -> Result<RangeResponse, Status> {
+    async fn read_server(&mut self) -> Result<RangeResponse, Status> {
         let EtcdAddress { servers, tls, login, .. } = &self.address;
         let target =
-            GrpcTarget { server: servers[self.attempts % servers.len()].clone(), tls: tls.clone() };
-        self.attempts += 1;
+            GrpcTarget { server: servers[self.failures % servers.len()].clone(), tls: tls.clone() };
         let connection =
             target.connect(target.server.as_str()).await.map_err(Status::unavailable)?;
         let mut session = EtcdSession { target, connection, token: None };
@@ -74,6 +73,26 @@ impl EtcdSource {
         let found: RangeResponse = session.call(RANGE, &self.keys()).await?;
         self.last_read = Some((session, found.header.as_ref().map_or(0, |header| header.revision)));
         Ok(found)
+    }
+
+    /// Tries each server once. Each has a share of the time, so that one that hangs leaves time for the others.
+    async fn read_any_server(&mut self) -> Result<RangeResponse, SourceError> {
+        let servers = self.address.servers.len();
+        let time_max = READ_MAX / servers as u32 * 9 / 10;
+        let mut reasons = Vec::new();
+        for _ in 0..servers {
+            match time::timeout(time_max, self.read_server()).await {
+                Ok(Ok(found)) => return Ok(found),
+                Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
+                    return Err(SourceError::Wrong(sanitize(status.message())));
+                }
+                Ok(Err(status)) => reasons.push(sanitize(status.message())),
+                Err(_) => reasons.push(format!("it did not answer within {time_max:?}")),
+            }
+            self.failures += 1;
+        }
+        reasons.dedup();
+        Err(SourceError::Unreachable(reasons.join("; ")))
     }
 
     /// Waits for the first change after the last read.
@@ -124,16 +143,7 @@ impl EtcdSession {
 impl PolicySource for EtcdSource {
     async fn read(&mut self) -> Result<PolicyTexts, SourceError> {
         self.last_read = None;
-        let mut found = self.read_next_server().await;
-        for _ in 1..self.address.servers.len() {
-            if found.is_err() {
-                found = self.read_next_server().await;
-            }
-        }
-        let found = found.map_err(|status| match status.code() {
-            Code::ResourceExhausted => SourceError::Wrong(sanitize(status.message())),
-            _ => SourceError::Unreachable(sanitize(status.message())),
-        })?;
+        let found = self.read_any_server().await?;
         let documents = found.kvs.into_iter().map(|KeyValue { key, value }| {
             let name = sanitize(&String::from_utf8_lossy(&key));
             match String::from_utf8(value) {

@@ -145,20 +145,27 @@ fn known_refusal(old: &Limit, caller: Caller, decision: &Decision) -> Option<boo
     match same_counts {
         Some(new) if new.limit() == old => Some(!new.allowed),
         // This includes use from before the canary, which the copy lacks.
-        Some(new) if decision.needed(new) > old.capacity() => Some(true),
+        Some(new) if decision.needed(new) > old.capacity() && !drains_faster(old, new.limit()) => {
+            Some(true)
+        }
         // No settlement would release the places of a copy.
         _ if old.algorithm == Algorithm::Concurrency => Some(false),
         _ => None,
     }
 }
 
-/// Adds the copy of a limit. Subjects of the same caller share one.
+/// Whether a bucket would have been emptier under the old limit.
+fn drains_faster(old: &Limit, new: &Limit) -> bool {
+    old.bucket().is_some() && old.quantity > new.quantity
+}
+
+/// Adds the copy of a limit. Subjects of the same caller are charged once, as in the real check.
 fn add(baseline: &mut Vec<MatchedLimit>, policy: Policy, caller: Caller, cost: u64) {
     let is_same = |one: &&mut MatchedLimit| {
         one.caller == caller && one.policy.limit(0).id == policy.limit(0).id
     };
     match baseline.iter_mut().find(is_same) {
-        Some(same) => same.cost = (same.cost + cost).min(crate::service::bounds::COST_MAX),
+        Some(same) => same.cost = same.cost.max(cost),
         None => baseline.push(MatchedLimit { policy: Arc::new(policy), caller, cost }),
     }
 }
