@@ -197,24 +197,29 @@ secret_file = "secret"
 
     /// Starts a node with this configuration, without waiting. Fault injection is enabled.
     pub fn serve(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(binary::tidegate(), place, config, &["--enable-faults"], None)
+        self.start(binary::tidegate(), place, config, &["serve", "--enable-faults"], None)
     }
 
     /// Starts a node with another version of `tidegate`.
     pub fn serve_by(&self, executable: &Path, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(executable, place, config, &[], None)
+        self.start(executable, place, config, &["serve"], None)
     }
 
     /// Starts a node with this configuration and without fault injection, as in production.
     pub fn serve_plain(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(binary::tidegate(), place, config, &[], None)
+        self.start(binary::tidegate(), place, config, &["serve"], None)
+    }
+
+    /// Starts `tidegate webhook` with this configuration, without waiting.
+    pub fn serve_webhooks(&self, place: &TestNodeSpec, config: &str) -> TestNode {
+        self.start(binary::tidegate(), place, config, &["webhook"], None)
     }
 
     /// Starts a node that logs everything.
     pub fn serve_traced(&self, place: &TestNodeSpec, config: &str) -> TestNode {
         // The libraries that parse input from outside log errors only, unless they are named.
         let all = "trace,h2=trace,quinn_proto=trace,rustls=trace";
-        self.start(binary::tidegate(), place, config, &["--enable-faults"], Some(all))
+        self.start(binary::tidegate(), place, config, &["serve", "--enable-faults"], Some(all))
     }
 
     fn start(
@@ -222,12 +227,12 @@ secret_file = "secret"
         executable: &Path,
         place: &TestNodeSpec,
         config: &str,
-        more: &[&str],
+        command: &[&str],
         filter: Option<&str>,
     ) -> TestNode {
         let file = self.write(&format!("{}-{}.toml", place.region, place.node), config);
-        let mut arguments: Vec<OsString> = vec!["serve".into(), "--config".into(), file.into()];
-        arguments.extend(more.iter().map(OsString::from));
+        let mut arguments: Vec<_> = command.iter().map(OsString::from).collect();
+        arguments.extend(["--config".into(), file.into()]);
         let log = self.home().join(format!("{}-{}.log", place.region, place.node));
         let process =
             Process::start_logging(&place.node, executable, &arguments, &log, self.home(), filter);

@@ -44,3 +44,4 @@ mod store_clocks;
 mod store_contract;
 mod store_faults;
 mod together;
+mod webhooks;

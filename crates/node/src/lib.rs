@@ -30,3 +30,4 @@ pub mod service;
 pub mod store;
 pub mod telemetry;
 pub mod transport;
+pub mod webhook;

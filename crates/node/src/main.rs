@@ -36,6 +36,8 @@ struct Arguments {
 enum Command {
     /// Run a node.
     Serve(Serve),
+    /// Run a node that also takes webhooks, and passes them on at the rate that policies allow.
+    Webhook(Serve),
     /// Run a complete local cluster, for experiments and tests.
     Dev(Dev),
     /// Check with a node whether a request is allowed.
@@ -83,7 +85,8 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<Exit, CliError> {
     match command {
-        Command::Serve(serve) => self::serve(serve),
+        Command::Serve(serve) => self::serve(serve, false),
+        Command::Webhook(serve) => self::serve(serve, true),
         Command::Dev(asked) => {
             commands::start_logs(commands::LogFormat::Text)?;
             dev::run(&asked)
@@ -117,13 +120,13 @@ fn run(command: Command) -> Result<Exit, CliError> {
     }
 }
 
-fn serve(asked: Serve) -> Result<Exit, CliError> {
+fn serve(asked: Serve, takes_webhooks: bool) -> Result<Exit, CliError> {
     let Serve { config, check, enable_faults, log_format, wan } = asked;
     commands::start_logs(log_format)?;
     if check {
         return commands::check_config(config.as_deref());
     }
-    commands::serve(&commands::ServeOptions { config, enable_faults, wan })?;
+    commands::serve(&commands::ServeOptions { config, enable_faults, wan, takes_webhooks })?;
     Ok(Exit::Done)
 }
 

@@ -8,3 +8,4 @@ pub mod grpc;
 pub mod http;
 pub mod listener;
 pub(crate) mod ratelimit;
+pub mod webhook;

@@ -7,7 +7,7 @@ use tidegate_core::time::Micros;
 
 use super::commands::{LogFormat, without_credentials};
 
-/// `tidegate serve`.
+/// `tidegate serve` and `tidegate webhook`.
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
     /// Configuration file; without one: one region, memory store, HTTP on 127.0.0.1:8080.

@@ -48,6 +48,8 @@ pub(crate) struct ServeOptions {
     pub(crate) enable_faults: bool,
     /// The file with the distances to other regions; see `dev::wan`.
     pub(crate) wan: Option<PathBuf>,
+    /// Whether the command is `tidegate webhook`.
+    pub(crate) takes_webhooks: bool,
 }
 
 /// A node's answer to a check.
@@ -85,6 +87,13 @@ pub(crate) fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
 /// Runs a node until it has stopped.
 pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
     let config = NodeConfig::load(asked.config.as_deref()).map_err(CliError::usage)?;
+    if config.webhook.is_some() != asked.takes_webhooks {
+        return Err(CliError::usage(if asked.takes_webhooks {
+            "the configuration has no [webhook]: see config/webhook.example.toml"
+        } else {
+            "the configuration has [webhook]: run `tidegate webhook` with it, or remove that table"
+        }));
+    }
     let wan = asked.wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?;
     let traces = TraceSettings::from_environment().map_err(CliError::usage)?;
     run_node(config, Options { enable_faults: asked.enable_faults, wan, traces, ratelimit: None })

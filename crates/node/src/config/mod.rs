@@ -27,6 +27,7 @@ pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::CLOCK_ERROR;
 pub use secret::BearerToken;
 use variables::Variables;
+pub use webhook::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
 
 mod policies;
 mod problem;
@@ -37,6 +38,7 @@ mod secret;
 #[cfg(test)]
 mod tests;
 mod variables;
+mod webhook;
 
 /// The address that requests over a Unix socket seem to come from.
 pub const UNIX_PEER: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -65,6 +67,8 @@ pub struct NodeConfig {
     pub identity: IdentityConfig,
     /// How it answers Envoy's rate-limit service by descriptors.
     pub envoy: EnvoyConfig,
+    /// The webhooks that it takes; set only for `tidegate webhook`.
+    pub webhook: Option<WebhookConfig>,
 }
 
 /// Settings for the descriptors of Envoy's rate-limit service.

@@ -30,6 +30,34 @@ pub(super) struct ConfigFile {
     pub(super) identity: IdentityTable,
     #[serde(default)]
     pub(super) envoy: EnvoyTable,
+    pub(super) webhook: Option<Spanned<WebhookTable>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WebhookTable {
+    pub(super) listen: SpannedText,
+    pub(super) body_bytes_max: Option<Spanned<u64>>,
+    pub(super) queue_max: Option<Spanned<u64>>,
+    pub(super) queue_bytes_max: Option<Spanned<u64>>,
+    pub(super) when_full: Option<SpannedText>,
+    pub(super) age_max: Option<SpannedText>,
+    pub(super) remember: Option<SpannedText>,
+    pub(super) timeout: Option<SpannedText>,
+    pub(super) attempts_max: Option<Spanned<u64>>,
+    pub(super) backoff: Option<SpannedText>,
+    pub(super) backoff_max: Option<SpannedText>,
+    /// Senders by name.
+    #[serde(default)]
+    pub(super) sender: BTreeMap<String, Spanned<SenderTable>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SenderTable {
+    pub(super) signature: SpannedText,
+    pub(super) secrets_file: SpannedText,
+    pub(super) deliver_to: SpannedText,
 }
 
 /// `policies = "PATH"`, or `[policies]`.

@@ -27,6 +27,7 @@ mod listen;
 mod policies;
 mod store;
 mod values;
+mod webhook;
 
 pub use cluster::CLOCK_ERROR;
 
@@ -102,6 +103,10 @@ impl Resolver<'_> {
         };
         let identity = self.identity(&raw.identity);
         let envoy = self.envoy(&raw.envoy);
+        let webhook = raw
+            .webhook
+            .as_ref()
+            .map_or(Some(None), |table| self.webhook(table, store.as_ref()).map(Some));
         if let (Some(StoreBackend::Redis(redis)), Some(Some(cluster))) = (&store, &cluster) {
             self.fence(raw, redis, cluster);
         }
@@ -118,6 +123,7 @@ impl Resolver<'_> {
             cluster: cluster?,
             identity: identity?,
             envoy,
+            webhook: webhook?,
         })
     }
 

@@ -70,6 +70,7 @@ fn the_example_says_what_it_shows() {
     let cluster = config.cluster.clone().expect("the example has a cluster");
     let expected = NodeConfig {
         envoy: EnvoyConfig::default(),
+        webhook: None,
         id: NodeId::new("eu", "eu-0").expect("names"),
         policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
         counts_max: 4_000_000,
@@ -172,6 +173,7 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
     let config = NodeConfig::load(None).expect("the defaults are right");
     let expected = NodeConfig {
         envoy: EnvoyConfig::default(),
+        webhook: None,
         id: NodeId::new("local", "local-0").expect("names"),
         policies: None,
         counts_max: 4_000_000,

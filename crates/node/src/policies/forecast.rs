@@ -41,7 +41,7 @@ pub(crate) fn of(
             !check.allowed && matches!(check.reason, Some(Reason::Limit | Reason::Blocked));
         match verdict.refusal {
             Some((caller, refusal)) if check.allowed && !lacked_room => {
-                keep_worst(&mut refused, caller, refusal)
+                keep_worst(&mut refused, caller, refusal);
             }
             None if was_refused && lacked_room && is_certain => {
                 let Some((policy, limit)) = old.limit(check.limit) else { continue };

@@ -20,10 +20,16 @@ use crate::{
     service::Limiter,
 };
 
+/// The addresses that open when the node can decide.
+pub(super) struct CallerAddresses {
+    pub(super) http: HttpAddress,
+    pub(super) grpc: Option<ReservedAddress>,
+    pub(super) webhook: Option<ReservedAddress>,
+}
+
 /// Completes when the node has `stopped` and all requests are answered, or when a listener fails.
 pub(super) async fn serve(
-    http: HttpAddress,
-    grpc: Option<ReservedAddress>,
+    CallerAddresses { http, grpc, webhook }: CallerAddresses,
     ratelimit: Option<RatelimitParts>,
     api: Api<Limiter>,
     envoy: &EnvoyConfig,
@@ -48,6 +54,7 @@ pub(super) async fn serve(
     };
     let http = http.listen().await?;
     let grpc = grpc.map(ReservedAddress::listen).transpose()?;
+    let webhook = webhook.map(ReservedAddress::listen).transpose()?;
     info!(http = %http.address()?, "checks are accepted");
     view.callers.send_replace(CallerAccess::Accepted);
 
@@ -57,6 +64,21 @@ pub(super) async fn serve(
         let listener = Listener::tcp(grpc, view.tls.clone());
         let service = Arc::new(RateLimitService::new(api, envoy, Arc::clone(&view.metrics)));
         servers.spawn(api::grpc::serve(listener, service, is_ready, connections.grpc, stop()));
+    }
+    if let Some((listener, webhooks)) = webhook.zip(view.webhooks.clone()) {
+        info!(webhook = %listener.local_addr()?, "webhooks are accepted");
+        let listener = Listener::tcp(listener, None);
+        servers.spawn(api::webhook::serve(
+            listener,
+            Arc::clone(&webhooks),
+            connections.webhook,
+            stop(),
+        ));
+        let stopped = stopped.clone();
+        servers.spawn(async move {
+            webhooks.run(stopped).await;
+            Ok(())
+        });
     }
     while let Some(ended) = servers.join_next().await {
         task_result(ended)

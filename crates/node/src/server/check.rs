@@ -5,7 +5,7 @@ use std::path::Path;
 use super::{ServerError, descriptors, listener_tls, policies, read, store_tls, token_verifier};
 use crate::{
     config::{ClusterConfig, ListenAddress, NodeConfig, StoreBackend},
-    transport,
+    transport, webhook,
 };
 
 /// Reads the files that this configuration names, and returns what is wrong with them. Opens no connection, and writes
@@ -17,6 +17,7 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     };
     check(policies::check(config).map_err(ServerError::Policies));
     check(descriptors::read_configured(config).map(drop).map_err(ServerError::Descriptors));
+    check(config.webhook.iter().try_for_each(webhook::check_files).map_err(ServerError::Webhooks));
     check(token_verifier(config).map(drop));
     check(listener_tls(config).map(drop));
     if let StoreBackend::Redis(redis) = &config.store {

@@ -63,6 +63,9 @@ impl View {
         add_status(&mut out, &status);
         self.add_agreement(&mut out);
         canary::add_metrics(self.policies.as_deref(), &mut out);
+        if let Some(webhooks) = &self.webhooks {
+            webhooks.add_metrics(&mut out);
+        }
         add_checks(&mut out, &stats, &status);
         self.add_global_limits(&mut out, &stats);
         add_anti_entropy(&mut out, &stats);

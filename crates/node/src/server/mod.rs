@@ -43,8 +43,10 @@ use crate::{
     store::{RedisSettings, RedisTlsConnector, Store, snapshot::Lock},
     telemetry::{Metrics, ReloadResult, TraceSettings, Tracer},
     transport::{self, Transport, TransportError},
+    webhook::Webhooks,
 };
 
+use callers::CallerAddresses;
 use http_address::HttpAddress;
 use ratelimit::RatelimitParts;
 use reload_state::ReloadState;
@@ -121,6 +123,9 @@ pub enum ServerError {
     /// The files of Envoy's descriptors are wrong.
     #[error("{0}")]
     Descriptors(String),
+    /// A file with the secrets of a sender of webhooks is wrong.
+    #[error("{0}")]
+    Webhooks(String),
     /// The file with the simulated round trips is wrong.
     #[error(transparent)]
     Wan(#[from] WanError),
@@ -207,6 +212,7 @@ pub enum ServerError {
 pub struct Server {
     http: HttpAddress,
     grpc: Option<ReservedAddress>,
+    webhook: Option<ReservedAddress>,
     admin: TcpListener,
     ratelimit: Option<RatelimitParts>,
     limiter: Limiter,
@@ -249,6 +255,9 @@ impl Server {
             .grpc
             .map(|address| ReservedAddress::new("listen.grpc", address))
             .transpose()?;
+        let webhook =
+            config.webhook.as_ref().map(|own| ReservedAddress::new("webhook.listen", own.listen));
+        let webhook = webhook.transpose()?;
         let admin = listen("listen.admin", config.listen.admin).await?;
         let ratelimit = match options.ratelimit {
             Some(process) => Some(RatelimitParts::bind(process, &config).await?),
@@ -307,6 +316,8 @@ impl Server {
             Arc::clone(&metrics),
             clock,
         );
+        let webhooks =
+            Webhooks::new(&config, &store, &limiter, clock).map_err(ServerError::Webhooks)?;
         let faults = options.enable_faults.then(|| faults(&config, options.wan.as_ref()));
         let mut cluster = None;
         if let (Some(settings), Some(advertise)) = (&config.cluster, advertise) {
@@ -351,6 +362,7 @@ impl Server {
             network: peers.network(),
             faults,
             policies: node_policies,
+            webhooks: webhooks.map(Arc::new),
             policy_reload: ReloadState::new("policies"),
             descriptor_reload: ReloadState::new("descriptors"),
             policy_change: Mutex::default(),
@@ -373,6 +385,7 @@ impl Server {
         Ok(Self {
             http,
             grpc,
+            webhook,
             admin,
             ratelimit,
             limiter,
@@ -427,6 +440,7 @@ impl Server {
         let Self {
             http,
             grpc,
+            webhook,
             admin,
             ratelimit,
             limiter,
@@ -467,8 +481,7 @@ impl Server {
             tracer: tracer.clone(),
         };
         let http = Box::pin(callers::serve(
-            http,
-            grpc,
+            CallerAddresses { http, grpc, webhook },
             ratelimit,
             api,
             &config.envoy,

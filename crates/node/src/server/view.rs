@@ -43,6 +43,7 @@ use crate::{
     service::{Limiter, RateLimiter as _, RecentCheck, UsageError},
     store::Store,
     telemetry::Metrics,
+    webhook::Webhooks,
 };
 
 /// A connected peer that has sent nothing for longer is half open: peers send every second.
@@ -60,6 +61,7 @@ pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWA
 pub(super) struct Listeners {
     pub(super) http: Arc<Connections>,
     pub(super) grpc: Arc<Connections>,
+    pub(super) webhook: Arc<Connections>,
     pub(super) admin: Arc<Connections>,
 }
 
@@ -68,6 +70,7 @@ impl Listeners {
         let http = Connections::new(config.connections_max);
         Self {
             grpc: http.beside(config.grpc_connection_age),
+            webhook: http.beside(config.grpc_connection_age),
             http,
             admin: Connections::new(OPERATORS_MAX),
         }
@@ -86,6 +89,8 @@ pub(super) struct View {
     pub(super) faults: Option<Arc<FaultInjector>>,
     /// Set if the node has a source of policies.
     pub(super) policies: Option<Arc<NodePolicies>>,
+    /// Set in `tidegate webhook`.
+    pub(super) webhooks: Option<Arc<Webhooks>>,
     pub(super) policy_reload: ReloadState,
     pub(super) descriptor_reload: ReloadState,
     /// Held while policies or descriptors are replaced, so that neither change undoes the other.
@@ -358,6 +363,9 @@ impl Admin for View {
         for (kind, why) in self.policies.iter().flat_map(|policies| policies.problems()) {
             add(kind, why);
         }
+        for why in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
+            add(ProblemKind::Webhooks, why);
+        }
         let peers = self.region_states();
         for (region, _) in peers.iter().filter(|(_, state)| **state != ConnectionState::Connected) {
             let why = format!(
@@ -401,6 +409,10 @@ impl Admin for View {
 
     fn policies(&self) -> Arc<PolicySet> {
         self.limiter.policies()
+    }
+
+    fn webhooks(&self) -> Option<&Webhooks> {
+        self.webhooks.as_deref()
     }
 
     fn policy_control(&self) -> Option<&dyn PolicyControl> {

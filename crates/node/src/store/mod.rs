@@ -15,6 +15,7 @@ use tidegate_core::{
 pub use error::StoreError;
 pub use guard::{Permit, StoreAccess};
 pub use memory::MemoryStore;
+pub(crate) use redis::SideConnection;
 pub use redis::{
     RedisCluster, RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, STEP_SCRIPT,
 };

@@ -41,6 +41,7 @@ pub use protocol::STEP_SCRIPT;
 pub(super) use protocol::fuzz_reply;
 use protocol::read_answer;
 use roster::{Markers, ROSTER_SCRIPT};
+pub(crate) use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
 pub use url::{RedisLogin, RedisUrl};
 
@@ -54,6 +55,7 @@ mod names;
 mod probe;
 mod protocol;
 mod roster;
+mod side_connection;
 mod tls;
 mod url;
 

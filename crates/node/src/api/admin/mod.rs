@@ -27,6 +27,7 @@ use crate::{
     config::{BearerToken, ListenAddress, UNIX_PEER},
     service::{RecentCheck, UsageError},
     telemetry::Metrics,
+    webhook::Webhooks,
 };
 
 pub use faults::{Fault, FaultControl, FaultView, UnknownRegion};
@@ -48,6 +49,7 @@ mod reset;
 #[cfg(test)]
 mod tests;
 mod views;
+mod webhooks;
 
 /// The format that metrics are written in.
 pub(super) const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -82,6 +84,9 @@ pub trait Admin: Send + Sync + 'static {
 
     /// The source of the policies and their canary; `None` if the node has no source.
     fn policy_control(&self) -> Option<&dyn PolicyControl>;
+
+    /// The queues of webhooks; `None` unless the process is `tidegate webhook`.
+    fn webhooks(&self) -> Option<&Webhooks>;
 
     /// Reads from the store how much the caller of a request has used, and charges nothing.
     fn usage<'a>(
@@ -133,6 +138,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::get))
         .merge(policies::routes())
+        .merge(webhooks::routes())
         .merge(console::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)

@@ -66,6 +66,10 @@ impl Admin for FakeAdmin {
 
     fn open_rights(&self) {}
 
+    fn webhooks(&self) -> Option<&Webhooks> {
+        None
+    }
+
     fn policy_control(&self) -> Option<&dyn PolicyControl> {
         None
     }

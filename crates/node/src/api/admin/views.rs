@@ -64,6 +64,8 @@ pub enum ProblemKind {
     PolicySource,
     /// The source has policies whose canary was rolled back.
     RolledBack,
+    /// Deliveries of webhooks wait, have failed, or may be lost.
+    Webhooks,
     /// No counts arrive from another region.
     SilentRegion,
     /// The node is stopping.

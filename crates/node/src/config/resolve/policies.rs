@@ -123,16 +123,11 @@ impl Resolver<'_> {
         let share = percent("policies.canary.share", &table.share);
         let increase = percent("policies.canary.max_refused_increase", &table.max_refused_increase);
         let watch = self.span("policies.canary.watch", table.watch.as_ref(), WATCH, WATCH_RANGE);
-        let is_manual =
-            table.start.as_ref().map_or(Some(false), |text| match text.get_ref().as_str() {
-                "automatic" => Some(false),
-                "manual" => Some(true),
-                _ => self.refuse(
-                    "policies.canary.start",
-                    text,
-                    "must be \"automatic\" or \"manual\"",
-                ),
-            });
+        let choices = [("automatic", false), ("manual", true)];
+        let is_manual = table
+            .start
+            .as_ref()
+            .map_or(Some(false), |text| self.word("policies.canary.start", text, &choices));
         Some(CanaryConfig {
             share: share?,
             watch: watch?,

@@ -73,6 +73,21 @@ impl Resolver<'_> {
         })
     }
 
+    /// The meaning of one of these words.
+    pub(super) fn word<T: Copy>(
+        &mut self,
+        field: &str,
+        text: &SpannedText,
+        choices: &[(&str, T)],
+    ) -> Option<T> {
+        let found =
+            choices.iter().find(|(word, _)| word == text.get_ref()).map(|(_, meaning)| *meaning);
+        found.or_else(|| {
+            let words: Vec<_> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
+            self.refuse(field, text, format_args!("must be {}", words.join(" or ")))
+        })
+    }
+
     /// The path of a file.
     pub(super) fn path(&mut self, field: &str, text: &SpannedText) -> Option<PathBuf> {
         if text.get_ref().is_empty() {

@@ -73,7 +73,7 @@ impl Limiter {
         }
     }
 
-    async fn check_matched(
+    pub(super) async fn check_matched(
         &self,
         charges: &[MatchedLimit],
         deadline: Duration,

@@ -54,6 +54,7 @@ mod descriptors;
 mod span;
 #[cfg(test)]
 mod tests;
+mod webhook;
 
 /// How long a client waits for a store's reply that is being evaluated when its deadline passes.
 const EVALUATION_MAX: Duration = Duration::from_millis(1);

@@ -12,6 +12,7 @@ use crate::{
         listener::response,
     },
     telemetry::{LimitTraffic, RequestCounts},
+    webhook::{SenderStatus, Webhooks},
 };
 
 /// The most policies in one answer: those with the most requests.
@@ -32,6 +33,7 @@ struct NodeStatus<'a> {
     policies_left_out: usize,
     attributes: Vec<&'a str>,
     release: Option<PolicyStatus>,
+    webhooks: Option<Vec<SenderStatus>>,
 }
 
 #[derive(Serialize)]
@@ -64,6 +66,7 @@ pub(super) async fn status(State(node): AdminState) -> Response {
         policies_left_out: policies.len().saturating_sub(POLICIES_MAX),
         attributes: attribute_names(&in_force),
         release: node.policy_control().map(PolicyControl::status),
+        webhooks: node.webhooks().map(Webhooks::status),
     };
     response::json(StatusCode::OK, &status)
 }

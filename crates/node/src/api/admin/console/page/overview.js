@@ -18,6 +18,7 @@ import {
 } from "./dom.js";
 import { isCut, regionMap } from "./map.js";
 import { releaseSection } from "./release.js";
+import { webhooksSection } from "./webhooks.js";
 
 /** How far back the charts go. */
 const HISTORY_MS = 120_000;
@@ -80,6 +81,11 @@ const PROBLEMS = {
     title: "New policies were rolled back",
     effect: "The old ones hold for all callers again",
     action: "correct the policies in their source",
+  },
+  webhooks: {
+    state: "warn",
+    title: "Webhooks need attention",
+    effect: "Deliveries may be late",
   },
   policy_drift: {
     state: "warn",
@@ -148,6 +154,8 @@ export function drawOverview(status, failure) {
   show(byId("policies"), traffic(status));
   show(byId("near"), nearlyUsedUp(status));
   show(byId("release"), status.release && releaseSection(status.release));
+  byId("webhooks").hidden = !status.webhooks;
+  show(byId("webhooks"), status.webhooks && webhooksSection(status.webhooks));
 }
 
 function problemsOf({ problems, cluster }) {

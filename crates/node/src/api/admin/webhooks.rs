@@ -1,0 +1,62 @@
+//! `/v1/webhooks`: the queues of webhooks, and what becomes of failed deliveries.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Path, State},
+    http::StatusCode,
+    response::Response,
+    routing::{get, post},
+};
+use serde_json::json;
+
+use super::{Admin, AdminState};
+use crate::{
+    api::{
+        listener::{problem::HttpProblem, response},
+        webhook::sender,
+    },
+    webhook::Webhooks,
+};
+
+pub(super) fn routes() -> Router<Arc<dyn Admin>> {
+    Router::new()
+        .route("/v1/webhooks", get(status))
+        .route("/v1/webhooks/{sender}/{command}", post(command))
+}
+
+fn webhooks(node: &dyn Admin) -> Result<&Webhooks, HttpProblem> {
+    node.webhooks().ok_or_else(|| {
+        HttpProblem::new(StatusCode::NOT_FOUND, "this process is no `tidegate webhook`")
+    })
+}
+
+async fn status(State(node): AdminState) -> Result<Response, HttpProblem> {
+    Ok(response::json(StatusCode::OK, &webhooks(&*node)?.status()))
+}
+
+async fn command(
+    State(node): AdminState,
+    Path((name, command)): Path<(String, String)>,
+) -> Result<Response, HttpProblem> {
+    let retries = match command.as_str() {
+        "retry" => true,
+        "discard" => false,
+        _ => {
+            return Err(HttpProblem::new(
+                StatusCode::NOT_FOUND,
+                "the commands are retry and discard",
+            ));
+        }
+    };
+    let webhooks = webhooks(&*node)?;
+    let released =
+        webhooks.release_failed(sender(webhooks, &name)?, retries).await.map_err(|_| {
+            HttpProblem::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "Redis does not answer: it is safe to try again",
+            )
+        })?;
+    Ok(response::json(StatusCode::OK, &json!({ "deliveries": released })))
+}

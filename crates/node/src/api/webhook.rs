@@ -1,0 +1,73 @@
+//! HTTP for senders of webhooks, on `webhook.listen`. It is the only listener that strangers may reach.
+
+use std::{io, sync::Arc};
+
+use axum::{
+    Router,
+    extract::{Path, Request, State},
+    http::{StatusCode, header::RETRY_AFTER},
+    response::{IntoResponse as _, Response},
+    routing::{get, post},
+};
+use serde_json::json;
+
+use super::listener::{
+    Connections, HttpService, Listener, body, connections, method_not_allowed, not_found,
+    problem::HttpProblem, response,
+};
+use crate::webhook::{Admission, Sender, WebhookError, Webhooks};
+
+/// Seconds after which a sender should repeat a delivery that was not taken.
+const REPEAT_AFTER: &str = "60";
+
+/// Takes deliveries until `shutdown` completes and the requests under way are answered.
+pub async fn serve(
+    listener: Listener,
+    webhooks: Arc<Webhooks>,
+    connections: Arc<Connections>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let router = Router::new()
+        .route("/webhooks/{sender}", post(receive))
+        .route("/healthz", get(async || "ok\n"))
+        .with_state(webhooks)
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed);
+    connections::serve(listener, HttpService::new(router), (), connections, shutdown).await
+}
+
+/// The sender that a path names.
+pub(super) fn sender<'a>(webhooks: &'a Webhooks, name: &str) -> Result<&'a Sender, HttpProblem> {
+    let unknown = || {
+        HttpProblem::new(StatusCode::NOT_FOUND, "there is no [webhook.sender.NAME] of this name")
+    };
+    webhooks.sender(name).ok_or_else(unknown)
+}
+
+async fn receive(
+    State(webhooks): State<Arc<Webhooks>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, HttpProblem> {
+    let sender = sender(&webhooks, &name)?;
+    let (head, body) = request.into_parts();
+    let body = body::read(body, webhooks.body_bytes_max()).await?;
+    let not_taken = |detail| {
+        let problem = HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail);
+        ([(RETRY_AFTER, REPEAT_AFTER)], problem).into_response()
+    };
+    Ok(match webhooks.accept(sender, &head.headers, &body).await {
+        Ok(Admission::Full) => not_taken("the queue is full: send this delivery again later"),
+        Ok(taken) => {
+            let status =
+                if taken == Admission::Queued { StatusCode::ACCEPTED } else { StatusCode::OK };
+            response::json(status, &json!({ "result": taken.as_str() }))
+        }
+        Err(WebhookError::StoreUnavailable) => {
+            not_taken("the queue does not answer: send this delivery again later")
+        }
+        Err(WebhookError::Invalid(why)) => {
+            HttpProblem::new(StatusCode::FORBIDDEN, why).into_response()
+        }
+    })
+}

@@ -1,0 +1,61 @@
+//! The settings of `tidegate webhook`.
+
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+use axum::http::Uri;
+
+/// The largest value of `webhook.body_bytes_max`.
+pub const WEBHOOK_BYTES_MAX: usize = 8 << 20;
+
+/// The settings in `[webhook]`. All bounds hold for each sender by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WebhookConfig {
+    /// Where senders post their deliveries.
+    pub listen: SocketAddr,
+    /// 1 to 100, sorted by name.
+    pub senders: Vec<SenderConfig>,
+    /// The largest body of a delivery.
+    pub body_bytes_max: usize,
+    /// The most deliveries that are kept, the failed ones included.
+    pub queue_max: u64,
+    /// The most bytes of these.
+    pub queue_bytes_max: u64,
+    /// Whether a full queue drops its oldest delivery. Otherwise it refuses the new one.
+    pub drops_oldest: bool,
+    /// How long a delivery may wait before it fails.
+    pub age_max: Duration,
+    /// How long the id of a delivery is remembered.
+    pub remember: Duration,
+    /// How long the receiver may take to answer.
+    pub timeout: Duration,
+    /// How often the receiver may reject a delivery before it fails.
+    pub attempts_max: u64,
+    /// The first pause after an attempt has failed. It doubles with each further one.
+    pub backoff: Duration,
+    /// The longest such pause.
+    pub backoff_max: Duration,
+}
+
+/// One sender of webhooks, with a queue of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SenderConfig {
+    /// The end of its path, and the value of the attribute `webhook`.
+    pub name: String,
+    /// How it signs.
+    pub scheme: SignatureScheme,
+    /// The file with its secrets, one a line.
+    pub secrets_file: PathBuf,
+    /// The receiver of its deliveries.
+    pub deliver_to: Uri,
+}
+
+/// How a sender signs its deliveries. All use HMAC-SHA256.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SignatureScheme {
+    /// [Standard Webhooks](https://www.standardwebhooks.com/).
+    Standard,
+    /// [GitHub's](https://docs.github.com/en/webhooks/using-webhooks/validating-webhook-deliveries).
+    GitHub,
+    /// [Stripe's](https://docs.stripe.com/webhooks#verify-manually).
+    Stripe,
+}

@@ -1,0 +1,41 @@
+//! Checks the delivery of a webhook, apart from the requests of users.
+
+use std::sync::Arc;
+
+use tidegate_core::{
+    check::{Decision, MatchedLimit},
+    policy::Policy,
+};
+
+use super::{Limiter, without_limits};
+
+/// The only attribute of a delivery. Its value is the name of the sender.
+const ATTRIBUTE: &str = "webhook";
+
+impl Limiter {
+    /// Checks and charges one delivery. Only policies whose `match` names the attribute `webhook` apply. A policy for
+    /// all requests would count deliveries together with anonymous users.
+    pub async fn check_delivery(&self, sender: &str) -> Decision {
+        let (policies, secret, attributes) =
+            (self.policies(), self.secret(), [(ATTRIBUTE, sender)]);
+        let is_for_webhooks = |policy: &&Arc<Policy>| {
+            policy
+                .matches
+                .iter()
+                .any(|condition| &*condition.attribute == ATTRIBUTE && !condition.negated)
+        };
+        let mut limits = Vec::new();
+        for policy in policies.matching(&attributes).filter(is_for_webhooks) {
+            let caller = policy.caller(&secret, &attributes);
+            for place in policy.limits_for(&attributes) {
+                let mut alone = Policy::new(&policy.name, vec![policy.limit(place).clone()]);
+                (alone.shadow, alone.on_store_failure) = (policy.shadow, policy.on_store_failure);
+                limits.push(MatchedLimit { policy: Arc::new(alone), caller, cost: 1 });
+            }
+        }
+        if limits.is_empty() {
+            return without_limits();
+        }
+        self.check_matched(&limits, self.0.deadline, None).await
+    }
+}

@@ -1,0 +1,75 @@
+//! A second connection to the store's server, for large and slow scripts. Checks never wait behind them in a socket.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use redis::{FromRedisValue, ScriptInvocation};
+use tidegate_core::store_guard::StoreFailure;
+use tokio::{sync::Mutex, time};
+
+use super::{
+    RedisStore, StoreError,
+    connection::{ConnectionManager, RedisConnection},
+};
+
+/// How long a call may take, with a new connection and a write to the server's disk.
+const CALL_MAX: Duration = Duration::from_secs(5);
+
+/// It follows the store to its current server.
+pub(crate) struct SideConnection {
+    answer_bytes_max: usize,
+    /// The connection, and the store's own at the time when it was opened.
+    current: Mutex<Option<(Weak<ConnectionManager>, RedisConnection)>>,
+}
+
+impl SideConnection {
+    pub(crate) fn new(answer_bytes_max: usize) -> Self {
+        Self { answer_bytes_max, current: Mutex::default() }
+    }
+
+    /// Runs a script. After an error, it may have run or not.
+    pub(crate) async fn run<T: FromRedisValue>(
+        &self,
+        store: &RedisStore,
+        script: &ScriptInvocation<'_>,
+    ) -> Result<T, StoreError> {
+        let call = async {
+            let mut connection = self.connection(store).await?;
+            script
+                .invoke_async(&mut connection)
+                .await
+                .map_err(|error| StoreError::from_redis(&error))
+        };
+        let answer = time::timeout(CALL_MAX, Box::pin(call))
+            .await
+            .unwrap_or(Err(StoreFailure::Timeout.into()));
+        // A connection that the network has lost never ends by itself.
+        if answer.as_ref().is_err_and(|error| error.kind == StoreFailure::Timeout)
+            && let Ok(mut current) = self.current.try_lock()
+        {
+            *current = None;
+        }
+        answer
+    }
+
+    async fn connection(&self, store: &RedisStore) -> Result<RedisConnection, StoreError> {
+        let manager = store
+            .manager
+            .load_full()
+            .ok_or_else(|| StoreError::without_connection(store.last_error()))?;
+        let of_store = Arc::downgrade(&manager);
+        let mut current = self.current.lock().await;
+        if let Some((opened_for, connection)) = &*current
+            && opened_for.ptr_eq(&of_store)
+            && !connection.has_ended()
+        {
+            return Ok(connection.clone());
+        }
+        let server = manager.server().clone().with_answers_of(self.answer_bytes_max);
+        let connection = server.connect(server.database(), CALL_MAX).await?;
+        *current = Some((of_store, connection.clone()));
+        Ok(connection)
+    }
+}

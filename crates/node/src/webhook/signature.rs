@@ -1,0 +1,276 @@
+//! Verifies the signature of a delivery, and signs it anew for the receiver.
+
+use std::{fs, path::Path};
+
+use axum::http::{HeaderMap, HeaderValue};
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use serde::Deserialize;
+use sha2::Sha256;
+
+use crate::config::SignatureScheme;
+
+/// By how many seconds the time of a signature may differ from the node's clock.
+const CLOCK_DIFFERENCE_MAX: u64 = 300;
+/// The most secrets of one sender.
+const SECRETS_MAX: usize = 8;
+/// The longest id of a delivery, in bytes.
+const ID_BYTES_MAX: usize = 255;
+
+/// The secrets of one sender. Each of them is valid.
+pub(super) struct SenderKeys {
+    scheme: SignatureScheme,
+    keys: Vec<Hmac<Sha256>>,
+}
+
+/// What the headers of a delivery claim.
+struct SignatureClaim {
+    /// In seconds since 1970. GitHub signs no time.
+    time: Option<u64>,
+    /// The text that is signed before the body.
+    prefix: String,
+    signatures: Vec<Vec<u8>>,
+}
+
+impl SenderKeys {
+    /// Reads a file with one secret a line. The error shows no secret.
+    pub(super) fn read(scheme: SignatureScheme, path: &Path) -> Result<Self, String> {
+        let text = fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"));
+        text.and_then(|text| Self::parse(scheme, &text))
+            .map_err(|why| format!("{} (`secrets_file`) {why}", path.display()))
+    }
+
+    fn parse(scheme: SignatureScheme, text: &str) -> Result<Self, String> {
+        let key = |secret: &str| {
+            let bytes = match scheme {
+                SignatureScheme::Standard => {
+                    BASE64.decode(secret.trim_start_matches("whsec_")).ok()
+                }
+                SignatureScheme::GitHub | SignatureScheme::Stripe => Some(secret.into()),
+            };
+            let bytes = bytes
+                .filter(|bytes| !bytes.is_empty())
+                .ok_or("has a line that is not whsec_ and base64")?;
+            Ok(Hmac::new_from_slice(&bytes).expect("HMAC takes a key of any length"))
+        };
+        let secrets = text.lines().map(str::trim).filter(|line| !line.is_empty());
+        let keys = secrets.map(key).collect::<Result<Vec<_>, String>>()?;
+        if !(1..=SECRETS_MAX).contains(&keys.len()) {
+            return Err(format!("must have 1 to {SECRETS_MAX} secrets, one a line"));
+        }
+        Ok(Self { scheme, keys })
+    }
+
+    /// Returns the id of a delivery that one of the secrets has signed, or why it is refused. `now` is in seconds since
+    /// 1970.
+    pub(super) fn verify(
+        &self,
+        headers: &HeaderMap,
+        body: &[u8],
+        now: u64,
+    ) -> Result<String, String> {
+        let SignatureClaim { time, prefix, signatures } = self.claim(headers)?;
+        // The comparison takes the same time wherever the two differ.
+        let is_valid = |mac: Hmac<Sha256>| {
+            signatures.iter().any(|given| mac.clone().verify_slice(given).is_ok())
+        };
+        if !self.macs(&prefix, body).any(is_valid) {
+            return Err("the signature fits none of the sender's secrets".into());
+        }
+        if time.is_some_and(|time| time.abs_diff(now) > CLOCK_DIFFERENCE_MAX) {
+            return Err(
+                "the time of the signature is more than five minutes from this node's clock".into(),
+            );
+        }
+        let id = match self.scheme {
+            SignatureScheme::Standard => header(headers, "webhook-id")?.to_owned(),
+            SignatureScheme::GitHub => header(headers, "x-github-delivery")?.to_owned(),
+            SignatureScheme::Stripe => {
+                stripe_id(body).ok_or("the body is no JSON object with an `id`")?
+            }
+        };
+        if !(1..=ID_BYTES_MAX).contains(&id.len())
+            || !id.bytes().all(|byte| byte.is_ascii_graphic())
+        {
+            return Err(format!("an id has 1 to {ID_BYTES_MAX} printable characters of ASCII"));
+        }
+        Ok(id)
+    }
+
+    fn claim(&self, headers: &HeaderMap) -> Result<SignatureClaim, String> {
+        let seconds = |text: &str| {
+            text.parse().map_err(|_| "the time of the signature is no number".to_owned())
+        };
+        Ok(match self.scheme {
+            SignatureScheme::Standard => {
+                let (id, time) =
+                    (header(headers, "webhook-id")?, header(headers, "webhook-timestamp")?);
+                let entries = header(headers, "webhook-signature")?.split(' ');
+                let signatures =
+                    entries.filter_map(|entry| BASE64.decode(entry.strip_prefix("v1,")?).ok());
+                SignatureClaim {
+                    time: Some(seconds(time)?),
+                    prefix: format!("{id}.{time}."),
+                    signatures: signatures.collect(),
+                }
+            }
+            SignatureScheme::GitHub => {
+                let signature = header(headers, "x-hub-signature-256")?
+                    .strip_prefix("sha256=")
+                    .and_then(from_hex);
+                SignatureClaim {
+                    time: None,
+                    prefix: String::new(),
+                    signatures: signature.into_iter().collect(),
+                }
+            }
+            SignatureScheme::Stripe => {
+                let entries = header(headers, "stripe-signature")?.split(',').map(str::trim);
+                let time =
+                    entries.clone().find_map(|entry| entry.strip_prefix("t=")).unwrap_or_default();
+                let signatures = entries.filter_map(|entry| from_hex(entry.strip_prefix("v1=")?));
+                SignatureClaim {
+                    time: Some(seconds(time)?),
+                    prefix: format!("{time}."),
+                    signatures: signatures.collect(),
+                }
+            }
+        })
+    }
+
+    fn macs(&self, prefix: &str, body: &[u8]) -> impl Iterator<Item = Hmac<Sha256>> {
+        self.keys.iter().map(move |key| key.clone().chain_update(prefix).chain_update(body))
+    }
+
+    /// Signs a delivery with the time `now` and with each secret. The receiver would refuse the sender's own signature
+    /// after five minutes in the queue. That of GitHub has no time, and stays.
+    pub(super) fn sign(&self, headers: &mut HeaderMap, id: &str, body: &[u8], now: u64) {
+        let signatures = |prefix: String, write: fn(&[u8]) -> String| {
+            self.macs(&prefix, body)
+                .map(|mac| write(&mac.finalize().into_bytes()))
+                .collect::<Vec<_>>()
+        };
+        let (name, value) = match self.scheme {
+            SignatureScheme::GitHub => return,
+            SignatureScheme::Standard => {
+                headers.insert("webhook-timestamp", now.into());
+                let entries =
+                    signatures(format!("{id}.{now}."), |mac| format!("v1,{}", BASE64.encode(mac)));
+                ("webhook-signature", entries.join(" "))
+            }
+            SignatureScheme::Stripe => {
+                let entries = signatures(format!("{now}."), |mac| format!("v1={}", to_hex(mac)));
+                ("stripe-signature", format!("t={now},{}", entries.join(",")))
+            }
+        };
+        headers.insert(name, HeaderValue::try_from(value).expect("it is ASCII"));
+    }
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, String> {
+    let value = headers.get(name).and_then(|value| value.to_str().ok());
+    value.ok_or_else(|| format!("the header {name} is missing"))
+}
+
+fn stripe_id(body: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct StripeEvent {
+        id: String,
+    }
+    serde_json::from_slice(body).ok().map(|StripeEvent { id }| id)
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
+        .collect()
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIME: u64 = 1_614_265_330;
+
+    struct Example {
+        scheme: SignatureScheme,
+        secret: &'static str,
+        headers: &'static [(&'static str, &'static str)],
+        body: &'static str,
+        id: &'static str,
+    }
+
+    /// The first two are the test vectors of Standard Webhooks and of GitHub. Stripe's library has signed the third.
+    const EXAMPLES: [Example; 3] = [
+        Example {
+            scheme: SignatureScheme::Standard,
+            secret: "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw",
+            headers: &[
+                ("webhook-id", "msg_p5jXN8AQM9LWM0D4loKWxJek"),
+                ("webhook-timestamp", "1614265330"),
+                ("webhook-signature", "v1a,other v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="),
+            ],
+            body: r#"{"test": 2432232314}"#,
+            id: "msg_p5jXN8AQM9LWM0D4loKWxJek",
+        },
+        Example {
+            scheme: SignatureScheme::GitHub,
+            secret: "It's a Secret to Everybody",
+            headers: &[
+                ("x-github-delivery", "72d3162e"),
+                (
+                    "x-hub-signature-256",
+                    "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17",
+                ),
+            ],
+            body: "Hello, World!",
+            id: "72d3162e",
+        },
+        Example {
+            scheme: SignatureScheme::Stripe,
+            secret: "whsec_test",
+            headers: &[(
+                "stripe-signature",
+                "t=1614265330,v0=00,v1=dda3a55922d6b5ee6dc63508ae417655989b5944a6288e0d777461e16d018165",
+            )],
+            body: r#"{"id": "evt_1"}"#,
+            id: "evt_1",
+        },
+    ];
+
+    #[test]
+    fn a_signature_holds_for_its_body_its_secret_and_five_minutes() {
+        for Example { scheme, secret, headers, body, id } in EXAMPLES {
+            let parse = |text: &str| SenderKeys::parse(scheme, text).unwrap();
+            let (own, other, both) =
+                (parse(secret), parse("b3RoZXI="), parse(&format!("b3RoZXI=\n\n{secret}\r\n")));
+            let pairs =
+                headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let (mut headers, body): (HeaderMap, _) = (pairs.collect(), body.as_bytes());
+            assert_eq!(both.verify(&headers, body, TIME + 300).as_deref(), Ok(id));
+            assert!(other.verify(&headers, body, TIME).is_err());
+            assert!(own.verify(&headers, &[body, b" "].concat(), TIME).is_err());
+            assert!(own.verify(&HeaderMap::new(), body, TIME).unwrap_err().contains("is missing"));
+            for now in [TIME - 301, TIME + 301] {
+                assert_eq!(
+                    own.verify(&headers, body, now).is_ok(),
+                    scheme == SignatureScheme::GitHub
+                );
+            }
+            both.sign(&mut headers, id, body, TIME + 9_000);
+            assert_eq!(own.verify(&headers, body, TIME + 9_000).as_deref(), Ok(id));
+        }
+    }
+
+    #[test]
+    fn an_empty_secret_is_refused() {
+        for text in ["", "\n", "whsec_", "whsec_!"] {
+            assert!(SenderKeys::parse(SignatureScheme::Standard, text).is_err(), "{text}");
+        }
+    }
+}

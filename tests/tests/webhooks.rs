@@ -1,0 +1,400 @@
+//! `tidegate webhook` with real senders' signatures, a real receiver, and a real Redis.
+//!
+//! `DELIVERIES` sets the size of the storm. With `--no-capture`, its test prints what has arrived.
+
+use std::{
+    collections::HashMap,
+    env,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use axum::{Router, extract::State, http::HeaderMap};
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use futures_util::future::join_all;
+use hyper::{Method, StatusCode};
+use parking_lot::Mutex;
+use ring::hmac;
+use serde_json::Value;
+use tidegate_node::clock::unix_time;
+use tidegate_tests::{
+    ensure, eventually,
+    http::HttpClient,
+    redis_server::RedisServer,
+    site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
+};
+use tokio::{
+    net::TcpListener,
+    time::{Instant, sleep},
+};
+
+const SOON: Duration = Duration::from_secs(30);
+/// Each sender has the name of its way to sign.
+const SENDERS: [&str; 3] = ["standard", "github", "stripe"];
+/// It is valid base64, as Standard Webhooks requires.
+const SECRET: &str = "c2VjcmV0c2VjcmV0";
+
+/// The headers with which a sender posts this body at this time.
+fn signed(
+    sender: &str,
+    secret: &str,
+    id: &str,
+    body: &str,
+    time: u64,
+) -> Vec<(&'static str, String)> {
+    let mac = |key: &[u8], text: String| {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
+    };
+    let hex = |text| {
+        mac(secret.as_bytes(), text)
+            .as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
+    match sender {
+        "github" => vec![
+            ("x-hub-signature-256", format!("sha256={}", hex(body.into()))),
+            ("x-github-delivery", id.into()),
+        ],
+        "stripe" => {
+            vec![("stripe-signature", format!("t={time},v1={}", hex(format!("{time}.{body}"))))]
+        }
+        _ => {
+            let signature =
+                mac(&BASE64.decode(secret).expect("base64"), format!("{id}.{time}.{body}"));
+            let signature = format!("v1,{}", BASE64.encode(signature));
+            vec![
+                ("webhook-signature", signature),
+                ("webhook-id", id.into()),
+                ("webhook-timestamp", time.to_string()),
+            ]
+        }
+    }
+}
+
+/// The application behind Tidegate. It verifies signatures itself.
+#[derive(Default)]
+struct Receiver {
+    /// The ids that it has taken, in order.
+    taken: Mutex<Vec<String>>,
+    /// The status for ids that end with a text, instead of 200.
+    refuses: Mutex<Option<(&'static str, StatusCode)>>,
+    attempts: AtomicUsize,
+}
+
+async fn receive(
+    State(receiver): State<Arc<Receiver>>,
+    headers: HeaderMap,
+    body: String,
+) -> StatusCode {
+    receiver.attempts.fetch_add(1, Relaxed);
+    let id = headers["tidegate-delivery"].to_str().expect("ASCII");
+    let (sender, now) = (id.split('-').next().unwrap_or_default(), unix_time().as_secs());
+    let is_signed_at = |time| {
+        let has = |(name, value): &(&str, String)| {
+            headers[*name].to_str().is_ok_and(|found| found.contains(value))
+        };
+        signed(sender, SECRET, id, &body, time).iter().all(has)
+    };
+    // The senders here sign with a time that is 200 s old.
+    assert!((now - 60..=now).rev().any(is_signed_at), "{headers:?}");
+    assert!(!headers.contains_key("cookie"));
+    if let Some((_, status)) = receiver.refuses.lock().filter(|(end, _)| id.ends_with(end)) {
+        return status;
+    }
+    receiver.taken.lock().push(id.into());
+    sleep(Duration::from_millis(if id.ends_with("99") { 200 } else { 1 })).await;
+    StatusCode::OK
+}
+
+/// One node for webhooks, with the port of its listener.
+struct WebhookNode {
+    running: TestNode,
+    place: TestNodeSpec,
+    config: String,
+}
+
+struct World {
+    site: Site,
+    redis: Mutex<Option<RedisServer>>,
+    store: String,
+    receiver: Arc<Receiver>,
+    receiver_port: u16,
+    client: HttpClient,
+}
+
+impl World {
+    async fn new(policies: &str) -> Self {
+        let site = Site::new(policies);
+        site.write("secrets", SECRET);
+        let redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
+            .await
+            .expect("it starts");
+        let (receiver, listener) =
+            (Arc::<Receiver>::default(), TcpListener::bind("127.0.0.1:0").await.expect("a port"));
+        let receiver_port = listener.local_addr().expect("it is bound").port();
+        tokio::spawn(
+            axum::serve(listener, Router::new().fallback(receive).with_state(receiver.clone()))
+                .into_future(),
+        );
+        let store = store_with_long_timeout(&redis.url());
+        Self {
+            site,
+            redis: Mutex::new(Some(redis)),
+            store,
+            receiver,
+            receiver_port,
+            client: HttpClient::default(),
+        }
+    }
+
+    /// Starts a node with these further settings in `[webhook]`. Its port for peers is that of the listener.
+    async fn start(&self, name: &str, settings: &str) -> WebhookNode {
+        let place = self.site.place("eu", name);
+        let mut config = self
+            .site
+            .config_alone(&place, &self.store)
+            .replace("deadline = \"10s\"", "deadline = \"3s\"");
+        config += &format!(
+            "[webhook]\nlisten = '127.0.0.1:{}'\nbackoff = '20ms'\nbackoff_max = '200ms'\n{settings}\n",
+            place.cluster
+        );
+        for sender in SENDERS {
+            let url = format!("http://127.0.0.1:{}/", self.receiver_port);
+            config += &format!(
+                "sender.{sender} = {{ signature = '{sender}', secrets_file = 'secrets', deliver_to = '{url}' }}\n"
+            );
+        }
+        let running = self.site.serve_webhooks(&place, &config);
+        running.node.ready(SOON).await;
+        WebhookNode { running, place, config }
+    }
+
+    /// Posts the delivery with this number, and returns the status; 0 if there is no answer.
+    async fn post(&self, port: u16, sender: &str, number: usize, secret: &str) -> u16 {
+        let id = format!("{sender}-{number}");
+        let body = format!(r#"{{"id":"{id}","text":"{}"}}"#, "é".repeat(number % 500));
+        let headers = signed(sender, secret, &id, &body, unix_time().as_secs() - 200);
+        let mut headers: Vec<_> =
+            headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        headers.push(("cookie", "of the gateway"));
+        let url = format!("http://127.0.0.1:{port}/webhooks/{sender}");
+        self.client
+            .request(Method::POST, &url, &headers, body)
+            .await
+            .map_or(0, |answer| answer.status)
+    }
+
+    /// Waits until the receiver has taken exactly the deliveries of GitHub with these numbers.
+    async fn has_taken(&self, numbers: &[usize]) {
+        let expected: Vec<_> = numbers.iter().map(|number| format!("github-{number}")).collect();
+        eventually(SOON, "the receiver has them", async || {
+            let taken = self.receiver.taken.lock().clone();
+            ensure(taken == expected, || format!("{taken:?}"))
+        })
+        .await;
+    }
+}
+
+impl WebhookNode {
+    /// Waits until the queue of GitHub has these numbers of waiting and failed deliveries, and returns it.
+    async fn has_queue(&self, waiting: u64, failed: u64) -> Value {
+        eventually(SOON, "the queue", async || {
+            let answer = self.running.node.request_admin(Method::GET, "/v1/webhooks", "").await;
+            let queue = answer.map_err(|error| error.to_string())?.json()[0]["queue"].clone();
+            ensure(queue["waiting"] == waiting && queue["failed"] == failed, || queue.to_string())
+                .map(|()| queue)
+        })
+        .await
+    }
+
+    async fn command(&self, command: &str) -> Value {
+        let path = format!("/v1/webhooks/github/{command}");
+        self.running.node.request_admin(Method::POST, &path, "").await.expect("it runs").json()["deliveries"].clone()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
+    let all: usize = env::var("DELIVERIES").map_or(900, |text| text.parse().unwrap());
+    let limit =
+        "{ name = 'l', quantity = 200, window = '1s', algorithm = 'token-bucket', burst = 20 }";
+    let world = World::new(&format!(
+        "[[policy]]\nname = 'p'\nmatch.webhook = '*'\nkey = ['webhook']\nlimit = [{limit}]"
+    ))
+    .await;
+    let (mut one, other) =
+        (world.start("one", "timeout = '3s'").await, world.start("other", "timeout = '3s'").await);
+    let (ports, began) = ([one.place.cluster, other.place.cluster], Instant::now());
+    let (posted, unanswered) = (AtomicUsize::new(0), AtomicUsize::new(0));
+
+    // As a real sender, each repeats a delivery until it is taken.
+    let senders = SENDERS.map(async |sender| {
+        for number in 0..all / SENDERS.len() {
+            let mut turn = number;
+            while !matches!(world.post(ports[turn % 2], sender, number, SECRET).await, 200 | 202) {
+                unanswered.fetch_add(1, Relaxed);
+                turn += 1;
+                sleep(Duration::from_millis(10)).await;
+            }
+            posted.fetch_add(1, Relaxed);
+            if number % 5 == 0 {
+                assert!(matches!(
+                    world.post(ports[1], sender, number / 2, SECRET).await,
+                    200 | 503
+                ));
+                assert_eq!(world.post(ports[1], sender, all + number, "Zm9yZ2Vk").await, 403);
+            }
+        }
+    });
+    let faults = async {
+        let has_posted = async |count| {
+            eventually(10 * SOON, "the senders go on", async || {
+                ensure(posted.load(Relaxed) >= count, String::new)
+            })
+            .await;
+        };
+        has_posted(all / 4).await;
+        one.running.process.kill().await;
+        has_posted(all / 2).await;
+        one.running = world.site.serve_webhooks(&one.place, &one.config);
+        let mut redis = world.redis.lock().take().unwrap();
+        redis.kill().unwrap();
+        redis.restart().await.unwrap();
+        *world.redis.lock() = Some(redis);
+    };
+    tokio::join!(join_all(senders), faults);
+
+    let expected = all / SENDERS.len() * SENDERS.len();
+    let times = eventually(6 * SOON, "all are delivered", async || {
+        let mut times = HashMap::<_, usize>::new();
+        world
+            .receiver
+            .taken
+            .lock()
+            .iter()
+            .for_each(|id| *times.entry(id.clone()).or_default() += 1);
+        ensure(times.len() >= expected, || times.len().to_string()).map(|()| times)
+    })
+    .await;
+    let twice = times.values().filter(|times| **times > 1).count();
+    println!(
+        "{} delivered in {:?}, {twice} twice; {unanswered:?} posts were repeated",
+        times.len(),
+        began.elapsed()
+    );
+    // Each fault may repeat the one delivery of each sender that is under way.
+    assert!(twice <= 2 * SENDERS.len(), "{twice}");
+    for sender in SENDERS {
+        let taken = world.receiver.taken.lock().clone();
+        let mut numbers: Vec<usize> =
+            taken.iter().filter_map(|id| id.strip_prefix(sender)?[1..].parse().ok()).collect();
+        numbers.dedup();
+        assert!(numbers.iter().copied().eq(0..all / SENDERS.len()), "{sender}: {numbers:?}");
+    }
+    assert_eq!(other.has_queue(0, 0).await["bytes"], 0);
+}
+
+#[tokio::test]
+async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
+    let policies = |quantity| {
+        format!(
+            "[[policy]]\nname = 'hooks'\nmatch.webhook = 'github'\nkey = ['webhook']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '400d' }}]\n\
+             [[policy]]\nname = 'users'\nkey = []\nlimit = [{{ name = 'l', quantity = 1, window = '400d' }}]"
+        )
+    };
+    let world = World::new(&policies(2)).await;
+    let node = world.start("one", "queue_max = 3").await;
+    let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
+    assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
+    world.has_taken(&[0, 1]).await;
+    node.has_queue(0, 0).await;
+    assert_eq!(
+        [post(2).await, post(3).await, post(4).await, post(5).await, post(4).await],
+        [202, 202, 202, 503, 200]
+    );
+    node.has_queue(3, 0).await;
+    assert_eq!(
+        node.running.node.metric(r#"tidegate_webhook_waiting{sender="github"}"#).await,
+        Ok(3.0)
+    );
+    assert_eq!(node.running.node.spend(&[("user", "ann")], 2).await, 1);
+
+    world.site.write("policies.toml", &policies(100));
+    world.has_taken(&[0, 1, 2, 3, 4]).await;
+    assert_eq!(post(5).await, 202);
+
+    // A new secret works beside the old one, without a restart.
+    world.site.write("secrets", &format!("{SECRET}\nbmV3IG9uZQ==\n"));
+    eventually(SOON, "the new secret works", async || {
+        let status = world.post(node.place.cluster, "standard", 0, "bmV3IG9uZQ==").await;
+        ensure(status == 202, || status.to_string())
+    })
+    .await;
+    assert_eq!(world.post(node.place.cluster, "standard", 1, SECRET).await, 202);
+    assert_eq!(world.post(node.place.cluster, "nobody", 1, SECRET).await, 404);
+    node.running.stop().await;
+}
+
+#[tokio::test]
+async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for() {
+    let world = World::new("policy = []").await;
+    let node = world.start("one", "attempts_max = 3").await;
+    let post = async |number| {
+        assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
+    };
+    *world.receiver.refuses.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
+    for number in 0..3 {
+        post(number).await;
+    }
+    eventually(SOON, "it keeps trying", async || {
+        ensure(world.receiver.attempts.load(Relaxed) > 5, String::new)
+    })
+    .await;
+    node.has_queue(3, 0).await;
+
+    *world.receiver.refuses.lock() = Some(("-1", StatusCode::BAD_REQUEST));
+    world.has_taken(&[0, 2]).await;
+    let failure = &node.has_queue(0, 1).await["failures"][0];
+    assert!(
+        failure["id"] == "github-1" && failure["reason"].as_str().unwrap().contains("400"),
+        "{failure}"
+    );
+    assert!(
+        node.running.node.readyz().await.unwrap().1["reasons"].to_string().contains("github/retry")
+    );
+    *world.receiver.refuses.lock() = Some(("-3", StatusCode::INTERNAL_SERVER_ERROR));
+    assert_eq!(node.command("retry").await, 1);
+    post(3).await;
+    world.has_taken(&[0, 2, 1]).await;
+    eventually(SOON, "it has failed", async || {
+        ensure(node.command("discard").await == 1, String::new)
+    })
+    .await;
+    assert_eq!(node.has_queue(0, 0).await["bytes"], 0);
+}
+
+#[tokio::test]
+async fn a_queue_is_bounded_in_number_age_and_size() {
+    let world = World::new("policy = []").await;
+    let node = world
+        .start(
+            "one",
+            "queue_max = 2\nwhen_full = 'drop-oldest'\nage_max = '2s'\nbody_bytes_max = 1024",
+        )
+        .await;
+    *world.receiver.refuses.lock() = Some(("", StatusCode::TOO_MANY_REQUESTS));
+    for (number, status) in [(0, 202), (1, 202), (2, 202), (499, 413)] {
+        assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, status);
+    }
+    assert!(node.has_queue(0, 2).await["failures"].to_string().contains("age_max"));
+    let dropped = r#"tidegate_webhook_removed_total{sender="github",result="dropped"}"#;
+    assert_eq!(node.running.node.metric(dropped).await, Ok(1.0));
+    *world.receiver.refuses.lock() = None;
+    assert_eq!(node.command("retry").await, 2);
+    world.has_taken(&[1, 2]).await;
+}
