@@ -136,6 +136,8 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
         "{text}"
     );
 
+    assert!(text.contains("100 in 400d (global, eventual) → 10 in 400d"), "{text}");
+
     // The source still has the mistake, and a restart must not bring it back.
     world.nodes[1].process.kill().await;
     let (place, config) = &world.configs[1];

@@ -70,6 +70,16 @@ async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
         callers.map(|one| (one["caller"].as_str().unwrap().to_owned(), counts(one))).collect();
     assert_eq!((code, found), (Some(1), expected));
 
+    // Rows of a table hold under both sets.
+    let rows: String =
+        (0..13).map(|user| format!("api,u{user},,\"{{\"\"all\"\": 0}}\"\n")).collect();
+    let rows = site
+        .write("rows.csv", &format!("policy,client,tier,quantities\n{rows}"))
+        .display()
+        .to_string();
+    let (code, answer) = plan(&site, "new.toml", &["--trace", &trace, "--rows", &rows]);
+    assert_eq!((code, &answer["trace"]["refused_old"]), (Some(0), &json!(600)));
+
     // A change that no request of the trace meets passes a pipeline.
     site.write(
         "harmless.toml",
@@ -83,14 +93,14 @@ async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
 async fn a_live_plan_compares_recent_checks_with_the_new_quantities() {
     let site = Site::new(&policies(200, 10, 5));
     let running = start(&site, "eu-0", "policies.toml").await;
-    assert_eq!(running.node.spend(&[("user", "busy")], 129).await, 129);
+    assert_eq!(running.node.spend(&[("user", "busy")], 120).await, 120);
     assert_eq!(running.node.spend(&[("user", "rich"), ("tier", "gold")], 6).await, 5);
     let live = ["--live", "--url", &format!("http://{}", running.node.admin)];
     site.write("new.toml", &policies(100, 10, 50));
     let (code, answer) = plan(&site, "new.toml", &live);
     assert_eq!(code, Some(1));
     let refused =
-        json!([{ "caller": "user=busy", "limit": "api/all", "needed": 129, "capacity": 100 }]);
+        json!([{ "caller": "user=busy", "limit": "api/all", "needed": 120, "capacity": 100 }]);
     assert_eq!(answer["live"]["newly_refused"], refused);
     assert_eq!(answer["live"]["newly_admitted"][0]["caller"], "user=rich");
 
@@ -123,4 +133,9 @@ async fn a_shadow_refusal_is_in_the_answer_and_in_the_recent_checks() {
     ]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("refused in shadow mode 3 times by bucket"), "{text}");
+
+    site.write("enforced.toml", &policies(100, 1, 5));
+    let (_, answer) =
+        plan(&site, "enforced.toml", &["--live", "--url", &format!("http://{}", node.admin)]);
+    assert_eq!(answer["live"]["newly_refused"][0]["caller"], "user=ann");
 }

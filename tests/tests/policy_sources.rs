@@ -209,7 +209,7 @@ async fn postgres_is_wrong_frozen_killed_and_back() {
             child::hang_up(world.running.process.pid());
             world.reports(&["did not answer within"]).await;
             postgres.signal(Signal::KILL);
-            world.reports(&["postgres://localhost/postgres", "refused"]).await;
+            world.reports(&["postgres://localhost:", "refused"]).await;
             world.has_quantity(4, "the loss of PostgreSQL").await;
             postgres.restart().await;
             postgres.execute(&set(5)).await;

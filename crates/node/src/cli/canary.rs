@@ -54,7 +54,10 @@ fn text(status: &PolicyStatus) -> String {
     ];
     lines.extend(status.error.iter().map(|error| format!("error:    {error}")));
     let Some(canary) = &status.canary else { return lines.join("\n") + "\ncanary:   none" };
-    lines.push(format!("new:      {}", version(&canary.new)));
+    if canary.state != CanaryState::Promoted {
+        lines.push(format!("new:      {}", version(&canary.new)));
+    }
+    lines.extend(canary.changes.iter().map(|line| format!("          {line}")));
     lines.push(format!("canary:   {}", canary.summary));
     if canary.state == CanaryState::Running {
         let counts = canary.counts;

@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use tidegate_core::{
-    policy::{
-        Attributes, Condition, Descriptors, ExplainedLimit, Limit, PolicyExplanation, PolicySet,
-        QuantitySource, Scope, ValuePattern, attribute,
-    },
-    time::Window,
+use tidegate_core::policy::{
+    Attributes, Condition, Descriptors, ExplainedLimit, Limit, PolicyExplanation, PolicySet,
+    QuantitySource, Scope, attribute,
 };
 
 use tidegate_node::{
     config::{CLOCK_ERROR, EnvoyConfig},
-    policies::read_path,
+    policies::{
+        PolicyTexts, read_path,
+        words::{patterns_text, window_text},
+    },
     server::{is_yaml, read_descriptors},
 };
 
@@ -95,12 +95,17 @@ pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Ex
 }
 
 /// The policies of a file or a folder.
-pub(super) fn load(path: &Path) -> Result<PolicySet, CliError> {
+fn load(path: &Path) -> Result<PolicySet, CliError> {
+    texts(path)?.validate().map_err(CliError::usage)
+}
+
+/// The texts of a file, or of a folder that has policy files.
+pub(super) fn texts(path: &Path) -> Result<PolicyTexts, CliError> {
     let texts = read_path(path).map_err(CliError::usage)?;
     if texts.documents.is_empty() {
         return Err(CliError::usage(format_args!("{} has no file *.toml", path.display())));
     }
-    texts.validate().map_err(CliError::usage)
+    Ok(texts)
 }
 
 /// What one policy means for a request, on several lines.
@@ -138,15 +143,6 @@ fn reason(condition: &Condition, attributes: &Attributes<'_>) -> String {
     }
 }
 
-/// `"/a" or "/b/**"`.
-pub(super) fn patterns_text(condition: &Condition) -> String {
-    let patterns = condition.patterns.iter().map(|pattern| match pattern {
-        ValuePattern::Glob(glob) => format!("\"{glob}\""),
-        ValuePattern::Network(network) => network.to_string(),
-    });
-    patterns.collect::<Vec<_>>().join(" or ")
-}
-
 /// `  hourly: 50000 in 1h in all regions (tier "premium" instead of 1000)`.
 fn limit_line(explained: &ExplainedLimit<'_>) -> String {
     let Limit { name, quantity, window, scope, .. } = explained.limit;
@@ -167,18 +163,6 @@ fn limit_line(explained: &ExplainedLimit<'_>) -> String {
         }
     };
     format!("  {name}: {applied}{source}")
-}
-
-/// A window as policy files have it.
-pub(super) fn window_text(window: Window) -> String {
-    if let Some((unit, zone)) = window.unit() {
-        return format!("a {} ({})", unit.as_str(), zone.name());
-    }
-    let millis = window.usual_length().as_millis();
-    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-    let whole = units.into_iter().find(|(_, length)| millis.is_multiple_of(*length));
-    let (unit, length) = whole.unwrap_or(("ms", 1));
-    format!("{}{unit}", millis / length)
 }
 
 #[cfg(test)]

@@ -112,13 +112,14 @@ impl fmt::Display for SourceAddress {
                     Host::Tcp(name) => name.clone(),
                     Host::Unix(folder) => folder.display().to_string(),
                 });
-                let (hosts, database) = (hosts.collect::<Vec<_>>(), address.server.get_dbname());
+                let PostgresAddress { server, table, base, .. } = &**address;
+                let (hosts, database) =
+                    (hosts.collect::<Vec<_>>().join(","), server.get_dbname().unwrap_or_default());
+                let port = server.get_ports().first().unwrap_or(&5_432);
                 write!(
                     f,
-                    "postgres://{}/{}?table={}",
-                    hosts.join(","),
-                    database.unwrap_or_default(),
-                    address.table
+                    "{} and postgres://{hosts}:{port}/{database}?table={table}",
+                    base.display()
                 )
             }
         }

@@ -212,16 +212,9 @@ mod tests {
 
     /// Validates rows of policy, client, tier and quantities. An empty text is NULL.
     fn validate(rows: &[[&str; 4]]) -> Result<PolicySet, String> {
-        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let rows = rows.iter().map(|[policy, client, tier, quantities]| ClientRow {
-            policy: (*policy).into(),
-            client: (*client).into(),
-            tier: text(tier),
-            quantities: text(quantities),
-        });
+        let rows: Vec<_> = rows.iter().map(|row| row.map(str::to_owned)).collect();
         let documents = vec![PolicyDocument { name: "p.toml".into(), text: POLICIES.into() }];
-        let clients = Some(ClientTable { name: "t".into(), rows: rows.collect() });
-        PolicyTexts { documents, clients }.validate()
+        PolicyTexts::from(documents).with_rows("t", &rows).validate()
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
 /// The most callers that a forecast lists, for each direction.
 const CALLERS_MAX: usize = 1_000;
 
-/// Compares recent checks, which `old` has decided, with what `new` would decide.
+/// Compares recent checks, which `old` has decided, with what `new` would decide. The newest come first.
 pub(crate) fn of(
     checks: &[RecentCheck],
     old: &PolicySet,
@@ -28,15 +28,20 @@ pub(crate) fn of(
 ) -> LiveForecast {
     let (mut refused, mut admitted) = (BTreeMap::new(), BTreeMap::new());
     let (mut unknown_limits, mut callers) = (BTreeSet::new(), BTreeSet::new());
+    let mut requests = BTreeSet::new();
     for check in checks {
         let Some(request) = &check.peak else { continue };
-        callers.insert(check.caller.0);
         let attributes = request.attributes();
+        callers.insert(check.caller.0);
+        let is_newest = requests.insert(attributes.clone());
         // An overdraft or a lack of rights decides otherwise than quantities alone. So both sets are judged alike.
         let lacked_room = judge(request, &attributes, [old, old], secret).refusal.is_some();
         let verdict = judge(request, &attributes, [old, new], secret);
         let is_certain = verdict.unknown_limits.is_empty();
-        unknown_limits.extend(verdict.unknown_limits);
+        // Older checks may be from before a limit was added.
+        if is_newest {
+            unknown_limits.extend(verdict.unknown_limits);
+        }
         let was_refused =
             !check.allowed && matches!(check.reason, Some(Reason::Limit | Reason::Blocked));
         match verdict.refusal {

@@ -16,3 +16,4 @@ pub(crate) mod node_rules;
 pub(crate) mod rollout;
 pub(crate) mod source;
 mod texts;
+pub mod words;

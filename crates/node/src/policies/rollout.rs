@@ -8,7 +8,7 @@ use std::{cmp::Reverse, sync::Arc};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{PolicySet, SHARE_ALL};
 
-use super::PolicyTexts;
+use super::{PolicyTexts, words};
 use crate::{
     api::admin::{CanaryCommand, CanaryState},
     config::CanaryConfig,
@@ -69,6 +69,8 @@ pub(crate) struct CanaryReport {
 #[derive(Debug, Clone)]
 pub(crate) struct Canary {
     pub(crate) new: PolicyVersion,
+    /// What they change, in words.
+    pub(crate) changes: Arc<[String]>,
     pub(crate) progress: CanaryProgress,
     /// This node's counts in this step.
     own: CanaryCounts,
@@ -108,7 +110,8 @@ impl Rollout {
     /// Continues a canary after a restart, or begins one.
     pub(super) fn resume(&mut self, new: PolicyVersion, progress: CanaryProgress) {
         let (own, all) = Default::default();
-        self.canary = Some(Canary { new, progress, own, all });
+        let changes = words::outline(&self.stable.set, &new.set).into();
+        self.canary = Some(Canary { new, changes, progress, own, all });
     }
 
     /// Begins the step of a running canary anew. A node that was down has watched nothing.

@@ -7,7 +7,7 @@ use tidegate_core::policy::{
     Draft, DraftValue, FILE_BYTES_MAX, POLICIES_MAX, PolicyError, PolicySet,
 };
 
-use super::clients::{self, ClientTable};
+use super::clients::{self, ClientRow, ClientTable};
 
 /// The most bytes of all documents of a source together.
 pub(super) const SOURCE_BYTES_MAX: usize = 16 << 20;
@@ -91,6 +91,19 @@ impl PolicyTexts {
             None => set,
         };
         Ok((set, draft))
+    }
+
+    /// These documents with the rows of a table: policy, client, tier and quantities. An empty text is NULL.
+    #[must_use]
+    pub fn with_rows(self, table: &str, rows: &[[String; 4]]) -> Self {
+        let text = |text: String| (!text.is_empty()).then_some(text);
+        let rows = rows.iter().cloned().map(|[policy, client, tier, quantities]| ClientRow {
+            policy,
+            client,
+            tier: text(tier),
+            quantities: text(quantities),
+        });
+        Self { clients: Some(ClientTable { name: table.into(), rows: rows.collect() }), ..self }
     }
 
     /// How many rows of a table there are.

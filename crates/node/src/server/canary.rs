@@ -60,6 +60,7 @@ pub(super) fn view(rollout: &Rollout, config: &PolicyConfig) -> Option<CanaryVie
         state: canary.progress.state,
         summary: summary(canary, config),
         new: version_view(&canary.new),
+        changes: canary.changes.to_vec(),
         share: f64::from(canary.share(config)) / f64::from(SHARE_ALL),
         counts: canary.progress.harm.unwrap_or(canary.all),
     })
@@ -78,11 +79,11 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
         (CanaryState::RolledBack, None) => "an operator has rolled back the new policies".into(),
         (CanaryState::RolledBack, Some(harm)) => format!(
             "the new policies were rolled back at {share} of callers. They refused {} of {} requests, and the old \
-             ones would have refused {}. `max_refused_increase` is {}",
+             ones would have refused {}. `max_refused_increase` allows {} points more",
             percent(harm.refused_new, harm.requests),
             harm.requests,
             percent(harm.refused_old, harm.requests),
-            percent(config.max_refused_increase.into(), SHARE_ALL.into()),
+            f64::from(config.max_refused_increase) / 1e4,
         ),
     }
 }
@@ -103,15 +104,15 @@ pub(super) fn rollback_problem(rollout: &Rollout, config: &PolicyConfig) -> Opti
 
 /// Logs each new state and step.
 pub(super) fn log_change(before: &Rollout, now: &Rollout, config: &PolicyConfig) {
-    let stage = |canary: &CanaryView| (canary.new.hash.clone(), canary.state, canary.share);
-    let Some(canary) = view(now, config) else { return };
-    if view(before, config).is_some_and(|before| stage(&before) == stage(&canary)) {
-        return;
-    }
-    let policy_hash = canary.new.hash;
+    let stage = |rollout: &Rollout| {
+        let canary = rollout.canary.as_ref()?;
+        Some((canary.new.id.clone(), canary.progress.state, canary.share(config.canary.as_ref()?)))
+    };
+    let Some(canary) = view(now, config).filter(|_| stage(before) != stage(now)) else { return };
+    let changes = canary.changes.iter().map(|line| line.trim()).collect::<Vec<_>>().join("; ");
     match canary.state {
-        CanaryState::RolledBack => warn!(%policy_hash, "canary: {}", canary.summary),
-        _ => info!(%policy_hash, "canary: {}", canary.summary),
+        CanaryState::RolledBack => warn!(%changes, "canary: {}", canary.summary),
+        _ => info!(%changes, "canary: {}", canary.summary),
     }
 }
 

@@ -1,10 +1,12 @@
 //! Keeps a node's policies current: follows their source, and drives their canary.
 
-use std::{future::pending, path::Path, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse, collections::HashSet, future::pending, path::Path, sync::Arc, time::Duration,
+};
 
 use parking_lot::Mutex;
 use tidegate_core::policy::PolicySet;
-use tokio::{sync::watch, time};
+use tokio::{runtime::Handle, sync::watch, time};
 use tracing::{error, info, warn};
 
 use super::{canary, run_blocking, view::View};
@@ -19,7 +21,7 @@ use crate::{
         rollout::{PolicyVersion, Rollout},
         source::{self, PolicySource, SourceError},
     },
-    service::CanaryCounts,
+    service::{CanaryCounts, Limiter, RateLimiter as _, RecentCheck},
     telemetry::ReloadResult,
 };
 
@@ -29,6 +31,8 @@ const READ_EVERY: Duration = Duration::from_secs(300);
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 /// The least time between two reads, so that a burst of changes is one reload.
 const PAUSE: Duration = Duration::from_millis(100);
+/// How long a plan may read the use of recent callers.
+const USAGE_READS_MAX: Duration = Duration::from_secs(5);
 
 /// The policies of a node that has a source.
 pub(super) struct NodePolicies {
@@ -181,7 +185,7 @@ impl NodePolicies {
                 });
                 view.policy_reload.accept();
                 if cause == ReadCause::Signal || hash != rollout.newest().set.hash {
-                    info!(policy_hash = %hash, "policies reloaded");
+                    info!(policy_hash = %view.limiter.policies().hash, "policies reloaded");
                     view.metrics.policies_reloaded(ReloadResult::Loaded);
                 }
             }
@@ -338,6 +342,24 @@ async fn follow(
     }
 }
 
+/// The recent checks, with what their callers have used by now. Most admitted checks are not recorded, so the last
+/// record may be far behind.
+async fn with_current_use(limiter: &Limiter) -> Vec<RecentCheck> {
+    let (mut checks, mut known) = (limiter.all_recent_checks(), HashSet::new());
+    checks.sort_by_key(|check| Reverse(check.at));
+    let update = async {
+        for check in checks.iter_mut().filter(|check| check.allowed && known.insert(check.caller)) {
+            let Some(peak) = &mut check.peak else { continue };
+            if let Ok(usage) = limiter.usage(&peak.attributes()).await {
+                Arc::make_mut(peak).raise_to(&usage);
+            }
+        }
+    };
+    // The rest keep their recorded use.
+    let _late = time::timeout(USAGE_READS_MAX, update).await;
+    checks
+}
+
 impl View {
     fn node_policies(&self) -> &NodePolicies {
         self.policies.as_ref().expect("only a node with policies offers their control")
@@ -376,7 +398,7 @@ impl PolicyControl for View {
         let new = validate(PolicyTexts { documents, clients }, &policies.config, &policies.node)?;
         let limiter = &self.limiter;
         Ok(forecast::of(
-            &limiter.all_recent_checks(),
+            &Handle::current().block_on(with_current_use(limiter)),
             &limiter.policies(),
             &new.set,
             &limiter.secret(),

@@ -15,7 +15,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tidegate_core::{
-    check::{Decision, Reason},
+    check::{Decision, LimitVerdict, Reason},
     ids::{Caller, LimitId},
     policy::Attributes,
 };
@@ -62,7 +62,7 @@ pub struct RecentCheck {
 pub struct RecordedRequest {
     /// Names and values in turn, each followed by [`SEPARATOR`].
     attributes: Box<str>,
-    needed: Box<[(LimitId, Caller, u64)]>,
+    needed: Vec<(LimitId, Caller, u64)>,
 }
 
 impl RecordedRequest {
@@ -75,8 +75,19 @@ impl RecordedRequest {
         let mut joined = String::with_capacity(bytes);
         joined.extend(texts().flat_map(|text| [text, SEPARATOR]));
         let needed =
-            decision.limits.iter().map(|one| (one.limit().id, one.caller, decision.needed(one)));
+            decision.limits.iter().map(|one| (one.limit().id, one.caller, needed(decision, one)));
         Some(Self { attributes: joined.into(), needed: needed.collect() })
+    }
+
+    /// Takes the use in a later reading, where that is higher or the limit is new.
+    pub fn raise_to(&mut self, usage: &Decision) {
+        for verdict in &usage.limits {
+            let key = (verdict.limit().id, verdict.caller);
+            match self.needed.iter_mut().find(|known| (known.0, known.1) == key) {
+                Some(known) => known.2 = known.2.max(verdict.used),
+                None => self.needed.push((key.0, key.1, verdict.used)),
+            }
+        }
     }
 
     /// The attributes of the request.
@@ -89,6 +100,13 @@ impl RecordedRequest {
     pub fn needed(&self, limit: LimitId, caller: Caller) -> Option<u64> {
         self.needed.iter().find(|found| (found.0, found.1) == (limit, caller)).map(|found| found.2)
     }
+}
+
+/// What a request has needed of a limit. A bucket in shadow mode never shows more than its capacity as used.
+fn needed(decision: &Decision, verdict: &LimitVerdict) -> u64 {
+    let least =
+        if verdict.policy.shadow && !verdict.allowed { verdict.limit().capacity() + 1 } else { 0 };
+    decision.needed(verdict).max(least)
 }
 
 impl fmt::Debug for RecordedRequest {
@@ -148,7 +166,7 @@ impl RecentChecks {
         });
         if let Some(known) = same {
             let is_peak = |peak: &Arc<RecordedRequest>| {
-                peak.needed(new.limit, new.caller) >= Some(decision.needed(verdict))
+                peak.needed(new.limit, new.caller) >= Some(needed(decision, verdict))
             };
             let peak = known.peak.take().filter(is_peak).or_else(record);
             *known = RecentCheck { times: known.times.saturating_add(1), peak, ..new };
@@ -183,7 +201,6 @@ impl RecentChecks {
 #[cfg(test)]
 mod tests {
     use tidegate_core::{
-        check::LimitVerdict,
         policy::PolicySet,
         time::{Micros, WindowId},
     };

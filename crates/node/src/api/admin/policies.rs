@@ -31,7 +31,7 @@ pub trait PolicyControl: Send + Sync {
     /// Carries out a command, and passes it on to all nodes. The error says why it is not possible.
     fn command(&self, command: CanaryCommand) -> Result<(), String>;
 
-    /// Compares recent checks with the policies in these files: names and texts. It may take a second. The error has the
+    /// Compares recent checks with the policies in these files: names and texts. It may take seconds. The error has the
     /// mistakes in the files.
     fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, String>;
 }
@@ -73,6 +73,8 @@ pub struct CanaryView {
     pub summary: String,
     /// The policies that it tries.
     pub new: VersionView,
+    /// What they change, in up to 10 lines.
+    pub changes: Vec<String>,
     /// The share of callers in the current or last step: 0 to 1.
     pub share: f64,
     /// The requests of that step, on all nodes.

@@ -7,7 +7,7 @@ use serde_json::json;
 use tidegate_core::policy::{Algorithm, PolicySet};
 use tidegate_node::{
     api::admin::{CallerForecast, LiveForecast},
-    policies::{abridged, read_path},
+    policies::{abridged, read_path, words},
     sanitize::sanitize,
 };
 
@@ -23,11 +23,11 @@ use trace::Trace;
 
 mod replay;
 mod trace;
-mod words;
 
 /// Prints the plan. It ends with 1 if a caller gets another answer or, without requests, if the policies differ.
 pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
-    let (old, new) = (policy::load(&asked.old)?, policy::load(&asked.new)?);
+    let (old, new) =
+        (load(&asked.old, asked.rows.as_deref())?, load(&asked.new, asked.rows.as_deref())?);
     let changes = words::changes(&old, &new);
     let mut text = if changes.is_empty() {
         vec!["The policies decide alike.".to_owned()]
@@ -63,6 +63,19 @@ pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
     Ok(if has_effect { Exit::No } else { Exit::Done })
 }
 
+/// The policies of a file or a folder, with the rows in a CSV file.
+fn load(path: &Path, rows: Option<&Path>) -> Result<PolicySet, CliError> {
+    let mut texts = policy::texts(path)?;
+    if let Some(file) = rows {
+        let read =
+            csv::Reader::from_path(file).and_then(|mut reader| reader.deserialize().collect());
+        let rows: Vec<_> =
+            read.map_err(|error| CliError::usage(format_args!("{}: {error}", file.display())))?;
+        texts = texts.with_rows(&file.display().to_string(), &rows);
+    }
+    texts.validate().map_err(CliError::usage)
+}
+
 /// Warns of what a trace cannot show. Without the attribute that names callers, one caller would have all requests.
 fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
     let mut warnings = BTreeSet::new();
@@ -72,7 +85,7 @@ fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
         let tier = (!policy.tiers.is_empty()).then_some("tier");
         for name in matched.chain(keys).chain(tier).filter(|name| !trace.has(name)) {
             warnings.insert(format!(
-                "warning: policy \"{}\" reads `{name}`, but no request in the trace has it: add --column {name}=COLUMN",
+                "warning: policy \"{}\" reads `{name}`, but no request in the trace has it: see --format, --column and --rows",
                 policy.name
             ));
         }
@@ -83,6 +96,12 @@ fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
                 policy.name, limit.name
             ));
         }
+    }
+    for policy in sets[1].policies.iter().filter(|policy| policy.shadow) {
+        warnings.insert(format!(
+            "warning: policy \"{}\" is in shadow mode, and refuses nothing: plan a copy without `shadow`",
+            policy.name
+        ));
     }
     warnings.iter().for_each(print_error);
 }
@@ -136,7 +155,7 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
     let row = |CallerForecast { caller, limit, needed, capacity }: &CallerForecast| {
         let room =
             capacity.map(|capacity| format!(", which would admit {capacity}")).unwrap_or_default();
-        format!("  {} needed {needed} of {limit}{room}", shown(caller))
+        format!("  {} needed at least {needed} of {limit}{room}", shown(caller))
     };
     for (title, callers) in
         [("refused", &forecast.newly_refused), ("admitted", &forecast.newly_admitted)]

@@ -2,7 +2,10 @@
 //!
 //! All requests go to one region, and all counts begin at zero.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use rand::{SeedableRng as _, rngs::StdRng};
 use serde::Serialize;
@@ -11,7 +14,7 @@ use tidegate_core::{
     engine::{CheckPlan, Completion, Engine, EngineSettings},
     guard::OneThread,
     ids::{Boot, NodeId, Secret, Session, StoreEpoch},
-    policy::{Attributes, PolicySet},
+    policy::{Attributes, Policy, PolicySet},
     store::RecordTable,
     time::{ClusterTime, MonoTime, StoreTime},
 };
@@ -40,7 +43,7 @@ pub(super) struct TraceComparison {
 pub(super) struct CallerChange {
     /// The attributes that name the caller in the policy that refuses.
     pub(super) caller: String,
-    /// All requests in the trace with these attributes.
+    /// The requests of this caller that a refusing policy applies to.
     pub(super) requests: u64,
     pub(super) newly_refused: u64,
     pub(super) newly_admitted: u64,
@@ -121,8 +124,7 @@ pub(super) fn compare(
     let mut nodes = [old, new].map(|policies| ReplayNode::new(policies, trace.requests[0].time));
     let mut all = TraceComparison { requests: trace.requests.len(), ..TraceComparison::default() };
     let mut callers = HashMap::<String, CallerChange>::new();
-    // The combinations of attributes that name these callers.
-    let mut keys = BTreeSet::<Vec<String>>::new();
+    let mut refusing = Vec::<Arc<Policy>>::new();
     for request in &trace.requests {
         let attributes = trace.attributes(request);
         let [old, new] = nodes.each_mut().map(|node| node.check(request, &attributes));
@@ -133,13 +135,15 @@ pub(super) fn compare(
         let Some(refusal) = old.xor(new) else { continue };
         let verdict = &refusal.limits[refusal.binding.unwrap_or(0)];
         let identity = verdict.policy.identity(&attributes);
-        keys.insert(identity.iter().map(|(name, _)| (*name).to_owned()).collect());
+        if !refusing.iter().any(|known| Arc::ptr_eq(known, &verdict.policy)) {
+            refusing.push(Arc::clone(&verdict.policy));
+        }
         let caller = callers.entry(name_of(&identity)).or_default();
         caller.limits.insert(format!("{}/{}", verdict.policy.name, verdict.limit().name));
         caller.newly_refused += u64::from(is_newly_refused);
         caller.newly_admitted += u64::from(!is_newly_refused);
     }
-    count_requests(trace, &keys, &mut callers);
+    count_requests(trace, &refusing, &mut callers);
     all.callers =
         callers.into_iter().map(|(caller, change)| CallerChange { caller, ..change }).collect();
     all.callers.sort_by(|a, b| {
@@ -156,18 +160,16 @@ pub(super) fn compare(
 
 fn count_requests(
     trace: &Trace,
-    keys: &BTreeSet<Vec<String>>,
+    refusing: &[Arc<Policy>],
     callers: &mut HashMap<String, CallerChange>,
 ) {
     for request in &trace.requests {
         let attributes = trace.attributes(request);
-        for key in keys {
-            let pair = |name: &String| attributes.iter().find(|(own, _)| own == name).copied();
-            let identity: Option<Vec<_>> = key.iter().map(pair).collect();
-            if let Some(caller) = identity.and_then(|identity| callers.get_mut(&name_of(&identity)))
-            {
-                caller.requests += 1;
-            }
+        let applying = refusing.iter().filter(|policy| policy.applies_to(&attributes));
+        let names: BTreeSet<_> =
+            applying.map(|policy| name_of(&policy.identity(&attributes))).collect();
+        for name in names {
+            callers.entry(name).and_modify(|caller| caller.requests += 1);
         }
     }
 }

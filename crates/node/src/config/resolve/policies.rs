@@ -230,10 +230,13 @@ mod tests {
             ("file:p.toml", "/etc/p.toml"),
             ("dir:p.d", "dir:/etc/p.d"),
             ("etcds://ann:secret@a:1,[::1]:2/t/", "etcds://a:1,[::1]:2/t/"),
-            ("postgres://ann:secret@db/shop", "postgres://db/shop?table=rate_limits"),
+            (
+                "postgres://ann:secret@db/shop",
+                "/etc/policies.toml and postgres://db:5432/shop?table=rate_limits",
+            ),
             (
                 "postgresql://db/shop?table=a.b&sslmode=verify-full&password=secret",
-                "postgres://db/shop?table=a.b",
+                "/etc/policies.toml and postgres://db:5432/shop?table=a.b",
             ),
         ] {
             assert_eq!(read(&format!("source = '{source}'")).as_deref(), Ok(shown));

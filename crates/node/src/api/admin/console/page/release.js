@@ -16,21 +16,22 @@ export function releaseSection({ source, source_up, current, canary }) {
       row("ok", "In force: ", version(current)),
       canary && row(SIGNS[canary.state], html("b", "Canary. "), sentence(canary.summary)),
     ),
+    canary && html("pre.changes", canary.changes.join("\n")),
     isCompared && comparison(canary, current),
   ];
 }
 
 function version({ hash, policies, clients, loaded_at_ms }) {
   const age = duration(Math.max(0, Date.now() - loaded_at_ms));
-  const rows = clients > 0 && ` and ${count(clients, "row")}`;
-  return [`${number(policies)} ${policies === 1 ? "policy" : "policies"}`, rows, `, loaded ${age} ago `, html("code", hash)];
+  const rows = clients > 0 && ` and ${count(clients, "row")} of clients`;
+  return [`${number(policies)} ${policies === 1 ? "policy" : "policies"}`, rows, `, loaded ${age} ago, hash `, html("code", hash)];
 }
 
 function comparison({ counts, new: tried }, current) {
   const row = (name, { hash }, verb, refused) =>
     html(
       "tr",
-      html("td", html("b", name), html("div.small", hash)),
+      html("td", html("b", name), html("div.small", `hash ${hash}`)),
       html(
         "td",
         bar([{ colour: "refused", amount: refused }], counts.requests, 8),

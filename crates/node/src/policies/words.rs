@@ -2,15 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidegate_core::policy::{Adjustment, Adjustments, Condition, Limit, Policy, PolicySet, Scope};
+use tidegate_core::{
+    policy::{Adjustment, Adjustments, Condition, Limit, Policy, PolicySet, Scope, ValuePattern},
+    time::Window,
+};
 
-use crate::cli::policy::{patterns_text, window_text};
+/// The most lines of [`outline`].
+const OUTLINE_LINES_MAX: usize = 10;
 
 /// Named settings, each with its value in words.
 type SettingTexts = BTreeMap<String, String>;
 
 /// One line for each policy that differs, followed by indented lines for what differs in it.
-pub(super) fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
+pub fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     let mut lines = Vec::new();
     for policy in old.policies.iter().filter(|policy| new.named(&policy.name).is_none()) {
         lines.push(format!("policy \"{}\" is removed", policy.name));
@@ -34,6 +38,22 @@ pub(super) fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     }
     if lines.is_empty() && old.hash != new.hash {
         lines.push("the order of the policies changes".into());
+    }
+    lines
+}
+
+/// The first lines of [`changes`], for everyone who reaches a node. Conditions may name callers, and are left out.
+pub(crate) fn outline(old: &PolicySet, new: &PolicySet) -> Vec<String> {
+    let without_callers = |line: String| match line.trim_start() {
+        text if text.starts_with("override") => "  overrides change".into(),
+        text if text.starts_with("match") => "  match changes".into(),
+        _ => line,
+    };
+    let mut lines: Vec<_> = changes(old, new).into_iter().map(without_callers).collect();
+    lines.dedup();
+    if lines.len() > OUTLINE_LINES_MAX {
+        lines.truncate(OUTLINE_LINES_MAX - 1);
+        lines.push("and more".into());
     }
     lines
 }
@@ -148,6 +168,27 @@ fn quantities_text(policy: &Policy, quantities: &Adjustments) -> String {
     policy.limits.iter().enumerate().filter_map(text).collect::<Vec<_>>().join(", ")
 }
 
+/// `"/a" or "/b/**"`.
+pub fn patterns_text(condition: &Condition) -> String {
+    let patterns = condition.patterns.iter().map(|pattern| match pattern {
+        ValuePattern::Glob(glob) => format!("\"{glob}\""),
+        ValuePattern::Network(network) => network.to_string(),
+    });
+    patterns.collect::<Vec<_>>().join(" or ")
+}
+
+/// A window as policy files have it.
+pub fn window_text(window: Window) -> String {
+    if let Some((unit, zone)) = window.unit() {
+        return format!("a {} ({})", unit.as_str(), zone.name());
+    }
+    let millis = window.usual_length().as_millis();
+    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+    let whole = units.into_iter().find(|(_, length)| millis.is_multiple_of(*length));
+    let (unit, length) = whole.unwrap_or(("ms", 1));
+    format!("{}{unit}", millis / length)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,6 +217,7 @@ mod tests {
             "  limit \"a\": 1 in a day (UTC)",
         ];
         assert_eq!(changes(&old, &new), expected);
+        assert_eq!(outline(&old, &new)[4..6], ["  overrides change", expected[6]]);
         assert!(changes(&old, &old).is_empty());
     }
 }
