@@ -201,7 +201,10 @@ impl PostgresServer {
             let status = fs::read_to_string(one.path().join("status")).unwrap_or_default();
             marks.iter().any(|mark| status.contains(mark))
         });
-        for pid in own.filter_map(|one| Pid::from_raw(one.file_name().to_str()?.parse().ok()?)) {
+        // All are found first: a child has another parent once its own is killed.
+        let pids: Vec<_> =
+            own.filter_map(|one| Pid::from_raw(one.file_name().to_str()?.parse().ok()?)).collect();
+        for pid in pids {
             // It may have ended meanwhile.
             let _sent = kill_process(pid, signal);
         }

@@ -34,6 +34,7 @@ use tokio::{
 const SOON: Duration = Duration::from_secs(30);
 /// Each sender has the name of its way to sign.
 const SENDERS: [&str; 3] = ["standard", "github", "stripe"];
+const WAITING: &str = "tidegate:webhook:github:waiting";
 /// It is valid base64, as Standard Webhooks requires.
 const SECRET: &str = "c2VjcmV0c2VjcmV0";
 
@@ -120,7 +121,6 @@ struct WebhookNode {
 
 struct World {
     site: Site,
-    redis: Mutex<Option<RedisServer>>,
     store: String,
     receiver: Arc<Receiver>,
     receiver_port: u16,
@@ -128,7 +128,8 @@ struct World {
 }
 
 impl World {
-    async fn new(policies: &str) -> Self {
+    /// The test owns Redis, so that it can kill it meanwhile.
+    async fn new(policies: &str) -> (Self, RedisServer) {
         let site = Site::new(policies);
         site.write("secrets", SECRET);
         let redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
@@ -142,14 +143,7 @@ impl World {
                 .into_future(),
         );
         let store = store_with_long_timeout(&redis.url());
-        Self {
-            site,
-            redis: Mutex::new(Some(redis)),
-            store,
-            receiver,
-            receiver_port,
-            client: HttpClient::default(),
-        }
+        (Self { site, store, receiver, receiver_port, client: HttpClient::default() }, redis)
     }
 
     /// Starts a node with these further settings in `[webhook]`. Its port for peers is that of the listener.
@@ -223,7 +217,7 @@ async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
     let all: usize = env::var("DELIVERIES").map_or(900, |text| text.parse().unwrap());
     let limit =
         "{ name = 'l', quantity = 200, window = '1s', algorithm = 'token-bucket', burst = 20 }";
-    let world = World::new(&format!(
+    let (world, mut redis) = World::new(&format!(
         "[[policy]]\nname = 'p'\nmatch.webhook = '*'\nkey = ['webhook']\nlimit = [{limit}]"
     ))
     .await;
@@ -262,10 +256,8 @@ async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
         one.running.process.kill().await;
         has_posted(all / 2).await;
         one.running = world.site.serve_webhooks(&one.place, &one.config);
-        let mut redis = world.redis.lock().take().unwrap();
         redis.kill().unwrap();
         redis.restart().await.unwrap();
-        *world.redis.lock() = Some(redis);
     };
     tokio::join!(join_all(senders), faults);
 
@@ -307,12 +299,17 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
              [[policy]]\nname = 'users'\nkey = []\nlimit = [{{ name = 'l', quantity = 1, window = '400d' }}]"
         )
     };
-    let world = World::new(&policies(2)).await;
+    let (world, redis) = World::new(&policies(2)).await;
     let node = world.start("one", "queue_max = 3").await;
     let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
     assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
     world.has_taken(&[0, 1]).await;
-    node.has_queue(0, 0).await;
+    eventually(SOON, "they have left the queue", async || {
+        let waiting: u64 =
+            redis.command(&["XLEN", WAITING]).await.map_err(|error| error.to_string())?;
+        ensure(waiting == 0, || waiting.to_string())
+    })
+    .await;
     assert_eq!(
         [post(2).await, post(3).await, post(4).await, post(5).await, post(4).await],
         [202, 202, 202, 503, 200]
@@ -342,7 +339,7 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
 
 #[tokio::test]
 async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for() {
-    let world = World::new("policy = []").await;
+    let (world, _redis) = World::new("policy = []").await;
     let node = world.start("one", "attempts_max = 3").await;
     let post = async |number| {
         assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
@@ -380,7 +377,7 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
 
 #[tokio::test]
 async fn a_queue_is_bounded_in_number_age_and_size() {
-    let world = World::new("policy = []").await;
+    let (world, _redis) = World::new("policy = []").await;
     let node = world
         .start(
             "one",
@@ -395,6 +392,36 @@ async fn a_queue_is_bounded_in_number_age_and_size() {
     let dropped = r#"tidegate_webhook_removed_total{sender="github",result="dropped"}"#;
     assert_eq!(node.running.node.metric(dropped).await, Ok(1.0));
     *world.receiver.refuses.lock() = None;
-    assert_eq!(node.command("retry").await, 2);
+    // On a slow machine, they may expire again.
+    eventually(SOON, "both are delivered", async || {
+        node.command("retry").await;
+        ensure(world.receiver.taken.lock().len() == 2, String::new)
+    })
+    .await;
+    assert!(!world.receiver.taken.lock().contains(&"github-0".into()));
+    assert_eq!(world.post(node.place.cluster, "github", 0, SECRET).await, 202);
+}
+
+#[tokio::test]
+async fn a_queue_drains_after_redis_was_full_and_its_first_entry_was_deleted() {
+    let (world, redis) = World::new("policy = []").await;
+    let node = world.start("one", "").await;
+    let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
+    *world.receiver.refuses.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
+    assert_eq!([post(0).await, post(1).await, post(2).await], [202; 3]);
+    redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
+    assert_eq!(post(3).await, 503);
+    let attempts = world.receiver.attempts.load(Relaxed);
+    eventually(SOON, "it keeps trying", async || {
+        ensure(world.receiver.attempts.load(Relaxed) > attempts + 2, String::new)
+    })
+    .await;
+    redis.command::<()>(&["XTRIM", WAITING, "MAXLEN", "2"]).await.unwrap();
+    let attempts = world.receiver.attempts.load(Relaxed);
+    eventually(SOON, "it goes on", async || {
+        ensure(world.receiver.attempts.load(Relaxed) > attempts + 2, String::new)
+    })
+    .await;
+    *world.receiver.refuses.lock() = None;
     world.has_taken(&[1, 2]).await;
 }

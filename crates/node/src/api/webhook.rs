@@ -51,7 +51,9 @@ async fn receive(
 ) -> Result<Response, HttpProblem> {
     let sender = sender(&webhooks, &name)?;
     let (head, body) = request.into_parts();
-    let body = body::read(body, webhooks.body_bytes_max()).await?;
+    let body = body::read_webhook(body, webhooks.body_bytes_max())
+        .await
+        .inspect_err(|_| sender.count_unread())?;
     let not_taken = |detail| {
         let problem = HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail);
         ([(RETRY_AFTER, REPEAT_AFTER)], problem).into_response()

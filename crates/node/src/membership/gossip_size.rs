@@ -9,11 +9,11 @@ use chitchat::{Chitchat, ChitchatId, NodeState, VersionedValue};
 
 use super::{GAPS, RUNS_MAX};
 
-/// How many keys a run may have; this release has eight.
+/// How many keys a run may have; this release has nine.
 const KEYS_MAX: usize = 32;
-/// How many bytes a run's name, keys and values may have together. This release has some 1,600 at most.
+/// How many bytes a run's name, keys and values may have together. This release has some 2,000 at most.
 const TEXT_MAX: usize = 4 * 1024;
-/// How many bytes all runs may take. The greatest number of live runs of this release takes less than three quarters of
+/// How many bytes all runs may take. The greatest number of live runs of this release takes less than four fifths of
 /// it.
 const BYTES_MAX: usize = 40 * 1024 * 1024;
 /// How many characters of a name are shown: a peer may have made it up.
@@ -148,14 +148,14 @@ mod tests {
         let facts = facts.map(|(key, value)| (key.to_owned(), value));
         let name = format!("{name}/{name}");
         let all = held(&name, &facts, RUNS_MAX);
-        assert!(all.bytes() * 4 / 3 < BYTES_MAX as u64, "{all:?}");
+        assert!(all.bytes() * 5 / 4 < BYTES_MAX as u64, "{all:?}");
         assert_eq!(all.too_much(), None);
         let more = held(&name, &facts, RUNS_MAX + 1);
         assert_eq!(more.too_much(), Some(GossipOverflow::Runs(RUNS_MAX + 1)));
-        // A message with all members takes at most three fifths of the bound: a key adds 14 bytes, a run 50.
+        // A message with all members takes at most three quarters of the bound: a key adds 14 bytes, a run 50.
         let of_run = facts.iter().map(|(key, value)| key.len() + value.len() + 14).sum::<usize>();
         let of_run = of_run + name.len() + 50;
-        assert!(of_run * MEMBERS_MAX <= super::super::message::UNPACKED_MAX * 3 / 5, "{of_run}");
+        assert!(of_run * MEMBERS_MAX <= super::super::message::UNPACKED_MAX * 3 / 4, "{of_run}");
     }
 
     #[test]

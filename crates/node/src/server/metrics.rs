@@ -98,13 +98,15 @@ impl View {
                 tls.validity().not_after.as_secs(),
             );
         }
-        let listeners = [
+        let mut listeners = vec![
             ("http", self.listeners.http.stats()),
             ("grpc", self.listeners.grpc.stats()),
             ("admin", self.listeners.admin.stats()),
         ];
+        listeners
+            .extend(self.webhooks.is_some().then(|| ("webhook", self.listeners.webhook.stats())));
         let each = |count: fn(&ConnectionStats) -> u64| {
-            listeners.map(|(listener, stats)| ([("listener", listener)], count(&stats)))
+            listeners.iter().map(move |(listener, stats)| ([("listener", *listener)], count(stats)))
         };
         out.gauges("tidegate_http_connections", "Open connections", each(|s| s.open));
         out.counters(

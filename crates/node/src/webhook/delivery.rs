@@ -5,8 +5,12 @@ use std::{error::Error, time::Duration};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header::RETRY_AFTER};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use tokio::{sync::watch, time};
-use tracing::warn;
+use hyper_util::client::legacy::connect::capture_connection;
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
+use tracing::{info, warn};
 
 use super::{
     Sender, Webhooks,
@@ -28,7 +32,7 @@ impl Webhooks {
     pub(super) async fn deliver_all(&self, sender: &Sender, mut stopping: watch::Receiver<bool>) {
         while !*stopping.borrow() {
             let pause = self.deliver_first(sender, &stopping).await.unwrap_or_else(|error| {
-                self.log_store_error(&error);
+                self.note_store_error(sender, &error);
                 POLL
             });
             if !pause.is_zero() {
@@ -49,6 +53,8 @@ impl Webhooks {
     ) -> Result<Duration, StoreError> {
         let name = &sender.config.name;
         let lease = self.check_max + self.config.timeout + LEASE_MARGIN;
+        // Redis may answer late, and the attempt must end within the lease all the same.
+        let last_moment = Instant::now() + lease - LEASE_MARGIN / 2;
         let QueueHead { leased, wait, expired } =
             self.queues.claim(name, lease, self.config.age_max).await?;
         if expired > 0 {
@@ -59,30 +65,28 @@ impl Webhooks {
             );
         }
         let Some(leased) = leased else { return Ok(wait) };
-        let end = self.attempt(sender, &leased).await;
+        let end = self.attempt(sender, &leased, last_moment).await;
         sender.count(end.result.as_str(), 1);
-        if end.result == AttemptResult::Failed {
-            warn!(
-                sender = name,
-                id = leased.delivery.id,
-                "a delivery has failed, and is kept: {}",
-                end.reason
-            );
-        }
+        log_attempt(name, &leased, &end);
         // Without its result in Redis, the delivery would be made again.
         while let Err(error) = self.queues.finish(name, &leased.position, &end).await {
             if *stopping.borrow() {
                 return Err(error);
             }
-            self.log_store_error(&error);
+            self.note_store_error(sender, &error);
             time::sleep(POLL).await;
         }
         Ok(end.pause)
     }
 
-    async fn attempt(&self, sender: &Sender, leased: &LeasedDelivery) -> AttemptEnd {
+    async fn attempt(
+        &self,
+        sender: &Sender,
+        leased: &LeasedDelivery,
+        last_moment: Instant,
+    ) -> AttemptEnd {
         let decision = self.limiter.check_delivery(&sender.config.name).await;
-        if !decision.allowed {
+        if !decision.allowed || Instant::now() + self.config.timeout > last_moment {
             let wait = decision.binding.and_then(|place| decision.limits[place].retry_after);
             let pause =
                 wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), LIMITED_MAX);
@@ -109,23 +113,31 @@ impl Webhooks {
         leased: &LeasedDelivery,
     ) -> (AttemptResult, String, Duration) {
         let (timeout, no_pause) = (self.config.timeout, Duration::ZERO);
-        let end = time::Instant::now() + timeout;
-        let response =
-            match time::timeout_at(end, sender.client.request(request(sender, leased))).await {
-                Ok(Ok(response)) => response,
-                Ok(Err(error)) if error.is_connect() => {
-                    return (AttemptResult::Unavailable, root_cause(&error), no_pause);
-                }
-                // The delivery itself may be the cause, and must not block the others for ever.
-                Ok(Err(error)) => return (AttemptResult::Rejected, root_cause(&error), no_pause),
-                Err(_) => {
-                    return (
-                        AttemptResult::Rejected,
-                        format!("no answer within {timeout:?}"),
-                        no_pause,
-                    );
-                }
-            };
+        let end = Instant::now() + timeout;
+        let mut request = request(sender, leased);
+        let connection = capture_connection(&mut request);
+        let response = match time::timeout_at(end, sender.client.request(request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) if error.is_connect() => {
+                return (AttemptResult::Unavailable, root_cause(&error), no_pause);
+            }
+            Err(_) if connection.connection_metadata().is_none() => {
+                return (
+                    AttemptResult::Unavailable,
+                    format!("no connection within {timeout:?}"),
+                    no_pause,
+                );
+            }
+            // The delivery itself may be the cause, and must not block the others for ever.
+            Ok(Err(error)) => return (AttemptResult::Rejected, root_cause(&error), no_pause),
+            Err(_) => {
+                return (
+                    AttemptResult::Rejected,
+                    format!("no answer within {timeout:?}"),
+                    no_pause,
+                );
+            }
+        };
         let (head, body) = response.into_parts();
         let _read = time::timeout_at(end, Limited::new(body, ANSWER_BYTES_MAX).collect()).await;
         let result = match head.status {
@@ -142,6 +154,21 @@ impl Webhooks {
             format!("the receiver has answered {}", head.status),
             Duration::from_secs(asked.unwrap_or(0)),
         )
+    }
+}
+
+/// Logs when a delivery begins to wait for its receiver, and how that ends.
+fn log_attempt(sender: &str, leased: &LeasedDelivery, end: &AttemptEnd) {
+    let (id, attempts, reason) = (&leased.delivery.id, leased.attempts, &end.reason);
+    match end.result {
+        AttemptResult::Failed => warn!(sender, id, "a delivery has failed, and is kept: {reason}"),
+        AttemptResult::Unavailable | AttemptResult::Rejected if attempts == 0 => {
+            warn!(sender, id, "a delivery will be tried again: {reason}");
+        }
+        AttemptResult::Delivered if attempts > 0 => {
+            info!(sender, id, attempts, "the receiver has taken it now");
+        }
+        _ => {}
     }
 }
 

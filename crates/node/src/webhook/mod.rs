@@ -13,6 +13,7 @@ use http_body_util::Full;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use parking_lot::Mutex;
 use tidegate_client::{Certificates, Connector};
+use tidegate_core::time::MonoTime;
 use tokio::{
     sync::{Notify, watch},
     task,
@@ -53,6 +54,7 @@ const PASSED_HEADERS: [&str; 7] = [
 pub struct Webhooks {
     config: WebhookConfig,
     senders: Vec<Sender>,
+    store: Arc<Store>,
     queues: WebhookQueues,
     limiter: Limiter,
     /// How long a check may take.
@@ -74,6 +76,8 @@ pub struct Sender {
     queue: Mutex<Option<QueueStatus>>,
     /// Why the file of its secrets was rejected, if it was.
     keys_error: Mutex<Option<String>>,
+    /// The last error of Redis, and its time.
+    store_error: Mutex<Option<(MonoTime, String)>>,
     invalid: LogThrottle,
 }
 
@@ -100,12 +104,18 @@ impl Sender {
             counts: Mutex::default(),
             queue: Mutex::default(),
             keys_error: Mutex::default(),
+            store_error: Mutex::default(),
             invalid: LogThrottle::default(),
         })
     }
 
     fn count(&self, result: &'static str, times: u64) {
         *self.counts.lock().entry(result).or_default() += times;
+    }
+
+    /// Counts a post whose body could not be read.
+    pub fn count_unread(&self) {
+        self.count("unread", 1);
     }
 
     /// Reloads its secrets whenever their file changes. Never returns.
@@ -116,11 +126,13 @@ impl Sender {
             watch.changed().await;
             let (scheme, path) = (*scheme, secrets_file.clone());
             let read = task::spawn_blocking(move || SenderKeys::read(scheme, &path)).await;
-            let stored = read
-                .unwrap_or_else(|panic| Err(panic.to_string()))
-                .map(|keys| self.keys.store(keys.into()));
+            let stored = read.unwrap_or_else(|panic| Err(panic.to_string())).map(|keys| {
+                let count = keys.count();
+                self.keys.store(keys.into());
+                count
+            });
             match &stored {
-                Ok(()) => info!(sender = name, "the secrets of a sender are loaded"),
+                Ok(count) => info!(sender = name, count, "the secrets of a sender are loaded"),
                 Err(why) => {
                     error!(
                         sender = name,
@@ -156,6 +168,7 @@ impl Webhooks {
         Ok(Some(Self {
             config: config.clone(),
             senders: config.senders.iter().map(Sender::new).collect::<Result<_, _>>()?,
+            store: Arc::clone(store),
             queues: WebhookQueues::new(Arc::clone(store), &redis.namespace),
             limiter: limiter.clone(),
             check_max: node.listen.deadline,
@@ -195,7 +208,7 @@ impl Webhooks {
         let (admission, dropped) =
             self.queues.add(name, &delivery, &self.config).await.map_err(|error| {
                 sender.count("store_unavailable", 1);
-                self.log_store_error(&error);
+                self.note_store_error(sender, &error);
                 WebhookError::StoreUnavailable
             })?;
         sender.count("dropped", dropped);
@@ -229,7 +242,8 @@ impl Webhooks {
         }
     }
 
-    fn log_store_error(&self, error: &StoreError) {
+    fn note_store_error(&self, sender: &Sender, error: &StoreError) {
+        *sender.store_error.lock() = Some((self.clock.now(), error.to_string()));
         if let Some(times) = self.store_errors.take_count(self.clock.now()) {
             warn!(times, "the queues of webhooks cannot be used: {error}");
         }

@@ -8,8 +8,10 @@ local waiting, failed, ids, state, reasons = unpack(KEYS)
 -- All nodes are one consumer. Its pending entry is the first in the queue, and the lease says which node has it.
 local GROUP, CONSUMER = 'tidegate', 'first'
 local REASONS_MAX = 10
--- The most entries that one call moves or removes, so that no check waits long.
-local BATCH = 20
+-- One call moves this many entries at most, and ends after this many bytes, so that no check waits long.
+local BATCH, BATCH_BYTES = 20, 1048576
+local DROPS_MAX = 2000
+local removed_bytes = 0
 
 local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
@@ -22,8 +24,8 @@ local function first(stream)
   return redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
 end
 
-local function age(entry)
-  return math.max(0, now - string.match(entry[1], '%d+'))
+local function age(position)
+  return math.max(0, now - string.match(position, '%d+'))
 end
 
 local function append(stream, fields)
@@ -37,13 +39,21 @@ end
 -- Removes the first entry of a stream.
 local function remove(stream, entry)
   redis.call('XDEL', stream, entry[1])
-  redis.call('HINCRBY', state, 'bytes', -(#entry[2][4] + #entry[2][6]))
+  local bytes = #entry[2][4] + #entry[2][6]
+  redis.call('HINCRBY', state, 'bytes', -bytes)
+  removed_bytes = removed_bytes + bytes
   if stream == waiting then
     redis.call('XACK', waiting, GROUP, entry[1])
     redis.call('HDEL', state, 'attempts', 'rejections', 'error')
   elseif redis.call('XLEN', failed) == 0 then
     redis.call('DEL', reasons)
   end
+end
+
+-- Deletes the first entry of a stream without delivering it. Its sender may post it again.
+local function drop(stream, entry)
+  remove(stream, entry)
+  redis.call('ZREM', ids, entry[2][2])
 end
 
 local function fail(entry, reason)
@@ -61,15 +71,22 @@ function operations.add(id, headers, body, remember, ids_max, queue_max, bytes_m
   if taken_at and now - taken_at < tonumber(remember) then
     return { 'repeated', 0 }
   end
+  if #headers + #body > tonumber(bytes_max) then
+    return { 'full', 0 }
+  end
+  -- An operator may have deleted entries by hand.
+  if number('bytes') ~= 0 and redis.call('XLEN', waiting) + redis.call('XLEN', failed) == 0 then
+    redis.call('HSET', state, 'bytes', 0)
+  end
   local dropped = 0
   while redis.call('XLEN', waiting) + redis.call('XLEN', failed) >= tonumber(queue_max)
     or number('bytes') + #headers + #body > tonumber(bytes_max) do
     local stream = redis.call('XLEN', failed) > 0 and failed or waiting
-    local oldest = drops_oldest == '1' and dropped < 100 * BATCH and first(stream)
+    local oldest = drops_oldest == '1' and dropped < DROPS_MAX and first(stream)
     if not oldest then
       return { 'full', dropped }
     end
-    remove(stream, oldest)
+    drop(stream, oldest)
     dropped = dropped + 1
   end
   -- A server without memory refuses a script's first write only. So the id is never taken without its delivery.
@@ -98,10 +115,16 @@ function operations.claim(node, lease, age_max)
       return streams and streams[1][2][1]
     end
     local entry = read('0') or read('>')
-    if not entry then
-      return { lease, expired, false }
+    if not entry or removed_bytes >= BATCH_BYTES then
+      return { entry and 0 or lease, expired, false }
     end
-    if age(entry) <= tonumber(age_max) then
+    if not entry[2] then
+      -- An operator has deleted it by hand.
+      redis.call('XACK', waiting, GROUP, entry[1])
+      redis.call('HDEL', state, 'attempts', 'rejections', 'error')
+      return { 0, expired, false }
+    end
+    if age(entry[1]) <= tonumber(age_max) then
       redis.call('HSET', state, 'owner', node, 'until', now + lease)
       local fields = entry[2]
       return { 0, expired, { entry[1], fields[2], fields[4], fields[6], number('attempts'), number('rejections') } }
@@ -113,6 +136,8 @@ end
 
 -- Ends a node's lease with the result of its attempt. The next attempt is after `pause`. It may be repeated.
 function operations.finish(node, position, result, reason, pause)
+  -- A server without memory allows this write, and then all others. Otherwise a full queue could never be emptied.
+  redis.call('HDEL', state, 'none')
   local entry, is_owner = first(waiting), redis.call('HGET', state, 'owner') == node
   if entry and entry[1] == position then
     if result == 'delivered' then
@@ -135,19 +160,22 @@ end
 function operations.release_failed(most, retries)
   for released = 0, math.min(BATCH, most) - 1 do
     local entry = first(failed)
-    if not entry then
+    if not entry or removed_bytes >= BATCH_BYTES then
       return released
     end
-    remove(failed, entry)
     if retries == '1' then
+      remove(failed, entry)
       append(waiting, entry[2])
+    else
+      drop(failed, entry)
     end
   end
   return math.min(BATCH, most)
 end
 
 function operations.status()
-  local oldest = first(waiting)
+  -- The first entry is the pending one. This finds its time without a copy of its body.
+  local oldest = redis.call('XLEN', waiting) > 0 and redis.call('XPENDING', waiting, GROUP)[2]
   return {
     redis.call('XLEN', waiting),
     redis.call('XLEN', failed),

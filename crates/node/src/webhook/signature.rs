@@ -61,6 +61,11 @@ impl SenderKeys {
         Ok(Self { scheme, keys })
     }
 
+    /// How many secrets there are.
+    pub(super) fn count(&self) -> usize {
+        self.keys.len()
+    }
+
     /// Returns the id of a delivery that one of the secrets has signed, or why it is refused. `now` is in seconds since
     /// 1970.
     pub(super) fn verify(

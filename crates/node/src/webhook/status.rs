@@ -3,14 +3,18 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use tidegate_core::time::Micros;
 
 use super::{Sender, Webhooks, queue::AttemptResult, queue::QueueStatus};
 use crate::{clock, telemetry::MetricsSample};
 
 /// How often the status of a queue is read.
 const READ_EVERY: Duration = Duration::from_secs(1);
+/// How long an error of Redis is reported.
+const ERROR_SHOWN: Micros = Micros::from_secs(5);
 /// What can become of a delivery that a sender posts.
-const RECEIVED: [&str; 5] = ["queued", "repeated", "invalid", "full", "store_unavailable"];
+const RECEIVED: [&str; 6] =
+    ["queued", "repeated", "invalid", "unread", "full", "store_unavailable"];
 
 /// One sender, for operators.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -30,7 +34,8 @@ impl Webhooks {
         loop {
             ticks.tick().await;
             let status = self.queues.status(&sender.config.name).await;
-            *sender.queue.lock() = status.inspect_err(|error| self.log_store_error(error)).ok();
+            *sender.queue.lock() =
+                status.inspect_err(|error| self.note_store_error(sender, error)).ok();
         }
     }
 
@@ -59,8 +64,9 @@ impl Webhooks {
         for SenderStatus { sender, queue, fullness } in &all {
             let Some(queue) = queue else { continue };
             if let Some(error) = &queue.error {
-                problems
-                    .push(format!("deliveries of {sender} wait ({error}): check their receiver"));
+                problems.push(format!(
+                    "deliveries of {sender} wait ({error}): check the receiver in `deliver_to`"
+                ));
             }
             if *fullness >= NEARLY_FULL {
                 problems.push(format!(
@@ -70,7 +76,7 @@ impl Webhooks {
             if queue.failed > 0 {
                 let failed = queue.failed;
                 problems.push(format!(
-                    "deliveries of {sender} have failed ({failed}): send `POST /v1/webhooks/{sender}/retry`, or `/discard`"
+                    "deliveries of {sender} have failed ({failed}): send `POST /v1/webhooks/{sender}/retry` to queue them again"
                 ));
             }
         }
@@ -80,6 +86,16 @@ impl Webhooks {
                     .into(),
             );
         }
+        if self.store.may_evict() {
+            problems.push(
+                "Redis may evict queued deliveries: set `maxmemory-policy noeviction` there".into(),
+            );
+        }
+        let errors = self.senders.iter().filter_map(|sender| sender.store_error.lock().clone());
+        let newest = errors.max().filter(|(at, _)| self.clock.now().since(*at) < ERROR_SHOWN);
+        problems.extend(newest.map(|(_, error)| {
+            format!("the queues of webhooks do not work ({error}): check Redis")
+        }));
         let rejected = self.senders.iter().filter_map(|sender| sender.keys_error.lock().clone());
         problems
             .extend(rejected.map(|why| {

@@ -57,6 +57,13 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 static BODIES: BodyBudget =
     BodyBudget::new(HELD_BYTES_MAX, HELD_BY_BATCHES_MAX, UNFINISHED_BYTES_MAX, BATCHES_MAX);
 
+/// The budget for the bodies of webhooks. Strangers can send them, so they take no room from checks. None waits for a
+/// turn: their answers are small.
+static WEBHOOK_BODIES: BodyBudget = {
+    const BYTES_MAX: usize = 256 << 20;
+    BodyBudget::new(BYTES_MAX, BYTES_MAX, BYTES_MAX / 2, AWAITED_MAX)
+};
+
 /// How many requests were refused since the start, because there was no room for their bodies.
 pub(crate) fn refused() -> u64 {
     BODIES.refused.load(Relaxed)
@@ -69,6 +76,14 @@ pub(crate) async fn read(
     bytes_max: usize,
 ) -> Result<RequestBody<'static>, HttpProblem> {
     read_within(&BODIES, BODY_TIMEOUT, body, bytes_max).await
+}
+
+/// Reads the body of a webhook as [`read`] does, within a budget of its own.
+pub(crate) async fn read_webhook(
+    body: Body,
+    bytes_max: usize,
+) -> Result<RequestBody<'static>, HttpProblem> {
+    read_within(&WEBHOOK_BODIES, BODY_TIMEOUT, body, bytes_max).await
 }
 
 /// A body, and the room that it takes.

@@ -85,7 +85,7 @@ const PROBLEMS = {
   webhooks: {
     state: "warn",
     title: "Webhooks need attention",
-    effect: "Deliveries may be late",
+    effect: "Some deliveries are late, or wait for you",
   },
   policy_drift: {
     state: "warn",
@@ -179,6 +179,7 @@ function problemsOf({ problems, cluster }) {
         ? { action: known.action ?? "see the log", text }
         : { action: text.slice(colon + 2), text: text.slice(0, colon) };
     const problem = { kind, ...known, ...parts };
+    if (kind === "webhooks") return { ...problem, heading: known.title, title: sentence(parts.text), text: undefined };
     if (kind !== "silent_region" || !cut.length) return problem;
     const who = cut.length > 3 ? `${cut.length} regions` : list(cut);
     const heading = `${cut.length > 3 ? "" : cut.length > 1 ? "Regions " : "Region "}${who} ${cut.length > 1 ? "are" : "is"} cut off from ${cluster.region}`;
