@@ -7,7 +7,7 @@
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable};
 
 /// How many bytes the blocks of a message may unpack to. The data of the greatest number of members, all with the
-/// longest names, takes half of it.
+/// longest names, takes less than three quarters of it.
 pub(super) const UNPACKED_MAX: usize = 3 * 1024 * 1024;
 /// The most bytes that chitchat lets one block unpack to.
 const BLOCK_MAX: usize = u16::MAX as usize;
