@@ -52,6 +52,19 @@ need_cargo() {
     apt_install build-essential >&2 || die "install a C compiler and make"
 }
 
+# Builds the simulator and the example `instructions` into the directory of the tests, with Tidegate's own crates
+# optimised as in a release. Their dependencies are those of the tests: a release would compile all of them again, which
+# takes ten minutes on two cores.
+build_optimised() {
+    local crate setting options=()
+    for crate in tidegate-core tidegate-node tidegate-sim; do
+        for setting in opt-level=3 codegen-units=16 {debug,debug-assertions,overflow-checks,incremental}=false; do
+            options+=(--config "profile.dev.package.$crate.$setting")
+        done
+    done
+    cargo build --locked --workspace --example instructions --bin tidegate-sim "${options[@]}"
+}
+
 # Runs a command as root, if need be through sudo. Fails if sudo needs a password.
 as_root() {
     if [[ "$(id -u)" == 0 ]]; then
