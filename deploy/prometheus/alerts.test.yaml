@@ -517,23 +517,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegateFileRejected", severity="ticket"}', value: 2}
 
-  - name: a canary is rolled back, and the source of policies is down
-    interval: 30s
-    input_series:
-      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
-      - {series: 'tidegate_canary_rolled_back{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
-      - {series: 'tidegate_policy_source_up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 1m
-        exp_samples:
-          - {labels: '{alertname="TidegateCanaryRolledBack", severity="ticket"}', value: 1}
-      - expr: *firing
-        eval_time: 5m
-        exp_samples:
-          - {labels: '{alertname="TidegateCanaryRolledBack", severity="ticket"}', value: 1}
-          - {labels: '{alertname="TidegatePolicySourceDown", severity="ticket"}', value: 1}
-
   - name: a certificate has two weeks left
     interval: 30s
     input_series:

@@ -336,30 +336,6 @@ groups:
             mistake.
           runbook_url: docs/runbook.md#tidegatefilerejected
 
-      - alert: TidegatePolicySourceDown
-        expr: tidegate_policy_source_up == 0
-        for: 5m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Node {{ $labels.tidegate_node }} cannot read its source of policies
-          description: >-
-            The last good policies stay in force, and changes have no effect. A node without its cache cannot start.
-            `curl {{ $labels.instance }}/readyz` has the error.
-          runbook_url: docs/runbook.md#tidegatepolicysourcedown
-
-      - alert: TidegateCanaryRolledBack
-        expr: tidegate_canary_rolled_back == 1
-        for: 1m
-        labels:
-          severity: ticket
-        annotations:
-          summary: Node {{ $labels.tidegate_node }} has rolled back new policies
-          description: >-
-            The old ones hold again, but the source still has the new ones. A node that starts without its cache would
-            enforce them. Correct the source. `tidegate policy canary status` says why they were rolled back.
-          runbook_url: docs/runbook.md#tidegatecanaryrolledback
-
       - alert: TidegateCertificateExpires
         expr: tidegate:certificate_left:seconds < 14 * 86400
         for: 10m
