@@ -1,9 +1,9 @@
 //! Policies from their source to the limiter: read, validated as a whole, and released.
 //!
-//! 1. A [`source::PolicySource`] returns [`PolicyTexts`]: a file, a folder, etcd or PostgreSQL.
+//! 1. A `source::PolicySource` returns [`PolicyTexts`]: a file, a folder, etcd or PostgreSQL.
 //! 2. [`PolicyTexts::validate`] is the one validator for all of them.
-//! 3. A [`rollout::Rollout`] decides which policies are in force: the new ones at once, or a canary first.
-//! 4. The [`cache`] keeps the last good ones over a restart.
+//! 3. A `rollout::Rollout` decides which policies are in force: the new ones at once, or a canary first.
+//! 4. The `cache` keeps the last good ones over a restart.
 
 pub use clients::abridged;
 pub use source::read_path;
