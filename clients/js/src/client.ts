@@ -15,18 +15,25 @@ const HEADERS = [
   "retry-after",
 ];
 
+export type OnFailure = "open" | "closed";
+
 export interface ClientOptions {
   /** The nodes of this region: `http://…`, `https://…` or `unix:PATH`. */
   url: string | readonly string[];
   /** The deadline of a check. Delays in this process extend it by up to 1 s. Default: 20 ms. */
   timeoutMs?: number;
   /** Admits (`open`, the default) or refuses (`closed`) requests while no node answers. */
-  onFailure?: "open" | "closed";
+  onFailure?: OnFailure;
   /** Receives every failure. Default: a warning on standard error, once in 10 s for each code. */
   onError?: (error: TidegateError) => void;
   /** The most connections to each node. Default: 64. */
   maxSockets?: number;
   tls?: TlsOptions;
+}
+
+export interface CheckOptions {
+  /** Replaces the client's `onFailure` for this check. */
+  onFailure?: OnFailure;
 }
 
 export type CheckResult = {
@@ -43,7 +50,7 @@ export type CheckResult = {
 export class Client {
   private readonly nodes: Node[];
   private readonly timeoutMs: number;
-  private readonly failsOpen: boolean;
+  private readonly onFailure: OnFailure;
   private readonly onError: (error: TidegateError) => void;
   private turn = 0;
 
@@ -53,15 +60,18 @@ export class Client {
     requireOption(url.length > 0, '`url` is missing: name a node, such as "http://127.0.0.1:8080"');
     requireOption(timeoutMs > 0 && timeoutMs < 2 ** 31, "`timeoutMs` must be a positive number below 2^31");
     requireOption(Number.isInteger(maxSockets) && maxSockets > 0, "`maxSockets` must be a positive whole number");
-    requireOption(onFailure === "open" || onFailure === "closed", '`onFailure` must be "open" or "closed"');
+    requireOnFailure(onFailure);
     this.nodes = [url].flat().map((each) => new Node(each, maxSockets, tls));
     this.timeoutMs = timeoutMs;
-    this.failsOpen = onFailure === "open";
+    this.onFailure = onFailure;
     this.onError = onError ?? throttledWarning();
   }
 
   /** Checks a request, and charges it if it is admitted. A failure is a result, not an exception. */
-  async check(attributes: api.Attributes, cost = 1): Promise<CheckResult> {
+  async check(attributes: api.Attributes, cost = 1, options: CheckOptions = {}): Promise<CheckResult> {
+    const { onFailure = this.onFailure, ...others } = options;
+    refuseOptions(others);
+    requireOnFailure(onFailure);
     try {
       const answer = await this.call(api.check(attributes, cost));
       const headers: Record<string, string> = {};
@@ -75,7 +85,7 @@ export class Client {
       if (!(error instanceof TidegateError)) throw error;
       const outcome = error.status === 503 ? "unavailable" : "invalid";
       // An invalid check never fails open, since a customer could provoke it.
-      const allowed = outcome === "unavailable" && this.failsOpen;
+      const allowed = outcome === "unavailable" && onFailure === "open";
       return { outcome, allowed, headers: allowed ? {} : error.headers, error };
     }
   }
@@ -119,6 +129,10 @@ export class Client {
     }
     throw refused ?? new TidegateError("breaker_open", "the circuit breakers of all nodes are open");
   }
+}
+
+export function requireOnFailure(value: unknown): void {
+  requireOption(value === "open" || value === "closed", '`onFailure` must be "open" or "closed"');
 }
 
 /** The options of a new client, or a client that several limiters share. */

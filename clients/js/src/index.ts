@@ -1,5 +1,5 @@
 export type { Attributes, Decision, LimitState } from "./api.js";
-export { Client, type CheckResult, type ClientOptions } from "./client.js";
+export { Client, type CheckOptions, type CheckResult, type ClientOptions, type OnFailure } from "./client.js";
 export { TidegateError, type ErrorCode } from "./error.js";
 export type { RateLimitInfo } from "./limiter.js";
 export { rateLimit, type RateLimitOptions } from "./middleware.js";

@@ -4,28 +4,41 @@ import { STATUS_CODES } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { bareAddress } from "./address.js";
 import type { Attributes } from "./api.js";
-import { clientFrom, type CheckResult, type ClientSource } from "./client.js";
+import {
+  clientFrom,
+  requireOnFailure,
+  type CheckResult,
+  type ClientOptions,
+  type ClientSource,
+  type OnFailure,
+} from "./client.js";
 import { refuseOptions, requireOption } from "./options.js";
 
 type Callback<Req, Res, T> = (request: Req, response: Res) => T | Promise<T>;
+/** A callback that also receives the attribute `route`, which is equal for all spellings of a path. */
+type RouteCallback<Req, Res, T> = (request: Req, response: Res, route: string) => T | Promise<T>;
 type Value = string | string[] | number | null | undefined;
 type Key = Value | Record<string, Value>;
 type Message = string | Record<string, unknown>;
 export type Next = (error?: unknown) => void;
 
-export type LimiterOptions<Req, Res> = ClientSource & {
+export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailure">> & {
   /** Identifies the caller. A string is the attribute `api_key`, and an object gives attributes. */
-  key?: Callback<Req, Res, Key>;
+  key?: RouteCallback<Req, Res, Key>;
   /** The name of `key` in express-rate-limit. Its result is always the attribute `api_key`. */
-  keyGenerator?: Callback<Req, Res, Value>;
+  keyGenerator?: RouteCallback<Req, Res, Value>;
   /** The units that a request uses, from 0 to 2^53 - 1. Default: 1. */
-  cost?: number | Callback<Req, Res, number>;
-  /** Lets a request pass without a check. */
-  skip?: Callback<Req, Res, boolean>;
+  cost?: number | RouteCallback<Req, Res, number>;
+  /** Lets a request pass without a check. It is not called for an ambiguous path. */
+  skip?: RouteCallback<Req, Res, boolean>;
+  /** Admits (`open`) or refuses (`closed`) a request while no node answers. Default: as in `client`, or `open`. */
+  onFailure?: OnFailure | RouteCallback<Req, Res, OnFailure>;
   /** The status of a refusal. Default: 429. */
   statusCode?: number;
   /** The body of a refusal. An object is sent as JSON. */
   message?: Message | Callback<Req, Res, Message>;
+  /** The body of the 503 while the client fails closed. An object is sent as JSON. */
+  unavailableMessage?: Message | Callback<Req, Res, Message>;
   /** Answers a refused request. */
   handler?: (request: Req, response: Res, next: Next, options: { statusCode: number; message: Message }) => unknown;
   /** Sends `RateLimit` and `RateLimit-Policy`. Default: true. */
@@ -58,8 +71,10 @@ export function createLimiter<Req extends object, Res>(
     keyGenerator,
     cost = 1,
     skip,
+    onFailure,
     statusCode = 429,
     message = "Too many requests, please try again later.",
+    unavailableMessage = "Service Unavailable",
     handler,
     standardHeaders = true,
     legacyHeaders = true,
@@ -75,7 +90,8 @@ export function createLimiter<Req extends object, Res>(
     '`standardHeaders` must be true, false or "draft-8"',
   );
   if (key) refuseOptions({ keyGenerator }, "`key` replaces it");
-  if (source.client || source.onFailure) refuseOptions({ passOnStoreError }, "the client's `onFailure` replaces it");
+  if (onFailure !== undefined && typeof onFailure !== "function") requireOnFailure(onFailure);
+  if (source.client || onFailure) refuseOptions({ passOnStoreError }, "`onFailure` replaces it");
   const client = clientFrom(passOnStoreError === false ? { ...source, onFailure: "closed" } : source);
 
   function sendsHeader(name: string): boolean {
@@ -85,18 +101,22 @@ export function createLimiter<Req extends object, Res>(
 
   /** Resolves to `true` if the request may proceed. Otherwise it answers the request. */
   async function admit(request: Req, response: Res, next: Next): Promise<boolean> {
-    if (await skip?.(request, response)) return true;
-    const attributes: Attributes = {
-      ...framework.describe(request),
-      ...attributesOf(key ? await key(request, response) : { api_key: await keyGenerator?.(request, response) }),
-    };
+    const { route = "", method, ip } = framework.describe(request);
+    // An ambiguous path has no route. It would pass a `skip` such as `route !== "/login"`.
+    if (route && (await skip?.(request, response, route))) return true;
+    const caller = key
+      ? await key(request, response, route)
+      : { api_key: await keyGenerator?.(request, response, route) };
+    const attributes: Attributes = { route, method: method?.toUpperCase(), ip, ...attributesOf(caller) };
     attributes.ip &&= bareAddress(attributes.ip);
     if (!attributes.route) {
       framework.send(response, 400, "The path is ambiguous.");
       return false;
     }
 
-    const result = await client.check(attributes, typeof cost === "function" ? await cost(request, response) : cost);
+    const units = typeof cost === "function" ? await cost(request, response, attributes.route) : cost;
+    const mode = typeof onFailure === "function" ? await onFailure(request, response, attributes.route) : onFailure;
+    const result = await client.check(attributes, units, { onFailure: mode });
     Object.assign(request, { [requestPropertyName]: infoOf(result) });
     // Another middleware, such as a timeout, may have answered during the check.
     if (framework.hasAnswered(response)) return result.allowed;
@@ -107,6 +127,10 @@ export function createLimiter<Req extends object, Res>(
     if (result.allowed) {
       // A timer can fire up to 1 ms early.
       if (result.decision?.delay_ms) await sleep(result.decision.delay_ms + 1);
+    } else if (result.outcome === "unavailable") {
+      const body =
+        typeof unavailableMessage === "function" ? await unavailableMessage(request, response) : unavailableMessage;
+      framework.send(response, result.error.status, body);
     } else if (result.error) {
       framework.send(response, result.error.status, STATUS_CODES[result.error.status]);
     } else {

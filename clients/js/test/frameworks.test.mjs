@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { createServer } from "node:http";
 import { test } from "node:test";
 import { Client, rateLimit } from "tidegate";
-import { DEAD, get, listen, timeoutMs } from "./support/http.mjs";
+import { DEAD, fakeNode, get, listen, timeoutMs } from "./support/http.mjs";
 import { policy, startNode } from "./support/node.mjs";
 import { services } from "./support/services.mjs";
 
@@ -44,6 +44,46 @@ for (const [name, start] of Object.entries(services)) {
       await expectStatus(service, name === "plain" ? 400 : 200, ["//x/api/token"]);
     });
 
+    await t.test("callbacks receive the route in its one spelling", async (t) => {
+      const { url, checks } = await fakeNode(t);
+      const service = await start(t, {
+        url,
+        timeoutMs,
+        skip: (_request, _response, route) => route !== "/report",
+        key: (_request, _response, route) => route,
+        cost: (_request, _response, route) => (route === "/report" ? 5 : 1),
+      });
+      const paths = ["/report/", "/%72eport?a", name.startsWith("express") ? "/REPORT" : "/report"];
+      await expectStatus(service, 200, [...paths, "/other"]);
+      await expectStatus(service, 400, ["/x/../report"]);
+      assert.deepEqual(
+        checks.map(({ attributes, cost }) => [attributes.api_key, cost]),
+        paths.map(() => ["/report", 5]),
+      );
+    });
+
+    await t.test("`onFailure` may differ by route, and replaces that of a shared client", async (t) => {
+      const dead = { url: DEAD, onError() {} };
+      const onFailure = async (_request, _response, route) => (route === "/login" ? "closed" : "open");
+      const client = new Client({ ...dead, onFailure: "closed" });
+      for (const source of [dead, { client }]) {
+        const service = await start(t, { ...source, onFailure });
+        await expectStatus(service, 503, ["/login", "/login/"]);
+        await expectStatus(service, 200, ["/other"]);
+      }
+      await expectStatus(await start(t, { client }), 503, ["/"]);
+      await expectStatus(await start(t, { client, onFailure: "open" }), 200, ["/"]);
+      await expectStatus(await start(t, { ...node, onFailure: () => "close" }), 500, ["/"]);
+    });
+
+    await t.test("`unavailableMessage` is the body of a 503, and of no other error", async (t) => {
+      const answer = async (options) => get(await start(t, { onFailure: "closed", onError() {}, ...options }), PATH);
+      assert.equal((await answer({ url: DEAD })).body, "Service Unavailable");
+      const { status, headers, body } = await answer({ url: DEAD, unavailableMessage: async () => ({ a: 1 }) });
+      assert.deepEqual([status, headers["retry-after"], body], [503, "1", '{"a":1}']);
+      assert.equal((await answer({ ...node, cost: -1, unavailableMessage: "a" })).body, "Internal Server Error");
+    });
+
     await t.test("follows the options of express-rate-limit", async (t) => {
       const answer = async (options) => get(await start(t, { ...node, cost: async () => 2, ...options }), PATH);
       const custom = await answer({ statusCode: 403, message: () => ({ a: 1 }), legacyHeaders: false });
@@ -77,6 +117,17 @@ test("below a mount point, all forms of an address and a whole /64 are one calle
   for (const ip of ["::ffff:192.0.2.1", "192.0.2.1:5", "2001:DB8::2", "[2001:db8::3]:5", "2001:db8::4%eth0"]) {
     assert.equal(await status(ip), 429, ip);
   }
+});
+
+test("a method that another middleware has set is sent in upper case", async (t) => {
+  const { url, checks } = await fakeNode(t);
+  const app = express().use((request, _response, next) => {
+    request.method = "post";
+    next();
+  });
+  app.post("/", rateLimit({ url, timeoutMs }), (_, response) => response.end());
+  await expectStatus(await listen(t, createServer(app)), 200, ["/"]);
+  assert.equal(checks[0].attributes.method, "POST");
 });
 
 test("options that cannot work are refused by name", () => {

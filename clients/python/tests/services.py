@@ -19,8 +19,8 @@ def asgi_get(app, path, **transport):
     return asyncio.run(client.get(f"http://service{path}"))
 
 
-def fastapi_service(options, key, cost=1, handler=list, *, middleware):
-    limit = {"client": Client(**options), "key": lambda _: key, "cost": lambda _: cost}
+def fastapi_service(options, key, cost=1, handler=list, *, middleware, **others):
+    limit = {"client": Client(**options), "key": lambda _: key, "cost": lambda _: cost, **others}
     app = FastAPI(dependencies=[] if middleware else [Depends(RateLimit(**limit))])
     if middleware:
         app.add_middleware(RateLimitMiddleware, **limit)

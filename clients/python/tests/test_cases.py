@@ -34,6 +34,14 @@ def test_outcome(case, fake):
         assert node.checks == [case["request"]]
 
 
+def test_retry_after(case, fake):
+    timeout = 0.1 if is_silent(case) else PATIENCE
+    client = Client(fake(case["node"]).url, timeout=timeout, on_failure="closed")
+    decision = client.check(attributes_of(case), case["request"]["cost"])
+    header = case.get("closed", case["open"])["headers"].get("retry-after")
+    assert decision.retry_after == (header and int(header))
+
+
 @pytest.mark.parametrize("mode", ["open", "closed"])
 @pytest.mark.parametrize("service", SERVICES)
 def test_response(case, service, mode, fake):

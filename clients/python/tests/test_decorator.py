@@ -39,6 +39,21 @@ def test_keys(key):
     assert [status(*pair) for pair in enumerate("aaab")] == [200, 200, 429, 200]
 
 
+def test_an_address_behind_nat64_counts_as_its_ipv4_address():
+    limited = ratelimit("nat64", "ip", "2/h")(view)
+    addresses = ["64:ff9b::709:301", "::ffff:7.9.3.1:5000", "7.9.3.1", "64:ff9b::709:302"]
+    statuses = [limited(requests.get("/", REMOTE_ADDR=ip)).status_code for ip in addresses]
+    assert statuses == [200, 200, 429, 200]
+
+
+@pytest.mark.parametrize(("default", "own"), [("open", "closed"), ("closed", "open")])
+def test_a_view_may_have_its_own_on_failure(default, own, fake):
+    statuses = {"open": 200, "closed": 503}
+    with override_settings(TIDEGATE={"url": fake({"failure": "dead"}).url, "on_failure": default}):
+        assert ratelimit(on_failure=own)(view)(requests.get("/")).status_code == statuses[own]
+        assert ratelimit()(view)(requests.get("/")).status_code == statuses[default]
+
+
 def test_block_false_marks_requests_of_the_chosen_methods():
     limited = ratelimit("marks", "ip", lambda *_: (2, 3600), ratelimit.UNSAFE, block=False)(view)
     bodies = [limited(requests.generic(m, "/")).content for m in ("POST", "PUT", "POST", "GET")]
@@ -77,7 +92,10 @@ def test_a_wrong_or_missing_policy_is_an_error(rate):
         ratelimit(key="ip", rate=rate)(view)(requests.get("/"))
 
 
-@pytest.mark.parametrize("options", [{"rate": "2/h"}, {"key": "IP"}, {"key": "ip", "rate": "2/w"}])
+@pytest.mark.parametrize(
+    "options",
+    [{"rate": "2/h"}, {"key": "IP"}, {"key": "ip", "rate": "2/w"}, {"on_failure": "close"}],
+)
 def test_a_wrong_argument_is_an_error(options):
     with pytest.raises(ImproperlyConfigured):
         ratelimit(**options)

@@ -72,6 +72,21 @@ def test_the_error_has_the_policy_that_fixes_it(url, rate, tmp_path_factory):
         assert limiter.hit(parse(rate), "k")
 
 
+def test_the_error_names_a_policy_that_interferes(tmp_path):
+    policy = """
+    [[policy]]
+    name = "no-preflights"
+    match = { method = { not = "OPTIONS" } }
+    key = ["ip"]
+    limit = [{ name = "minute", quantity = 100, window = "1m" }]
+    """
+    with real_node(tmp_path, policy) as (address, _):
+        limiter = limiter_for(f"http://{address}")
+        for call in (limiter.hit, limiter.test):
+            with pytest.raises(tidegate.PolicyError, match='100/60s of the policy "no-preflights"'):
+                call(parse("2/hour"), "k")
+
+
 def test_a_dead_node(fake, url):
     dead, rate = fake({"failure": "dead"}).url, parse("2/hour")
     assert limiter_for(dead).hit(rate) and limiter_for(dead).test(rate)

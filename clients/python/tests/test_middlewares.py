@@ -2,10 +2,12 @@
 
 import asyncio
 from unittest.mock import AsyncMock
+from uuid import UUID
 
 import pytest
+from django.http import HttpResponse
 from servers import PATIENCE
-from services import SERVICES, asgi_get
+from services import SERVICES, asgi_get, fastapi_service
 from starlette.responses import Response
 
 from tidegate import Client
@@ -26,6 +28,7 @@ def test_each_key_has_its_limit(service, url):
     [
         ("/api", ["2001:db8::1", "2001:db8::2", "2001:db8::3%eth0", "2001:db8:0:1::1"]),
         ("/api", ["203.0.113.1:1", "203.0.113.1:2", "[::ffff:203.0.113.1]:3", "203.0.113.2:1"]),
+        ("/api", ["::ffff:7.9.3.1:5000", "::FFFF:7.9.3.1:5001", "7.9.3.1", "::ffff:7.9.3.2:5000"]),
         ("/", ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.1", "::ffff:192.0.2.2"]),
     ],
 )
@@ -51,3 +54,80 @@ def test_websockets_are_limited_but_not_lifespans_or_skipped_requests(url):
         asyncio.run(app({"type": kind, "path": path}, None, send))
     assert inner.await_count == 2
     send.assert_awaited_once_with({"type": "websocket.close"})
+
+
+def test_a_refused_websocket_receives_a_429_if_the_server_can_send_it(url):
+    send = AsyncMock()
+    app = RateLimitMiddleware(None, Client(url, timeout=PATIENCE), key=lambda _: "websocket")
+    scope = {"type": "websocket", "path": "/api", "extensions": {"websocket.http.response": {}}}
+    for _ in range(2):
+        Client(url, timeout=PATIENCE).check({"route": "/api", "api_key": "websocket"})
+    asyncio.run(app(scope, None, send))
+    start, body = (call.args[0] for call in send.await_args_list)
+    assert (start["type"], start["status"]) == ("websocket.http.response.start", 429)
+    assert b"retry-after" in dict(start["headers"])
+    assert body["type"] == "websocket.http.response.body"
+
+
+@pytest.mark.parametrize("service", SERVICES)
+@pytest.mark.parametrize("value", [0, 7, UUID(int=7)])
+def test_a_key_may_be_an_int_or_a_uuid(service, value, fake):
+    node = fake()
+    for key in (value, {"user": value}):
+        SERVICES[service]({"url": node.url, "timeout": PATIENCE}, key)
+    direct, named = (check["attributes"] for check in node.checks)
+    assert direct["api_key"] == named["user"] == str(value)
+
+
+def test_a_key_may_not_be_a_bool(url):
+    options = {"url": url, "timeout": PATIENCE}
+    assert SERVICES["asgi"](options, {"user": True}).status_code == 500
+    with pytest.raises(TypeError, match="not bool"):
+        SERVICES["asgi"](options, True)
+
+
+def test_the_method_is_sent_in_upper_case(fake):
+    node = fake()
+    app = RateLimitMiddleware(AsyncMock(), Client(node.url, timeout=PATIENCE))
+    asyncio.run(app({"type": "http", "path": "/", "method": "post"}, None, None))
+    assert node.checks[0]["attributes"]["method"] == "POST"
+
+
+@pytest.mark.parametrize("service", ["django", "django-async", "decorator", "decorator-async"])
+def test_a_handler_writes_the_refusal_in_django(service, url):
+    def handler(request, decision):
+        return HttpResponse(decision.outcome, status=decision.status)
+
+    options = {"url": url, "timeout": PATIENCE, "handler": handler}
+    *_, refusal = (SERVICES[service](options, f"handler-{service}") for _ in range(3))
+    assert (refusal.status_code, refusal.content) == (429, b"refused")
+    assert "retry-after" in refusal.headers
+
+
+def test_a_handler_writes_the_refusal_in_asgi(fake):
+    async def handler(request, decision):
+        return Response(decision.outcome, decision.status)
+
+    client = Client(fake({"failure": "dead"}).url, on_failure="closed")
+    refusal = asgi_get(RateLimitMiddleware(None, client, handler=handler), "/")
+    assert (refusal.status_code, refusal.text) == (503, "unavailable")
+    assert refusal.headers["retry-after"] == "1"
+
+
+@pytest.mark.parametrize("service", SERVICES)
+@pytest.mark.parametrize(("mode", "status"), [("open", 200), ("closed", 503)])
+def test_on_failure_may_be_a_function_of_the_request(service, mode, status, fake):
+    options = {"url": fake({"failure": "dead"}).url}
+    own = {"on_failure": lambda request: mode}
+    if SERVICES[service].func is fastapi_service:
+        response = SERVICES[service](options, "k", **own)
+    else:
+        response = SERVICES[service](options | own, "k")
+    assert response.status_code == status
+
+
+def test_a_wrong_on_failure_is_an_error_before_any_node_fails(url):
+    with pytest.raises(ValueError, match="on_failure"):
+        RateLimitMiddleware(None, Client(url), on_failure="close")
+    with pytest.raises(ValueError, match="on_failure"):
+        asgi_get(RateLimitMiddleware(None, Client(url), on_failure=lambda _: True), "/")

@@ -13,6 +13,11 @@ app.use(rateLimit({ url, key: (req) => req.headers["x-api-key"] }));
 app.use(rateLimit<Request, Response>({ url, key: (req) => req.get("a"), handler: (_, res) => res.sendStatus(429) }));
 app.use(expressRateLimit({ store: new TidegateStore({ url, policy: "login" }) }));
 Fastify().register(plugin, { url, key: (request) => ({ user: request.headers["x-user"] }) });
+app.use(rateLimit({ url, cost: (_req, _res, route) => route.length, unavailableMessage: { error: "later" } }));
+Fastify().register(plugin, { url, skip: (_request, _reply, route) => route.startsWith("/health") });
+app.use(rateLimit({ url, onFailure: (_req, _res, route) => (route === "/login" ? "closed" : "open") }));
+app.use(rateLimit({ client: new Client({ url }), onFailure: "closed" }));
+new Client({ url }).check({ route: "/login" }, 1, { onFailure: "closed" });
 
 const limit = rateLimit({ client: new Client({ url }) });
 createServer((req, res) => limit(req, res, () => res.end()));

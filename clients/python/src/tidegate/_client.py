@@ -19,6 +19,14 @@ from ._steps import Steps, T, run, run_async
 
 CHECK_BYTES_MAX = 16 * 1024
 
+OnFailure = Literal["open", "closed"]
+
+
+def require_on_failure(value: object) -> None:
+    """Raises `ValueError` unless the value is "open" or "closed"."""
+    if value not in ("open", "closed"):
+        raise ValueError(f'on_failure must be "open" or "closed", not {value!r}')
+
 
 class Client:
     """A client for the nodes of one region. Threads, event loops and forks may share it.
@@ -32,7 +40,7 @@ class Client:
         url: str | Sequence[str] = "http://127.0.0.1:8080",
         *,
         timeout: float = 0.02,
-        on_failure: Literal["open", "closed"] = "open",
+        on_failure: OnFailure = "open",
         max_connections: int = 64,
         ca_file: str | None = None,
         cert_file: str | None = None,
@@ -40,8 +48,7 @@ class Client:
     ) -> None:
         if not url:
             raise ValueError("url must name at least one node")
-        if on_failure not in ("open", "closed"):
-            raise ValueError(f'on_failure must be "open" or "closed", not {on_failure!r}')
+        require_on_failure(on_failure)
         if not 0 < timeout < math.inf or max_connections < 1:
             raise ValueError("timeout and max_connections must be finite, and above 0")
         tls = tls_context(ca_file, cert_file, key_file)
@@ -53,13 +60,20 @@ class Client:
         self._log = ThrottledLog()
         self._nodes_by_process: dict[int, list[Node]] = {}
 
-    def check(self, attributes: Mapping[str, str], cost: int = 1) -> Decision:
-        """Checks a request, and charges it if it is admitted. A failing node raises nothing."""
-        return run(self._check(attributes, cost))
+    def check(
+        self, attributes: Mapping[str, str], cost: int = 1, *, on_failure: OnFailure | None = None
+    ) -> Decision:
+        """Checks a request, and charges it if it is admitted. A failing node raises nothing.
 
-    async def acheck(self, attributes: Mapping[str, str], cost: int = 1) -> Decision:
+        `on_failure` replaces the client's option for this check.
+        """
+        return run(self._check(attributes, cost, on_failure))
+
+    async def acheck(
+        self, attributes: Mapping[str, str], cost: int = 1, *, on_failure: OnFailure | None = None
+    ) -> Decision:
         """Like `check`, for asyncio."""
-        return await run_async(self._check(attributes, cost))
+        return await run_async(self._check(attributes, cost, on_failure))
 
     def close(self) -> None:
         """Closes the connections. A later check opens new ones."""
@@ -70,7 +84,12 @@ class Client:
         query = urlencode(attributes, errors="replace")
         return run(self._call(Request("GET", f"/v1/usage?{query}"), read_usage))
 
-    def _check(self, attributes: Mapping[str, str], cost: int) -> Steps[Decision]:
+    def _check(
+        self, attributes: Mapping[str, str], cost: int, on_failure: OnFailure | None
+    ) -> Steps[Decision]:
+        if on_failure is None:
+            on_failure = self.on_failure
+        require_on_failure(on_failure)
         check = {"attributes": dict(attributes), "cost": cost}
         body = json.dumps(check, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
         try:
@@ -79,7 +98,7 @@ class Client:
             else:
                 decision = yield from self._call(Request("POST", "/v1/check", body), read_decision)
         except UnavailableError as error:
-            if self.on_failure == "open":
+            if on_failure == "open":
                 return Decision("unavailable", 200, error=str(error))
             return Decision("unavailable", 503, {"retry-after": "1"}, error=str(error))
         if decision.outcome == "invalid":

@@ -44,6 +44,12 @@ class Decision:
         """The text for the customer, such as "Too Many Requests"."""
         return HTTPStatus(self.status).phrase
 
+    @property
+    def retry_after(self) -> int | None:
+        """The seconds in the header `Retry-After`, or `None` if there is no such header."""
+        seconds = self.headers.get("retry-after", "")
+        return int(seconds) if seconds.isdecimal() else None
+
     def __bool__(self) -> bool:
         # Otherwise `if client.check(...)` would admit every request.
         return self.allowed
@@ -68,7 +74,11 @@ def read_decision(response: Response) -> Decision:
 def read_usage(response: Response) -> list[Mapping[str, Any]]:
     """Reads the limits in an answer of `/v1/usage`. Raises `ValueError` for any other response."""
     try:
-        return [limit for policy in _json(response)["policies"] for limit in policy["limits"]]
+        return [
+            {**limit, "policy": policy["policy"]}
+            for policy in _json(response)["policies"]
+            for limit in policy["limits"]
+        ]
     except (KeyError, TypeError):
         raise ValueError(f"the answer has the status {response.status}, and no usage") from None
 

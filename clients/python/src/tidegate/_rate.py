@@ -36,10 +36,16 @@ class Rate:
         for limit in limits:
             if (limit["quantity"], limit["window_ms"]) == (self.quantity, self.seconds * 1000):
                 return limit
-        found = ", ".join(f"{one['quantity']}/{one['window_ms'] / 1000:.12g}s" for one in limits)
+        found = ", ".join(
+            f'{one["quantity"]}/{one["window_ms"] / 1000:.12g}s of the policy "{one["policy"]}"'
+            for one in limits
+        )
+        advice = (
+            'A policy for other requests needs a match such as route = "/**". ' if found else ""
+        )
         raise PolicyError(
             f"The code names the rate {self}, but the node applies {found or 'no limit'}. "
-            "The node needs this policy:\n\n"
+            f"{advice}The node needs this policy:\n\n"
             "[[policy]]\n"
             f'name = "rate-{self.quantity}-{self.seconds}s"\n'
             f'match = {{ rate = "{self}" }}\n'

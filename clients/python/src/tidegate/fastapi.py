@@ -12,24 +12,36 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ._attributes import Key, request_attributes
-from ._client import Client
+from ._client import Client, OnFailure, require_on_failure
 from ._decision import Decision
 
 __all__ = ["RateLimit", "RateLimitMiddleware"]
 
 _KeyOption = Callable[[HTTPConnection], Key | Awaitable[Key]] | None
 _CostOption = int | Callable[[HTTPConnection], int | Awaitable[int]]
+_OnFailureOption = OnFailure | Callable[[HTTPConnection], OnFailure | Awaitable[OnFailure]] | None
+_Handler = Callable[[HTTPConnection, Decision], Response | Awaitable[Response]]
 
 
 class RateLimit:
     """A dependency that returns the `Decision`, or raises `HTTPException`."""
 
-    def __init__(self, client: Client, *, key: _KeyOption = None, cost: _CostOption = 1) -> None:
+    def __init__(
+        self,
+        client: Client,
+        *,
+        key: _KeyOption = None,
+        cost: _CostOption = 1,
+        on_failure: _OnFailureOption = None,
+    ) -> None:
         if key is not None and not callable(key):
             raise TypeError("key must be a function of the request")
+        if on_failure is not None and not callable(on_failure):
+            require_on_failure(on_failure)
         self._client = client
         self._key = key
         self._cost = cost
+        self._on_failure = on_failure
 
     async def __call__(self, request: HTTPConnection, response: Response) -> Decision:
         decision = await self._decide(request)
@@ -45,7 +57,9 @@ class RateLimit:
             request.client.host if request.client else None,
             await _evaluate(self._key, request),
         )
-        decision = await self._client.acheck(attributes, await _evaluate(self._cost, request))
+        cost = await _evaluate(self._cost, request)
+        on_failure = await _evaluate(self._on_failure, request)
+        decision = await self._client.acheck(attributes, cost, on_failure=on_failure)
         if decision.delay:
             await asyncio.sleep(decision.delay)
         return decision
@@ -62,12 +76,17 @@ class RateLimitMiddleware:
         key: _KeyOption = None,
         cost: _CostOption = 1,
         skip: Callable[[HTTPConnection], bool | Awaitable[bool]] | None = None,
+        on_failure: _OnFailureOption = None,
+        handler: _Handler | None = None,
     ) -> None:
         if skip is not None and not callable(skip):
             raise TypeError("skip must be a function of the request")
+        if handler is not None and not callable(handler):
+            raise TypeError("handler must be a function of the request and the decision")
         self._app = app
-        self._limit = RateLimit(client, key=key, cost=cost)
+        self._limit = RateLimit(client, key=key, cost=cost, on_failure=on_failure)
         self._skip = skip
+        self._handler = handler or _default_handler
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = HTTPConnection(scope) if scope["type"] in ("http", "websocket") else None
@@ -81,15 +100,23 @@ class RateLimitMiddleware:
                 for name, value in decision.headers.items():
                     headers.setdefault(name, value)  # A route's own limit has precedence.
                 message = {**message, "headers": headers.raw}
+            if scope["type"] == "websocket" and message["type"].startswith("http."):
+                message = {**message, "type": f"websocket.{message['type']}"}
             await send(message)
 
+        extensions = scope.get("extensions") or {}
         if decision.allowed:
             await self._app(scope, receive, send_with_headers)
-        elif scope["type"] == "websocket":
+        elif scope["type"] == "websocket" and "websocket.http.response" not in extensions:
             await send({"type": "websocket.close"})
         else:
-            refusal = JSONResponse({"detail": decision.message}, decision.status, decision.headers)
-            await refusal(scope, receive, send)
+            refusal = await _evaluate(self._handler, request, decision)
+            # Only newer versions of Starlette can send a response in the scope of a WebSocket.
+            await refusal({**scope, "type": "http"}, receive, send_with_headers)
+
+
+def _default_handler(request: HTTPConnection, decision: Decision) -> Response:
+    return JSONResponse({"detail": decision.message}, decision.status)
 
 
 def _route(scope: Scope) -> str:
@@ -100,6 +127,6 @@ def _route(scope: Scope) -> str:
     return (path.removeprefix(root) or "/") if f"{path}/".startswith(f"{root}/") else path
 
 
-async def _evaluate(option: object, request: HTTPConnection) -> Any:
-    value = option(request) if callable(option) else option
+async def _evaluate(option: object, *arguments: object) -> Any:
+    value = option(*arguments) if callable(option) else option
     return await value if inspect.isawaitable(value) else value

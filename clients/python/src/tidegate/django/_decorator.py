@@ -10,9 +10,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest
 
 from .._attributes import Key, network_of
+from .._client import OnFailure
 from .._rate import Rate
 from ._guard import Check, View, attributes_of, guard
-from ._settings import load_function
+from ._settings import current_settings, load_function, load_on_failure
 
 ALL = (None,)
 UNSAFE = ("DELETE", "PATCH", "POST", "PUT")
@@ -32,6 +33,7 @@ def ratelimit(
     block: bool = True,
     *,
     cost: int | Callable[[HttpRequest], int] = 1,
+    on_failure: str | Callable[[HttpRequest], OnFailure] | None = None,
 ) -> Callable[[V], V]:
     """Limits a view by the node's policy for `rate`, or else by the policies for its route."""
     if callable(group):
@@ -40,6 +42,7 @@ def ratelimit(
         raise ImproperlyConfigured('rate needs a key, such as key="ip"')
     key_of = _key_function(key)
     rate_of = None if rate is None else _rate_function(rate)
+    mode_of = None if on_failure is None else load_on_failure(on_failure)
     methods = sorted(m.upper() for m in ([method] if isinstance(method, str) else method) if m)
     # Stacked decorators must not share a counter, or a form's field could imitate an address.
     key_name = key if isinstance(key, str) else getattr(key, "__qualname__", "")
@@ -49,8 +52,11 @@ def ratelimit(
         if methods and request.method not in methods:
             return None
         units = cost(request) if callable(cost) else cost
+        mode = (mode_of or current_settings().on_failure)(request)
         if rate_of is None:
-            return Check({"group": name, **attributes_of(request, key_of(name, request))}, units)
+            return Check(
+                {"group": name, **attributes_of(request, key_of(name, request))}, units, mode
+            )
         written = rate_of(name, request)
         if written is None:
             return None
@@ -59,7 +65,7 @@ def ratelimit(
             raise ImproperlyConfigured("with rate, key must return a string")
         limit = _parse_rate(written)
         counter = f"{name}/{','.join(methods)}/{key_name}/{caller}"
-        return Check(limit.attributes(counter), units, limit)
+        return Check(limit.attributes(counter), units, mode, limit)
 
     def decorate(view: V) -> V:
         guarded = guard(view, partial(plan, group or _name_of(view)), block=block)

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
-from django.http import HttpRequest, HttpResponseBase, JsonResponse
+from django.http import HttpRequest, HttpResponseBase
 
 from .._attributes import Key, request_attributes
+from .._client import OnFailure
 from .._decision import Decision
 from .._rate import Rate
 from ._settings import current_settings
@@ -17,10 +18,11 @@ View = Callable[..., Any]
 
 
 class Check(NamedTuple):
-    """What the node receives, and the rate that it must apply."""
+    """What the node receives, the rate that it must apply, and what happens if it fails."""
 
     attributes: dict[str, str]
     cost: int
+    on_failure: OnFailure
     rate: Rate | None = None
 
 
@@ -37,9 +39,10 @@ def guard(view: View, plan: Callable[[HttpRequest], Check | None], *, block: boo
         check = plan(request)
         if check is None:
             return view(request, *args, **kwargs)
-        decision = current_settings().client.check(check.attributes, check.cost)
-        if refusal := _apply(decision, check, request, block):
-            return refusal
+        client = current_settings().client
+        decision = client.check(check.attributes, check.cost, on_failure=check.on_failure)
+        if not _apply(decision, check, request, block):
+            return _refusal(request, decision)
         if decision.delay:
             time.sleep(decision.delay)
         return _with_headers(view(request, *args, **kwargs), decision)
@@ -49,9 +52,10 @@ def guard(view: View, plan: Callable[[HttpRequest], Check | None], *, block: boo
         check = await sync_to_async(plan)(request)
         if check is None:
             return await view(request, *args, **kwargs)
-        decision = await current_settings().client.acheck(check.attributes, check.cost)
-        if refusal := _apply(decision, check, request, block):
-            return refusal
+        client = current_settings().client
+        decision = await client.acheck(check.attributes, check.cost, on_failure=check.on_failure)
+        if not _apply(decision, check, request, block):
+            return await sync_to_async(_refusal)(request, decision)
         if decision.delay:
             await asyncio.sleep(decision.delay)
         return _with_headers(await view(request, *args, **kwargs), decision)
@@ -66,17 +70,17 @@ def _is_async(view: View) -> bool:
     return iscoroutinefunction(view) or bool(getattr(instance, "view_is_async", False))
 
 
-def _apply(decision: Decision, check: Check, request: Any, block: bool) -> JsonResponse | None:
-    """Stores the decision in the request. Returns the response if the view must not run."""
+def _apply(decision: Decision, check: Check, request: Any, block: bool) -> bool:
+    """Stores the decision in the request. Returns whether the view may run."""
     if check.rate and decision.answer:
         check.rate.require_limit(decision.answer["limits"])
     request.tidegate = decision
     request.limited = getattr(request, "limited", False) or not decision.allowed
-    if decision.allowed or (not block and decision.outcome != "invalid"):
-        return None
-    return JsonResponse(
-        {"detail": decision.message}, status=decision.status, headers=decision.headers
-    )
+    return decision.allowed or (not block and decision.outcome != "invalid")
+
+
+def _refusal(request: HttpRequest, decision: Decision) -> HttpResponseBase:
+    return _with_headers(current_settings().handler(request, decision), decision)
 
 
 def _with_headers(response: HttpResponseBase, decision: Decision) -> HttpResponseBase:

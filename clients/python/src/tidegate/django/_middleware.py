@@ -20,4 +20,4 @@ def _plan(request: HttpRequest) -> Check | None:
         return None
     key = options.key(request) if options.key else None
     cost = options.cost if isinstance(options.cost, int) else options.cost(request)
-    return Check(attributes_of(request, key), cost)
+    return Check(attributes_of(request, key), cost, options.on_failure(request))

@@ -1,26 +1,50 @@
 """The setting `TIDEGATE`."""
 
 import inspect
+from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
+from django.http import HttpRequest, JsonResponse
 from django.utils.module_loading import import_string
 
-from .._client import Client
+from .._client import Client, OnFailure
+from .._decision import Decision
 
 
 class Settings:
     """The options of the middleware, and the client that it shares with all decorators."""
 
-    def __init__(self, key: Any = None, cost: Any = 1, skip: Any = None, **options: Any) -> None:
+    def __init__(
+        self,
+        key: Any = None,
+        cost: Any = 1,
+        skip: Any = None,
+        on_failure: Any = "open",
+        handler: Any = None,
+        **options: Any,
+    ) -> None:
         self.key = None if key is None else load_function(key)
         self.cost = cost if isinstance(cost, int) else load_function(cost)
         self.skip = None if skip is None else load_function(skip)
+        self.on_failure = load_on_failure(on_failure)
+        self.handler = _default_handler if handler is None else load_function(handler)
         self.client = Client(**options)
+
+
+def _default_handler(request: HttpRequest, decision: Decision) -> JsonResponse:
+    return JsonResponse({"detail": decision.message}, status=decision.status)
+
+
+def load_on_failure(option: Any) -> Callable[[HttpRequest], OnFailure]:
+    """Returns the option `on_failure` as a function of the request."""
+    if option in ("open", "closed"):
+        return lambda _: cast(OnFailure, option)
+    return cast(Callable[[HttpRequest], OnFailure], load_function(option))
 
 
 def load_function(option: object) -> Any:
