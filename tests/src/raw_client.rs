@@ -36,7 +36,7 @@ impl RawClient {
         let pem = |path: &Path| CertificateDer::from_pem_slice(&read(path)).expect("it is PEM");
         let mut roots = RootCertStore::empty();
         roots.add(pem(ca)).expect("an authority");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tidegate_node::certs::crypto_provider();
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3 is there")

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use hyper::Method;
+use serde_json::{Value, json};
 use tidegate_tests::{
     child,
     dev::ClusterBuilder,
@@ -92,6 +94,26 @@ async fn a_client_that_waits_for_retry_after_passes() {
         let after = served.node.check(&attributes, 3).await;
         assert!(after.allowed, "{algorithm}: {refused:?}, then {after:?}");
     }
+}
+
+#[tokio::test]
+async fn a_late_refund_from_a_log_leaves_newer_use() {
+    let (_site, served) = alone().await;
+    let attributes = [("api_key", "k"), ("route", "/sliding-log")];
+    let post = async |path, body: Value| {
+        let answer = served.node.request(Method::POST, path, &[], body.to_string()).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()
+    };
+    let caller = json!({ "api_key": "k", "route": "/sliding-log" });
+    let request = json!({ "attributes": caller, "cost": QUANTITY, "ttl_ms": 60_000 });
+    let reserved = post("/v1/reserve", request).await;
+    eventually(2 * WINDOW, "the reservation has left the log", async || {
+        ensure(served.node.check(&attributes, QUANTITY).await.allowed, || "it counts".into())
+    })
+    .await;
+    post("/v1/refund", json!({ "reservation": reserved["reservation"] })).await;
+    assert!(!served.node.check(&attributes, 1).await.allowed);
 }
 
 #[tokio::test]

@@ -67,6 +67,67 @@ async fn admitted_without_store(node: &NodeClient, route: &str) -> u64 {
     admitted
 }
 
+/// Nodes without seeds stand for a firewall, or an expired certificate. They must not remove each other in turns.
+#[tokio::test]
+async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_is_not_ready() {
+    const RECLAIM_AFTER: Duration = Duration::from_secs(2);
+    let site = Site::new(
+        "[[policy]]\nname = 'api'\nkey = []\n\
+         limit = [{ name = 'l', quantity = 1_000_000, window = '400d', scope = 'global', consistency = 'strict' }]",
+    );
+    let redis = RedisServer::start().await.unwrap();
+    let store =
+        format!("kind = 'redis'\nurl = '{}'\ntimeout = '2s'\nbreaker.p95 = 'off'", redis.url());
+    let start = async |name| {
+        let place = site.place("eu", name);
+        let cluster =
+            format!("[cluster]\nregions = {{ eu = 1 }}\nreclaim_after = '{RECLAIM_AFTER:?}'\n");
+        site.serve_ready(
+            &place,
+            &site.config_with(&place, &[], &store).replace("[cluster]\n", &cluster),
+        )
+        .await
+    };
+    let first = start("eu-0").await;
+    first.node.admits(&[], SOON).await;
+    let second = start("eu-1").await;
+    let open = eventually(3 * SOON, "one node is not ready", async || {
+        // A node notices that it was removed when the store refuses it.
+        for served in [&first, &second] {
+            served.node.check(&[], 1).await;
+        }
+        match (first.node.readyz().await?.0, second.node.readyz().await?.0) {
+            (200, 503) => Ok(&first.node),
+            (503, 200) => Ok(&second.node),
+            statuses => Err(format!("{statuses:?}")),
+        }
+    })
+    .await;
+    let mut turn = tokio::time::interval(RECLAIM_AFTER / 10);
+    for _ in 0..30 {
+        turn.tick().await;
+        let check = open.check(&[], 1).await;
+        assert!(check.allowed, "{check:?}");
+    }
+}
+
+/// A full Redis answers `PING`, so its operator needs the reason.
+#[tokio::test]
+async fn readyz_names_a_redis_that_is_out_of_memory() {
+    let site = Site::new(POLICIES);
+    let place = site.place("eu", "eu-0");
+    let redis = RedisServer::start().await.unwrap();
+    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"", redis.url());
+    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
+    eventually(SOON, "the reason is shown", async || {
+        served.node.check(&[("api_key", "k"), ("route", "/open")], 1).await;
+        let (_, body) = served.node.readyz().await?;
+        ensure(body["reasons"].to_string().contains("maxmemory"), || body.to_string())
+    })
+    .await;
+}
+
 /// Otherwise no node of a region would be used if its Redis and all nodes restart together.
 #[tokio::test]
 async fn load_balancers_use_a_node_that_has_never_reached_its_redis() {

@@ -84,6 +84,8 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
 
     // The open connection is closed, and new ones are refused.
     shut_out(&eu.node, "us", 3.0).await;
+    let (_, readiness) = us.node.readyz().await.unwrap();
+    assert!(readiness["reasons"].to_string().contains("has expired"), "{readiness}");
     // Both go on, each for itself.
     assert_eq!((eu.node.spend(&KEY, 3).await, us.node.spend(&KEY, 4).await), (3, 4));
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);

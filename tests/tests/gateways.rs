@@ -229,6 +229,37 @@ async fn caddy_refuses_long_heads() {
     assert_eq!(answer.status, 431, "{}", answer.text);
 }
 
+/// A site has uploads, internal redirects and refusals of its own. None of them may change by the check.
+#[tokio::test]
+async fn nginx_keeps_a_site_working() {
+    if !Gateway::Nginx.is_installed() {
+        return;
+    }
+    // The server's limit stands for nginx's default of 1 MB.
+    let site = "client_max_body_size 1k;
+        location = /upload { client_max_body_size 2k; proxy_pass http://127.0.0.1:9000; }
+        location = /login { try_files /missing /free; }
+        location = /own { try_files /missing =403; }
+        location / {";
+    let mut setup = GatewaySetup::start(Gateway::Nginx, &[("location / {", site)]).await;
+    limits_again(&setup).await;
+    let upload = setup.request(setup.new_client(), "POST /upload", &[], &"a".repeat(1_500)).await;
+    assert_eq!(upload.status, 200, "{}", upload.text);
+    setup.kill_node().await;
+    assert_eq!(setup.get("/own").await.status, 403);
+}
+
+/// nginx passes a backslash on, and Express reads it as a slash.
+#[tokio::test]
+async fn nginx_counts_every_reading_of_a_path() {
+    if !Gateway::Nginx.is_installed() {
+        return;
+    }
+    let setup = GatewaySetup::start(Gateway::Nginx, &[]).await;
+    limits_again(&setup).await;
+    assert_eq!(setup.four("GET /login\\", &[]).await, REFUSED);
+}
+
 #[tokio::test]
 async fn nginx() {
     keeps_its_promises(Gateway::Nginx, &[]).await;

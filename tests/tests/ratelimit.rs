@@ -10,7 +10,6 @@ use prost::Message as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::WebPkiClientVerifier,
 };
@@ -141,7 +140,7 @@ impl World {
         within: Duration,
     ) -> Result<RateLimitResponse, Status> {
         let (chain, key) = self.key_pair(client);
-        let config = ClientConfig::builder_with_provider(default_provider().into());
+        let config = ClientConfig::builder_with_provider(tidegate_node::certs::crypto_provider());
         let config = config
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -169,7 +168,7 @@ impl World {
 
     /// Accepts the next xDS client, which must have a certificate, and reads its subscription.
     async fn subscriber(&self) -> Subscriber {
-        let provider = Arc::new(default_provider());
+        let provider = tidegate_node::certs::crypto_provider();
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone()).build();
         let config =

@@ -22,7 +22,7 @@ use tidegate_core::{
 };
 use tidegate_node::{
     api::{
-        http::{self, Api, Gateway, ResetStyle},
+        http::{self, Api, Gateway},
         listener::Connections,
     },
     clock::{self, SystemClock},
@@ -156,7 +156,6 @@ fn api() -> Result<Api<Limiter>, Failed> {
         region,
         gateway: Gateway::new(IdentityConfig::default(), None, metrics, clock),
         unix_now: Arc::new(clock::unix_time),
-        reset: ResetStyle::default(),
         is_ready: None,
         tracer: None,
         token: None,

@@ -7,16 +7,20 @@ use std::{
     fs, io,
     ops::RangeInclusive,
     path::{Path, PathBuf},
-    time::Duration as Span,
+    sync::Arc,
+    time::Duration,
 };
 
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
-use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use rustls::{
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, pem::PemObject as _},
+};
 use tidegate_core::ids::NodeId;
-use time::{Duration, OffsetDateTime};
+use time::{Duration as SignedDuration, OffsetDateTime};
 use x509_parser::{extensions::GeneralName, prelude::FromDer, time::ASN1Time};
 
 /// The DNS name that every node's certificate carries.
@@ -34,11 +38,12 @@ pub const NODE_KEY_FILE: &str = "node.key";
 /// How the URI of an identity begins.
 const SCHEME: &str = "tidegate://";
 /// How long an authority is valid, unless the operator says otherwise.
-const CA_LIFETIME: Span = Span::from_secs(3_650 * DAY);
+const CA_LIFETIME: Duration = Duration::from_secs(3_650 * DAY);
 /// How long a node's certificate is valid, unless the operator says otherwise.
-pub const NODE_LIFETIME: Span = Span::from_secs(365 * DAY);
+pub const NODE_LIFETIME: Duration = Duration::from_secs(365 * DAY);
 /// How long an operator may make certificates valid.
-const LIFETIMES: RangeInclusive<Span> = Span::from_secs(60)..=Span::from_secs(36_500 * DAY);
+const LIFETIMES: RangeInclusive<Duration> =
+    Duration::from_secs(60)..=Duration::from_secs(36_500 * DAY);
 /// A day in seconds.
 const DAY: u64 = 86_400;
 /// How far validity reaches back, for nodes whose clock is behind.
@@ -48,9 +53,9 @@ const LEEWAY_DAYS: i64 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     /// Its first second.
-    pub not_before: Span,
+    pub not_before: Duration,
     /// Its last second.
-    pub not_after: Span,
+    pub not_after: Duration,
 }
 
 /// Why certificates could not be made.
@@ -142,7 +147,7 @@ impl Authority {
         Self::generate_for(CA_LIFETIME)
     }
 
-    fn generate_for(lifetime: Span) -> Result<Self, CertsError> {
+    fn generate_for(lifetime: Duration) -> Result<Self, CertsError> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "Tidegate cluster authority");
@@ -179,14 +184,18 @@ impl Authority {
     }
 
     /// How long this authority is still valid.
-    fn time_left(&self) -> Result<Span, IdentityError> {
+    fn time_left(&self) -> Result<Duration, IdentityError> {
         let der = CertificateDer::from_pem_slice(self.cert_pem.as_bytes())
             .map_err(|error| IdentityError::Malformed(error.to_string()))?;
         Ok(validity(&der)?.not_after.saturating_sub(crate::clock::unix_time()))
     }
 
     /// Signs a certificate for the node `id`, valid for `lifetime`.
-    pub(crate) fn sign_for(&self, id: &NodeId, lifetime: Duration) -> Result<NodeCert, CertsError> {
+    pub(crate) fn sign_for(
+        &self,
+        id: &NodeId,
+        lifetime: SignedDuration,
+    ) -> Result<NodeCert, CertsError> {
         let key = KeyPair::generate()?;
         let cert = self.sign_key(id, &key, lifetime)?;
         Ok(NodeCert { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
@@ -196,7 +205,7 @@ impl Authority {
         &self,
         id: &NodeId,
         key: &KeyPair,
-        lifetime: Duration,
+        lifetime: SignedDuration,
     ) -> Result<Certificate, CertsError> {
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, id.to_string());
@@ -214,7 +223,7 @@ impl Authority {
 /// `valid`.
 ///
 /// Refuses to overwrite either file.
-pub fn make_ca(dir: &Path, valid: Option<Span>) -> Result<(), CertsError> {
+pub fn make_ca(dir: &Path, valid: Option<Duration>) -> Result<(), CertsError> {
     let lifetime = lifetime(valid, CA_LIFETIME)?;
     let (cert_path, key_path) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
     for path in [&cert_path, &key_path] {
@@ -238,8 +247,8 @@ pub fn make_node(
     ca_dir: &Path,
     id: &NodeId,
     out: &Path,
-    valid: Option<Span>,
-) -> Result<Span, CertsError> {
+    valid: Option<Duration>,
+) -> Result<Duration, CertsError> {
     let lifetime = lifetime(valid, NODE_LIFETIME)?;
     let authority = Authority::read(ca_dir)?;
     let left = authority.time_left().map_err(|error| CertsError::Authority {
@@ -259,13 +268,19 @@ pub fn make_node(
 }
 
 /// The requested lifetime, if a certificate may have it.
-fn lifetime(requested: Option<Span>, default: Span) -> Result<Span, CertsError> {
+fn lifetime(requested: Option<Duration>, default: Duration) -> Result<Duration, CertsError> {
     let lifetime = requested.unwrap_or(default);
     if LIFETIMES.contains(&lifetime) { Ok(lifetime) } else { Err(CertsError::Lifetime) }
 }
 
-fn signed(lifetime: Span) -> Duration {
-    Duration::try_from(lifetime).expect("it is at most a hundred years")
+/// The cryptography of all TLS and QUIC connections.
+#[expect(deprecated, reason = "rustls deprecates `ring` for its lack of post-quantum key exchange")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn signed(lifetime: Duration) -> SignedDuration {
+    SignedDuration::try_from(lifetime).expect("it is at most a hundred years")
 }
 
 /// Reads a node's identity from a certificate (DER). Does not verify who signed it.
@@ -291,7 +306,7 @@ pub fn validity(der: &[u8]) -> Result<Validity, IdentityError> {
     let (_, cert) = x509_parser::certificate::X509Certificate::from_der(der)
         .map_err(|e| IdentityError::Malformed(e.to_string()))?;
     let since_1970 =
-        |time: ASN1Time| Span::from_secs(u64::try_from(time.timestamp()).unwrap_or_default());
+        |time: ASN1Time| Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default());
     let validity = cert.validity();
     Ok(Validity {
         not_before: since_1970(validity.not_before),
@@ -323,9 +338,9 @@ fn parse_uri(uri: &str) -> Result<NodeId, IdentityError> {
     NodeId::new(region, node).map_err(|e| bad(e.to_string()))
 }
 
-fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
+fn set_validity(params: &mut CertificateParams, lifetime: SignedDuration) {
     let now = OffsetDateTime::from(crate::clock::wall());
-    params.not_before = now - Duration::days(LEEWAY_DAYS);
+    params.not_before = now - SignedDuration::days(LEEWAY_DAYS);
     params.not_after = now + lifetime;
 }
 
@@ -417,7 +432,7 @@ mod tests {
 
     #[test]
     fn a_certificate_lives_as_long_as_wanted_and_no_longer_than_its_authority() {
-        let days = |days| Span::from_secs(days * DAY);
+        let days = |days| Duration::from_secs(days * DAY);
         let dir = tempfile::tempdir().unwrap();
         let id = NodeId::new("eu", "eu-0").unwrap();
         make_ca(dir.path(), Some(days(90))).unwrap();
@@ -435,7 +450,7 @@ mod tests {
             let lifetime = made(longer);
             assert!(lifetime <= days(90) && lifetime > days(89), "{lifetime:?}");
         }
-        for bad in [Span::from_secs(59), days(36_501)] {
+        for bad in [Duration::from_secs(59), days(36_501)] {
             let error = make_node(dir.path(), &id, dir.path(), Some(bad)).unwrap_err();
             assert!(error.to_string().contains("1m to 36500d"), "{error}");
         }

@@ -51,7 +51,7 @@ impl SystemClock {
     /// A number for this run: the wall clock in Unix milliseconds, and ten bits of `luck`, since a clock that was set
     /// back may show the same time again. It is below 2^53, which JSON represents exactly.
     pub fn boot_number(luck: u16) -> u64 {
-        let millis = u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX);
+        let millis = unix_millis();
         millis.min((1 << 43) - 1) << 10 | u64::from(luck & 0x3ff)
     }
 
@@ -75,6 +75,11 @@ pub fn ticks(period: Duration) -> Interval {
 /// The wall clock, as time since 1970; zero before that.
 pub fn unix_time() -> Duration {
     wall().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+/// The wall clock, in milliseconds since 1970.
+pub fn unix_millis() -> u64 {
+    u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The wall clock.

@@ -1,7 +1,7 @@
 //! Tidegate's server: HTTP, Redis and QUIC around the core.
 //!
-//! [`service`] decides checks, and knows no protocol; [`api`] translates HTTP to it and from it. The other parts do not
-//! depend on each other: [`store`], [`transport`] and the rest meet in [`server`], the composition root.
+//! [`service`] decides checks, and knows no protocol; [`api`] translates HTTP and gRPC to it and from it.
+//! [`server`] is the composition root: it creates [`store`], [`transport`] and the other parts, and connects them.
 //!
 //! To run a node in a process of your own, read a [`config::NodeConfig`], [`server::Server::bind`] it, and
 //! [`run`](server::Server::run) it with a future that ends when the node is to stop.
@@ -11,6 +11,7 @@
 
 pub mod api;
 pub mod certs;
+pub mod client_tls;
 pub mod clock;
 pub mod config;
 pub mod faults;

@@ -44,7 +44,7 @@ enum Command {
     Check(Check),
     /// Ask a node whether it is ready. If it is not, print the reasons.
     Ready(Ready),
-    /// Show what a caller has used, and why his requests were refused lately.
+    /// Show what a caller has used, and why its requests were refused lately.
     Usage(Usage),
     /// Free a caller whose limits are used up, in all regions.
     Reset(Reset),
@@ -92,7 +92,7 @@ fn run(command: Command) -> Result<Exit, CliError> {
             dev::run(&asked)
         }
         Command::Check(asked) => check(&asked),
-        Command::Ready(asked) => runtime()?.block_on(commands::ready(&asked)),
+        Command::Ready(asked) => runtime()?.block_on(cli::ready::ready(&asked)),
         Command::Usage(asked) => runtime()?.block_on(caller::usage(&asked)),
         Command::Reset(asked) => runtime()?.block_on(caller::reset(&asked)),
         Command::Bench(asked) => {
@@ -138,10 +138,10 @@ fn check(asked: &Check) -> Result<Exit, CliError> {
 
 fn certs(asked: &Certs) -> Result<Exit, CliError> {
     match asked {
-        Certs::Ca { out, valid } => commands::certs_ca(out, *valid)?,
+        Certs::Ca { out, valid } => cli::certs::write_ca(out, *valid)?,
         Certs::Node { ca, region, node, out, valid } => {
             let id = NodeId::new(region, node).map_err(CliError::usage)?;
-            commands::certs_node(ca, &id, out, *valid)?;
+            cli::certs::write_node(ca, &id, out, *valid)?;
         }
     }
     Ok(Exit::Done)

@@ -1,6 +1,6 @@
 //! The memory that tables report is what the allocator has handed out for them.
 //!
-//! It is counted by thread, which leaves out other threads' allocations and memory that is kept for later.
+//! The allocator counts for the whole process, so this file has one test.
 
 #![cfg(feature = "jemalloc")]
 
@@ -15,8 +15,7 @@ use tidegate_core::{
     store::{OperationReply, RecordTable, StoreCommand, StoreReply, Work},
     time::{ClusterTime, MonoTime, StoreTime},
 };
-use tidegate_node as _;
-use tikv_jemalloc_ctl::thread;
+use tidegate_node::memory::ProcessMemory;
 
 /// Half past some hour, so that no window ends meanwhile.
 const START: ClusterTime = ClusterTime(1_700_001_000_000_000);
@@ -29,9 +28,7 @@ fn session(region: &str, n: usize) -> Session {
 
 /// How many bytes `f` leaves allocated.
 fn allocated(f: impl FnOnce()) -> f64 {
-    let given = thread::allocatedp::read().expect("jemalloc keeps books");
-    let taken_back = thread::deallocatedp::read().expect("jemalloc keeps books");
-    let net = || given.get() as f64 - taken_back.get() as f64;
+    let net = || ProcessMemory::now().expect("jemalloc keeps books").allocated as f64;
     let before = net();
     f();
     net() - before
@@ -86,6 +83,11 @@ fn close(what: &str, counted: usize, allocated: f64) {
 }
 
 #[test]
+fn all_tables_count_what_the_allocator_counts() {
+    records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts();
+    tables_count_what_the_allocator_counts();
+}
+
 fn records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts() {
     let strict = POLICIES.replace("consistency = \"plain\"", "consistency = \"strict\"");
     let policies = PolicySet::parse(&strict).expect("good policies");
@@ -121,7 +123,6 @@ fn records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts() {
     assert!(left + 10_000 * 32 <= records + bare, "{left} of {}", records + bare);
 }
 
-#[test]
 fn tables_count_what_the_allocator_counts() {
     let policies = PolicySet::parse(POLICIES).expect("good policies");
     let engine = engine();

@@ -163,7 +163,11 @@ fn expectations_change_the_advice_and_say_why() {
     assert_eq!(advice.limits[0].take, "strict");
     assert!(!advice.holds(), "strict refuses while a store is lost");
     let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
-    for sentence in ["No consistency keeps both thresholds", "`eventual` cannot promise"] {
+    for sentence in [
+        "No consistency keeps both thresholds",
+        "`eventual` cannot promise",
+        "Fixed windows have an edge",
+    ] {
         assert!(page.contains(sentence), "{page}");
     }
 }

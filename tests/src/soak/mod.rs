@@ -11,7 +11,9 @@
 //!
 //! Two limits get more requests than they allow, and the admissions of each window are added up from the answers
 //! (`open_loop`). No window of `strict` may exceed its quantity. The over-admission that nodes measured for `eventual`
-//! must match the answers.
+//! must match the answers. The admissions of a `strict` bucket and sliding window are replayed in one central meter.
+//!
+//! Further clients use every interface, on every algorithm in every consistency (`features`).
 //!
 //! Some counts may be missing or added, as documented. The ledger bounds them:
 //!
@@ -29,11 +31,12 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use self::{
+    features::{Feature, FeatureLedger, FeatureLoad},
     ledger::Answers,
     load::SoakLoad,
     memory::{Growth, MemoryWatch},
     processes::ProcessFaults,
-    strict::LimitSummary,
+    strict::{LimitSummary, MeterSummary},
     verdict::Sums,
 };
 use crate::{
@@ -43,6 +46,7 @@ use crate::{
     open_loop::OpenLoopLoad,
 };
 
+mod features;
 mod ledger;
 mod load;
 mod memory;
@@ -64,8 +68,9 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 const QUIET_PHASE_MAX: Duration = Duration::from_secs(45);
 /// The most bytes that the tables of a node may take per key when they are largest. 183 bytes were measured.
 const KEY_BYTES_MAX: u64 = 256;
-/// The most bytes that nearly empty tables may take. Each of their shards grows by chunks.
-const EMPTY_BYTES_MAX: u64 = 1024 * 1024;
+/// The most bytes that nearly empty tables may take. Each of their shards grows by chunks. 1 MiB was measured with 330
+/// keys of 30 limits.
+const EMPTY_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// The least that a node must free for each key it drops, in bytes. Healthy runs freed 29 to 62, depending on how many
 /// nodes had counted the key. A leak frees none. The key's entry in the tables stays, for reuse.
 const SLOT_BYTES_MIN: u64 = 16;
@@ -112,6 +117,9 @@ pub struct SoakReport {
     in_peace: Answers,
     /// The admissions, window by window.
     windows: BTreeMap<String, LimitSummary>,
+    /// The admissions of the `strict` bucket and sliding window.
+    meters: BTreeMap<String, MeterSummary>,
+    features: FeatureLedger,
     /// Requests in these windows that a kill left without an answer. They may be counted or not.
     windows_ambiguous: u64,
     windows_errors: u64,
@@ -148,7 +156,9 @@ impl Soak {
         let watch = MemoryWatch::new(cluster.nodes().map(pids));
         let node_clients: Vec<_> = nodes.iter().map(|(node, _)| node.clone()).collect();
         let mut load = SoakLoad::start(nodes.clone(), self.seed);
-        let windows = OpenLoopLoad::start(&node_clients, &routes::flows(), self.seed);
+        let flows: Vec<_> = routes::flows().into_iter().chain(routes::meter_flows()).collect();
+        let windows = OpenLoopLoad::start(&node_clients, &flows, self.seed);
+        let features = FeatureLoad::start(&cluster, self.seed);
 
         let begun = Instant::now();
         let end = begun + self.duration;
@@ -176,6 +186,7 @@ impl Soak {
         cluster.heal().await;
         load.stop().await;
         let windows = windows.stop().await;
+        let features = features.stop().await;
         for node in cluster.nodes() {
             node.ready(RECOVERY).await;
         }
@@ -203,6 +214,11 @@ impl Soak {
             let_go_ms: freed_after.as_millis(),
             in_peace,
             windows: strict::limits(&windows),
+            meters: routes::meters()
+                .iter()
+                .map(|policy| (policy.route.clone(), MeterSummary::new(policy, &windows)))
+                .collect(),
+            features,
             windows_ambiguous: windows.interrupted,
             windows_errors: windows.errors,
             over_admitted: BTreeMap::new(),
@@ -289,6 +305,15 @@ impl SoakReport {
         let mut must = |holds: bool, what: &str| {
             self.broken.extend(ensure(holds, || what.to_owned()).err());
         };
+        for (route, meter) in &self.meters {
+            must(meter.over_admitted == 0, &format!("{route} is never over"));
+            must(meter.admitted > 0, &format!("some requests of {route} are admitted"));
+        }
+        for feature in Feature::ALL {
+            let works =
+                self.features.get(&feature).is_some_and(|of| of.answered > 0 && of.wrong == 0);
+            must(works, &format!("{feature:?} gives only documented answers"));
+        }
         must(self.broken_invariants == 0, "no invariant is broken");
         must(self.panics == 0, "nothing panics");
         must(self.growth.len() >= spared, "nodes that are never killed do not restart");

@@ -153,6 +153,13 @@ impl ProcessFaults<'_> {
             .await;
         }
         self.cluster.write_policies(&routes::policies(version));
+        // A node that has not seen the valid file would not count the same mistake again.
+        for node in self.cluster.nodes() {
+            eventually(RETURN, &format!("{} has valid policies again", node.name), async || {
+                ensure(node.metric("tidegate_policy_reload_ok ").await? == 1.0, || "not yet".into())
+            })
+            .await;
+        }
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::open_loop::Flow;
+use super::features;
+use crate::{open_loop::Flow, replay::GlobalPolicy};
 
 /// One kind of request, with a policy of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +22,7 @@ pub(super) enum Route {
 }
 
 /// The factor by which the clients of a debug build are slower.
-const SLOWDOWN: u32 = if cfg!(debug_assertions) { 3 } else { 1 };
+pub(super) const SLOWDOWN: u32 = if cfg!(debug_assertions) { 3 } else { 1 };
 
 impl Route {
     pub(super) const ALL: [Self; 5] =
@@ -86,6 +87,17 @@ pub(super) fn flows() -> [Flow; 2] {
     })
 }
 
+/// The `strict` bucket and sliding window, whose admissions are replayed in one central meter.
+pub(super) fn meters() -> [GlobalPolicy; 2] {
+    ["token-bucket", "sliding-window"]
+        .map(|algorithm| GlobalPolicy::new(algorithm, "strict", BY_WINDOW / 2, 1))
+}
+
+/// The callers of [`meters`].
+pub(super) fn meter_flows() -> [Flow; 2] {
+    meters().map(|policy| policy.flow("k", MULTIPLE))
+}
+
 /// The most cells that a node can hold for the requests to this number of nodes in the quiet phase. There is one for
 /// each caller and window. It lives until the window has ended, another one has gone by, and the grace period for late
 /// counts is over. With fast gossip that is two seconds.
@@ -102,8 +114,8 @@ pub(super) fn cells_explained(nodes: u32) -> u64 {
     let busy = Route::Busy.callers().into();
     let booked: u32 = Route::BOOKED.map(Route::callers).into_iter().sum();
     // The limits that are added up window by window, and the policy that comes and goes, have one caller each.
-    let single = 3 * cells(1, 1);
-    churn + cells(busy, 1) + cells(busy, 60) + u64::from(booked) + single
+    let single = 5 * cells(1, 1);
+    churn + cells(busy, 1) + cells(busy, 60) + u64::from(booked) + single + features::CELLS_MAX
 }
 
 /// A quantity that no soak reaches, and two others for the same key.
@@ -113,7 +125,8 @@ const PLENTY: [u64; 3] = [1_000_000_000, 2_000_000_000, 500_000_000];
 pub(super) fn policies(version: usize) -> String {
     let plenty = PLENTY[version % PLENTY.len()];
     let per_second = [20, 30, 15][version % 3];
-    let mut text = String::new();
+    let mut text = features::policies();
+    text.extend(meters().map(|policy| policy.text));
     // Most global limits have the default mode, which is `eventual`.
     const GLOBAL: &str = "scope = \"global\"\n";
     const PLAIN: &str = "scope = \"global\"\nconsistency = \"plain\"\n";
@@ -162,7 +175,7 @@ mod tests {
                 let attributes = [("api_key", "k"), ("route", route.path())];
                 assert!(set.matching(&attributes).count() >= 1, "{route:?}");
             }
-            for flow in flows() {
+            for flow in flows().into_iter().chain(meter_flows()) {
                 let attributes = [("api_key", "k"), ("route", &*flow.route)];
                 // Windows are identified by their number alone.
                 assert_eq!(set.matching(&attributes).count(), 1, "{flow:?}");

@@ -93,17 +93,17 @@ pub struct StrictReport {
 
 /// The admissions of a bucket or sliding window.
 #[derive(Debug, Serialize)]
-struct MeterSummary {
+pub(super) struct MeterSummary {
     offered: usize,
-    admitted: usize,
+    pub(super) admitted: usize,
     /// What one central limiter without faults admits.
     central: u64,
     /// Admissions that it could not have made.
-    over_admitted: usize,
+    pub(super) over_admitted: usize,
 }
 
 impl MeterSummary {
-    fn new(policy: &GlobalPolicy, results: &LoadResults) -> Self {
+    pub(super) fn new(policy: &GlobalPolicy, results: &LoadResults) -> Self {
         let answers = results.answers.get(&policy.route).map_or(&[][..], Vec::as_slice);
         Self {
             offered: answers.len(),

@@ -49,6 +49,10 @@ fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, BadCer
             }
         }
     }
+    #[expect(
+        deprecated,
+        reason = "rustls deprecates `ring` for its lack of post-quantum key exchange"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -255,6 +255,14 @@ impl<'a> MeterReading<'a> {
         }
     }
 
+    /// Refunds `amount` of a hold that was made at `made`.
+    pub(crate) fn refund_hold(&mut self, amount: u64, made: StoreTime) {
+        match self.held.as_deref_mut() {
+            Some(MeterState::Log(log)) => log.refund_at(amount, made),
+            _ => self.refund(amount, made),
+        }
+    }
+
     /// The delay of a request that is admitted now.
     pub(crate) fn delay(&self) -> Micros {
         match self.rule {

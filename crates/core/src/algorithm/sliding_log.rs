@@ -68,14 +68,16 @@ impl SlidingLog {
         self.0.iter().fold(0, |sum, (_, cost)| sum.saturating_add(*cost))
     }
 
-    /// Refunds the oldest entries first, which would have expired the soonest.
-    pub(super) fn refund(&mut self, mut amount: u64) {
-        self.0.retain_mut(|(_, cost)| {
-            let less = amount.min(*cost);
-            amount -= less;
-            *cost -= less;
-            *cost > 0
-        });
+    /// Refunds use of an unknown time: the oldest entries first, which would have expired the soonest.
+    pub(super) fn refund(&mut self, amount: u64) {
+        take_from(self.0.iter_mut(), amount);
+        self.0.retain(|(_, cost)| *cost > 0);
+    }
+
+    /// Refunds use of a known time: its own entry first, and then older ones. Later entries are of other requests.
+    pub(super) fn refund_at(&mut self, amount: u64, used_at: StoreTime) {
+        take_from(self.0.iter_mut().rev().skip_while(|(used, _)| *used > used_at), amount);
+        self.0.retain(|(_, cost)| *cost > 0);
     }
 
     pub(super) fn wait(&self, at: StoreTime, length: Micros, cost: u64, ceiling: u64) -> Micros {
@@ -92,6 +94,15 @@ impl SlidingLog {
 
     pub(super) fn reset(&self, at: StoreTime, length: Micros) -> Micros {
         self.0.last().map_or(Micros::ZERO, |(used, _)| (*used + length).since(at))
+    }
+}
+
+/// Lowers the costs of these entries, in their order, by `amount` in all.
+fn take_from<'a>(entries: impl Iterator<Item = &'a mut (StoreTime, u64)>, mut amount: u64) {
+    for (_, cost) in entries {
+        let less = amount.min(*cost);
+        amount -= less;
+        *cost -= less;
     }
 }
 
@@ -135,5 +146,15 @@ mod tests {
         assert_eq!(log.entries(), [(StoreTime(20), 3), (StoreTime(30), 4)]);
         log.refund(9);
         assert_eq!(log.entries(), []);
+    }
+
+    #[test]
+    fn a_reservation_is_refunded_from_its_own_entry() {
+        let mut log = log(&[(10, 5), (20, 5), (30, 4)]);
+        log.refund_at(5, StoreTime(20));
+        log.refund_at(5, StoreTime(10));
+        assert_eq!(log.entries(), [(StoreTime(30), 4)], "in any order");
+        log.refund_at(5, StoreTime(5));
+        assert_eq!(log.entries(), [(StoreTime(30), 4)], "its entry has left the log");
     }
 }

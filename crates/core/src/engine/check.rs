@@ -63,16 +63,16 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         subjects: &[CheckSubject<'_>],
         purpose: Purpose,
-        manner: &CheckOptions<'_>,
+        options: &CheckOptions<'_>,
     ) -> Result<CheckPlan, PlanError> {
-        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, manner)?;
+        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, options)?;
         if planned.is_empty() {
             return Ok(if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched });
         }
         let mut ticket =
-            CheckTicket { reserve: manner.reserve, ..CheckTicket::new(purpose, planned, now) };
+            CheckTicket { reserve: options.reserve, ..CheckTicket::new(purpose, planned, now) };
         self.hold_expected(&mut ticket);
-        if let Some(name) = manner.idempotency_key {
+        if let Some(name) = options.idempotency_key {
             let says = ticket.reserve.map_or_else(|| self.hold_id(), |reserve| reserve.id);
             let once = idempotency_of(name, says.0, secret, subjects, &ticket);
             ticket.once = Some(once);
@@ -114,7 +114,7 @@ impl<G: GuardFamily> Engine<G> {
             (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
         });
         ticket.asked_at = now;
-        let sighted = self.peer_snapshot_for(ticket, now);
+        let snapshot = self.peer_snapshot_for(ticket, now);
         let with_rights = ticket.planned.iter().any(PlannedLimit::has_rights);
         let shares = (with_rights && self.regions.share_limits()).then(|| self.shares());
         let again = ticket.relabelled;
@@ -136,11 +136,11 @@ impl<G: GuardFamily> Engine<G> {
                     }
                 }
                 plan.suspended = suspended && plan.has_rights();
-                if let Some(sighted) = sighted.as_ref().filter(|_| plan.has_forecast()) {
-                    let kept = self.track_demand(shard, plan, &known, sighted, again);
+                if let Some(snapshot) = snapshot.as_ref().filter(|_| plan.has_forecast()) {
+                    let kept = self.track_demand(shard, plan, &known, snapshot, again);
                     // Only a cost that can be refused competes with other regions' requests.
                     if let Some(kept) = kept.filter(|_| charges && plan.cost > 0) {
-                        self.forecast(shard, plan, &known, sighted, kept);
+                        self.forecast(shard, plan, &known, snapshot, kept);
                     }
                 }
                 if let Some(shares) = shares.as_ref().filter(|_| plan.has_rights()) {
@@ -202,11 +202,11 @@ impl<G: GuardFamily> Engine<G> {
 
     /// The own region's fraction of a quantity, by its weight. If no regions are configured, all known ones have equal
     /// fractions.
-    fn share(&self, sighted: &PeerSnapshot) -> f64 {
+    fn share(&self, snapshot: &PeerSnapshot) -> f64 {
         if self.regions.is_one() {
-            return 1.0 / (1 + sighted.regions.len()) as f64;
+            return 1.0 / (1 + snapshot.regions.len()) as f64;
         }
-        self.regions.share(self.own_region, self.acting(sighted.now))
+        self.regions.share(self.own_region, self.acting(snapshot.now))
     }
 
     /// Units that a new node leaves to regions without a completed initial sync, which may be unreachable: their part
@@ -216,9 +216,9 @@ impl<G: GuardFamily> Engine<G> {
         shard: &Shard,
         plan: &PlannedLimit,
         label: WindowId,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
     ) -> u64 {
-        if sighted.apart.is_empty() {
+        if snapshot.apart.is_empty() {
             return 0;
         }
         let known = shard.by_region(plan.key, label);
@@ -227,7 +227,7 @@ impl<G: GuardFamily> Engine<G> {
             found.map_or(0, |(_, tally)| tally.counts.net())
         };
         let part = |region: RegionNumber| self.regions.base(plan.limit().quantity, region);
-        let kept = sighted.apart.iter();
+        let kept = snapshot.apart.iter();
         kept.map(|(region, index)| part(*region).saturating_sub(used(*index))).sum()
     }
 
@@ -254,19 +254,19 @@ impl<G: GuardFamily> Engine<G> {
         shard: &mut Shard,
         plan: &mut PlannedLimit,
         known: &KnownUsage,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
         again: bool,
     ) -> Option<u64> {
         let Limit { quantity, consistency, meter, .. } = *plan.limit();
         let (window, capacity) = (plan.limit().term(), plan.limit().capacity());
-        let (label, now) = (plan.label, sighted.now);
-        let elapsed = sighted.cluster.since(window.start(label));
+        let (label, now) = (plan.label, snapshot.now);
+        let elapsed = snapshot.cluster.since(window.start(label));
         let used = plan.others.saturating_add(known.own_region());
         let rights = plan.has_rights();
         let kept = if rights || meter.is_some() {
             0
         } else {
-            self.kept_for_unmet_regions(shard, plan, label, sighted)
+            self.kept_for_unmet_regions(shard, plan, label, snapshot)
         };
         plan.ceiling = Ceiling::certain(plan.ceiling.net.saturating_sub(kept));
         let worth_it = used >= FORECAST_USED_MIN.min(capacity / 4)
@@ -274,7 +274,7 @@ impl<G: GuardFamily> Engine<G> {
         let is_busy = STALENESS_MAX.times(used) >= elapsed;
         if worth_it
             && shard.hot_keys.get(&plan.key).is_none()
-            && (is_busy || self.may_run_out(shard, plan, sighted))
+            && (is_busy || self.may_run_out(shard, plan, snapshot))
         {
             shard.watch(&plan.key, window, label, now, elapsed);
         }
@@ -300,30 +300,30 @@ impl<G: GuardFamily> Engine<G> {
         shard: &mut Shard,
         plan: &mut PlannedLimit,
         known: &KnownUsage,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
         kept: u64,
     ) {
         let Limit { quantity, window, meter, .. } = *plan.limit();
         if meter.is_some() {
-            return self.forecast_meter(shard, plan, sighted);
+            return self.forecast_meter(shard, plan, snapshot);
         }
-        let (label, now) = (plan.label, sighted.now);
+        let (label, now) = (plan.label, snapshot.now);
         let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
-        let regions = 1 + sighted.regions.len();
+        let regions = 1 + snapshot.regions.len();
         let question = ForecastQuery {
             label,
-            elapsed: sighted.cluster.since(window.start(label)),
-            left: window.end(label).since(sighted.cluster),
+            elapsed: snapshot.cluster.since(window.start(label)),
+            left: window.end(label).since(snapshot.cluster),
             cost: plan.cost,
             quantity,
             others: plan.others.saturating_add(kept),
             own_region: known.own_region(),
             own_session: known.own_session,
-            share: self.share(sighted),
+            share: self.share(snapshot),
             evidence: regions <= EVIDENCE_REGIONS_MAX,
             chance: self.next_random(),
         };
-        let sight = sighted.forecast_peers(self);
+        let sight = snapshot.forecast_peers(self);
         let urgency = if plan.has_rights() {
             forecast.note_quantity(quantity);
             plan.ceiling = Ceiling::certain(forecast.expected(&question, &sight));
@@ -338,13 +338,13 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Whether a key has used so much that its limit, or its region's rights, may be reached. Most callers never get
     /// there, and need no forecast.
-    fn may_run_out(&self, shard: &Shard, plan: &PlannedLimit, sighted: &PeerSnapshot) -> bool {
+    fn may_run_out(&self, shard: &Shard, plan: &PlannedLimit, snapshot: &PeerSnapshot) -> bool {
         let capacity = plan.limit().capacity();
         if !plan.has_rights() {
             return plan.others.saturating_add(plan.floor.used) >= capacity / 4;
         }
         let used = shard.accounts.get(&plan.key, plan.label).map_or(0, |known| known.counts.net());
-        (used + plan.cost) as f64 >= self.share(sighted) * capacity as f64 / 3.0
+        (used + plan.cost) as f64 >= self.share(snapshot) * capacity as f64 / 3.0
     }
 
     /// A number that no other decision has: a step of the generator SplitMix64.
@@ -531,7 +531,7 @@ impl<G: GuardFamily> Engine<G> {
         if ticket.purpose != Purpose::Charge || !ticket.planned.iter().any(is_under_rights) {
             return None;
         }
-        let sighted = self.peer_snapshot(now);
+        let snapshot = self.peer_snapshot(now);
         // Rights are not moved for a request that can never pass.
         let fits = |plan: &PlannedLimit| plan.needed() <= plan.limit().capacity();
         let can_pass = ticket.planned.iter().all(|plan| fits(plan) || plan.policy.shadow);
@@ -542,8 +542,8 @@ impl<G: GuardFamily> Engine<G> {
             match access {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
                 Some(Access::Open) if can_pass && fits(plan) => {
-                    let after = self.request_transfers(now, plan, reply, &sighted);
-                    let after = after.or_else(|| self.wait_for_stranded(plan, verdict, &sighted));
+                    let after = self.request_transfers(now, plan, reply, &snapshot);
+                    let after = after.or_else(|| self.wait_for_stranded(plan, verdict, &snapshot));
                     verdict.retry_after = after.filter(|_| !reply.passes);
                 }
                 Some(access @ (Access::Closed | Access::NotAdmitted)) => {
@@ -554,9 +554,9 @@ impl<G: GuardFamily> Engine<G> {
                     let limit = plan.limit();
                     // The earliest time: when use of the oldest term that still counts has been renewed.
                     let (term, carry) = (limit.term(), limit.carry_time());
-                    let opens = term.end(term.id_at(sighted.cluster - carry)) + carry;
+                    let opens = term.end(term.id_at(snapshot.cluster - carry)) + carry;
                     let wait =
-                        verdict.retry_after.map(|wait| wait.max(opens.since(sighted.cluster)));
+                        verdict.retry_after.map(|wait| wait.max(opens.since(snapshot.cluster)));
                     verdict.retry_after = self.opens_after(bucket, access).or(wait);
                     verdict.remaining = 0;
                     if is_enforced {

@@ -149,7 +149,12 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Operation {
         let (clock, shows) =
             self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
-        let bounds = WindowValidity::of(limit.term(), label, clock).of_limit(limit);
+        let mut bounds = WindowValidity::of(limit.term(), label, clock).of_limit(limit);
+        // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
+        // and would refund the entry of another request.
+        if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {
+            bounds.not_after = WindowValidity::of(limit.term(), label.next(), clock).not_after;
+        }
         let (mut floor, mut basis) = (floor, bounds.basis(limit, 0));
         if limit.has_rights() && self.regions.share_limits() {
             let (shares, cluster) = (self.shares(), self.cluster_time(now));

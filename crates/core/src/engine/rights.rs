@@ -209,7 +209,7 @@ impl<G: GuardFamily> Engine<G> {
         replies: &[OperationReply],
         limits: &mut [LimitVerdict],
     ) {
-        let sighted = self.peer_snapshot(now);
+        let snapshot = self.peer_snapshot(now);
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
             let Some((request, state)) = plan.rights.as_ref().zip(reply.rights.as_ref()) else {
                 continue;
@@ -221,7 +221,7 @@ impl<G: GuardFamily> Engine<G> {
                 left: held.saturating_sub(reply.counts.net()),
                 transferred: state.account.given.sum(),
                 stranded: self.with_shard(plan.key, |shard| {
-                    self.stranded(shard, &plan.key, plan.limit(), plan.label, &sighted)
+                    self.stranded(shard, &plan.key, plan.limit(), plan.label, &snapshot)
                 }),
             });
         }
@@ -233,7 +233,7 @@ impl<G: GuardFamily> Engine<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> BTreeMap<LimitId, RightsUse> {
-        let (sighted, shares) = (self.peer_snapshot(now), self.shares());
+        let (snapshot, shares) = (self.peer_snapshot(now), self.shares());
         let is_closed = self.rights_are_suspended(now) || self.roster_status().closed > 0;
         let mut uses: BTreeMap<LimitId, RightsUse> = BTreeMap::new();
         for shard in &self.shards {
@@ -248,19 +248,19 @@ impl<G: GuardFamily> Engine<G> {
                     });
                     let limit = applied.or_else(|| policies.limit(known.key.limit));
                     let Some((_, limit)) = limit else { continue };
-                    if known.label != limit.term().id_at(sighted.cluster) {
+                    if known.label != limit.term().id_at(snapshot.cluster) {
                         continue;
                     }
                     let account = known.account();
                     let base = self.base(&shares, limit, known.label);
                     let renewed =
-                        self.share_of(shard, &known.key, limit, self.own_region, sighted.cluster);
+                        self.share_of(shard, &known.key, limit, self.own_region, snapshot.cluster);
                     let used = renewed.map_or(known.counts.net(), |share| share.level.used);
                     uses.entry(known.key.limit).or_default().add(RightsUse {
                         held: if is_closed { 0 } else { account.held(base) },
                         left: if is_closed { 0 } else { account.held(base).saturating_sub(used) },
                         transferred: account.given.sum(),
-                        stranded: self.stranded(shard, &known.key, limit, known.label, &sighted),
+                        stranded: self.stranded(shard, &known.key, limit, known.label, &snapshot),
                     });
                 }
             });
@@ -292,17 +292,17 @@ impl<G: GuardFamily> Engine<G> {
         key: &Key,
         limit: &Limit,
         label: WindowId,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
     ) -> u64 {
-        let (sight, start) = (sighted.forecast_peers(self), limit.term().start(label));
+        let (sight, start) = (snapshot.forecast_peers(self), limit.term().start(label));
         let is_reached = |region: RegionNumber| {
-            let index = sighted.index_of(region);
-            let mut nodes = sighted.participants.iter().filter(|p| Some(p.region) == index);
+            let index = snapshot.index_of(region);
+            let mut nodes = snapshot.participants.iter().filter(|p| Some(p.region) == index);
             nodes.any(|p| sight.is_reachable(p) && start >= p.closed_before)
         };
         let others = self.regions.iter().filter(|region| *region != self.own_region);
         let unreached = others.filter(|region| !is_reached(*region));
-        unreached.map(|region| self.left_in(shard, key, limit, (region, label), sighted)).sum()
+        unreached.map(|region| self.left_in(shard, key, limit, (region, label), snapshot)).sum()
     }
 
     /// Units that another region holds and has not used, as far as is known.
@@ -312,12 +312,12 @@ impl<G: GuardFamily> Engine<G> {
         key: &Key,
         limit: &Limit,
         (region, label): (RegionNumber, WindowId),
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
     ) -> u64 {
-        if let Some(share) = self.share_of(shard, key, limit, region, sighted.cluster) {
+        if let Some(share) = self.share_of(shard, key, limit, region, snapshot.cluster) {
             return share.left();
         }
-        let index = sighted.index_of(region);
+        let index = snapshot.index_of(region);
         let by_region = shard.by_region(*key, label);
         let used = by_region.iter().find(|(of, _)| Some(*of) == index);
         let used = used.map_or(0, |(_, tally)| tally.counts.net());

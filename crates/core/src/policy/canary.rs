@@ -1,7 +1,7 @@
 //! A canary release: old and new policies in one set, each for a share of callers.
 //!
-//! Both versions of a limit have the same [`LimitId`] unless its shape has changed. So a caller keeps his counts when he
-//! moves from one version to the other, as when his tier changes.
+//! Both versions of a limit have the same [`LimitId`] unless its shape has changed. So a caller keeps its counts when it
+//! moves from one version to the other, as when its tier changes.
 
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 

@@ -3,6 +3,9 @@
 use alloc::{format, string::String};
 use core::{fmt, net::IpAddr, str::FromStr};
 
+/// `64:ff9b::/96`, behind which NAT64 writes an IPv4 address (RFC 6052, 2.1).
+const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
+
 /// A text that is not a network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IpNetworkError {
@@ -41,6 +44,13 @@ pub(super) fn counted_address(text: &str, prefix: u8) -> Option<String> {
         return None;
     }
     let address = text.parse::<IpAddr>().ok()?.to_canonical();
+    // All IPv4 clients of a translator would share one network.
+    let address = match address {
+        IpAddr::V6(v6) if v6.segments()[..6] == NAT64_PREFIX => {
+            IpAddr::V4((v6.to_bits() as u32).into())
+        }
+        _ => address,
+    };
     if address.is_ipv4() {
         return Some(format!("{address}"));
     }
@@ -125,6 +135,12 @@ mod tests {
                 assert!(!parsed.contains(address.parse().expect(address)), "{network} {address}");
             }
         }
+    }
+
+    #[test]
+    fn a_client_behind_nat64_counts_by_its_ipv4_address() {
+        assert_eq!(counted_address("64:ff9b::c000:221", 64).as_deref(), Some("192.0.2.33"));
+        assert_eq!(counted_address("64:ff9b::1:c000:221", 64).as_deref(), Some("64:ff9b::/64"));
     }
 
     #[test]

@@ -63,7 +63,7 @@ fn global_warnings(limit: &Limit, clock_error: Micros) -> impl Iterator<Item = S
     let is_small = limit.has_rights() && limit.capacity() < RIGHTS_QUANTITY;
     let is_short = limit.has_rights() && limit.term().usual_length() < clock_error.times(10);
     let small = is_small.then(|| format!(
-        "{consistency} with a {size} below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; {gentler} refuses less"
+        "{consistency} with a {size} below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; {gentler} refuses less, but may exceed the limit"
     ));
     let short = is_short.then(|| format!(
         "{consistency} with a window below ten times cluster.clock_error: regions may count the same moment in different windows"

@@ -58,7 +58,7 @@ impl RegionClocks {
             return;
         }
         if reading.settled && reading.cluster < TIME_MAX {
-            // It has gone on since it was told: later than this is told it is not.
+            // The peer's clock has advanced since this reading, so this offset is a lower bound.
             let offset = reading.cluster as i64 - now.0 as i64;
             if self.furthest.is_none_or(|furthest| furthest < offset) {
                 self.furthest = Some(offset);

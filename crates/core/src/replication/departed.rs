@@ -9,7 +9,7 @@ use super::ShardAccess;
 use crate::{ids::SessionIndex, memory};
 
 /// Most departed sessions that wait to be forwarded. Beyond that, the oldest waits for a new peer's initial sync.
-const ORPHANS_MAX: usize = 1_024;
+const DEPARTED_MAX: usize = 1_024;
 
 /// A session whose slots are being put into the log.
 #[derive(Debug)]
@@ -26,32 +26,33 @@ pub(super) struct DepartedSessions(VecDeque<DepartedSession>);
 impl DepartedSessions {
     /// Adds a departed session.
     pub(super) fn add(&mut self, session: SessionIndex, shards: usize) {
-        self.0.retain(|orphan| orphan.session != session);
-        if self.0.len() == ORPHANS_MAX {
+        self.0.retain(|departed| departed.session != session);
+        if self.0.len() == DEPARTED_MAX {
             self.0.pop_front();
         }
         self.0.push_back(DepartedSession { session, places: vec![Some(0); shards] });
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        let places = self.0.iter().map(|orphan| memory::of_vec(&orphan.places));
+        let places = self.0.iter().map(|departed| memory::of_vec(&departed.places));
         memory::of_queue(&self.0) + places.sum::<usize>()
     }
 
     /// Whether a session waits to be forwarded.
     pub(super) fn contains(&self, session: SessionIndex) -> bool {
-        self.0.iter().any(|orphan| orphan.session == session)
+        self.0.iter().any(|departed| departed.session == session)
     }
 
     /// Appends the slots of the first session to the log, examining at most `budget` entries per shard.
     pub(super) fn replicate<S: ShardAccess>(&mut self, shards: &S, budget: usize) {
-        let Some(orphan) = self.0.front_mut() else { return };
-        for (index, place) in orphan.places.iter_mut().enumerate() {
+        let Some(departed) = self.0.front_mut() else { return };
+        for (index, place) in departed.places.iter_mut().enumerate() {
             if let Some(from) = *place {
-                *place = shards.with(index, |shard| shard.touch_all(orphan.session, from, budget));
+                *place =
+                    shards.with(index, |shard| shard.touch_all(departed.session, from, budget));
             }
         }
-        if orphan.places.iter().all(Option::is_none) {
+        if departed.places.iter().all(Option::is_none) {
             self.0.pop_front();
         }
     }

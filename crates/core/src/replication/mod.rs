@@ -195,7 +195,7 @@ pub(crate) struct Replication {
     gossip: Micros,
     random: Box<dyn Rng + Send>,
     stats: ReplicationStats,
-    orphans: DepartedSessions,
+    departed: DepartedSessions,
     turns: AntiEntropyTurns,
     clocks: RegionClocks,
     quarantine: NodeQuarantine,
@@ -227,7 +227,7 @@ impl Replication {
             gossip,
             random,
             stats: ReplicationStats::default(),
-            orphans: DepartedSessions::default(),
+            departed: DepartedSessions::default(),
             turns: AntiEntropyTurns::default(),
             clocks: RegionClocks::default(),
             quarantine: NodeQuarantine::default(),
@@ -263,7 +263,7 @@ impl Replication {
             + self.clocks.memory_bytes()
             + self.quarantine.memory_bytes()
             + memory::of_vec(&self.sentenced);
-        (self.sessions.memory_bytes() + self.orphans.memory_bytes(), peers)
+        (self.sessions.memory_bytes() + self.departed.memory_bytes(), peers)
     }
 
     pub(crate) fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
@@ -493,7 +493,7 @@ impl Replication {
             let peer = ReplicationPeer::new(session.clone(), index, region, outgoing);
             let earlier = self.peers.insert(session.id.clone(), peer);
             if let Some(earlier) = earlier.filter(|peer| peer.region == RegionIndex::OWN) {
-                self.orphans.add(earlier.index, shards.count());
+                self.departed.add(earlier.index, shards.count());
             }
         }
         if let Some(peer) = self.peers.get_mut(&session.id) {
@@ -595,14 +595,14 @@ impl Replication {
         if !header.is_sound() {
             return Err(FrameError::Unsound);
         }
-        let (told, remarks) = self.validate(from, frame.sections)?;
+        let (received, remarks) = self.validate(from, frame.sections)?;
 
         let cluster = clock.cluster;
         for report in &remarks.levels {
             self.receive_levels(LevelOrigin { now, cluster, region, source }, report, shards);
         }
         let merged =
-            self.merge(now, ClockSnapshot { settled, ..clock }, (from, source), told, shards);
+            self.merge(now, ClockSnapshot { settled, ..clock }, (from, source), received, shards);
         let lacks_room = self.receive_rights(now, clock, remarks.transferred, shards);
         self.receive_requests(remarks.requests);
         self.demand_news |= merged.watched;
@@ -698,21 +698,21 @@ impl Replication {
                 peer.silent_since = None;
                 gone = true;
                 if peer.region == RegionIndex::OWN {
-                    self.orphans.add(peer.index, shards.count());
+                    self.departed.add(peer.index, shards.count());
                 }
             }
         }
         if gone {
             self.peers.values_mut().for_each(|peer| peer.comparison.start_quick_pass());
         }
-        self.orphans.replicate(shards, budget);
+        self.departed.replicate(shards, budget);
     }
 
     /// Removes sessions without counts, examining `budget` entries at a time.
     pub(crate) fn collect_sessions<S: ShardAccess>(&mut self, shards: &S, budget: u32) {
-        let Self { sessions, peers, orphans, .. } = self;
+        let Self { sessions, peers, departed, .. } = self;
         sessions.collect(shards, budget, |index| {
-            orphans.contains(index) || peers.values().any(|peer| peer.index == index)
+            departed.contains(index) || peers.values().any(|peer| peer.index == index)
         });
     }
 

@@ -27,7 +27,7 @@ pub(super) struct ReceivedSlots {
     /// Whether this node is to forward them.
     pass_on: bool,
     /// Whether they are third-party counts, as anti-entropy sends them.
-    hearsay: bool,
+    is_third_party: bool,
     slots: SlotBatch,
     window: Window,
 }
@@ -81,7 +81,7 @@ impl Replication {
         from: &Session,
         sections: Vec<Section>,
     ) -> Result<(Vec<ReceivedSlots>, FrameExtras), FrameError> {
-        let (mut told, mut remarks) = (Vec::<ReceivedSlots>::new(), FrameExtras::default());
+        let (mut received, mut remarks) = (Vec::<ReceivedSlots>::new(), FrameExtras::default());
         for section in sections {
             let (calendar, section) = match section {
                 Section::Calendar(calendar, wrapped) => (Some(calendar), *wrapped),
@@ -93,16 +93,16 @@ impl Replication {
                 Section::Clock(reading) => remarks.readings.push(reading),
                 Section::Region(reading) => remarks.region = Some(reading),
                 Section::Slots(slots) => {
-                    told.extend(self.validate_slots(from, (calendar, slots), false)?);
+                    received.extend(self.validate_slots(from, (calendar, slots), false)?);
                 }
                 Section::ThirdPartySlots(slots) => {
-                    told.extend(self.validate_slots(from, (calendar, slots), true)?);
+                    received.extend(self.validate_slots(from, (calendar, slots), true)?);
                 }
                 Section::Digests(digests) => remarks.digests.push(digests),
                 Section::SlotRequest(ask) => remarks.asks.push(ask),
                 Section::Rights(rights) => {
-                    let told = self.validate_rights(from, (calendar, rights))?;
-                    remarks.transferred.extend(told);
+                    let received = self.validate_rights(from, (calendar, rights))?;
+                    remarks.transferred.extend(received);
                 }
                 Section::TransferRequests(requests) => {
                     remarks.requests.extend(self.validate_requests(from, (calendar, requests))?);
@@ -113,14 +113,14 @@ impl Replication {
                 Section::Calendar(..) => return Err(FrameError::Malformed), // it wraps no other
             }
         }
-        Ok((told, remarks))
+        Ok((received, remarks))
     }
 
     fn validate_slots(
         &mut self,
         from: &Session,
         (calendar, slots): (Option<&CalendarWindow>, SlotBatch),
-        hearsay: bool,
+        is_third_party: bool,
     ) -> Result<Option<ReceivedSlots>, FrameError> {
         let Some(window) = window_of(calendar, slots.window)? else { return Ok(None) };
         if !slots.entries.iter().all(|entry| entry.tally().is_sound()) {
@@ -139,7 +139,7 @@ impl Replication {
         let live = self.peers.get(&session.id).is_some_and(|p| p.connected && p.session == session);
         let of_sender = session.id.region == from.id.region;
         if !of_sender {
-            if hearsay {
+            if is_third_party {
                 // A connected session sends its own counts, and no later than nodes of other regions do.
                 if live && from.id.region != self.sessions.own().id.region {
                     return Ok(None);
@@ -160,7 +160,7 @@ impl Replication {
         let (session, region) =
             self.sessions.intern_reported(&session).map_err(FrameError::from)?;
         let pass_on = region == RegionIndex::OWN && !live;
-        Ok(Some(ReceivedSlots { session, region, pass_on, hearsay, slots, window }))
+        Ok(Some(ReceivedSlots { session, region, pass_on, is_third_party, slots, window }))
     }
 
     /// The time, by the own clock, in which the demand arose that `from` has just reported of a session. `None` if
@@ -169,11 +169,12 @@ impl Replication {
         &self,
         now: MonoTime,
         from: &Session,
-        told: &ReceivedSlots,
+        received: &ReceivedSlots,
     ) -> Option<(MonoTime, MonoTime)> {
         let sender = self.peers.get(&from.id)?;
-        let of = self.peers.values().find(|peer| peer.index == told.session && peer.connected)?;
-        if told.hearsay {
+        let of =
+            self.peers.values().find(|peer| peer.index == received.session && peer.connected)?;
+        if received.is_third_party {
             return None;
         }
         let until = now - sender.distance.delay();
@@ -190,15 +191,16 @@ impl Replication {
         now: MonoTime,
         clock: ClockSnapshot,
         (from, source): (&Session, CountSource),
-        told: Vec<ReceivedSlots>,
+        received: Vec<ReceivedSlots>,
         shards: &S,
     ) -> MergeSummary {
         let (mut merged, tick, cluster) = (MergeSummary::default(), Tick::of(now), clock.cluster);
         let grace = self.grace();
-        for told in told {
-            let news = self.demand_interval(now, from, &told);
-            let ReceivedSlots { session, region, pass_on, hearsay, slots, window } = told;
-            let source = if slots.of.is_none() && !hearsay { source } else { CountSource::Backlog };
+        for section in received {
+            let news = self.demand_interval(now, from, &section);
+            let ReceivedSlots { session, region, pass_on, is_third_party, slots, window } = section;
+            let source =
+                if slots.of.is_none() && !is_third_party { source } else { CountSource::Backlog };
             let label = WindowId(slots.label);
             let current = window.id_at(cluster);
             let past = label < current.previous();
@@ -234,7 +236,7 @@ impl Replication {
                 });
                 merged.refused += u64::from(grew.is_err());
                 merged.changes += u64::from(grew == Ok(true));
-                merged.repaired += u64::from(grew == Ok(true) && hearsay);
+                merged.repaired += u64::from(grew == Ok(true) && is_third_party);
             }
         }
         merged

@@ -145,12 +145,12 @@ impl Replication {
         &self,
         now: MonoTime,
         clock: ClockSnapshot,
-        told: Vec<TransferReport>,
+        reports: Vec<TransferReport>,
         shards: &S,
     ) -> bool {
         let own = self.sessions.own_region();
         let mut is_whole = true;
-        for TransferReport { from, shape, label, entries } in told {
+        for TransferReport { from, shape, label, entries } in reports {
             let current = shape.window.id_at(clock.cluster);
             if label > current.next() {
                 is_whole = false;

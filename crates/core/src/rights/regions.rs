@@ -158,11 +158,11 @@ fn fingerprint(parts: impl Iterator<Item = u64>) -> u64 {
 pub struct ConfigFingerprints {
     /// Its number.
     pub epoch: ConfigEpoch,
-    /// Of its regions and weights.
+    /// The fingerprint of its regions and weights.
     pub now: u64,
-    /// Of those that it takes the place of.
+    /// The fingerprint of the previous regions and weights.
     pub before: u64,
-    /// Of all else.
+    /// The fingerprint of all other settings.
     pub rest: u64,
 }
 

@@ -277,7 +277,7 @@ impl Record {
         if amount > 0
             && let Some(rule) = rule
         {
-            self.reading(rule, now).refund(amount, hold.made);
+            self.reading(rule, now).refund_hold(amount, hold.made);
         }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct GivenUrl(pub(crate) String);
 impl FromStr for GivenUrl {
     type Err = Infallible;
 
-    /// What is wrong with it, the node's configuration says.
+    /// Accepts any text. The node's configuration validates the URL.
     fn from_str(text: &str) -> Result<Self, Infallible> {
         Ok(Self(text.to_owned()))
     }

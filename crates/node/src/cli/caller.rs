@@ -1,10 +1,11 @@
-//! `tidegate usage` and `tidegate reset`: what a caller has used, and a new start for him.
+//! `tidegate usage` and `tidegate reset`: what a caller has used, and a new start for it.
 
-use std::{fmt::Write as _, time::SystemTime};
+use std::fmt::Write as _;
 
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
+use tidegate_node::clock;
 
 use super::{
     arguments::{Reset, Usage},
@@ -13,7 +14,10 @@ use super::{
     request::NodeRequest,
 };
 
-/// Prints what a caller has used, and which of his requests were refused lately.
+/// From this age on, the count of another region is marked as old.
+const OLD_COUNTS_MS: u64 = 5_000;
+
+/// Prints what a caller has used, and which of its requests were refused lately.
 pub(crate) async fn usage(asked: &Usage) -> Result<Exit, CliError> {
     let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
     let pairs =
@@ -32,7 +36,7 @@ pub(crate) async fn usage(asked: &Usage) -> Result<Exit, CliError> {
         output::json(&answer);
         return Ok(Exit::Done);
     }
-    let now_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
+    let now_ms = clock::unix_millis();
     let policies = answer["policies"].as_array().map(Vec::as_slice).unwrap_or_default();
     for policy in policies {
         output::line(policy_text(policy, now_ms).trim_end());
@@ -40,7 +44,7 @@ pub(crate) async fn usage(asked: &Usage) -> Result<Exit, CliError> {
     if policies.is_empty() {
         output::line(
             "No limit applies to a request with these attributes. Policies may also need `route`, `method` or others: \
-             `tidegate policy explain` says which.",
+             `tidegate policy explain` says which. Envoy's descriptors are not shown.",
         );
     }
     Ok(Exit::Done)
@@ -98,6 +102,7 @@ fn policy_text(policy: &Value, now_ms: u64) -> String {
             number("quantity"),
             duration_text(number("reset_after_ms"))
         );
+        text.extend(missing_units(limit).map(|note| format!("    {note}\n")));
     }
     for check in policy["recent"].as_array().into_iter().flatten() {
         let number = |field: &str| check[field].as_u64().unwrap_or_default();
@@ -120,6 +125,20 @@ fn policy_text(policy: &Value, now_ms: u64) -> String {
         );
     }
     text
+}
+
+/// Why a limit's figures may not explain a refusal: counts that are old, and units that other regions cannot pass on.
+fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
+    let regions = limit["regions"].as_object().into_iter().flatten();
+    let old = regions.filter_map(|(region, one)| {
+        let age = one["staleness_ms"].as_u64().filter(|age| *age >= OLD_COUNTS_MS)?;
+        Some(format!("the count of {region} is {} old: it may have used more", duration_text(age)))
+    });
+    let stranded = limit["rights"]["stranded"].as_u64().filter(|units| *units > 0);
+    old.chain(
+        stranded
+            .map(|units| format!("{units} units are with regions that are unreachable or closed")),
+    )
 }
 
 /// A time in its two largest units: `2 h 5 m`, `12 s`, `340 ms`.
@@ -157,6 +176,19 @@ mod tests {
                         hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m\n  \
                         2 s ago: refused 3 times by hourly (limit)\n";
         assert_eq!(policy_text(&policy, 9_600), expected);
+    }
+
+    #[test]
+    fn a_region_that_is_cut_off_is_named_with_its_units() {
+        let limit = json!({
+            "regions": { "eu": { "staleness_ms": 0 }, "ap": { "staleness_ms": 209_000 } },
+            "rights": { "stranded": 332 },
+        });
+        let expected = [
+            "the count of ap is 3 m 29 s old: it may have used more",
+            "332 units are with regions that are unreachable or closed",
+        ];
+        assert_eq!(missing_units(&limit).collect::<Vec<_>>(), expected);
     }
 
     #[test]

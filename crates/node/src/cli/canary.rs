@@ -70,8 +70,7 @@ fn text(status: &PolicyStatus) -> String {
 }
 
 fn version(version: &VersionView) -> String {
-    let age =
-        duration_text((clock::unix_time().as_millis() as u64).saturating_sub(version.loaded_at_ms));
+    let age = duration_text(clock::unix_millis().saturating_sub(version.loaded_at_ms));
     let rows =
         if version.clients > 0 { format!(", rows: {}", version.clients) } else { String::new() };
     format!("{} (policies: {}{rows}), loaded {age} ago", version.hash, version.policies)

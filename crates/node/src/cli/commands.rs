@@ -1,17 +1,12 @@
-//! Connects the command line with the parts of the node. Nothing else in `cli`, `dev` or `bench` uses the server, the
-//! certificates or the client, except `open_files`, which reads bounds, `connect`, which opens connections, and
-//! `ratelimit`.
+//! The commands `serve`, `check` and `cluster open`.
 
 use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use hyper::{Method, StatusCode};
-use serde_json::Value;
-use tidegate_core::{ids::NodeId, time::Micros};
+use hyper::Method;
 use tidegate_node::{
-    certs,
     config::NodeConfig,
     server::{Options, Server, ServerError, WanLinks, check_files},
     telemetry::{self, TraceSettings},
@@ -19,23 +14,18 @@ use tidegate_node::{
 use tokio::{
     runtime::Runtime,
     signal::unix::{SignalKind, signal},
-    time,
 };
 
 use super::{
-    arguments::{AdminAccess, Check, Ready},
+    arguments::{AdminAccess, Check},
     connect,
     exit::{CliError, Exit},
-    open_files, output, print_error,
-    request::{NodeReply, NodeRequest},
+    open_files, output,
+    request::NodeRequest,
 };
 
 /// How long threads that read files may take to end, once all else has ended.
 const LAST_READS_MAX: Duration = Duration::from_secs(1);
-/// The pause between two questions whether a node is ready.
-const READY_PAUSE: Duration = Duration::from_millis(200);
-/// A certificate that is shorter than requested by less than this needs no warning.
-const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
 
@@ -159,64 +149,6 @@ pub(crate) async fn check(asked: &Check) -> Result<NodeAnswer, CliError> {
     }
 }
 
-/// Prints whether a node is ready, and the problems that it reports. With `--wait`, tries again until it is ready.
-pub(crate) async fn ready(asked: &Ready) -> Result<Exit, CliError> {
-    let last_attempt = time::Instant::now() + asked.wait.unwrap_or_default();
-    loop {
-        let answer = readiness(asked).await;
-        let may_become_ready = match &answer {
-            Ok(readiness) => readiness.exit == Exit::No,
-            Err(error) => error.exit == Exit::Unreachable,
-        };
-        if !may_become_ready || time::Instant::now() >= last_attempt {
-            return answer.map(Readiness::print);
-        }
-        time::sleep(READY_PAUSE).await;
-    }
-}
-
-/// What a node says about itself.
-struct Readiness {
-    exit: Exit,
-    /// For operators; some do not make the node unready.
-    reasons: Vec<String>,
-}
-
-impl Readiness {
-    fn print(self) -> Exit {
-        output::line(if self.exit == Exit::Done { "ready" } else { "not ready" });
-        for reason in &self.reasons {
-            output::line(&format!("- {reason}"));
-        }
-        self.exit
-    }
-}
-
-async fn readiness(asked: &Ready) -> Result<Readiness, CliError> {
-    let request = NodeRequest {
-        method: Method::GET,
-        url: &asked.url,
-        listener: "listen.admin",
-        path: "/readyz".to_owned(),
-        body: String::new(),
-        token_file: None,
-        tls: &asked.tls,
-    };
-    let NodeReply { status, json } = request.reply().await?;
-    let exit = match status {
-        StatusCode::OK => Exit::Done,
-        StatusCode::SERVICE_UNAVAILABLE => Exit::No,
-        other => {
-            return Err(CliError::usage(format_args!(
-                "{}/readyz: {other}: is that `listen.admin` of a node?",
-                asked.url
-            )));
-        }
-    };
-    let reasons = json["reasons"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    Ok(Readiness { exit, reasons: reasons.map(str::to_owned).collect() })
-}
-
 /// Requests the node whose `listen.admin` is at `url` to open its region's limits under rights.
 pub(crate) async fn open(url: &str, region: &str, access: &AdminAccess) -> Result<(), CliError> {
     let request = NodeRequest {
@@ -229,35 +161,4 @@ pub(crate) async fn open(url: &str, region: &str, access: &AdminAccess) -> Resul
         tls: &access.tls,
     };
     request.send().await.map(drop)
-}
-
-/// Writes a new certificate authority, `ca.pem` and `ca.key`, to `out`.
-pub(crate) fn certs_ca(out: &Path, valid: Option<Micros>) -> Result<(), CliError> {
-    certs::make_ca(out, valid.map(lifetime)).map_err(CliError::usage)
-}
-
-/// Writes `node.pem` and `node.key` for one node, signed by the authority in `ca`, to `out`. Warns if the authority
-/// expires earlier than the certificate would.
-pub(crate) fn certs_node(
-    ca: &Path,
-    id: &NodeId,
-    out: &Path,
-    valid: Option<Micros>,
-) -> Result<(), CliError> {
-    let made = certs::make_node(ca, id, out, valid.map(lifetime)).map_err(CliError::usage)?;
-    let wanted = valid.map_or(certs::NODE_LIFETIME, lifetime);
-    if made + HOUR < wanted {
-        let hours = made.as_secs() / 3_600;
-        print_error(&format_args!(
-            "warning: the certificate expires in {} days and {} hours, together with the authority in {}",
-            hours / 24,
-            hours % 24,
-            ca.display()
-        ));
-    }
-    Ok(())
-}
-
-fn lifetime(valid: Micros) -> Duration {
-    Duration::from_micros(valid.0)
 }

@@ -7,6 +7,7 @@ use self::exit::CliError;
 pub(crate) mod arguments;
 pub(crate) mod caller;
 pub(crate) mod canary;
+pub(crate) mod certs;
 pub(crate) mod commands;
 pub(crate) mod connect;
 pub(crate) mod exit;
@@ -16,6 +17,7 @@ pub(crate) mod output;
 pub(crate) mod plan;
 pub(crate) mod policy;
 pub(crate) mod ratelimit;
+pub(crate) mod ready;
 mod request;
 
 /// A runtime on this thread alone: commands other than `serve` need no more, and what `dev` forks must be forked by the

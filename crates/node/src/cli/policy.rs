@@ -1,6 +1,9 @@
 //! `tidegate policy`, and the check of policies before a cluster starts.
 
-use std::path::Path;
+use std::{
+    io::{self, IsTerminal as _},
+    path::Path,
+};
 
 use tidegate_core::policy::{
     Attributes, Condition, Descriptors, ExplainedLimit, Limit, PolicyExplanation, PolicySet,
@@ -36,6 +39,10 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
         Ok(policies) => {
             for warning in policies.warnings(CLOCK_ERROR) {
                 print_error(&format_args!("warning: {}: {warning}", file.display()));
+            }
+            // Scripts read the exit code, and expect no output.
+            if io::stderr().is_terminal() {
+                print_error(&format_args!("{} has no mistakes", file.display()));
             }
             Ok(Exit::Done)
         }

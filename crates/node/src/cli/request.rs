@@ -1,6 +1,6 @@
 //! Requests to a running node, for commands that print or change something there.
 
-use std::{fmt, path::Path, time::Duration};
+use std::{error::Error, fmt, path::Path, time::Duration};
 
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
@@ -47,13 +47,16 @@ pub(crate) struct NodeReply {
 impl NodeRequest<'_> {
     /// Sends the request, and returns the answer's JSON. An answer that is no success becomes an error with its detail.
     pub(crate) async fn send(self) -> Result<Value, CliError> {
-        let url = self.full_url();
+        let (url, listener) = (self.full_url(), self.listener);
         let NodeReply { status, json } = self.reply().await?;
         if status.is_success() {
             return Ok(json);
         }
         let detail = json["detail"].as_str().unwrap_or("the answer has no details");
-        let text = format!("{url}: {status}: {detail}{}", field_errors(&json));
+        let mut text = format!("{url}: {status}: {detail}{}", field_errors(&json));
+        if detail == "there is no such path" {
+            text += &format!("; is that `{listener}` of a node?");
+        }
         Err(if status == StatusCode::BAD_REQUEST {
             CliError::usage(text)
         } else {
@@ -84,7 +87,8 @@ impl NodeRequest<'_> {
         let connector = connector(request.uri(), self.tls)?;
         let client = http::Client::builder(TokioExecutor::new()).build(connector);
         let answer = async {
-            let response = client.request(request).await.map_err(|error| unreachable(&error))?;
+            let response =
+                client.request(request).await.map_err(|error| unreachable(&root_cause(&error)))?;
             let status = response.status();
             let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
             Ok((status, body.map_err(|error| unreachable(&error))?.to_bytes()))
@@ -94,6 +98,11 @@ impl NodeRequest<'_> {
             .unwrap_or_else(|_| Err(unreachable(&"no answer came")))?;
         Ok(NodeReply { status, json: serde_json::from_slice(&body).unwrap_or_default() })
     }
+}
+
+/// The innermost error, such as "Connection refused". The outer ones only name a stage.
+fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    error.source().map_or(error, root_cause)
 }
 
 /// The header with the token in a file.

@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf, time::Duration};
 use axum::http::uri::Authority;
 use tokio_postgres::config::Host;
 
-use super::ratelimit::ClientTls;
+use crate::client_tls::ClientTls;
 
 /// The settings in `[policies]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

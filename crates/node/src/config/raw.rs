@@ -251,7 +251,10 @@ pub(super) fn parse(text: &str, variables: &mut Variables<'_>) -> Result<ConfigF
         return Err(ConfigProblem::at(text, Some(at..at), "", "nests too deeply").into());
     }
     let wrong = |error: toml::de::Error| {
-        let message = error.message().replace('\n', " ");
+        let mut message = error.message().replace('\n', " ");
+        if message.starts_with("invalid type: map, expected a string") {
+            message.push_str(r#"; a name with a dot needs quotes, as in [envoy.domain."a.b"]"#);
+        }
         ConfigError::from(ConfigProblem::at(text, error.span(), "", message))
     };
     let mut table = DeTable::parse(text).map_err(wrong)?;

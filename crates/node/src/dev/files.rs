@@ -11,7 +11,7 @@ use super::{
     wan,
 };
 
-use crate::cli::{arguments::Wan, commands, exit::CliError};
+use crate::cli::{arguments::Wan, certs, exit::CliError};
 
 /// The timeout of Redis. It is far longer than the default: a whole cluster shares this machine, and a stall of it
 /// should not look like a broken store.
@@ -37,7 +37,7 @@ pub(super) fn write(
 ) -> Result<Vec<NodeFiles>, CliError> {
     let ca = root.join("ca");
     made(&ca)?;
-    commands::certs_ca(&ca, None)?;
+    certs::write_ca(&ca, None)?;
     let secret = root.join("secret");
     written(&secret, &fresh_secret())?;
     let mut files = Vec::new();
@@ -45,7 +45,7 @@ pub(super) fn write(
         for node in &region.nodes {
             let home = root.join(node.id.node.as_str());
             made(&home)?;
-            commands::certs_node(&ca, &node.id, &home, None)?;
+            certs::write_node(&ca, &node.id, &home, None)?;
             let shared = Shared { policies, token, ca: &ca, secret: &secret, regions };
             let own = NodeFiles {
                 config: home.join("node.toml"),

@@ -6,7 +6,7 @@ use std::str::FromStr as _;
 
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Header, Validation,
-    jwk::{Jwk, PublicKeyUse},
+    jwk::{AlgorithmParameters, Jwk, PublicKeyUse},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -67,7 +67,9 @@ pub(super) fn parse(content: &[u8], settings: &JwtConfig) -> Result<Vec<Verifica
         pem_keys(content)?
     } else if has_secret {
         // Only if the settings say so: a damaged file with public keys must not become a secret.
-        vec![FileKey::nameless(DecodingKey::from_secret(content))]
+        let secret = DecodingKey::from_secret(content)
+            .map_err(|_| "this file is empty, expected a secret")?;
+        vec![FileKey::nameless(secret)]
     } else {
         return Err("this is neither JWKS nor PEM. If it is a shared secret, set \
                     identity.jwt.algorithms = [\"HS256\"]"
@@ -118,7 +120,8 @@ fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
     let mut keys = Vec::new();
     for (index, value) in file.keys.into_iter().enumerate() {
         let Ok(jwk) = serde_json::from_value::<Jwk>(value) else { continue };
-        if jwk.common.public_key_use == Some(PublicKeyUse::Encryption) {
+        let is_unknown = matches!(jwk.algorithm, AlgorithmParameters::Other(_));
+        if is_unknown || jwk.common.public_key_use == Some(PublicKeyUse::Encryption) {
             continue;
         }
         let algorithm = match jwk.common.key_algorithm {
@@ -230,10 +233,12 @@ fn check_strength(key: &DecodingKey) -> Result<(), String> {
 
 /// What a token must fulfil, beside its signature.
 fn validation(algorithms: Vec<Algorithm>, settings: &JwtConfig) -> Validation {
-    let mut validation = Validation::default();
-    validation.algorithms = algorithms;
-    validation.leeway = LEEWAY_SECONDS;
-    validation.validate_nbf = true;
+    let mut validation = Validation {
+        algorithms,
+        leeway: LEEWAY_SECONDS,
+        validate_nbf: true,
+        ..Validation::default()
+    };
     let mut required = vec!["exp"];
     if let Some(issuer) = &settings.issuer {
         validation.set_issuer(&[issuer]);

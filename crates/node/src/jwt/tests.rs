@@ -111,7 +111,7 @@ fn a_client_cannot_choose_how_his_token_is_verified() {
                 assert_eq!(test.user(&forged), Err(TokenError::UnknownKey));
             }
         }
-        // His own key, in the header.
+        // Its own key, in the header.
         let own = TestKey::new("ES256");
         let header = json!({"alg": "ES256", "jwk": own.public_jwk("k")});
         assert_eq!(test.user(&token(&header, ANN, |_| vec![0; 64])), Err(TokenError::UnknownKey));

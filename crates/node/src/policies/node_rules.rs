@@ -4,15 +4,18 @@ use std::fmt::Display;
 
 use tidegate_core::{
     ids::ConfigEpoch,
-    policy::{Limit, Policy, PolicySet},
+    policy::{Limit, Policy, PolicySet, ValuePattern},
     time::Micros,
 };
 use tracing::warn;
 
 use crate::{
     clock,
-    config::{NodeConfig, StoreBackend},
+    config::{IdentityConfig, NodeConfig, StoreBackend},
 };
+
+/// How many routes are named in warnings: a generated file may have thousands.
+const ROUTE_WARNINGS_MAX: usize = 100;
 
 /// Adapts valid policies to a node with this configuration. Limits that can be served, but not well, are logged.
 ///
@@ -54,10 +57,40 @@ pub(crate) fn adapt(
         return Err(refusals.join("\n"));
     }
     let clock_error = config.cluster.as_ref().map_or(Micros::ZERO, |c| clock::span(c.clock_error));
-    for warning in policies.warnings(clock_error) {
+    for warning in policies
+        .warnings(clock_error)
+        .into_iter()
+        .chain(unreachable_routes(&policies, &config.identity))
+    {
         warn!("{source}: {warning}");
     }
     Ok(policies)
+}
+
+/// Warns of routes that no request of a gateway has, since `[identity]` spells it in another way.
+fn unreachable_routes(policies: &PolicySet, identity: &IdentityConfig) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for policy in &policies.policies {
+        let conditions = policy.matches.iter().filter(|one| &*one.attribute == "route");
+        for pattern in conditions.flat_map(|condition| &condition.patterns) {
+            let ValuePattern::Glob(glob) = pattern else { continue };
+            let route = glob.to_string();
+            let remedy = if identity.ignore_case && route.contains(|c: char| c.is_ascii_uppercase())
+            {
+                "`identity.ignore_case` is set: write it in lower case"
+            } else if identity.ignore_trailing_slash && route.len() > 1 && route.ends_with('/') {
+                "`identity.ignore_trailing_slash` is set: remove the last slash"
+            } else {
+                continue;
+            };
+            let name = &policy.name;
+            warnings.push(format!(
+                "policy \"{name}\": no request of a gateway fits {route:?}, since {remedy}"
+            ));
+        }
+    }
+    warnings.truncate(ROUTE_WARNINGS_MAX);
+    warnings
 }
 
 /// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
@@ -73,4 +106,23 @@ pub(crate) fn rights_obstacle(config: &NodeConfig) -> Option<&'static str> {
         "is not supported if `store.url` is a Redis Cluster and `cluster.config_epoch` is above 0: write consistency = \
          \"eventual\", or give the region a standalone Redis or one with sentinels",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_that_gateways_spell_otherwise_is_named() {
+        let file = "[[policy]]\nname = 'a'\nmatch = { route = { in = ['/Reset', '/login/', '/', '/a/**'] } }\n\
+                    key = []\nlimit = [{ name = 'l', quantity = 1, window = '1s' }]";
+        let policies = PolicySet::parse(file).unwrap();
+        let usual = IdentityConfig::default();
+        assert_eq!(unreachable_routes(&policies, &usual), [""; 0]);
+        let lax = IdentityConfig { ignore_case: true, ignore_trailing_slash: true, ..usual };
+        let warnings = unreachable_routes(&policies, &lax);
+        assert!(
+            matches!(&warnings[..], [case, slash] if case.contains("/Reset") && slash.contains("/login/"))
+        );
+    }
 }

@@ -6,7 +6,7 @@ use tidegate_core::policy::SHARE_ALL;
 use tracing::{info, warn};
 
 use super::{
-    policies::{NodePolicies, now_ms, version_view},
+    policies::{NodePolicies, version_view},
     run_blocking,
     view::View,
 };
@@ -33,7 +33,7 @@ pub(super) async fn drive(policies: &Arc<NodePolicies>, view: &Arc<View>) {
             policies.update(&view, |state| {
                 let counted = view.limiter.take_canary_counts();
                 state.totals = state.totals + counted;
-                state.rollout.handle_tick(now_ms(), counted, &reports, &config);
+                state.rollout.handle_tick(clock::unix_millis(), counted, &reports, &config);
             });
         })
         .await;
@@ -72,7 +72,7 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
         (CanaryState::Waiting, _) => "new policies wait for `tidegate policy canary start`".into(),
         (CanaryState::Running, _) => {
             let end = canary.progress.since_ms.saturating_add(config.watch.as_millis() as u64);
-            let left = end.saturating_sub(now_ms()).div_ceil(1_000);
+            let left = end.saturating_sub(clock::unix_millis()).div_ceil(1_000);
             format!("new policies hold for {share} of callers, and this step ends in {left} s")
         }
         (CanaryState::Promoted, _) => "the new policies hold for all callers".into(),

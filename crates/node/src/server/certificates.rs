@@ -19,6 +19,8 @@ use crate::{
 const REMIND_EVERY: Duration = Duration::from_secs(3600);
 /// A certificate is about to expire in the last 1/`PARTS` of its life.
 const PARTS: u32 = 10;
+const EXPIRED: &str = "the certificate in `cluster.cert` has expired, and peers refuse this node";
+const REMEDY: &str = "make another with `tidegate certs node`; no restart is needed";
 
 /// Reloads the files whenever one of them changes or `asked` is signalled, one reload at a time. Invalid files change
 /// nothing. Never returns.
@@ -129,8 +131,13 @@ fn days_left(validity: Validity, now: Duration) -> u64 {
     validity.not_after.saturating_sub(now).as_secs() / 86_400
 }
 
+/// What an operator must know and do, if the node's certificate has expired.
+pub(super) fn expiry_problem(view: &View) -> Option<String> {
+    let has_expired = end(view.network.validity()?, now()) == CertificateExpiry::Past;
+    has_expired.then(|| format!("{EXPIRED}: {REMEDY}"))
+}
+
 fn remind_of_end(view: &View) {
-    const REMEDY: &str = "make another with `tidegate certs node`; no restart is needed";
     let Some(validity) = view.network.validity() else { return };
     match end(validity, now()) {
         CertificateExpiry::Far => {}
@@ -138,11 +145,7 @@ fn remind_of_end(view: &View) {
             let hours = left.as_secs() / 3600;
             warn!(hours, "the certificate in `cluster.cert` expires soon: {REMEDY}");
         }
-        CertificateExpiry::Past => {
-            error!(
-                "the certificate in `cluster.cert` has expired, and peers refuse this node: {REMEDY}"
-            );
-        }
+        CertificateExpiry::Past => error!("{EXPIRED}: {REMEDY}"),
     }
 }
 

@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
-use super::{ServerError, descriptors, listener_tls, policies, read, store_tls, token_verifier};
+use super::{
+    ServerError, descriptors,
+    parts::{listener_tls, read, store_tls, token_verifier},
+    policies,
+};
 use crate::{
     config::{ClusterConfig, ListenAddress, NodeConfig, StoreBackend},
     transport, webhook,

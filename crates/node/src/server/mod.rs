@@ -1,10 +1,8 @@
 //! The composition root: where configuration becomes a running node.
 
 use std::{
-    collections::BTreeMap,
-    fs, io,
+    io,
     net::{SocketAddr, UdpSocket},
-    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -13,57 +11,55 @@ use futures_util::{FutureExt as _, future::FusedFuture as _};
 use parking_lot::Mutex;
 use rand::{SeedableRng, rngs::StdRng};
 use tidegate_core::{
-    engine::{Engine, EngineSettings},
+    engine::Engine,
     ids::{Boot, RegionName, RegionNumber, Secret, Session},
-    policy::PolicySet,
-    store::BUCKETS,
-    store_guard::CallAdmissionSettings,
     time::DATA_VERSION,
 };
-use tokio::{
-    net::{TcpListener, TcpSocket},
-    sync::watch,
-    task,
-};
+use tokio::{net::TcpListener, sync::watch, task};
 use tracing::{error, info, warn};
 
 use crate::{
     api::{
         self,
-        http::{Api, Gateway, IsReady, ResetStyle},
-        listener::{Listener, ServerTls},
+        http::{Api, Gateway, IsReady},
+        listener::Listener,
     },
     clock::{self, SystemClock},
-    config::{self, ClusterConfig, ConfigError, ListenAddress, NodeAddress, NodeConfig, RedisTls},
-    faults::{Baseline, FaultInjector},
+    config::{self, NodeConfig},
     guard::Mutexes,
-    jwt::TokenVerifier,
-    membership::{self, Membership, MembershipError, NodeFacts},
+    membership::Membership,
     service::{Limiter, LimiterSettings},
-    store::{RedisSettings, RedisTlsConnector, Store, snapshot::Lock},
+    store::Store,
     telemetry::{Metrics, ReloadResult, TraceSettings, Tracer},
-    transport::{self, Transport, TransportError},
+    transport::{self, Transport},
     webhook::Webhooks,
 };
 
+use address::{ReservedAddress, listen};
 use callers::CallerAddresses;
 use http_address::HttpAddress;
+use parts::{
+    engine_settings, faults, http_tls, listener_tls, membership_config, read, remove_own_seeds,
+    store, token_verifier,
+};
+use policies::NodePolicies;
 use ratelimit::RatelimitParts;
 use reload_state::ReloadState;
 use replication::ReplicationDriver;
-use snapshots::{InitialStore, Snapshots};
+use resets::AnnouncedResets;
+use snapshots::Snapshots;
 use store_calls::StoreCaller;
 use supervise::{exchange_result, run_as_task, task_result, unexpected_end};
 use view::{CallerAccess, Listeners, View};
 
 pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
+pub use error::ServerError;
 pub use front::run_front;
-use policies::NodePolicies;
-use resets::AnnouncedResets;
 pub use view::CONNECTIONS_BESIDE_CALLERS_MAX;
 pub use wan::{WanError, WanLinks};
 
+mod address;
 mod advertise;
 mod callers;
 mod canary;
@@ -74,11 +70,13 @@ mod departed;
 mod descriptors;
 #[cfg(test)]
 mod documented_counters;
+mod error;
 mod front;
 mod heal;
 mod http_address;
 mod metrics;
 mod mismatch;
+mod parts;
 mod policies;
 mod policy_drift;
 mod ratelimit;
@@ -109,103 +107,6 @@ pub struct Options {
     pub traces: Option<TraceSettings>,
     /// Set if the process was started as `ratelimit`.
     pub ratelimit: Option<config::ratelimit::RatelimitConfig>,
-}
-
-/// Why a node cannot start, or had to stop.
-#[derive(Debug, thiserror::Error)]
-pub enum ServerError {
-    /// The configuration is wrong.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The policies are wrong, or their source does not answer.
-    #[error("{0}")]
-    Policies(String),
-    /// The files of Envoy's descriptors are wrong.
-    #[error("{0}")]
-    Descriptors(String),
-    /// A file with the secrets of a sender of webhooks is wrong.
-    #[error("{0}")]
-    Webhooks(String),
-    /// The file with the simulated round trips is wrong.
-    #[error(transparent)]
-    Wan(#[from] WanError),
-    /// An address cannot be listened on.
-    #[error("cannot listen on {address} (`{field}`): {source}; is another process using it?")]
-    Listen {
-        /// The setting.
-        field: &'static str,
-        /// The address.
-        address: ListenAddress,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// A file that the configuration names cannot be read.
-    #[error("cannot read {} (`{field}`): {source}", path.display())]
-    File {
-        /// The setting.
-        field: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// The certificate of the listeners is wrong.
-    #[error("{0}")]
-    ListenerTls(String),
-    /// A certificate for connections to a gRPC server is wrong.
-    #[error("{0}")]
-    ClientTls(String),
-    /// The name that peers should dial has no address.
-    #[error(
-        "cannot look up `{name}` (`cluster.advertise`): {error}. In Kubernetes, the name of a pod needs a headless \
-         service with `publishNotReadyAddresses: true`"
-    )]
-    Advertise {
-        /// The name.
-        name: String,
-        /// The operating system's error.
-        error: io::Error,
-    },
-    /// The snapshot belongs to another process.
-    #[error(
-        "{} (`store.snapshot`) is in use by another process: give each node a file of its own, or stop the \
-         other node first",
-        path.display()
-    )]
-    SnapshotTaken {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The snapshot has more than the store may hold.
-    #[error(
-        "the snapshot in {} (`store.snapshot`) has {records} live records, which do not fit into \
-         `store.records_max` = {records_max}, split evenly over 64 shards. Set it back to its value when the \
-         snapshot was written, or move the file away to start with an empty store",
-        path.display()
-    )]
-    SnapshotTooLarge {
-        /// The file.
-        path: PathBuf,
-        /// Live records in it.
-        records: u64,
-        /// The setting.
-        records_max: usize,
-    },
-    /// The store's URL, or a file that comes with it, is wrong.
-    #[error("`store` is wrong: {0}")]
-    Store(String),
-    /// The file with the keys for tokens cannot be used.
-    #[error("`identity.jwt.keys` is wrong: {0}")]
-    TokenKeys(String),
-    /// QUIC cannot start: certificates, mostly.
-    #[error(transparent)]
-    Transport(#[from] TransportError),
-    /// Membership cannot start.
-    #[error(transparent)]
-    Membership(#[from] MembershipError),
-    /// A listener broke while running.
-    #[error("the server stopped: {0}")]
-    Broken(#[from] io::Error),
 }
 
 /// A node that has reserved its addresses, and does not serve requests yet.
@@ -277,23 +178,7 @@ impl Server {
             metrics.envoy.count_load(ReloadResult::Loaded);
         }
 
-        let mut settings = EngineSettings::new(session.clone());
-        settings.cells_max = config.counts_max;
-        if let config::StoreBackend::Redis(redis) = &config.store {
-            settings.call_max = Some(clock::span(redis.timeout));
-            settings.fence = clock::span(redis.fence);
-            if redis.url.is_cluster() {
-                settings.buckets = BUCKETS;
-            }
-        }
-        if let Some(cluster) = &config.cluster {
-            settings.gossip = clock::span(cluster.gossip);
-            settings.clock_error = clock::span(cluster.clock_error);
-            settings.reclaim_after = clock::span(cluster.reclaim_after);
-            settings.expects_peers = !cluster.seeds.is_empty();
-            settings.regions = cluster.regions.clone().unwrap_or(settings.regions);
-            settings.opens_unproven = cluster.opens_unproven;
-        }
+        let settings = engine_settings(&config, &session);
         let random = Box::new(StdRng::from_rng(&mut rand::rng()));
         let engine: Engine<Mutexes> =
             Engine::new(settings, clock.now(), clock.cluster_guess(), random)
@@ -475,7 +360,6 @@ impl Server {
                 clock,
             ),
             unix_now: Arc::new(clock::unix_time),
-            reset: ResetStyle::default(),
             token: config.listen.token.clone(),
             is_ready: config.listen.health.then(|| is_ready(&view)),
             tracer: tracer.clone(),
@@ -552,7 +436,7 @@ impl Server {
             () = &mut certificates => Err(unexpected_end("the watcher of certificates", Ok(()))),
             () = &mut token_keys => Err(unexpected_end("the watcher of keys for tokens", Ok(()))),
         };
-        // In order in any case, so that no answered check is lost with this run.
+        // Stop in order after a failure too, so that no answered check is lost.
         match &stopped {
             Ok(()) => info!("stopping"),
             Err(error) => error!("{error}; stopping"),
@@ -601,36 +485,6 @@ impl Server {
     }
 }
 
-/// Removes this node itself from its seeds, as far as it is visible there.
-fn remove_own_seeds(cluster: &mut ClusterConfig, advertise: SocketAddr) {
-    let [listen, advertise] = [cluster.listen, advertise].map(NodeAddress::Address);
-    let ours = [listen, advertise, cluster.advertise.clone()];
-    cluster.seeds.retain(|seed| !ours.contains(seed));
-}
-
-fn token_verifier(config: &NodeConfig) -> Result<Option<TokenVerifier>, ServerError> {
-    let tokens = config.identity.jwt.clone().map(TokenVerifier::new).transpose();
-    tokens.map_err(ServerError::TokenKeys)
-}
-
-fn listener_tls(config: &NodeConfig) -> Result<Option<ServerTls>, ServerError> {
-    let tls = config.listen.tls.as_ref().map(ServerTls::read).transpose();
-    tls.map_err(ServerError::ListenerTls)
-}
-
-/// The certificate of `listen.http` and `listen.admin`.
-fn http_tls(config: &NodeConfig, tls: Option<&Arc<ServerTls>>) -> Option<Arc<ServerTls>> {
-    config.listen.tls.as_ref().filter(|files| !files.grpc_only).and(tls).cloned()
-}
-
-fn store_tls(redis: &config::RedisConfig) -> Result<Option<RedisTlsConnector>, ServerError> {
-    let tls = redis.tls.as_ref().map(|RedisTls { ca, client }| {
-        let client = client.as_ref().map(|(cert, key)| (&**cert, &**key));
-        RedisTlsConnector::read(ca.as_deref(), client)
-    });
-    tls.transpose().map_err(ServerError::Store)
-}
-
 /// Runs `work` on a thread that may block on a disk, and waits for it. Replication and upkeep continue meanwhile.
 async fn run_blocking(what: &str, work: impl FnOnce() + Send + 'static) {
     if let Err(broken) = task::spawn_blocking(work).await {
@@ -657,115 +511,4 @@ const LAST_ANSWERS_MAX: Duration = Duration::from_secs(10);
 async fn until(mut stopped: watch::Receiver<bool>) {
     // If the sender is gone, so is the reason to go on.
     let _ = stopped.wait_for(|stopped| *stopped).await;
-}
-
-/// An address that no other process can listen on, and that refuses connections as yet.
-struct ReservedAddress {
-    field: &'static str,
-    address: SocketAddr,
-    socket: TcpSocket,
-}
-
-impl ReservedAddress {
-    /// How many connections may wait to be accepted.
-    const BACKLOG: u32 = 1024;
-
-    fn new(field: &'static str, address: SocketAddr) -> Result<Self, ServerError> {
-        let reserve = || {
-            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // As for any listener: connections of the run before may linger.
-            socket.set_reuseaddr(true)?;
-            socket.bind(address)?;
-            Ok(socket)
-        };
-        let socket = reserve().map_err(|source| {
-            let address = address.into();
-            ServerError::Listen { field, address, source }
-        })?;
-        Ok(Self { field, address, socket })
-    }
-
-    /// Accepts connections from now on. Fails if another process reserved the address at the same time.
-    fn listen(self) -> Result<TcpListener, ServerError> {
-        let Self { field, address, socket } = self;
-        let listener = socket.listen(Self::BACKLOG);
-        listener.map_err(|source| ServerError::Listen { field, address: address.into(), source })
-    }
-}
-
-async fn listen(field: &'static str, address: SocketAddr) -> Result<TcpListener, ServerError> {
-    let listener = TcpListener::bind(address).await;
-    listener.map_err(|source| ServerError::Listen { field, address: address.into(), source })
-}
-
-fn read(field: &'static str, path: &Path) -> Result<Vec<u8>, ServerError> {
-    fs::read(path).map_err(|source| ServerError::File { field, path: path.into(), source })
-}
-
-/// Creates the regional store. Also returns the secret of its records, if it has kept one, and the lock on its
-/// snapshot, if there is one.
-fn store(
-    config: &NodeConfig,
-    clock: SystemClock,
-) -> Result<(Store, Option<Secret>, Option<Lock>), ServerError> {
-    let redis = match &config.store {
-        config::StoreBackend::Memory(memory) => {
-            let cluster = config.cluster.as_ref().map(|cluster| cluster.secret);
-            let InitialStore { store, secret, lock } =
-                snapshots::memory_store(memory, cluster, clock)?;
-            return Ok((Store::Memory(store), secret, lock));
-        }
-        config::StoreBackend::Redis(redis) => redis,
-    };
-    let settings = RedisSettings {
-        url: redis.url.clone(),
-        tls: store_tls(redis)?,
-        namespace: redis.namespace.clone(),
-        calls: CallAdmissionSettings {
-            breaker: redis.breaker,
-            calls_max: redis.calls_max,
-            timeout: clock::span(redis.timeout),
-        },
-    };
-    Ok((Store::on_redis(settings, clock), None, None))
-}
-
-fn faults(config: &NodeConfig, wan: Option<&WanLinks>) -> Arc<FaultInjector> {
-    let links = wan.map_or(&[][..], |wan| &wan.links);
-    let baseline: BTreeMap<_, _> = links
-        .iter()
-        .map(|link| {
-            let baseline = link.round_trip.map(Baseline::of_round_trip).unwrap_or_default();
-            (link.region.clone(), baseline)
-        })
-        .collect();
-    let random = Box::new(StdRng::from_rng(&mut rand::rng()));
-    let faults = FaultInjector::new(config.id.region.clone(), baseline, random);
-    for link in links {
-        for address in &link.addresses {
-            faults.learn(*address, &link.region);
-        }
-    }
-    Arc::new(faults)
-}
-
-fn membership_config(
-    config: &NodeConfig,
-    cluster: &ClusterConfig,
-    advertise: SocketAddr,
-    session: &Session,
-    policies: &PolicySet,
-) -> membership::MembershipConfig {
-    membership::MembershipConfig {
-        identity: config.id.clone(),
-        boot: session.boot,
-        advertise,
-        seeds: cluster.seeds.iter().map(NodeAddress::to_string).collect(),
-        regions: cluster.regions.clone(),
-        facts: NodeFacts {
-            policy_hash: policies.hash.to_string(),
-            secret_proof: mismatch::secret_proof(&cluster.secret, session),
-            ..NodeFacts::default()
-        },
-    }
 }

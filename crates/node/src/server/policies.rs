@@ -96,7 +96,7 @@ impl NodePolicies {
         if config.canary.is_none() {
             rollout = Rollout::new(rollout.current().clone());
         }
-        rollout.restart_step(now_ms());
+        rollout.restart_step(clock::unix_millis());
         let cache_error = write_cache(config.cache.as_deref(), &rollout);
         let state = Mutex::new(PolicyState {
             rollout,
@@ -246,7 +246,12 @@ fn validate(
         Some(_) => PolicyTexts::from(texts.documents.clone()).validate()?.hash,
         None => set.hash.clone(),
     };
-    Ok(PolicyVersion { id, texts: texts.into(), set: set.into(), loaded_at_ms: now_ms() })
+    Ok(PolicyVersion {
+        id,
+        texts: texts.into(),
+        set: set.into(),
+        loaded_at_ms: clock::unix_millis(),
+    })
 }
 
 /// Refuses a source without any policy while some are in force, unless it says `policy = []`. It is probably
@@ -288,10 +293,6 @@ fn write_cache(path: Option<&Path>, rollout: &Rollout) -> Option<String> {
     );
     warn!("{why}");
     Some(why)
-}
-
-pub(super) fn now_ms() -> u64 {
-    clock::unix_time().as_millis() as u64
 }
 
 pub(super) fn version_view(version: &PolicyVersion) -> VersionView {
@@ -387,7 +388,8 @@ impl PolicyControl for View {
                     .into(),
             );
         }
-        Ok(policies.update(self, |state| state.rollout.handle_command(command, now_ms()))?)
+        Ok(policies
+            .update(self, |state| state.rollout.handle_command(command, clock::unix_millis()))?)
     }
 
     fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, String> {

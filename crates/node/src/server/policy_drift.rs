@@ -55,7 +55,7 @@ pub(super) async fn watch(view: &View) {
                     policy_hash,
                     others = named(&differing),
                     "some nodes have different policies from this node, and may decide differently: give all nodes \
-                     the same policy file"
+                     the same policies, descriptors and [envoy] settings"
                 );
             }
         }

@@ -54,13 +54,18 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
         }
     }
     if status.not_admitted > 0 {
-        return Some(format!("{LIMITS} until the region's store has admitted this node"));
+        return Some(format!(
+            "{LIMITS} until the region's store has admitted this node. If that lasts, the nodes of this region cannot \
+             reach each other: check their certificates, and UDP between them"
+        ));
     }
     let region = &engine.session().id.region;
     let waits = match status.awaited.len() {
         0 => "no node is left that can restore them".to_owned(),
-        1 => "a node that may have admitted requests is missing".to_owned(),
-        awaited => format!("{awaited} nodes that may have admitted requests are missing"),
+        1 => "a node that may have admitted requests is missing or has restarted".to_owned(),
+        awaited => {
+            format!("{awaited} nodes that may have admitted requests are missing or have restarted")
+        }
     };
     if status.lost > 0 {
         return Some(format!(

@@ -187,6 +187,8 @@ impl View {
     /// has reached its store for the first time.
     pub(super) fn accepts_checks(&self) -> bool {
         *self.callers.borrow() == CallerAccess::Accepted && !*self.draining.borrow()
+            // Such a node refuses what another node of its region would admit.
+            && !self.engine.status(self.clock.now()).roster.is_shut_out
     }
 
     /// Whether all is well, for operators. An open circuit breaker does not make the node unready: all nodes of a region
@@ -304,8 +306,13 @@ impl Admin for View {
             };
             add(ProblemKind::Store, why);
         } else if self.store_state() == "open" {
-            let why = "the store fails or is slow, so its circuit breaker is open: see the log";
-            add(ProblemKind::Store, why.to_owned());
+            let refusal = self.limiter.recent_store_refusal();
+            let cause =
+                refusal.map_or_else(|| "see the log".to_owned(), |refusal| refusal.to_string());
+            add(
+                ProblemKind::Store,
+                format!("the store fails or is slow, so its circuit breaker is open: {cause}"),
+            );
         } else if !*self.secret_agreed.borrow() {
             add(ProblemKind::Starting, "the region's secret is not known yet".to_owned());
         } else if !synced {
@@ -340,7 +347,7 @@ impl Admin for View {
         for DriftedNode { node, hash } in self.drifted_nodes() {
             let why = format!(
                 "{node} has different policies (hash {hash}) from this node ({policy_hash}): give both the same \
-                 policy file"
+                 policies, descriptors and [envoy] settings"
             );
             add(ProblemKind::PolicyDrift, why);
         }
@@ -365,6 +372,9 @@ impl Admin for View {
         }
         for why in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
             add(ProblemKind::Webhooks, why);
+        }
+        if let Some(why) = super::certificates::expiry_problem(self) {
+            add(ProblemKind::Certificate, why);
         }
         let peers = self.region_states();
         for (region, _) in peers.iter().filter(|(_, state)| **state != ConnectionState::Connected) {

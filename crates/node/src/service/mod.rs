@@ -20,13 +20,13 @@
 //! }
 //! ```
 
-use std::{future::Future, iter, time::Duration};
+use std::{future::Future, iter, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{CallDescriptor, CheckSubject, Decision, DescriptorAnswer, OverrideError, Reservation},
     engine::UpdateAnswer,
     ids::Caller,
-    policy::{Attributes, RequestLimit},
+    policy::{Attributes, PolicySet, RequestLimit},
     time::WindowId,
 };
 
@@ -127,12 +127,12 @@ pub struct SettleRequest<'a> {
     pub is_gateway: bool,
 }
 
-/// Gives back what an admitted check has charged.
+/// Refunds the charge of an admitted check.
 #[derive(Debug, Clone, Copy)]
 pub struct RefundRequest<'a> {
     /// The attributes of the check.
     pub attributes: &'a Attributes<'a>,
-    /// How much of its cost is given back.
+    /// The amount to refund.
     pub cost: u64,
     /// The window that was charged, from the check's [`Decision`].
     pub window: WindowId,
@@ -164,6 +164,9 @@ pub trait RateLimiter: Send + Sync + 'static {
         &self,
         request: DescriptorRequest<'_>,
     ) -> impl Future<Output = Result<Option<DescriptorAnswer>, OverrideError>> + Send;
+
+    /// The policies in force.
+    fn policies(&self) -> Arc<PolicySet>;
 
     /// The text by which clients settle a reservation.
     fn reservation_token(&self, reservation: &Reservation) -> String;

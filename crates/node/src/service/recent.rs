@@ -24,7 +24,7 @@ use tidegate_core::{
 const PARTS: usize = 64;
 /// How many records each part has; the oldest makes room.
 const RECORDS_MAX: usize = 256;
-/// One of so many admitted requests is recorded.
+/// One admitted request in this many is recorded.
 const ADMITTED_SAMPLE: u32 = 64;
 /// Among how many of the newest records a repeated one is looked for.
 const LOOK_BACK: usize = 8;

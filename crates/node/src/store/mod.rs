@@ -1,6 +1,6 @@
 //! The regional store: one contract, implemented in memory and on Redis.
 //!
-//! A store carries out commands of the core, each as one atomic step. `tests/store_contract.rs` runs one
+//! A store carries out commands of the core, each as one atomic step. `tests/tests/store_contract.rs` runs one
 //! suite over every implementation, and compares Redis with the memory store on random commands.
 
 use std::fmt;

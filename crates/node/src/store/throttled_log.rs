@@ -1,10 +1,17 @@
 //! Logs failures that would otherwise show in metrics only, rate-limited by kind.
 
-use tidegate_core::{store_guard::StoreFailure, time::MonoTime};
+use parking_lot::Mutex;
+use tidegate_core::{
+    store_guard::StoreFailure,
+    time::{Micros, MonoTime},
+};
 use tracing::warn;
 
 use super::StoreError;
 use crate::log_throttle::LogThrottle;
+
+/// How long a refusal explains an open circuit breaker, which lets only a few calls reach the store.
+const REFUSAL_KEPT: Micros = Micros::from_secs(60);
 
 /// Rate limits of the log, one for each kind of failure.
 #[derive(Debug, Default)]
@@ -13,6 +20,9 @@ pub struct ThrottledLog {
     record: LogThrottle,
     overload: LogThrottle,
     usage: LogThrottle,
+    refused: LogThrottle,
+    /// A recent refusal by the store, such as for lack of memory, and its time.
+    refusal: Mutex<Option<(MonoTime, StoreError)>>,
 }
 
 impl ThrottledLog {
@@ -22,6 +32,10 @@ impl ThrottledLog {
             StoreFailure::Full => &self.full,
             StoreFailure::Record => &self.record,
             StoreFailure::Overload => &self.overload,
+            StoreFailure::Refused if self.refused.take_count(now).is_some() => {
+                *self.refusal.lock() = Some((now, failure.clone()));
+                return;
+            }
             // The circuit breaker and the connection's supervisor log the others.
             _ => return,
         };
@@ -31,6 +45,12 @@ impl ThrottledLog {
                 times, "{failure}; such checks are answered by on_store_failure"
             );
         }
+    }
+
+    /// Why the store has refused a call lately, if it has.
+    pub fn recent_refusal(&self, now: MonoTime) -> Option<StoreError> {
+        let (at, refusal) = self.refusal.lock().clone()?;
+        (now.since(at) < REFUSAL_KEPT).then_some(refusal)
     }
 
     /// Logs why usage could not be reported, whatever the kind of failure: the client does not receive the reason.

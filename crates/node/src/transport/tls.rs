@@ -105,7 +105,7 @@ pub(super) fn build(
         return Err(TransportError::WrongNode { certificate, configured: configured.clone() });
     }
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = certs::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
         .build()
         .map_err(|e| TransportError::Ca(e.to_string()))?;

@@ -80,6 +80,8 @@ pub struct LimitAdvice {
     pub quantity: u64,
     /// Its window, as in the policy file.
     pub window: String,
+    /// Whether it counts in fixed windows, so that an interval across a window's end may hold twice the quantity.
+    pub has_fixed_windows: bool,
     /// The consistency to take.
     pub take: &'static str,
     /// Requests per second of the greedy customer, from all regions together.
@@ -217,6 +219,7 @@ fn judge(
         limit: plan.name.clone(),
         quantity: plan.quantity,
         window: plan.window.clone(),
+        has_fixed_windows: plan.has_fixed_windows,
         take: best.consistency,
         greedy_per_second: plan.greedy.per_second,
         greedy_multiple: plan.greedy.multiple,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use serde::Serialize;
 use tidegate_core::{
-    policy::{Limit, PolicySet},
+    policy::{Algorithm, Limit, PolicySet},
     time::Micros,
 };
 
@@ -83,6 +83,7 @@ pub(super) struct LimitRuns {
     /// What over-admission is a percentage of: the quantity, or the size of a bucket.
     pub(super) capacity: u64,
     pub(super) window: String,
+    pub(super) has_fixed_windows: bool,
     pub(super) per_second: f64,
     pub(super) greedy: GreedyCustomer,
     pub(super) choices: Vec<ConsistencyRuns>,
@@ -150,6 +151,7 @@ impl LimitRuns {
             quantity: limit.quantity,
             capacity: limit.capacity(),
             window: alone.window.clone(),
+            has_fixed_windows: limit.algorithm == Algorithm::FixedWindow,
             per_second: traffic.iter().map(ScenarioLoad::per_second).sum(),
             choices,
             greedy,

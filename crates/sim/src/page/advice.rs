@@ -153,6 +153,7 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         summary: format!("{greedy} {over}. {}", words::honest_loss(calm.honest_refused_pct)),
         cautions: [
             misses(advice, limit),
+            window_edge(advice, limit),
             reason(advice, limit),
             trade_off(advice, limit),
             one_region(advice, limit),
@@ -200,11 +201,24 @@ fn shortcomings(advice: &Advice, candidate: &Candidate) -> Option<String> {
 
 fn misses(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let text = format!(
-        "`{}` comes closest, but {}. Accept more with `expect.over_worst` or `expect.honest_refused`, raise the limit, or give the limit a longer window.",
+        "`{}` comes closest, but {}. Accept that with `expect.{}`, raise the limit, or give the limit a longer window.",
         limit.take,
-        shortcomings(advice, limit.chosen())?
+        shortcomings(advice, limit.chosen())?,
+        if limit.chosen().keeps_over { "honest_refused" } else { "over_worst" }
     );
     Some(Caution { title: "No consistency keeps both thresholds".into(), text, is_failure: true })
+}
+
+/// A user who allows no over-admission has a hard cap, such as a partner's. Its owner may count in other windows.
+fn window_edge(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
+    let text = format!(
+        "The limit holds in each fixed window. Across a window's end, {} units may pass within {}. For a cap in every interval, take a `strict` token bucket whose quantity and burst add up to the cap.",
+        number(2.0 * limit.quantity as f64),
+        limit.window
+    );
+    let title = "Fixed windows have an edge".into();
+    let matters = limit.has_fixed_windows && advice.expect.over_worst == Some(0.0);
+    matters.then_some(Caution { title, text, is_failure: false })
 }
 
 /// Why the preferred consistencies were passed over.
@@ -224,7 +238,7 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let (chosen, cut_s) = (limit.chosen(), CUT.end - CUT.start);
     if matches!(limit.take, "bounded" | "strict") {
         let mut text = format!(
-            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share.",
+            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share. Shares follow the weights of regions, so set `topology.weights` and the nodes' `cluster.regions` like your traffic.",
             advice.cut_region,
         );
         if let Some(part) = chosen.when(Cut).honest_refused_pct {
@@ -250,8 +264,9 @@ fn one_region(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let region = &advice.cut_region;
     let text = match limit.chosen().one_region_refused_pct {
         Some(part) if part > CALM_REFUSED_MAX => format!(
-            "A customer who uses {ONE_REGION_PCT} % of the limit, all in {region}, loses {} of its requests in the run with the cut. `advise` adds this customer, and the choice does not depend on it.",
-            percent(part)
+            "A customer who uses {ONE_REGION_PCT} % of the limit, all in {region}, loses {} of its requests in {MEASURED} s, of which {} s are cut. During the cut, it loses more. `advise` adds this customer, and the choice does not depend on it.",
+            percent(part),
+            CUT.end - CUT.start
         ),
         None if matches!(limit.take, "bounded" | "strict") => format!(
             "During the cut, a customer who calls only {region} can use only the share that this region holds. It may be refused although its quota is not used up."

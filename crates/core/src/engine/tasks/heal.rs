@@ -205,7 +205,7 @@ impl<G: GuardFamily> Engine<G> {
             None
         })?;
         let operation = |HealWrite { key, window, label, floor, account }| {
-            // A bucket drains at the rate of the caller's own quantity, if this node has decided about him.
+            // A bucket drains at the rate of the caller's own quantity, if this node has decided about it.
             let quantity = self.with_shard(key, |shard| shard.quantity_of(key, label));
             let own = quantity.and_then(|own| policies.limit_with_quantity(key.limit, own));
             let limit = own.or_else(|| policies.limit(key.limit)).map(|(_, limit)| limit);

@@ -75,7 +75,7 @@ pub enum StoreTask {
     Update,
     /// Gives rights to other regions.
     Transfer,
-    /// Refunds what a caller has used, since an operator has reset him.
+    /// Refunds what a caller has used, since an operator has reset it.
     Reset,
 }
 

@@ -1,4 +1,4 @@
-//! Resets: an operator frees a caller, and each region refunds what it has counted of him in the present windows.
+//! Resets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
 //!
 //! Every node of every region is told of a reset, and carries it out once. In a region, the first call to the store
 //! refunds the region's records. It has an idempotency key, so that the other nodes' calls change nothing. Each node
@@ -163,7 +163,7 @@ impl<G: GuardFamily> Engine<G> {
         let window_id = if step.is_previous { current.previous() } else { current };
         let key = Key { caller: reset.caller, limit: limit.id };
         let known = self.with_shard(key, |shard| shard.known(key, window_id));
-        // The caller's own quantity is unknown here. With the largest one, all of his use fits.
+        // The caller's own quantity is unknown here. With the largest one, all of its use fits.
         let largest = policies.largest_limit(limit.id);
         let floor = largest.map(|(policy, limit)| plan::floor(policy, limit, &known));
         let floor = floor.unwrap_or_default();

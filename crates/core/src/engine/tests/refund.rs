@@ -74,11 +74,11 @@ fn nobody_gives_back_more_than_it_admitted() {
 }
 
 #[test]
-fn a_window_that_has_ended_takes_no_refunds() {
+fn a_window_takes_refunds_until_the_next_one_ends() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 10));
     world.run(70_000, |_, _| true);
-    assert_eq!(world.refund(0, "k", 4, 1, true), [0, 0]);
+    assert_eq!(world.refund(0, "k", 4, 1, true), [0, 4], "the hour before, and the minute before");
     world.run(200_000, |_, _| true);
     assert_eq!(world.refund(0, "k", 4, 4, true), [0, 0]);
     assert_eq!(world.used(0, "k"), 10);

@@ -18,14 +18,14 @@ impl World {
         &mut self,
         at: usize,
         cost: u64,
-        manner: &CheckOptions<'_>,
+        options: &CheckOptions<'_>,
         store_up: bool,
     ) -> Decision {
         let attributes: &Attributes<'_> = &ATTRIBUTES("k");
         let subject = [CheckSubject { attributes, cost }];
         let (engine, store) = &mut self.nodes[at];
         let charge = Purpose::Charge;
-        let plan = engine.plan_with(&self.policies, &SECRET, self.now, &subject, charge, manner);
+        let plan = engine.plan_with(&self.policies, &SECRET, self.now, &subject, charge, options);
         let (command, ticket) = match plan.expect("planned") {
             CheckPlan::Send(command, ticket) => (command, ticket),
             CheckPlan::Replayed(decision) => return *decision,
@@ -516,7 +516,7 @@ fn what_is_reserved_without_an_answer_and_admitted_is_not_given_back() {
     let attributes: &Attributes<'_> = &ATTRIBUTES("k");
     let subject = [CheckSubject { attributes, cost: 40 }];
     let id = world.nodes[0].0.hold_id();
-    let manner = CheckOptions {
+    let options = CheckOptions {
         limits: &[],
         matched: &[],
         idempotency_key: None,
@@ -524,7 +524,7 @@ fn what_is_reserved_without_an_answer_and_admitted_is_not_given_back() {
     };
     let (engine, store) = &mut world.nodes[0];
     let plan =
-        engine.plan_with(&world.policies, &SECRET, world.now, &subject, Purpose::Charge, &manner);
+        engine.plan_with(&world.policies, &SECRET, world.now, &subject, Purpose::Charge, &options);
     let Ok(CheckPlan::Send(command, ticket)) = plan else { panic!("{plan:?}") };
     store.apply(&command, wall(world.now)).expect("room");
     let done = engine.complete(world.now, ticket, Err(StoreFailure::Timeout));
@@ -614,15 +614,15 @@ fn a_failover_that_lost_a_settling_does_not_give_back_what_was_used() {
 #[test]
 fn a_name_may_be_used_again_while_its_first_reservation_goes_on() {
     let mut world = three_regions();
-    let manner = |id, lasts| CheckOptions {
+    let options = |id, lasts| CheckOptions {
         limits: &[],
         matched: &[],
         idempotency_key: Some(("a", Micros::from_secs(2))),
         reserve: Some(ReservationTerms { id, lasts, charge_on_expiry: false }),
     };
-    world.ask_in(0, 10, &manner(HoldId(1), TTL), true).reservation.expect("reserved");
+    world.ask_in(0, 10, &options(HoldId(1), TTL), true).reservation.expect("reserved");
     world.run(3_000, |_, _| true);
-    let second = world.ask_in(0, 10, &manner(HoldId(2), TTL), true).reservation.expect("reserved");
+    let second = world.ask_in(0, 10, &options(HoldId(2), TTL), true).reservation.expect("reserved");
     world.run(3_500, |_, _| true);
     world.look_after(1);
     assert_eq!(world.settle_at(0, 0, &second, 10), Ok(10));

@@ -97,7 +97,7 @@ fn overrides(
 }
 
 /// Refuses another size of a bucket for some routes or methods. A caller's bucket is one record, and each request with
-/// the smaller size would cut what he has used down to that.
+/// the smaller size would cut what it has used down to that.
 fn check_buckets(
     fields: &Fields<'_>,
     matches: &[Condition],

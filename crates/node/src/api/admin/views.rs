@@ -66,6 +66,8 @@ pub enum ProblemKind {
     RolledBack,
     /// Deliveries of webhooks wait, have failed, or may be lost.
     Webhooks,
+    /// The node's certificate has expired.
+    Certificate,
     /// No counts arrive from another region.
     SilentRegion,
     /// The node is stopping.

@@ -1,6 +1,6 @@
 //! Connections to other gRPC servers: the management server for xDS, etcd, and the nodes behind a front.
 
-use std::{error::Error, fmt, fs, path::Path, sync::Arc, time::Duration};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -18,10 +18,7 @@ use hyper::{
     client::conn::http2::{Builder, SendRequest},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{PrivateKeyDer, ServerName, pem::PemObject as _},
-};
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, ToSocketAddrs},
@@ -32,7 +29,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::call::{MEDIA_TYPE, PREFIX_BYTES};
-use crate::{certs, config::ratelimit::ClientTls, sanitize::sanitize};
+use crate::{
+    client_tls::{ClientTls, tls_config},
+    sanitize::sanitize,
+};
 
 pub(crate) use super::call::{decode, encode};
 
@@ -106,37 +106,6 @@ pub(crate) fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
     let mut config = tls_config(tls)?;
     config.alpn_protocols = vec![b"h2".into()];
     Ok(Arc::new(config).into())
-}
-
-/// Reads the files for TLS with any protocol. An error names the variable.
-pub(crate) fn tls_config(tls: &ClientTls) -> Result<ClientConfig, String> {
-    let [ca_name, cert_name, key_name] = tls.variables;
-    let wrong = |name: &str, path: &Path, why: &dyn fmt::Display| {
-        format!("{name}: `{}` cannot be used: {why}", path.display())
-    };
-    let read = |name, path: &Path| fs::read(path).map_err(|error| wrong(name, path, &error));
-    let certificates = |name, path: &Path| {
-        certs::certificates(&read(name, path)?).map_err(|error| wrong(name, path, &error))
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match &tls.ca {
-        Some(path) => certificates(ca_name, path)?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
-    let config =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
-    Ok(match &tls.client {
-        None => config.with_no_client_auth(),
-        Some((cert, key)) => {
-            let secret = PrivateKeyDer::from_pem_slice(&read(key_name, key)?);
-            let secret = secret.map_err(|error| wrong(key_name, key, &error))?;
-            let config = config.with_client_auth_cert(certificates(cert_name, cert)?, secret);
-            config.map_err(|error| wrong(key_name, key, &error))?
-        }
-    })
 }
 
 /// The status of a call whose connection has failed.

@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{
     api::http::{
-        Gateway,
+        AmbiguousRoute, Api,
         attributes::{AttributePairs, borrowed},
-        headers,
+        choose_route, headers,
     },
     clock,
     service::{
@@ -94,8 +94,11 @@ impl<L: RateLimiter> RateLimitService<L> {
     ) -> Result<RateLimitResponse, Status> {
         validate_for_policies(request)?;
         let descriptors = request.descriptors.iter();
-        let read = |descriptor| attributes_of(&self.http.gateway, &request.domain, descriptor);
-        let pairs: Vec<_> = descriptors.clone().map(read).collect();
+        let read = |descriptor| attributes_of(&self.http, &request.domain, descriptor);
+        let pairs: Vec<_> = match descriptors.clone().map(read).collect() {
+            Ok(pairs) => pairs,
+            Err(error) => return Ok(self.refuse(&format!("route: {error}"))),
+        };
         let attributes: Vec<_> = pairs.iter().map(borrowed).collect();
         let costs = descriptors.map(|descriptor| cost_of(request, descriptor));
         let subjects: Vec<_> = attributes
@@ -162,24 +165,29 @@ fn validate_for_policies(request: &RateLimitRequest) -> Result<(), Status> {
 
 /// A descriptor's attributes. Of two with one name, policies see the first.
 fn attributes_of<'a>(
-    gateway: &Gateway,
+    api: &Api<impl RateLimiter>,
     domain: &'a str,
     descriptor: &'a Descriptor,
-) -> AttributePairs<'a> {
+) -> Result<AttributePairs<'a>, AmbiguousRoute> {
     let mut pairs = AttributePairs::with_capacity(descriptor.entries.len() + 2);
     pairs.push(("domain".into(), domain.into()));
+    let mut other_routes = Vec::new();
     for Entry { key, value } in &descriptor.entries {
         let mut value = String::from_utf8_lossy(value);
         // Otherwise a client could avoid a policy by a query, or by another spelling.
         if key == "route" && value.starts_with('/') {
-            value = Cow::Owned(gateway.route_of(&value).into_owned());
+            other_routes.append(&mut api.gateway.other_routes(&value));
+            value = Cow::Owned(api.gateway.route_of(&value).into_owned());
         }
         pairs.push((key.into(), value));
     }
     // Envoy cannot rename this entry, and only `ip` counts IPv6 by network.
     let address = pairs.iter().find(|(name, _)| name == "remote_address");
     pairs.extend(address.map(|(_, address)| ("ip".into(), address.clone())));
-    pairs
+    if !other_routes.is_empty() {
+        choose_route(&api.limiter.policies(), &mut pairs, &other_routes)?;
+    }
+    Ok(pairs)
 }
 
 fn to_message(decision: &Decision, descriptors: usize) -> RateLimitResponse {

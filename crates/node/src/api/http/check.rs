@@ -156,6 +156,6 @@ impl<L: RateLimiter> Api<L> {
         body: Vec<u8>,
     ) -> RawResponse {
         let status = if decision.allowed { StatusCode::OK } else { denied };
-        RawResponse::json(status, headers::of(decision, self.reset, &*self.unix_now), body)
+        RawResponse::json(status, headers::of(decision, &*self.unix_now), body)
     }
 }

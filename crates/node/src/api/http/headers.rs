@@ -8,10 +8,7 @@ use tidegate_core::{
     time::{ClusterTime, Micros},
 };
 
-use super::{
-    ResetStyle,
-    answer::{binding, reason},
-};
+use super::answer::{binding, reason};
 use crate::api::listener::response::HeaderLines;
 
 /// The largest integer that a structured field may hold.
@@ -19,19 +16,12 @@ const INTEGER_MAX: u64 = 999_999_999_999_999;
 
 /// The headers of an answer: the state of its limits and, for a refusal, its reason. `unix_now` is called only where a
 /// header needs it.
-pub(crate) fn of(
-    decision: &Decision,
-    style: ResetStyle,
-    unix_now: impl FnOnce() -> Duration,
-) -> HeaderLines {
+pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> HeaderLines {
     let mut lines = without_legacy(decision);
     if let Some(binding) = binding(decision) {
         lines.field("x-ratelimit-limit").number(binding.limit().quantity);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
-        let reset = match style {
-            ResetStyle::Delta => binding.reset_after,
-            ResetStyle::UnixSeconds => reset_at(binding, unix_now),
-        };
+        let reset = reset_at(binding, unix_now);
         lines.field("x-ratelimit-reset").number(reset.as_secs_ceil());
     }
     lines

@@ -27,6 +27,8 @@ use crate::{
 };
 
 pub use authorize::{Gateway, path::route_of};
+
+pub(crate) use authorize::readings::{AmbiguousRoute, choose_route};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};
 pub use health::IsReady;
@@ -49,16 +51,6 @@ mod reserve;
 mod tests;
 pub(super) mod usage;
 
-/// The meaning of `X-RateLimit-Reset`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum ResetStyle {
-    /// When the window ends, in seconds since 1970.
-    #[default]
-    UnixSeconds,
-    /// After how many seconds it ends.
-    Delta,
-}
-
 /// What the endpoints for callers need.
 pub struct Api<L> {
     /// Decides the checks.
@@ -69,8 +61,6 @@ pub struct Api<L> {
     pub gateway: Gateway,
     /// The time since 1970, for `X-RateLimit-Reset`.
     pub unix_now: Arc<dyn Fn() -> Duration + Send + Sync>,
-    /// The meaning of `X-RateLimit-Reset`.
-    pub reset: ResetStyle,
     /// Set if `/healthz` and `/readyz` are served too.
     pub is_ready: Option<IsReady>,
     /// Set if traces are on.

@@ -105,11 +105,11 @@ impl Deref for RequestBody<'_> {
 #[derive(Debug)]
 struct BodyBudget {
     all: Capacity,
-    /// Of these, the bytes of batches.
+    /// The part of `all` that batches use.
     of_batches: Capacity,
     /// Batches that are being decided.
     batches: Semaphore,
-    /// Of all bytes, those of unfinished bodies.
+    /// The part of `all` that unfinished bodies use.
     unfinished: Capacity,
     /// Requests that wait for their bodies, and batches that wait for their turn.
     awaited: Capacity,

@@ -5,28 +5,19 @@
 //! for each connection would be polled with each request.
 
 use std::{
-    convert::Infallible,
     future::{Future, poll_fn},
     io,
     net::IpAddr,
-    pin::{Pin, pin},
+    pin::pin,
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    task::{Context, Poll, Waker, ready},
+    task::Poll,
     time::Duration,
 };
 
-use axum::{
-    body::Body,
-    http::{HeaderValue, Request, Response, Version, header},
-};
 use bytes::Bytes;
-use hyper::{
-    body::Incoming,
-    rt::{Read, ReadBufCursor, Write},
-};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
@@ -37,13 +28,14 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{self, Instant, MissedTickBehavior},
 };
-use tonic::Status;
-use tower::Service as _;
 
 use super::{
+    activity::{
+        ActivityTracker, ConnectionHealth, CountingService, CountingStream, HEAD_LOOKS, Progress,
+    },
     direct::{self, DirectEndpoints},
-    front::{HttpService, WithRequestId},
-    outgoing::{Outbox, OutboxHandle, PendingResponses, ResponseBody, WAITING_BYTES_MAX},
+    front::HttpService,
+    outgoing::{OutboxHandle, PendingResponses, WAITING_BYTES_MAX},
     refuse::OverflowResponder,
     socket::{AcceptedStream, ByteStream, Listener},
     tls::ServerTls,
@@ -51,13 +43,6 @@ use super::{
 
 /// How often a connection is inspected.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// For how many inspections a request's head, or the first request of a connection, may still be awaited. A TLS
-/// handshake has the same time.
-const HEAD_LOOKS: u32 = 2;
-/// For how many inspections in a row a client may read nothing of the answers that wait for it.
-const UNREAD_LOOKS: u32 = 3;
-/// For how many inspections in a row nothing may happen.
-const IDLE_LOOKS: u32 = 15;
 /// How many bytes a connection in HTTP/1 may buffer, each of unread requests and of unwritten answers. A request's head
 /// that does not fit is answered with 431.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -426,306 +411,4 @@ async fn serve_by_hyper(
         }
     })
     .await;
-}
-
-/// What has happened on a connection since its beginning.
-#[derive(Debug)]
-pub(super) struct Progress {
-    /// The answers that wait to be written.
-    pub(super) outbox: Arc<Outbox>,
-    /// How often bytes arrived.
-    reads: AtomicU32,
-    /// How many of these came before the newest answer was ready.
-    reads_answered: AtomicU32,
-    /// Requests whose head has arrived.
-    asked: AtomicU32,
-    /// Requests that were answered or cancelled.
-    answered: AtomicU32,
-    /// Whether the client uses HTTP/2, where bytes arrive between requests too. Known since its first request in
-    /// HTTP/2.
-    multiplexed: AtomicBool,
-    /// Whether clients should leave. All connections of the listener share it.
-    draining: Arc<AtomicBool>,
-    /// Whether the connection has to end once its requests are answered.
-    ending: AtomicBool,
-    /// Wakes the connection's task.
-    waker: Waker,
-}
-
-impl Progress {
-    fn new(outbox: Arc<Outbox>, draining: Arc<AtomicBool>, waker: Waker) -> Self {
-        Self {
-            outbox,
-            reads: AtomicU32::new(0),
-            reads_answered: AtomicU32::new(0),
-            asked: AtomicU32::new(0),
-            answered: AtomicU32::new(0),
-            multiplexed: AtomicBool::new(false),
-            draining,
-            ending: AtomicBool::new(false),
-            waker,
-        }
-    }
-
-    /// Whether a client in HTTP/2 should get a GOAWAY. Requests that it has sent before it reads that are still
-    /// answered. A new connection gets it after its first request, or the client would only connect again.
-    fn needs_goodbye(&self) -> bool {
-        self.draining.load(Relaxed) && self.multiplexed.load(Relaxed)
-    }
-
-    /// Has the connection end once its requests are answered.
-    fn end(&self) {
-        self.ending.store(true, Relaxed);
-        self.waker.wake_by_ref();
-    }
-
-    pub(super) fn is_ending(&self) -> bool {
-        self.ending.load(Relaxed)
-    }
-
-    /// Whether an answer in HTTP/1 has to be the last one of its connection.
-    pub(super) fn is_last_answer(&self) -> bool {
-        self.is_ending() || self.draining.load(Relaxed)
-    }
-
-    /// Counts a request that has arrived completely.
-    pub(super) fn begin_request(&self) {
-        self.asked.fetch_add(1, Relaxed);
-    }
-
-    /// Counts its answer.
-    pub(super) fn end_request(&self) {
-        self.answered.fetch_add(1, Relaxed);
-    }
-}
-
-/// The result of one inspection of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ConnectionHealth {
-    Alive,
-    /// A request's head is incomplete or missing for too long, or the client does not read the answers that wait for
-    /// it.
-    Stalled,
-    /// Nothing has happened for a long time.
-    Idle,
-}
-
-/// What the last inspection saw, and how many inspections each standstill has lasted.
-#[derive(Debug, Default)]
-struct ActivityTracker {
-    asked: u32,
-    answered: u32,
-    writes: u32,
-    idle: u32,
-    stalled: u32,
-    unread: u32,
-}
-
-impl ActivityTracker {
-    fn look(&mut self, progress: &Progress) -> ConnectionHealth {
-        let load = |counter: &AtomicU32| counter.load(Relaxed);
-        // A client that reads nothing may still send requests, so this comes first.
-        let writes = progress.outbox.writes();
-        let is_unread = progress.outbox.is_waiting() && writes == self.writes;
-        self.unread = if is_unread { self.unread + 1 } else { 0 };
-        self.writes = writes;
-        if self.unread >= UNREAD_LOOKS {
-            return ConnectionHealth::Stalled;
-        }
-        let (asked, answered) = (load(&progress.asked), load(&progress.answered));
-        if (asked, answered) != (self.asked, self.answered) {
-            (self.asked, self.answered) = (asked, answered);
-            (self.idle, self.stalled) = (0, 0);
-            return ConnectionHealth::Alive;
-        }
-        self.idle += 1;
-        let waits_for_us = asked != answered;
-        let came = load(&progress.reads) != load(&progress.reads_answered);
-        let begun = came && !progress.multiplexed.load(Relaxed);
-        if !waits_for_us && (asked == 0 || begun) {
-            self.stalled += 1;
-        }
-        if self.stalled >= HEAD_LOOKS {
-            ConnectionHealth::Stalled
-        } else if self.idle >= IDLE_LOOKS {
-            self.idle = 0;
-            ConnectionHealth::Idle
-        } else {
-            ConnectionHealth::Alive
-        }
-    }
-}
-
-/// A connection's service, which counts its requests.
-struct CountingService {
-    front: HttpService,
-    progress: Arc<Progress>,
-}
-
-impl hyper::service::Service<Request<Incoming>> for CountingService {
-    type Response = Response<ResponseBody>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
-        let version = request.version();
-        self.progress.asked.fetch_add(1, Relaxed);
-        if version == Version::HTTP_2 {
-            self.progress.multiplexed.store(true, Relaxed);
-        }
-        let response = self.front.clone().call(request.map(Body::new));
-        ResponseFuture { response, version, progress: self.progress.clone() }
-    }
-}
-
-/// A request under way.
-struct ResponseFuture {
-    response: WithRequestId,
-    version: Version,
-    progress: Arc<Progress>,
-}
-
-impl Future for ResponseFuture {
-    type Output = Result<Response<ResponseBody>, Infallible>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Ok(response) = ready!(Pin::new(&mut self.response).poll(cx));
-        let is_grpc_error = response.headers().contains_key(Status::GRPC_STATUS);
-        let counted =
-            |body| ResponseBody::new(body, Arc::clone(&self.progress.outbox), self.version);
-        let mut response = response.map(counted);
-        if is_grpc_error {
-            response.body_mut().end_with_head();
-        }
-        // HTTP/2 has no such header, see `needs_goodbye`.
-        if self.version < Version::HTTP_2 && self.progress.draining.load(Relaxed) {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
-        Poll::Ready(Ok(response))
-    }
-}
-
-impl Drop for ResponseFuture {
-    fn drop(&mut self) {
-        self.progress.reads_answered.store(self.progress.reads.load(Relaxed), Relaxed);
-        self.progress.answered.fetch_add(1, Relaxed);
-    }
-}
-
-/// A stream that counts its reads.
-struct CountingStream {
-    /// What was read before. It comes first.
-    unanswered: Bytes,
-    io: TokioIo<Box<dyn ByteStream>>,
-    progress: Arc<Progress>,
-}
-
-impl Read for CountingStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        mut buffer: ReadBufCursor<'_>,
-    ) -> Poll<io::Result<()>> {
-        let read = if self.unanswered.is_empty() {
-            Pin::new(&mut self.io).poll_read(cx, buffer)
-        } else {
-            let length = self.unanswered.len().min(buffer.remaining());
-            buffer.put_slice(&self.unanswered.split_to(length));
-            Poll::Ready(Ok(()))
-        };
-        if read.is_ready() {
-            self.progress.reads.fetch_add(1, Relaxed);
-        }
-        read
-    }
-}
-
-impl Write for CountingStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Buf as _;
-
-    use super::{super::outgoing::ResponseChunk, *};
-
-    #[test]
-    fn a_client_must_read_something_of_its_answers_now_and_then() {
-        let connected = PendingResponses::new(u64::MAX).connect();
-        let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
-        let mut watched = ActivityTracker::default();
-        let mut answer = ResponseChunk::new(vec![0; 100].into(), &connected.outbox());
-        for _ in 0..50 {
-            // It also sends requests all the time.
-            progress.asked.fetch_add(1, Relaxed);
-            progress.answered.fetch_add(1, Relaxed);
-            answer.advance(1);
-            for _ in 0..UNREAD_LOOKS {
-                assert_eq!(watched.look(&progress), ConnectionHealth::Alive);
-            }
-        }
-        assert_eq!(watched.look(&progress), ConnectionHealth::Stalled);
-        drop(answer);
-        assert_eq!(
-            ActivityTracker::default().look(&progress),
-            ConnectionHealth::Alive,
-            "nothing waits"
-        );
-    }
-
-    #[test]
-    fn a_head_that_does_not_end_is_told_from_silence_and_from_work() {
-        let connected = PendingResponses::new(0).connect();
-        let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
-        let looks = |watched: &mut ActivityTracker, n: u32| {
-            (0..n)
-                .map(|_| watched.look(&progress))
-                .find(|finding| *finding != ConnectionHealth::Alive)
-        };
-        // No request was ever sent.
-        assert_eq!(
-            looks(&mut ActivityTracker::default(), HEAD_LOOKS),
-            Some(ConnectionHealth::Stalled)
-        );
-
-        let mut watched = ActivityTracker::default();
-        progress.asked.store(1, Relaxed);
-        assert_eq!(looks(&mut watched, IDLE_LOOKS), None, "we owe an answer");
-        progress.answered.store(1, Relaxed);
-        assert_eq!(looks(&mut watched, IDLE_LOOKS), None);
-        assert_eq!(looks(&mut watched, 1), Some(ConnectionHealth::Idle));
-
-        progress.reads.store(7, Relaxed);
-        assert_eq!(looks(&mut watched, HEAD_LOOKS), Some(ConnectionHealth::Stalled));
-        progress.multiplexed.store(true, Relaxed);
-        let mut watched = ActivityTracker { asked: 1, answered: 1, ..ActivityTracker::default() };
-        assert_eq!(looks(&mut watched, HEAD_LOOKS), None, "HTTP/2 speaks between requests");
-    }
 }

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    connections::Progress,
+    activity::Progress,
     front::{REQUEST_ID, is_plain_id, new_id},
     outgoing::{Outbox, ResponseChunk},
     request::RawRequest,

@@ -13,6 +13,7 @@ pub(crate) use socket::is_left_behind;
 
 use problem::HttpProblem;
 
+mod activity;
 pub(super) mod bearer;
 pub(super) mod body;
 pub(super) mod connections;

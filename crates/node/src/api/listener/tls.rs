@@ -119,7 +119,7 @@ impl FileContents {
         let key = PrivateKeyDer::from_pem_slice(&self.key);
         let key = key.map_err(|error| wrong("key", &files.key, &error))?;
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = certs::crypto_provider();
         let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;

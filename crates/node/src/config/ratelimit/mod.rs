@@ -6,13 +6,13 @@ use std::{
     collections::BTreeMap,
     env, fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
-    path::PathBuf,
 };
 
 use axum::http::{HeaderName, uri::Authority};
 use rustls::pki_types::ServerName;
 
 use super::NodeConfig;
+use crate::client_tls::ClientTls;
 use environment::Environment;
 
 mod environment;
@@ -79,19 +79,6 @@ pub struct FrontConfig {
     pub nodes: Vec<Authority>,
     /// `None`: plain text.
     pub tls: Option<ClientTls>,
-}
-
-/// Files (PEM) for TLS with a gRPC server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientTls {
-    /// The server's authorities; `None`: the system's.
-    pub ca: Option<PathBuf>,
-    /// The client's certificate and its key.
-    pub client: Option<(PathBuf, PathBuf)>,
-    /// The name that the server's certificate must have; `None`: its host.
-    pub server_name: Option<ServerName<'static>>,
-    /// The variables that name the authorities, the certificate and the key.
-    pub variables: [&'static str; 3],
 }
 
 /// The variables `TRACING_*`.

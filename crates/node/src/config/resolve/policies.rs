@@ -9,9 +9,9 @@ use tokio_postgres::config::{Host, SslMode};
 use toml::Spanned;
 
 use super::Resolver;
+use crate::client_tls::ClientTls;
 use crate::config::{
     CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
-    ratelimit::ClientTls,
     raw::{CanaryTable, PoliciesSetting, PoliciesTable, SpannedText},
 };
 

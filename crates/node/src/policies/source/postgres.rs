@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{PolicySource, SourceError, files::FileSource};
 use crate::{
-    api::grpc::client::tls_config,
+    client_tls::tls_config,
     config::PostgresAddress,
     policies::{
         PolicyTexts,

@@ -166,6 +166,11 @@ impl Limiter {
         self.0.policies.load_full()
     }
 
+    /// Why the store has refused a call within the last minute, if it has.
+    pub fn recent_store_refusal(&self) -> Option<StoreError> {
+        self.0.failure_log.recent_refusal(self.0.clock.now())
+    }
+
     /// Puts other policies in force, for every check that begins from now on.
     pub fn set_policies(&self, policies: Arc<PolicySet>) {
         self.0.metrics.policies_in_force(&policies);
@@ -555,6 +560,10 @@ fn check_limit_count(policies: &PolicySet, request: &CheckRequest<'_>) -> Result
 }
 
 impl RateLimiter for Limiter {
+    fn policies(&self) -> Arc<PolicySet> {
+        Self::policies(self)
+    }
+
     async fn check(&self, request: CheckRequest<'_>) -> Result<Decision, CheckError> {
         let inner = &self.0;
         let started = inner.clock.now();

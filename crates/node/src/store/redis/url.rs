@@ -58,8 +58,8 @@ impl RedisUrl {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         match scheme {
             "redis" | "rediss" | "redis-sentinel" | "redis-cluster" | "rediss-cluster" => {}
-            "unix" | "redis+unix" => return Err("Unix sockets are not built yet"),
-            _ if scheme.contains("sentinel") => return Err("TLS to sentinels is not built yet"),
+            "unix" | "redis+unix" => return Err("Unix sockets are not supported"),
+            _ if scheme.contains("sentinel") => return Err("TLS to sentinels is not supported"),
             _ => {
                 return Err(
                     "does not begin with redis://, rediss://, redis-sentinel://, redis-cluster:// or rediss-cluster://",

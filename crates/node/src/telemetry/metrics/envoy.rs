@@ -257,11 +257,14 @@ fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]
     append(name, domain.as_bytes());
     for (key, value) in labels {
         name.push(SEPARATOR);
+        let start = name.len();
         append(name, key.as_bytes());
         if !value.is_empty() {
             name.push(b'_');
             append(name, value);
         }
+        // These separate the parts of a name in statsd, so the dashboards of envoyproxy/ratelimit expect `_`.
+        name[start..].iter_mut().filter(|byte| b".:|".contains(byte)).for_each(|byte| *byte = b'_');
     }
 }
 
@@ -310,6 +313,17 @@ mod tests {
             };
             assert_eq!(hits_of(&state, 800_000), expected, "{used_before} + {cost}");
         }
+    }
+
+    #[test]
+    fn labels_are_spelled_as_by_envoyproxy_ratelimit() {
+        let (metrics, mut name) = (EnvoyMetrics::new(), Vec::new());
+        metrics.turn_on(0);
+        write_name(&mut name, "a.b", [("ip", b"10.1.2.3"), ("via", b"x|y:1")]);
+        metrics.add(&name, [1, 0, 0, 0, 0]);
+        let mut text = String::new();
+        metrics.render(&mut text);
+        assert!(text.contains(r#"{domain="a.b",key1="ip_10_1_2_3",key2="via_x_y_1"} 1"#), "{text}");
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl RawQuicClient {
         roots
             .add(CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap())
             .unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::certs::crypto_provider();
         let mut crypto = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -140,7 +140,7 @@ async fn nodes_of_two_authorities_refuse_each_other() {
     let foreign = config(&theirs, "us", 1);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ours.cert_pem().as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::certs::crypto_provider();
     let mut crypto = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

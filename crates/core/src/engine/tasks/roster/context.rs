@@ -5,7 +5,10 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{BucketMembership, KEPT, MEETING, Rosters, WAIT, WAIT_LONG, limits_under_rights};
+use super::{
+    BucketMembership, ISOLATED_PATIENCE, KEPT, MEETING, Rosters, WAIT, WAIT_LONG,
+    limits_under_rights,
+};
 use crate::{
     engine::Engine,
     guard::{Guard, GuardFamily},
@@ -40,6 +43,8 @@ pub(super) struct RosterContext {
 
 /// Reports of connected nodes about the regions' stores.
 pub(super) struct PeerReports {
+    /// Whether no node is connected, of any region.
+    is_empty: bool,
     /// Connected nodes of the own region.
     pub(super) siblings: BTreeSet<SessionNumber>,
     /// The newest epoch of the own store that any of them reports.
@@ -129,6 +134,7 @@ impl<G: GuardFamily> Engine<G> {
             }
         }
         PeerReports {
+            is_empty: exchange.readings().next().is_none(),
             siblings: exchange.siblings().collect(),
             own_epoch: exchange.own_epoch(),
             founded,
@@ -170,11 +176,14 @@ impl Rosters {
             |session: &SessionNumber| *session == me || peers.siblings.contains(session);
         self.absent.retain(|member, _| members.contains(member) && !is_present(member));
         self.stopped.clear();
+        self.was_removed_alone &= peers.is_empty;
+        let patience =
+            reclaim_after.times(if self.was_removed_alone { ISOLATED_PATIENCE } else { 1 });
         for member in members.into_iter().filter(|member| !is_present(member)) {
             let since = *self.absent.entry(member).or_insert(now);
             let mut others = peers.siblings.iter().chain([&me]);
             let is_replaced = others.any(|other| other.is_of_same_node(member));
-            if is_replaced || now.since(since) >= reclaim_after {
+            if is_replaced || now.since(since) >= patience {
                 self.stopped.insert(member);
             }
         }

@@ -45,6 +45,9 @@ const KEPT: Micros = Micros::from_secs(60);
 const RETRY: Micros = Micros::from_millis(250);
 /// How long a session waits after it had no room for all that it read.
 const READ_AGAIN: Micros = Micros::from_secs(30);
+/// How many times `reclaim_after` a session waits for a member, once it was removed and reaches no node at all. The
+/// fault is then likely its own. Otherwise it and a healthy member would remove each other in turns.
+const ISOLATED_PATIENCE: u64 = 20;
 /// Calls under way at a time.
 const CALLS_MAX: usize = 64;
 
@@ -68,6 +71,8 @@ pub struct RosterStatus {
     pub awaited: BTreeSet<SessionNumber>,
     /// Whether other regions have to answer before this one can begin.
     pub waits_for_regions: bool,
+    /// Whether this session reaches no node, and a member that it cannot reach has removed it.
+    pub is_shut_out: bool,
 }
 
 /// This session's place in the roster of one bucket.
@@ -122,6 +127,8 @@ pub(in crate::engine) struct Rosters {
     absent: BTreeMap<SessionNumber, MonoTime>,
     /// Those of them that have stopped, or have not been connected for long.
     stopped: BTreeSet<SessionNumber>,
+    /// Whether this session has lost its place in a roster since it last reached another node.
+    was_removed_alone: bool,
     siblings: BTreeSet<SessionNumber>,
     /// When `siblings` last changed.
     met_at: MonoTime,
@@ -148,6 +155,7 @@ impl Rosters {
             next_look: MonoTime::default(),
             absent: BTreeMap::new(),
             stopped: BTreeSet::new(),
+            was_removed_alone: false,
             siblings: BTreeSet::new(),
             met_at: MonoTime::default(),
             adopted: None,
@@ -192,6 +200,7 @@ impl Rosters {
         if self.standings.iter().zip(epochs).any(is_awaited) {
             return false;
         }
+        self.was_removed_alone = true;
         let before = self.number;
         self.number = SessionNumber(self.number.0 >> 32 << 32 | chance >> 32);
         for standing in &mut self.standings {
@@ -492,6 +501,9 @@ impl<G: GuardFamily> Engine<G> {
                 }
             }
             status.waits_for_regions &= status.not_admitted > 0;
+            let has_unreachable_member = rosters.absent.len() > rosters.stopped.len();
+            status.is_shut_out =
+                status.not_admitted > 0 && rosters.was_removed_alone && has_unreachable_member;
             status
         })
     }

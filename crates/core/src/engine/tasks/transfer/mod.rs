@@ -100,11 +100,16 @@ pub(in crate::engine) type PendingTransfers = BTreeMap<CallerBucket, Vec<Transfe
 
 impl<G: GuardFamily> Engine<G> {
     /// The own region's demand for a key, if that is tracked.
-    fn own_demand(&self, shard: &Shard, key: &Key, sighted: &PeerSnapshot) -> Option<RegionDemand> {
-        let sight = sighted.forecast_peers(self);
-        let siblings = sighted.participants.iter().filter(|p| p.region == RegionIndex::OWN);
+    fn own_demand(
+        &self,
+        shard: &Shard,
+        key: &Key,
+        snapshot: &PeerSnapshot,
+    ) -> Option<RegionDemand> {
+        let sight = snapshot.forecast_peers(self);
+        let siblings = snapshot.participants.iter().filter(|p| p.region == RegionIndex::OWN);
         let siblings = siblings.filter(|p| sight.is_heard(p));
-        shard.hot_keys.get(key).map(|f| f.demand_in(sighted.now, true, siblings))
+        shard.hot_keys.get(key).map(|f| f.demand_in(snapshot.now, true, siblings))
     }
 
     /// How this node stands with another region; `None` if that is unreachable or closed.
@@ -113,20 +118,20 @@ impl<G: GuardFamily> Engine<G> {
         shard: &Shard,
         of: &LimitWindow<'_>,
         region: RegionIndex,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
         reach: Reach,
     ) -> Option<RegionContact> {
-        let (sight, start) = (sighted.forecast_peers(self), of.limit.term().start(of.label));
+        let (sight, start) = (snapshot.forecast_peers(self), of.limit.term().start(of.label));
         let is_open = |p: &&Participant| p.region == region && start >= p.closed_before;
-        let nodes = || sighted.participants.iter().filter(is_open);
+        let nodes = || snapshot.participants.iter().filter(is_open);
         let is_reached = |p: &&Participant| match reach {
             Reach::Certain => sight.is_in_touch(p),
             Reach::Likely => sight.is_reachable(p),
         };
         let delay = nodes().filter(is_reached).map(|p| p.delay).max()?;
-        let age = sighted.now.since(nodes().map(|p| p.as_of).max()?);
+        let age = snapshot.now.since(nodes().map(|p| p.as_of).max()?);
         let heard = nodes().filter(|p| sight.is_heard(p));
-        let demand = shard.hot_keys.get(&of.key).map(|f| f.demand_in(sighted.now, false, heard));
+        let demand = shard.hot_keys.get(&of.key).map(|f| f.demand_in(snapshot.now, false, heard));
         Some(RegionContact { delay, age, demand })
     }
 
@@ -136,10 +141,10 @@ impl<G: GuardFamily> Engine<G> {
         shard: &Shard,
         of: &LimitWindow<'_>,
         left: u64,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
     ) -> RightsStock {
-        let demand = self.own_demand(shard, &of.key, sighted);
-        let rate = rate(shard, of, RegionIndex::OWN, demand, sighted);
+        let demand = self.own_demand(shard, &of.key, snapshot);
+        let rate = rate(shard, of, RegionIndex::OWN, demand, snapshot);
         RightsStock { region: self.own_region, left: left as f64, rate, delay: Micros::ZERO }
     }
 
@@ -149,20 +154,20 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         shard: &Shard,
         of: &LimitWindow<'_>,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
         reach: Reach,
         is_for_large: bool,
     ) -> Vec<RightsStock> {
-        let elapsed = sighted.cluster.since(of.limit.term().start(of.label));
-        let others = sighted.regions.iter().filter(|(region, _)| self.regions.has_now(*region));
+        let elapsed = snapshot.cluster.since(of.limit.term().start(of.label));
+        let others = snapshot.regions.iter().filter(|(region, _)| self.regions.has_now(*region));
         let stock = |(region, index): &(RegionNumber, RegionIndex)| {
             let RegionContact { delay, age, demand } =
-                self.contact(shard, of, *index, sighted, reach)?;
-            let rate = rate(shard, of, *index, demand, sighted);
+                self.contact(shard, of, *index, snapshot, reach)?;
+            let rate = rate(shard, of, *index, demand, snapshot);
             let age = if is_for_large { Micros::ZERO } else { age.min(elapsed) };
             let used_since = rate * age.0 as f64 / 1e6;
             let place = (*region, of.label);
-            let left = self.left_in(shard, &of.key, of.limit, place, sighted) as f64;
+            let left = self.left_in(shard, &of.key, of.limit, place, snapshot) as f64;
             Some(RightsStock { region: *region, left: (left - used_since).max(0.0), rate, delay })
         };
         others.filter_map(stock).collect()
@@ -185,15 +190,15 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         plan: &PlannedLimit,
         reply: &OperationReply,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
     ) -> Option<Micros> {
         // An admitted check shows that there is no debt.
         let may_owe = !reply.passes || plan.cost == 0;
-        if may_owe && let Some(request) = self.collect_debt(plan, sighted) {
+        if may_owe && let Some(request) = self.collect_debt(plan, snapshot) {
             return request.room_after;
         }
         if plan.limit().meter.is_some() {
-            return self.request_shares(plan, reply, sighted);
+            return self.request_shares(plan, reply, snapshot);
         }
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
         let (key, limit, label) = (plan.key, plan.limit(), plan.label);
@@ -211,10 +216,10 @@ impl<G: GuardFamily> Engine<G> {
         if refused > 0 && refused <= left {
             return Some(HANDLING);
         }
-        let time_left = limit.term().end(label).since(sighted.cluster);
+        let time_left = limit.term().end(label).since(snapshot.cluster);
         let wanted = self.with_shard(key, |shard| {
             let of = LimitWindow { key, limit, label };
-            let own = self.own_stock(shard, &of, left, sighted);
+            let own = self.own_stock(shard, &of, left, snapshot);
             let forecast = shard.hot_keys.touch(&key, now);
             let unit =
                 forecast.map_or(plan.needed(), |forecast| forecast.unit().max(refused).max(1));
@@ -222,7 +227,7 @@ impl<G: GuardFamily> Engine<G> {
             if !rights::is_low(own, &need) {
                 return None;
             }
-            let stocks = |reach| self.other_stocks(shard, &of, sighted, reach, refused > 1);
+            let stocks = |reach| self.other_stocks(shard, &of, snapshot, reach, refused > 1);
             let mut others = stocks(Reach::Certain);
             let mut wanted = rights::units_to_request(own, &others, &need);
             if wanted.is_empty() {
@@ -304,7 +309,7 @@ impl<G: GuardFamily> Engine<G> {
         if self.rights_are_suspended(now) {
             return None;
         }
-        let (sighted, shares) = (self.peer_snapshot(now), self.shares());
+        let (snapshot, shares) = (self.peer_snapshot(now), self.shares());
         let (mut operations, mut given, mut in_vain) = (Vec::new(), Vec::new(), Vec::new());
         for request in requests {
             let Some((_, largest)) = policies.largest_limit(request.key.limit) else { continue };
@@ -315,13 +320,13 @@ impl<G: GuardFamily> Engine<G> {
             let Ok(limit) = &usual.with_quantity(quantity) else { continue };
             // The answer begins a slot, which is audited by this number.
             let request = TransferRequest { quantity: limit.max_per_term(), ..request };
-            let label = limit.term().id_at(sighted.cluster);
+            let label = limit.term().id_at(snapshot.cluster);
             let is_current = limit.term() == request.shape.window && label == request.label;
             if !limit.has_rights() || !is_current {
                 continue;
             }
             let of = LimitWindow { key: request.key, limit, label };
-            match self.transfer_total(now, &request, &of, &shares, &sighted) {
+            match self.transfer_total(now, &request, &of, &shares, &snapshot) {
                 Some((rights, total)) => {
                     operations.push(self.transfer_operation(
                         now,
@@ -381,11 +386,11 @@ impl<G: GuardFamily> Engine<G> {
         request: &TransferRequest,
         of: &LimitWindow<'_>,
         shares: &RegionShares,
-        sighted: &PeerSnapshot,
+        snapshot: &PeerSnapshot,
     ) -> Option<(RightsRequest, u64)> {
         let (key, limit, label) = (of.key, of.limit, of.label);
         self.with_shard(key, |shard| {
-            let rights = self.rights_request(shard, &key, limit, (label, sighted.cluster), shares);
+            let rights = self.rights_request(shard, &key, limit, (label, snapshot.cluster), shares);
             let before = rights.account.given.of(request.from);
             let wanted = request.total.saturating_sub(before);
             if !shard.accounts.has_room(&key, label) {
@@ -394,7 +399,7 @@ impl<G: GuardFamily> Engine<G> {
             if limit.meter.is_some() {
                 // Also with nothing to give: the store's answer has the level that the asker lacks.
                 let amount =
-                    self.shares_to_give(shard, (request, wanted), (of, rights.base), sighted)?;
+                    self.shares_to_give(shard, (request, wanted), (of, rights.base), snapshot)?;
                 return Some((rights, before + amount));
             }
             let used = shard.accounts.get(&key, label).map_or(0, |known| known.counts.net());
@@ -406,10 +411,10 @@ impl<G: GuardFamily> Engine<G> {
             let slots = slots.map(|(_, tally)| tally.counts).filter(|counts| counts.refunded > 0);
             let used = slots.map_or(used, |counts| used.min(counts.net()));
             let left = rights.account.held(rights.base).saturating_sub(used);
-            let own = self.own_stock(shard, of, left, sighted);
+            let own = self.own_stock(shard, of, left, snapshot);
             let is_for_large = request.refused && request.unit > 1;
-            let others = self.other_stocks(shard, of, sighted, Reach::Likely, is_for_large);
-            let time_left = limit.term().end(label).since(sighted.cluster);
+            let others = self.other_stocks(shard, of, snapshot, Reach::Likely, is_for_large);
+            let time_left = limit.term().end(label).since(snapshot.cluster);
             let terms = (wanted, request.unit, request.refused);
             let asker = others.iter().find(|other| other.region == request.from)?;
             if asker.delay >= time_left {
@@ -488,7 +493,7 @@ fn rate(
     of: &LimitWindow<'_>,
     region: RegionIndex,
     demand: Option<RegionDemand>,
-    sighted: &PeerSnapshot,
+    snapshot: &PeerSnapshot,
 ) -> f64 {
     let Some((demand, forecast)) = demand.zip(shard.hot_keys.get(&of.key)) else { return 0.0 };
     if demand.recent >= SELDOM * forecast.unit() as f64 {
@@ -502,7 +507,7 @@ fn rate(
     let used = used_in(of.label).saturating_add(used_in(of.label.previous()));
     let window = of.limit.term();
     let begun = window.start(of.label.previous());
-    let over = sighted.cluster.since(begun).0 as f64 / 1e6;
+    let over = snapshot.cluster.since(begun).0 as f64 / 1e6;
     demand.per_second.min(used as f64 / over.max(1e-6))
 }
 

@@ -96,7 +96,7 @@ pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Respo
     explained.sort_by_key(|policy| !policy.failed.is_empty());
     explained.truncate(EXPLAINED_MAX);
     let answer = CallerResponse {
-        now_ms: clock::unix_time().as_millis() as u64,
+        now_ms: clock::unix_millis(),
         usage: Usage::new(&region, &decision, &attributes, |caller| node.recent_checks(caller)),
         explanation: explained.iter().map(|policy| policy_match(policy, &attributes)).collect(),
     };

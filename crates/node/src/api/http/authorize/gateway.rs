@@ -1,6 +1,6 @@
 //! How requests of gateways are read, and what operators learn about them.
 
-use std::{borrow::Cow, net::IpAddr, sync::Arc};
+use std::{borrow::Cow, mem, net::IpAddr, sync::Arc};
 
 use tidegate_core::policy::IpNetwork;
 use tracing::warn;
@@ -8,7 +8,7 @@ use tracing::warn;
 use super::{
     client_address::{FORWARDED_FOR, client_address},
     header_reader::HeaderReader,
-    path,
+    path, readings,
 };
 use crate::{
     api::listener::{problem::HttpProblem, request::HeaderList},
@@ -59,8 +59,13 @@ impl Gateway {
         path::route_of(uri, &self.settings)
     }
 
+    /// What else a service may take a path or a full URL for.
+    pub(crate) fn other_routes(&self, uri: &str) -> Vec<String> {
+        readings::other_routes(uri, &self.settings)
+    }
+
     /// Refuses a request whose headers have mistakes.
-    pub(super) fn check_headers(&self, headers: HeaderReader<'_>) -> Result<(), HttpProblem> {
+    pub(super) fn check_headers(&self, headers: &mut HeaderReader<'_>) -> Result<(), HttpProblem> {
         if let Some(meaning) = headers.ambiguous {
             self.metrics.ambiguous_request(meaning);
         }
@@ -69,7 +74,7 @@ impl Gateway {
         {
             warn!(times, "refused a request of a gateway: {mistake}");
         }
-        headers.mistakes.or_else_ok(())
+        mem::take(&mut headers.mistakes).or_else_ok(())
     }
 
     /// The address of the client, as far as trusted proxies report it.

@@ -93,11 +93,11 @@ impl<'a> HeaderReader<'a> {
         names: impl Iterator<Item = &'static str>,
         meaning: HeaderMeaning,
         setting: &str,
-        normalize: impl Fn(&'a str) -> Cow<'a, str>,
+        mut normalize: impl FnMut(&'a str) -> Cow<'a, str>,
     ) -> Option<Cow<'a, str>> {
         let mut first: Option<(&str, Cow<'a, str>)> = None;
         for name in names {
-            let Some(value) = self.value(name, meaning).map(&normalize) else { continue };
+            let Some(value) = self.value(name, meaning).map(&mut normalize) else { continue };
             match &first {
                 None => first = Some((name, value)),
                 Some((other, common)) if *common != value => {
@@ -113,7 +113,12 @@ impl<'a> HeaderReader<'a> {
         first.map(|(_, value)| value)
     }
 
-    fn add_ambiguous(&mut self, header: &str, meaning: HeaderMeaning, message: impl Into<String>) {
+    pub(super) fn add_ambiguous(
+        &mut self,
+        header: &str,
+        meaning: HeaderMeaning,
+        message: impl Into<String>,
+    ) {
         self.mistakes.add(header, message);
         self.ambiguous.get_or_insert(meaning);
     }

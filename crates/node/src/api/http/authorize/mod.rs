@@ -24,7 +24,7 @@ use crate::{
     },
     config::AttributeHeader,
     service::{CheckRequest, RateLimiter, bounds::value_mistake},
-    telemetry::TraceSpan,
+    telemetry::{HeaderMeaning, TraceSpan},
 };
 
 use header_reader::HeaderReader;
@@ -37,6 +37,7 @@ mod gateway;
 mod header_reader;
 mod original;
 pub(super) mod path;
+pub(super) mod readings;
 
 const PREFIX: &str = "/v1/authorize";
 
@@ -67,10 +68,11 @@ pub(super) async fn answer<L: RateLimiter>(
     let original = OriginalRequest::read(&mut headers, &api.gateway.settings, path);
     let facts = RequestFacts {
         route: original.route,
+        other_routes: original.other_routes,
         method: original.method.unwrap_or_else(|| request.method.into()),
         ip: request.peer.map(|peer| api.gateway.client_address(peer, &request.headers)),
     };
-    let pairs = read_attributes(&api.gateway, headers, facts)?;
+    let pairs = read_attributes(api, headers, facts)?;
     let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
     let check = CheckRequest { trace: trace.as_ref(), ..CheckRequest::new(&attributes, 1) };
@@ -97,10 +99,11 @@ pub(crate) async fn answer_client<L: RateLimiter>(
     let is_trusted = |proxy| api.gateway.settings.trusts(proxy);
     let facts = RequestFacts {
         route: Some(api.gateway.route_of(request.uri)),
+        other_routes: api.gateway.other_routes(request.uri),
         method: request.method.into(),
         ip: Some(client_address::client_address(request.peer, &request.headers, is_trusted)),
     };
-    let pairs = read_attributes(&api.gateway, HeaderReader::new(&request.headers), facts)?;
+    let pairs = read_attributes(api, HeaderReader::new(&request.headers), facts)?;
     let attributes = borrowed(&pairs);
     let check =
         CheckRequest { trace, deadline: Some(deadline), ..CheckRequest::new(&attributes, 1) };
@@ -116,16 +119,19 @@ fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {
 /// The attributes that each protocol finds in its own way.
 struct RequestFacts<'a> {
     route: Option<Cow<'a, str>>,
+    /// What else a service may take the path for.
+    other_routes: Vec<String>,
     method: Cow<'a, str>,
     ip: Option<IpAddr>,
 }
 
 /// The attributes of the original request, or why they are not clear.
-fn read_attributes<'a>(
-    gateway: &'a Gateway,
+fn read_attributes<'a, L: RateLimiter>(
+    api: &'a Api<L>,
     mut headers: HeaderReader<'a>,
     facts: RequestFacts<'a>,
 ) -> Result<AttributePairs<'a>, HttpProblem> {
+    let gateway = &api.gateway;
     let settings = &gateway.settings;
     let mut pairs = AttributePairs::with_capacity(settings.headers.len() + 3);
     for AttributeHeader { attribute, header } in &settings.headers {
@@ -134,15 +140,27 @@ fn read_attributes<'a>(
     }
     let token = settings.jwt.as_ref().and_then(|jwt| headers.token(&jwt.header));
     pairs.extend(facts.route.map(|route| ("route".into(), route)));
-    pairs.push(("method".into(), facts.method));
+    let mut method = facts.method;
+    // Some services run the handler of `POST` for `post` too.
+    if method.bytes().any(|byte| byte.is_ascii_lowercase()) {
+        method.to_mut().make_ascii_uppercase();
+    }
+    pairs.push(("method".into(), method));
     pairs.extend(facts.ip.map(|ip| ("ip".into(), client_address::text_of(ip).into())));
     for (name, value) in &pairs {
         if let Some(message) = value_mistake(value) {
             headers.mistakes.add(&**name, message);
         }
     }
-    gateway.check_headers(headers)?;
+    gateway.check_headers(&mut headers)?;
     let proven = gateway.token_attributes(token).into_iter();
     pairs.extend(proven.map(|(name, value)| (name.into(), value.into())));
+    if !facts.other_routes.is_empty()
+        && let Err(error) =
+            readings::choose_route(&api.limiter.policies(), &mut pairs, &facts.other_routes)
+    {
+        headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
+        gateway.check_headers(&mut headers)?;
+    }
     Ok(pairs)
 }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{header_reader::HeaderReader, path::route_of};
+use super::{header_reader::HeaderReader, path::route_of, readings};
 use crate::{config::IdentityConfig, telemetry::HeaderMeaning};
 
 /// Two headers that a gateway writes together.
@@ -24,6 +24,8 @@ const USUAL_METHODS: [&str; 2] = ["X-Original-Method", "X-Forwarded-Method"];
 /// The path and the method of the request that the gateway has received.
 pub(super) struct OriginalRequest<'a> {
     pub(super) route: Option<Cow<'a, str>>,
+    /// What else a service may take the path for.
+    pub(super) other_routes: Vec<String>,
     /// `None` if no header names it. Then it is that of the gateway's own request.
     pub(super) method: Option<Cow<'a, str>>,
 }
@@ -36,16 +38,21 @@ impl<'a> OriginalRequest<'a> {
         path: &'a str,
     ) -> Self {
         let used = route_headers(headers, settings, path);
+        let mut other_routes = Vec::new();
+        let mut read_route = |uri: &'a str| {
+            other_routes.append(&mut readings::other_routes(uri, settings));
+            route_of(uri, settings)
+        };
         let route = match &settings.route_header {
-            _ if !path.is_empty() => Some(route_of(path, settings)),
+            _ if !path.is_empty() => Some(read_route(path)),
             Some(header) => headers
                 .required(header, HeaderMeaning::Route, "identity.route_header")
-                .map(|uri| route_of(uri, settings)),
+                .map(read_route),
             None => headers.common_value(
                 used.iter().map(|pair| pair.route),
                 HeaderMeaning::Route,
                 "identity.route_header",
-                |uri| route_of(uri, settings),
+                read_route,
             ),
         };
         let method = match &settings.method_header {
@@ -61,7 +68,7 @@ impl<'a> OriginalRequest<'a> {
                 Cow::Borrowed,
             ),
         };
-        Self { route, method }
+        Self { route, other_routes, method }
     }
 }
 

@@ -8,15 +8,24 @@ use crate::config::IdentityConfig;
 pub fn route_of<'a>(uri: &'a str, settings: &IdentityConfig) -> Cow<'a, str> {
     let path = path_of(uri);
     let path = if settings.decode_slashes && path.contains('%') {
-        Cow::Owned(path.replace("%2F", "/").replace("%2f", "/"))
+        Cow::Owned(with_slashes_decoded(path))
     } else {
         Cow::Borrowed(path)
     };
-    let mut route = match path {
+    let route = match path {
         path if !settings.normalize_path => path,
         Cow::Borrowed(path) => normalized(path),
         Cow::Owned(path) => Cow::Owned(normalized(&path).into_owned()),
     };
+    folded(route, settings)
+}
+
+pub(super) fn with_slashes_decoded(path: &str) -> String {
+    path.replace("%2F", "/").replace("%2f", "/")
+}
+
+/// Removes the last slash and upper case, where the settings ignore them.
+pub(super) fn folded<'a>(mut route: Cow<'a, str>, settings: &IdentityConfig) -> Cow<'a, str> {
     if settings.ignore_trailing_slash && route.ends_with('/') {
         let end = route.trim_end_matches('/').len().max(1);
         route.to_mut().truncate(end);
@@ -28,7 +37,7 @@ pub fn route_of<'a>(uri: &'a str, settings: &IdentityConfig) -> Cow<'a, str> {
 }
 
 /// The path of a URI, without scheme, host and query.
-fn path_of(uri: &str) -> &str {
+pub(super) fn path_of(uri: &str) -> &str {
     let path = uri.split(['?', '#']).next().unwrap_or(uri);
     // The usual case. The search for a scheme would take 340 instructions more.
     if path.starts_with('/') {
@@ -68,6 +77,34 @@ pub(crate) fn normalized(path: &str) -> Cow<'_, str> {
         normal.push('/');
     }
     Cow::Owned(normal)
+}
+
+/// Like [`normalized`], but `.` and `..` stay segments, as they do for a router.
+pub(super) fn unresolved(path: &str) -> Cow<'_, str> {
+    let path = with_one_spelling(path);
+    let segments = path.split('/').filter(|segment| !segment.is_empty());
+    let mut route: String = segments.flat_map(|segment| ["/", segment]).collect();
+    if route.is_empty() || path.ends_with('/') {
+        route.push('/');
+    }
+    Cow::Owned(route)
+}
+
+/// Like [`normalized`], but an empty segment counts while `..` is resolved, as in the URL Standard of the WHATWG.
+pub(super) fn resolved_before_merging(path: &str) -> Cow<'_, str> {
+    let path = with_one_spelling(path);
+    let mut kept = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "." => {}
+            ".." => _ = kept.pop(),
+            _ => kept.push(segment),
+        }
+    }
+    if path.ends_with("/.") || path.ends_with("/..") {
+        kept.push("");
+    }
+    Cow::Owned(unresolved(&kept.join("/")).into_owned())
 }
 
 /// Writes each character in one way: plainly if a URL's path may contain it unencoded, else as `%20`. Only an encoded

@@ -36,7 +36,7 @@ impl GatewayTest {
         let limiter = Arc::new(FakeLimiter::deciding(decision));
         let api = Api {
             gateway: Gateway::new(config.identity, tokens, metrics.clone(), SystemClock::start()),
-            ..api(limiter.clone(), ResetStyle::UnixSeconds)
+            ..api(limiter.clone())
         };
         Self { limiter, service: service(api), metrics }
     }
@@ -390,7 +390,14 @@ async fn what_is_not_text_is_named() {
     assert_eq!(node.wrong_headers(request).await, ["X-API-Key", "X-User-ID"]);
 }
 
-/// A node that finds the user and the tenant in a token, beside a client who sends `X-User-ID` himself.
+#[tokio::test]
+async fn a_method_counts_in_upper_case() {
+    let gateway = GatewayTest::new(admitted(), "");
+    let request = Request::builder().method("post").uri("/v1/authorize/login");
+    assert_eq!(gateway.attribute("method", request).await.as_deref(), Some("POST"));
+}
+
+/// A node that finds the user and the tenant in a token, beside a client who sends `X-User-ID` itself.
 struct TokenTest {
     node: GatewayTest,
     _keys: tempfile::NamedTempFile,

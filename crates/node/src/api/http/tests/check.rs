@@ -67,12 +67,6 @@ async fn reset_is_the_second_at_which_the_window_ends() {
 }
 
 #[tokio::test]
-async fn reset_may_be_a_difference() {
-    let front = service(api(Arc::new(FakeLimiter::deciding(admitted())), ResetStyle::Delta));
-    assert_eq!(get(&front, "/check").await.header("x-ratelimit-reset"), Some("123"));
-}
-
-#[tokio::test]
 async fn a_refusal_says_why_and_when_to_come_back() {
     let (_, front) = FakeLimiter::deciding(refused()).into_front();
     let reply = post(&front, "/v1/check", ASK).await;

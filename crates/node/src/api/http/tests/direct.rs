@@ -80,7 +80,7 @@ async fn checks_of_clients_and_gateways_need_no_hyper() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let node = listener.local_addr().unwrap();
     let limiter = Arc::new(FakeLimiter::deciding(admitted()));
-    let direct = DirectChecks(Arc::new(api(limiter, ResetStyle::default())));
+    let direct = DirectChecks(Arc::new(api(limiter)));
     // What comes to hyper is a 404 here.
     let front = HttpService::new(Router::new());
     let connections = Connections::new(100);

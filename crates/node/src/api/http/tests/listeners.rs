@@ -4,7 +4,6 @@ use std::{fs, future::pending, io, os::unix::net::UnixListener, path::Path};
 
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 use tempfile::TempDir;
@@ -36,7 +35,7 @@ fn serve_with(
     connections: Arc<Connections>,
 ) -> Arc<FakeLimiter> {
     let limiter = Arc::new(limiter);
-    let api = api(limiter.clone(), ResetStyle::default());
+    let api = api(limiter.clone());
     tokio::spawn(crate::api::http::serve(listener, api, connections, pending()));
     limiter
 }
@@ -167,7 +166,7 @@ async fn a_client_that_reads_no_answer_loses_its_place() {
     serve_with(long_answers(), Listener::tcp(listener, Some(tls)), Arc::clone(&connections));
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ClientConfig::builder_with_provider(crate::certs::crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)
@@ -207,11 +206,11 @@ async fn a_unix_socket_serves_clients_of_the_same_machine() {
 #[tokio::test]
 async fn load_balancers_may_ask_the_address_for_checks() {
     let limiter = || Arc::new(FakeLimiter::deciding(admitted()));
-    let without = service(api(limiter(), ResetStyle::default()));
+    let without = service(api(limiter()));
     assert_eq!(get(&without, "/healthz").await.problem(), (404, vec![]));
     for (is_ready, status, body) in [(true, 200, "ready\n"), (false, 503, "not ready\n")] {
         let is_ready: IsReady = Arc::new(move || is_ready);
-        let api = Api { is_ready: Some(is_ready), ..api(limiter(), ResetStyle::default()) };
+        let api = Api { is_ready: Some(is_ready), ..api(limiter()) };
         let front = service(api);
         assert_eq!(get(&front, "/healthz").await.status, 200);
         let reply = get(&front, "/readyz").await;

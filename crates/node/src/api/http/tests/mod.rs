@@ -11,11 +11,11 @@ use tidegate_core::{
     },
     engine::UpdateAnswer,
     ids::{Caller, LimitId, RegionName},
-    policy::{Algorithm, Attributes, Consistency, Limit, Policy, Scope, attribute},
+    policy::{Algorithm, Attributes, Consistency, Limit, Policy, PolicySet, Scope, attribute},
     time::{Micros, Window, WindowId},
 };
 
-use super::{Api, Gateway, IsReady, ResetStyle, service};
+use super::{Api, Gateway, IsReady, service};
 use crate::{
     api::listener::{
         HttpService,
@@ -86,7 +86,7 @@ impl FakeLimiter {
 
     fn into_front(self) -> (Arc<Self>, HttpService) {
         let limiter = Arc::new(self);
-        (limiter.clone(), service(api(limiter, ResetStyle::UnixSeconds)))
+        (limiter.clone(), service(api(limiter)))
     }
 }
 
@@ -130,6 +130,10 @@ impl RateLimiter for FakeLimiter {
         Ok(None)
     }
 
+    fn policies(&self) -> Arc<PolicySet> {
+        Arc::default()
+    }
+
     fn reservation_token(&self, reservation: &Reservation) -> String {
         format!("token-{}", reservation.id.0)
     }
@@ -164,7 +168,7 @@ impl RateLimiter for FakeLimiter {
     }
 }
 
-fn api<L: RateLimiter>(limiter: Arc<L>, reset: ResetStyle) -> Api<L> {
+fn api<L: RateLimiter>(limiter: Arc<L>) -> Api<L> {
     let trusted_proxies = ["127.0.0.0/8", "::1/128"].map(|network| network.parse().unwrap());
     let identity = IdentityConfig { trusted_proxies: trusted_proxies.into(), ..Default::default() };
     Api {
@@ -172,7 +176,6 @@ fn api<L: RateLimiter>(limiter: Arc<L>, reset: ResetStyle) -> Api<L> {
         region: RegionName::new("eu").unwrap(),
         gateway: Gateway::new(identity, None, Arc::default(), SystemClock::start()),
         unix_now: Arc::new(|| NOW),
-        reset,
         is_ready: None,
         tracer: None,
         token: None,

@@ -39,7 +39,7 @@ pub(super) async fn start_with(
     let address = listener.local_addr().unwrap();
     let limiter = Arc::new(limiter);
     let (stop, stopped) = oneshot::channel::<()>();
-    let api = api(limiter.clone(), ResetStyle::default());
+    let api = api(limiter.clone());
     let stopped = async move { stopped.await.unwrap() };
     let served = tokio::spawn(crate::api::http::serve(listener.into(), api, connections, stopped));
     HttpTestServer { address, limiter, stop, served }

@@ -73,7 +73,7 @@ local function give_back(d, which, hold, amount, rule, p)
   amount = math.min(amount, math.max(r[a] - r[a + 1], 0))
   -- Under rights both counts only grow, so that copies of a record are merged by maximum.
   if hold[6] ~= EXPIRY_ROLLBACK or d.account then r[a + 1] = r[a + 1] + amount else r[a] = r[a] - amount end
-  if amount > 0 and rule > 0 then refund(meter(d, which, rule, p), rule, p, amount, hold[3]) end
+  if amount > 0 and rule > 0 then refund(meter(d, which, rule, p), rule, p, amount, hold[3], true) end
   return amount
 end
 
@@ -86,16 +86,11 @@ local function lapse(d, which, rule, p)
   local left = {}
   for i = over + 1, #holds do left[#left + 1] = holds[i] end
   d.h[which], d.moved = left, true
-  -- A log refunds the oldest use first, whichever hold it is of: all at once.
-  local of_log = 0
   for i = 1, over do
     local hold = holds[i]
     local is_known = (hold[6] == EXPIRY_ROLLBACK and not d.account) or hold[3] >= epoch
-    if is_known and hold[6] ~= EXPIRY_CHARGE then
-      of_log = of_log + give_back(d, which, hold, hold[5], rule == SLIDING_LOG and 0 or rule, p)
-    end
+    if is_known and hold[6] ~= EXPIRY_CHARGE then give_back(d, which, hold, hold[5], rule, p) end
   end
-  if rule == SLIDING_LOG and of_log > 0 then refund(meter(d, which, rule, p), rule, p, of_log, 0) end
 end
 
 -- Ends the hold that the terms name, and keeps the amount `keep` of it charged. Returns whether the hold exists.

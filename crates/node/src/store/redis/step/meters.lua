@@ -129,21 +129,26 @@ local function make_meters()
     end
   end
 
-  -- Refunds use from before some instant: of a bucket only what can still be in it.
-  function refund(m, rule, p, amount, used_by)
+  -- Refunds use from before some instant: of a bucket only what can still be in it. A log loses its oldest entries,
+  -- or a hold's own entry and then older ones.
+  function refund(m, rule, p, amount, used_by, of_hold)
     if rule == BUCKET then
       local of_debt = math.min(amount, m.debt)
       m.debt, amount = m.debt - of_debt, amount - of_debt
       local still_there = drained(p.capacity * p.unit, p, used_by, now)
       m.units = math.max(m.units - math.min(math.min(amount, p.capacity) * p.unit, still_there), 0)
     elseif rule == SLIDING_LOG then
-      local left = {}
-      for _, entry in ipairs(m.log) do
-        local less = math.min(amount, entry[2])
-        amount = amount - less
-        if entry[2] > less then left[#left + 1] = {entry[1], entry[2] - less} end
+      local log, place = m.log, 1
+      if of_hold then
+        place = 0
+        while log[place + 1] and log[place + 1][1] <= used_by do place = place + 1 end
       end
-      m.log = left
+      while amount > 0 and log[place] do
+        local less = math.min(amount, log[place][2])
+        amount, log[place][2] = amount - less, log[place][2] - less
+        if log[place][2] == 0 then table.remove(log, place) end
+        if of_hold then place = place - 1 end
+      end
     end
   end
 

@@ -70,6 +70,12 @@ const PROBLEMS = {
     effect: "The node goes on with the last valid one",
     action: "correct the file",
   },
+  certificate: {
+    state: "bad",
+    title: "The node's certificate has expired",
+    effect: "Other nodes refuse it, so it gets no counts and sends none",
+    action: "make a new certificate",
+  },
   policy_source: {
     state: "warn",
     title: "The source of policies needs attention",

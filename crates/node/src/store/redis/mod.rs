@@ -1,4 +1,4 @@
-//! The store on Redis: the only module that uses the Redis client.
+//! The store on Redis. Only this module and the queue of webhooks use the Redis client.
 //!
 //! One script per check, one shared connection, a deadline on every call. A broken connection is replaced, but no
 //! command is ever sent twice. A call that may have been carried out returns [`StoreFailure::Timeout`] or
@@ -84,7 +84,7 @@ impl RedisSettings {
     }
 }
 
-/// Without keys.
+/// Omits the TLS keys.
 impl fmt::Debug for RedisSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedisSettings")

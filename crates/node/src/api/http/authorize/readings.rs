@@ -1,0 +1,153 @@
+//! Paths that services read in different ways, such as `/api/../x`.
+//!
+//! A file server takes that path for `/x`, and a router for a path below `/api`. The node does not know the service. So
+//! a request must meet the policies of every reading, or a client could choose one that has no limit.
+
+use std::{borrow::Cow, collections::BTreeSet};
+
+use tidegate_core::policy::{Policy, PolicySet};
+
+use super::path::{self, path_of};
+use crate::{
+    api::http::attributes::{AttributePairs, borrowed},
+    config::IdentityConfig,
+};
+
+/// No reading of a path meets the limits of all others.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "services read this path in several ways, which have different limits: write it without `..`, `\\` and `%2F`"
+)]
+pub(crate) struct AmbiguousRoute;
+
+/// The routes that a service may take a URI for, besides [`path::route_of`]. Nearly all URIs have none.
+pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> {
+    let path = path_of(uri);
+    let is_plain = !path.contains("/.") && !path.bytes().any(|byte| matches!(byte, b'%' | b'\\'));
+    if is_plain || !settings.normalize_path {
+        return Vec::new();
+    }
+    let mut spellings = vec![path.to_owned(), path.replace('\\', "/")];
+    if settings.decode_slashes {
+        spellings.extend(spellings.clone().iter().map(|path| path::with_slashes_decoded(path)));
+    }
+    let readings = spellings.iter().flat_map(|path| {
+        [path::normalized(path), path::unresolved(path), path::resolved_before_merging(path)]
+    });
+    let mut routes: BTreeSet<_> = readings.map(|route| path::folded(route, settings)).collect();
+    routes.remove(&path::route_of(uri, settings));
+    routes.into_iter().map(Cow::into_owned).collect()
+}
+
+/// Replaces the attribute `route` by one of `other_routes`, if only that one meets the limits of all readings.
+///
+/// # Errors
+///
+/// If none does. The attributes are then unchanged.
+pub(crate) fn choose_route(
+    policies: &PolicySet,
+    pairs: &mut AttributePairs<'_>,
+    other_routes: &[String],
+) -> Result<(), AmbiguousRoute> {
+    let Some(place) = pairs.iter().position(|(name, _)| name == "route") else { return Ok(()) };
+    // Each limit is the number of its policy, and its place there. An override has a place of its own.
+    let limits_of = |route: &str| {
+        let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
+        attributes[place].1 = route;
+        let mut limits = BTreeSet::new();
+        for (number, policy) in policies.policies.iter().enumerate() {
+            // A policy in shadow mode must not refuse anything.
+            if !policy.shadow && policy.applies_to(&attributes) {
+                limits.extend(policy.limits_for(&attributes).map(|limit| (number, limit)));
+            }
+        }
+        limits
+    };
+    let usual = limits_of(&pairs[place].1);
+    let others: Vec<_> = other_routes.iter().map(|route| limits_of(route)).collect();
+    let all: BTreeSet<_> = others.iter().chain([&usual]).flatten().copied().collect();
+    if usual == all {
+        return Ok(());
+    }
+    // Under such a policy, another reading would have a fresh count.
+    if usual.iter().any(|(number, _)| counts_by_route(&policies.policies[*number])) {
+        return Err(AmbiguousRoute);
+    }
+    let strictest = others.iter().position(|met| *met == all).ok_or(AmbiguousRoute)?;
+    pairs[place].1 = other_routes[strictest].clone().into();
+    Ok(())
+}
+
+fn counts_by_route(policy: &Policy) -> bool {
+    policy.key.iter().flatten().any(|name| &**name == "route")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE_CALLER: &str = "key = []";
+
+    /// The route that counts for a URI, under policies for these patterns with these further lines.
+    fn route(patterns: &[&str], lines: &str, uri: &str) -> Result<String, AmbiguousRoute> {
+        let policy = |(number, pattern)| {
+            format!(
+                "[[policy]]\nname = 'p{number}'\nmatch = {{ route = '{pattern}' }}\n{lines}\n\
+                 limit = [{{ name = 'l', quantity = 1, window = '1s' }}]\n"
+            )
+        };
+        let file: String = patterns.iter().enumerate().map(policy).collect();
+        let settings = IdentityConfig {
+            decode_slashes: true,
+            ignore_trailing_slash: true,
+            ..IdentityConfig::default()
+        };
+        let mut pairs = AttributePairs::with_capacity(1);
+        pairs.push(("route".into(), path::route_of(uri, &settings)));
+        choose_route(&PolicySet::parse(&file).unwrap(), &mut pairs, &other_routes(uri, &settings))?;
+        Ok(pairs[0].1.to_string())
+    }
+
+    #[test]
+    fn no_reading_of_a_path_escapes_a_policy() {
+        for (pattern, uri, counted) in [
+            ("/api/**", "/api/files/a/../../../x", "/api/files/a/../../../x"),
+            ("/api/**", "/api/%2e%2e/x", "/api/../x"),
+            ("/api/search/*", "/api/search/a%2F..%2F..%2Fx", "/api/search/a%2F..%2F..%2Fx"),
+            ("/projects/*/issues", "/projects/team%2Fshop/issues", "/projects/team%2Fshop/issues"),
+            ("/auth/login", "/auth\\login#", "/auth/login"),
+            ("/login", "/login\\#", "/login"),
+            ("/api/login", "/api//../login", "/api/login"),
+            ("/api/search/*", "/api/search/.", "/api/search/."),
+            // The usual reading stays where it meets all policies.
+            ("/login", "/x/../login", "/login"),
+            ("/login", "/%2Flogin", "/login"),
+            ("/api/**", "/api/a/../b?c=..", "/api/b"),
+        ] {
+            assert_eq!(route(&[pattern], ONE_CALLER, uri).as_deref(), Ok(counted), "{uri}");
+        }
+    }
+
+    #[test]
+    fn a_path_whose_readings_have_different_limits_is_ambiguous() {
+        let uri = "/api/../login";
+        assert_eq!(route(&["/api/**", "/login"], ONE_CALLER, uri), Err(AmbiguousRoute));
+        assert_eq!(route(&["/api/**", "/**"], ONE_CALLER, uri).as_deref(), Ok(uri));
+        assert_eq!(route(&["/api/**", "/**"], "key = ['route']", uri), Err(AmbiguousRoute));
+        let shadow = "key = []\nshadow = true";
+        assert_eq!(route(&["/api/**", "/login"], shadow, uri).as_deref(), Ok("/login"));
+    }
+
+    #[test]
+    fn no_reading_gets_the_override_of_another_route() {
+        let uri = "/api/search/x%2F..%2F..%2Fhealth";
+        let with = |quantity| {
+            let lines = format!(
+                "key = []\noverride = [{{ match = {{ route = '/api/health' }}, quantity.l = {quantity} }}]"
+            );
+            route(&["/api/**"], &lines, uri)
+        };
+        assert!(with("'unlimited'").is_ok_and(|route| route.starts_with("/api/search/")));
+        assert_eq!(with("1000"), Err(AmbiguousRoute));
+    }
+}

@@ -1,0 +1,42 @@
+//! `tidegate certs`: makes a certificate authority, and certificates of nodes.
+
+use std::{path::Path, time::Duration};
+
+use tidegate_core::{ids::NodeId, time::Micros};
+use tidegate_node::certs;
+
+use super::{exit::CliError, print_error};
+
+/// A certificate that is shorter than requested by less than this needs no warning.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Writes a new certificate authority, `ca.pem` and `ca.key`, to `out`.
+pub(crate) fn write_ca(out: &Path, valid: Option<Micros>) -> Result<(), CliError> {
+    certs::make_ca(out, valid.map(lifetime)).map_err(CliError::usage)
+}
+
+/// Writes `node.pem` and `node.key` for one node, signed by the authority in `ca`, to `out`. Warns if the authority
+/// expires earlier than the certificate would.
+pub(crate) fn write_node(
+    ca: &Path,
+    id: &NodeId,
+    out: &Path,
+    valid: Option<Micros>,
+) -> Result<(), CliError> {
+    let made = certs::make_node(ca, id, out, valid.map(lifetime)).map_err(CliError::usage)?;
+    let wanted = valid.map_or(certs::NODE_LIFETIME, lifetime);
+    if made + HOUR < wanted {
+        let hours = made.as_secs() / 3_600;
+        print_error(&format_args!(
+            "warning: the certificate expires in {} days and {} hours, together with the authority in {}",
+            hours / 24,
+            hours % 24,
+            ca.display()
+        ));
+    }
+    Ok(())
+}
+
+fn lifetime(valid: Micros) -> Duration {
+    Duration::from_micros(valid.0)
+}

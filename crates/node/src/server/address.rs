@@ -1,0 +1,49 @@
+//! TCP addresses that a node reserves or listens on.
+
+use std::net::SocketAddr;
+
+use tokio::net::{TcpListener, TcpSocket};
+
+use super::ServerError;
+
+/// An address that no other process can listen on, and that refuses connections as yet.
+pub(super) struct ReservedAddress {
+    field: &'static str,
+    address: SocketAddr,
+    pub(super) socket: TcpSocket,
+}
+
+impl ReservedAddress {
+    /// How many connections may wait to be accepted.
+    const BACKLOG: u32 = 1024;
+
+    pub(super) fn new(field: &'static str, address: SocketAddr) -> Result<Self, ServerError> {
+        let reserve = || {
+            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            // As for any listener: connections of the run before may linger.
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            Ok(socket)
+        };
+        let socket = reserve().map_err(|source| {
+            let address = address.into();
+            ServerError::Listen { field, address, source }
+        })?;
+        Ok(Self { field, address, socket })
+    }
+
+    /// Accepts connections from now on. Fails if another process reserved the address at the same time.
+    pub(super) fn listen(self) -> Result<TcpListener, ServerError> {
+        let Self { field, address, socket } = self;
+        let listener = socket.listen(Self::BACKLOG);
+        listener.map_err(|source| ServerError::Listen { field, address: address.into(), source })
+    }
+}
+
+pub(super) async fn listen(
+    field: &'static str,
+    address: SocketAddr,
+) -> Result<TcpListener, ServerError> {
+    let listener = TcpListener::bind(address).await;
+    listener.map_err(|source| ServerError::Listen { field, address: address.into(), source })
+}
