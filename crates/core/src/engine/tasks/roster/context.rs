@@ -4,9 +4,10 @@ use alloc::{
     collections::{BTreeMap, BTreeSet},
     vec::Vec,
 };
+use core::mem;
 
 use super::{
-    BucketMembership, ISOLATED_PATIENCE, KEPT, MEETING, Rosters, WAIT, WAIT_LONG,
+    BucketMembership, KEPT, MEETING, READ_EACH_EVERY, READ_EVERY, Rosters, WAIT, WAIT_LONG,
     limits_under_rights,
 };
 use crate::{
@@ -176,9 +177,7 @@ impl Rosters {
             |session: &SessionNumber| *session == me || peers.siblings.contains(session);
         self.absent.retain(|member, _| members.contains(member) && !is_present(member));
         self.stopped.clear();
-        self.was_removed_alone &= peers.is_empty;
-        let patience =
-            reclaim_after.times(if self.was_removed_alone { ISOLATED_PATIENCE } else { 1 });
+        let patience = self.patience(peers, reclaim_after);
         for member in members.into_iter().filter(|member| !is_present(member)) {
             let since = *self.absent.entry(member).or_insert(now);
             let mut others = peers.siblings.iter().chain([&me]);
@@ -200,6 +199,26 @@ impl Rosters {
             self.adopted = self.adopted.max(peers.adopted);
             self.standings.iter_mut().for_each(|standing| standing.is_stale = true);
         }
+    }
+
+    /// How long a member must be absent to count as stopped.
+    ///
+    /// A session that reaches no node is likely at fault itself. If it took over, it and a healthy member would remove
+    /// each other in turns. A running member removes it again and again, so each removal is a sign of life.
+    fn patience(&mut self, peers: &PeerReports, reclaim_after: Micros) -> Micros {
+        if mem::take(&mut self.has_renumbered) && peers.is_empty {
+            self.was_removed_alone = true;
+            self.absent.clear();
+        }
+        let mut rosters = self.standings.iter().filter_map(BucketMembership::roster);
+        let is_member = rosters.any(|roster| roster.members.contains(&self.number));
+        self.was_removed_alone &= peers.is_empty && !is_member;
+        if !self.was_removed_alone {
+            return reclaim_after;
+        }
+        let read_every = if self.standings.len() == 1 { READ_EVERY } else { READ_EACH_EVERY };
+        // Twice the longest time between two removals.
+        (reclaim_after + read_every).times(2)
     }
 
     /// Whether this session may begin in buckets that no session has used, in a region that is new. Once it has begun in

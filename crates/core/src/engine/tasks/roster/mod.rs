@@ -45,9 +45,6 @@ const KEPT: Micros = Micros::from_secs(60);
 const RETRY: Micros = Micros::from_millis(250);
 /// How long a session waits after it had no room for all that it read.
 const READ_AGAIN: Micros = Micros::from_secs(30);
-/// How many times `reclaim_after` a session waits for a member, once it was removed and reaches no node at all. The
-/// fault is then likely its own. Otherwise it and a healthy member would remove each other in turns.
-const ISOLATED_PATIENCE: u64 = 20;
 /// Calls under way at a time.
 const CALLS_MAX: usize = 64;
 
@@ -127,7 +124,9 @@ pub(in crate::engine) struct Rosters {
     absent: BTreeMap<SessionNumber, MonoTime>,
     /// Those of them that have stopped, or have not been connected for long.
     stopped: BTreeSet<SessionNumber>,
-    /// Whether this session has lost its place in a roster since it last reached another node.
+    /// Whether this session has taken another number since rosters were last looked at.
+    has_renumbered: bool,
+    /// Whether this session lost its place in the rosters while it reached no node, and still has neither.
     was_removed_alone: bool,
     siblings: BTreeSet<SessionNumber>,
     /// When `siblings` last changed.
@@ -155,6 +154,7 @@ impl Rosters {
             next_look: MonoTime::default(),
             absent: BTreeMap::new(),
             stopped: BTreeSet::new(),
+            has_renumbered: false,
             was_removed_alone: false,
             siblings: BTreeSet::new(),
             met_at: MonoTime::default(),
@@ -200,7 +200,7 @@ impl Rosters {
         if self.standings.iter().zip(epochs).any(is_awaited) {
             return false;
         }
-        self.was_removed_alone = true;
+        self.has_renumbered = true;
         let before = self.number;
         self.number = SessionNumber(self.number.0 >> 32 << 32 | chance >> 32);
         for standing in &mut self.standings {

@@ -66,16 +66,26 @@ pub(crate) fn choose_route(
     let usual = limits_of(&pairs[place].1);
     let others: Vec<_> = other_routes.iter().map(|route| limits_of(route)).collect();
     let all: BTreeSet<_> = others.iter().chain([&usual]).flatten().copied().collect();
+    // Under a policy that counts by route, a client could get a fresh count with each spelling.
+    let has_route_key = |limits: &BTreeSet<(usize, usize)>| {
+        limits.iter().any(|(number, _)| counts_by_route(&policies.policies[*number]))
+    };
+    if has_route_key(&all) && other_routes.iter().any(|route| has_dot_segment(route)) {
+        return Err(AmbiguousRoute);
+    }
     if usual == all {
         return Ok(());
     }
-    // Under such a policy, another reading would have a fresh count.
-    if usual.iter().any(|(number, _)| counts_by_route(&policies.policies[*number])) {
+    if has_route_key(&usual) {
         return Err(AmbiguousRoute);
     }
     let strictest = others.iter().position(|met| *met == all).ok_or(AmbiguousRoute)?;
     pairs[place].1 = other_routes[strictest].clone().into();
     Ok(())
+}
+
+fn has_dot_segment(route: &str) -> bool {
+    route.split('/').any(|segment| matches!(segment, "." | ".."))
 }
 
 fn counts_by_route(policy: &Policy) -> bool {
@@ -134,6 +144,10 @@ mod tests {
         assert_eq!(route(&["/api/**", "/login"], ONE_CALLER, uri), Err(AmbiguousRoute));
         assert_eq!(route(&["/api/**", "/**"], ONE_CALLER, uri).as_deref(), Ok(uri));
         assert_eq!(route(&["/api/**", "/**"], "key = ['route']", uri), Err(AmbiguousRoute));
+        for uri in ["/api/7\\..\\login", "/api/07//../../login"] {
+            assert_eq!(route(&["/api/**"], "key = ['route']", uri), Err(AmbiguousRoute), "{uri}");
+        }
+        assert_eq!(route(&["/api/**"], "key = ['route']", "/api/a%2Fb").as_deref(), Ok("/api/a/b"));
         let shadow = "key = []\nshadow = true";
         assert_eq!(route(&["/api/**", "/login"], shadow, uri).as_deref(), Ok("/login"));
     }
