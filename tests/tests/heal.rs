@@ -12,6 +12,8 @@ use tidegate_tests::{
 
 /// How soon every region must have the exact sum, also after a cut has healed.
 const CONVERGENCE: Duration = Duration::from_secs(2);
+/// The same between continents: four nodes each dial two others, and exchange their counts over round trips of 180 ms.
+const CONVERGENCE_FAR: Duration = Duration::from_secs(6);
 /// How long a cut may take to be noticed.
 const NOTICED: Duration = Duration::from_secs(10);
 /// How long a process may take to restart, and to reach its store.
@@ -79,12 +81,12 @@ async fn a_wiped_redis_admits_nothing_twice() {
     cluster.stop().await;
 }
 
-/// Spends on both sides of a cut, and checks that all regions have the exact sum soon after it heals.
-async fn cut_and_healed(cluster: DevCluster) {
+/// Spends on both sides of a cut, and checks that all regions have the exact sum within this time after it heals.
+async fn cut_and_healed(cluster: DevCluster, within: Duration) {
     let [eu, us, ap] = ["eu", "us", "ap"].map(|region| nodes_in(&cluster, region));
     let before = spend(&eu, &GLOBAL, 5).await;
     assert_eq!(before, 5);
-    cluster.wait_for_usage(&GLOBAL, &[("eu", 5), ("us", 0), ("ap", 0)], CONVERGENCE).await;
+    cluster.wait_for_usage(&GLOBAL, &[("eu", 5), ("us", 0), ("ap", 0)], within).await;
 
     cluster.cut_off("ap").await;
     let (in_eu, in_us, in_ap) =
@@ -113,7 +115,7 @@ async fn cut_and_healed(cluster: DevCluster) {
 
     cluster.heal().await;
     let admitted = [("eu", before + in_eu), ("us", in_us), ("ap", in_ap)];
-    cluster.wait_for_usage(&GLOBAL, &admitted, CONVERGENCE).await;
+    cluster.wait_for_usage(&GLOBAL, &admitted, within).await;
     for node in cluster.nodes() {
         assert_eq!(node.spend(&GLOBAL, 1).await, 0, "{}", node.name);
     }
@@ -123,14 +125,15 @@ async fn cut_and_healed(cluster: DevCluster) {
 
 #[tokio::test]
 async fn a_healed_cut_converges_to_the_exact_sum() {
-    cut_and_healed(ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await).await;
+    cut_and_healed(ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await, CONVERGENCE)
+        .await;
 }
 
 #[tokio::test]
 async fn a_healed_cut_converges_with_two_nodes_on_a_redis_and_far_away_too() {
     let dev =
         ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).redis(2).with(&["--wan", "typical"]);
-    cut_and_healed(dev.start().await).await;
+    cut_and_healed(dev.start().await, CONVERGENCE_FAR).await;
 }
 
 /// Kills a node of `eu` once the others have its counts, and checks that its region's count is restored.

@@ -75,7 +75,10 @@ async fn server_with(folder: &Path, more: &[&str]) -> (RedisServer, u16) {
 
 fn serve(site: &Site, name: &str, store: &str) -> TestNode {
     let place = site.place("eu", name);
-    site.serve(&place, &site.config_alone(&place, &format!("kind = \"redis\"\n{store}")))
+    site.serve(
+        &place,
+        &site.config_alone(&place, &format!("kind = \"redis\"\ntimeout = \"2s\"\n{store}")),
+    )
 }
 
 #[tokio::test]
