@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{Method, Request};
@@ -21,6 +22,7 @@ use hyper_util::{
 };
 use prost::Message as _;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom as _};
+use ring::hmac;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tidegate_envoy::rate_limit::{Descriptor, Entry, RateLimitRequest, SHOULD_RATE_LIMIT};
@@ -40,6 +42,17 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(40).saturating_mul(SLOWDOWN);
 /// How long a call over gRPC may take.
 const GRPC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The shared secret that signs the tokens of clients.
+pub(super) const TOKEN_SECRET: &str = "a-secret-of-more-than-thirty-two-bytes";
+
+/// A token of the user `u` that expires in the year 2100.
+static TOKEN: LazyLock<String> = LazyLock::new(|| {
+    let parts = [r#"{"alg":"HS256"}"#, r#"{"sub":"u","exp":4102444800}"#];
+    let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
+    let key = hmac::Key::new(hmac::HMAC_SHA256, TOKEN_SECRET.as_bytes());
+    format!("Bearer {signed}.{}", URL_SAFE_NO_PAD.encode(hmac::sign(&key, signed.as_bytes())))
+});
 
 /// The kinds of limits that [`GlobalPolicy`] does not make. They share one route.
 const OTHER_POLICIES: &str = r#"
@@ -280,7 +293,8 @@ impl FeatureClient {
     }
 
     async fn get(&self, url: &str, expected: &[u16]) -> Result<(), UseError> {
-        let answer = self.http.request(Method::GET, url, &[("X-API-Key", "k")], "").await?;
+        let headers = [("X-API-Key", "k"), ("Authorization", &TOKEN)];
+        let answer = self.http.request(Method::GET, url, &headers, "").await?;
         expect_status(answer, expected).map(drop)
     }
 

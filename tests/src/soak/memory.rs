@@ -64,6 +64,8 @@ pub(super) struct Course {
 pub(super) struct Growth {
     pub(super) node: String,
     pub(super) rss_kib: Course,
+    /// The median in each quarter of the faults.
+    rss_kib_by_quarter: Vec<u64>,
     /// By least squares over the second half of the faults.
     pub(super) rss_kib_per_minute: f64,
     /// `tidegate_keys`.
@@ -75,6 +77,7 @@ pub(super) struct Growth {
     pub(super) tables_kib_per_minute: f64,
     /// `tidegate_allocated_bytes` less that.
     pub(super) beside_kib: Course,
+    beside_kib_by_quarter: Vec<u64>,
     pub(super) beside_kib_per_minute: f64,
     pub(super) files: Course,
 }
@@ -149,16 +152,22 @@ fn growth(name: &str, samples: &[ProcessSample], faults: Duration) -> Option<Gro
         let highest = samples.iter().map(of).max()?;
         Some(Course { first, last: of(samples.last()?), highest })
     };
+    let by_quarter = |of: fn(&ProcessSample) -> u64| {
+        let quarter = |n: usize| &samples[during_faults * n / 4..during_faults * (n + 1) / 4];
+        (0..4).map(|n| median(quarter(n).iter().map(of))).collect::<Option<Vec<_>>>()
+    };
     let second_half = &samples[during_faults / 2..during_faults];
     Some(Growth {
         node: name.into(),
         rss_kib: course(|sample| sample.resident_kib)?,
+        rss_kib_by_quarter: by_quarter(|sample| sample.resident_kib)?,
         rss_kib_per_minute: slope(second_half, |sample| sample.resident_kib),
         keys: course(|sample| sample.sizes.keys)?,
         counts_bytes: course(|sample| sample.sizes.counts)?,
         tables_bytes: course(|sample| sample.sizes.tables)?,
         tables_kib_per_minute: slope(second_half, |sample| sample.sizes.tables / 1024),
         beside_kib: course(|sample| sample.sizes.beside_kib())?,
+        beside_kib_by_quarter: by_quarter(|sample| sample.sizes.beside_kib())?,
         beside_kib_per_minute: slope(second_half, |sample| sample.sizes.beside_kib()),
         files: course(|sample| sample.files)?,
     })
@@ -216,6 +225,7 @@ mod tests {
         assert_eq!((level.rss_kib_per_minute, level.files.last), (0.0, 9));
         let grown = growth("n", &samples(2), faults).expect("enough");
         assert_eq!(grown.rss_kib, Course { first: 1_020, last: 1_160, highest: 1_160 });
+        assert_eq!(grown.rss_kib_by_quarter, [1_020, 1_060, 1_100, 1_140]);
         assert_eq!(grown.keys, Course { first: 60, last: 7, highest: 198 });
         assert!((grown.rss_kib_per_minute - 120.0).abs() < 1e-6, "{grown:?}");
         assert_eq!(grown.beside_kib, Course { first: 14, last: 84, highest: 84 });

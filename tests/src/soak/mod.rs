@@ -13,7 +13,8 @@
 //! (`open_loop`). No window of `strict` may exceed its quantity. The over-admission that nodes measured for `eventual`
 //! must match the answers. The admissions of a `strict` bucket and sliding window are replayed in one central meter.
 //!
-//! Further clients use every interface, on every algorithm in every consistency (`features`).
+//! Further clients use every interface, on every algorithm in every consistency (`features`). Policies come from a
+//! file, etcd and PostgreSQL, and change by canary (`sources`). A seventh node passes on webhooks (`webhooks`).
 //!
 //! Some counts may be missing or added, as documented. The ledger bounds them:
 //!
@@ -36,8 +37,10 @@ use self::{
     load::SoakLoad,
     memory::{Growth, MemoryWatch},
     processes::ProcessFaults,
+    sources::PolicySources,
     strict::{LimitSummary, MeterSummary},
     verdict::Sums,
+    webhooks::{DeliveryLedger, WebhookLoad},
 };
 use crate::{
     dev::{ClusterBuilder, DevCluster},
@@ -53,8 +56,10 @@ mod memory;
 mod network;
 mod processes;
 mod routes;
+mod sources;
 pub mod strict;
 mod verdict;
+mod webhooks;
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 /// How soon everything must run and be connected after the last fault.
@@ -74,9 +79,11 @@ const EMPTY_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// The least that a node must free for each key it drops, in bytes. Healthy runs freed 29 to 62, depending on how many
 /// nodes had counted the key. A leak frees none. The key's entry in the tables stays, for reuse.
 const SLOT_BYTES_MIN: u64 = 16;
-/// The most that a process may grow besides its tables, which take up to twice their size while they are resized.
-/// Allocators keep the peak memory of messages, answers, and connections that come and go with every fault. So this
-/// levels off: 6 MiB were measured after one minute, and after four.
+/// The most that a node may allocate besides its tables for a moment, above its first value. After a cut, it dials its
+/// four distant peers several times at once, and sends them what they have missed. Each may have 8 MiB on their way.
+const CATCH_UP_KIB_MAX: u64 = 4 * 8 * 1024;
+/// The most that a process may grow besides these allocations and its tables, which take up to twice their size while
+/// they are resized. The allocator keeps freed pages for ten seconds.
 const GROWTH_KIB_MAX: u64 = 8 * 1024;
 /// The most that allocations besides the tables may exceed their first value after the quiet phase: membership's data
 /// of runs that ended within the last twenty minutes, and less than one connection.
@@ -120,6 +127,9 @@ pub struct SoakReport {
     /// The admissions of the `strict` bucket and sliding window.
     meters: BTreeMap<String, MeterSummary>,
     features: FeatureLedger,
+    webhooks: DeliveryLedger,
+    /// The valid tokens that the nodes have verified since their last start.
+    tokens: u64,
     /// Requests in these windows that a kill left without an answer. They may be counted or not.
     windows_ambiguous: u64,
     windows_errors: u64,
@@ -140,6 +150,9 @@ impl Soak {
     pub async fn run(self) -> SoakReport {
         let dev = ClusterBuilder::new(&REGIONS, &routes::policies(0)).redis(2);
         let mut cluster = dev.with(&["--restart", "--wan", "typical"]).start().await;
+        let sources = PolicySources::start(&routes::policies(0)).await;
+        sources.connect(&mut cluster).await;
+        let webhooks = WebhookLoad::start(&cluster.ready_line("eu-0").store).await;
         let nodes: Vec<(NodeClient, usize)> = cluster
             .nodes()
             .map(|node| (node.clone(), REGIONS.iter().position(|r| *r == node.region).unwrap_or(0)))
@@ -153,7 +166,8 @@ impl Soak {
             .map(|(_, region)| format!("{region}-{}", self.seed % 2))
             .collect();
         let pids = |node: &NodeClient| (node.clone(), cluster.ready_line(&node.name).pid);
-        let watch = MemoryWatch::new(cluster.nodes().map(pids));
+        let webhook_node = (webhooks.running.node.clone(), webhooks.running.process.pid());
+        let watch = MemoryWatch::new(cluster.nodes().map(pids).chain([webhook_node]));
         let node_clients: Vec<_> = nodes.iter().map(|(node, _)| node.clone()).collect();
         let mut load = SoakLoad::start(nodes.clone(), self.seed);
         let flows: Vec<_> = routes::flows().into_iter().chain(routes::meter_flows()).collect();
@@ -166,6 +180,7 @@ impl Soak {
         let process_faults = ProcessFaults {
             cluster: &mut cluster,
             load: &load,
+            sources: &sources,
             watch: &watch,
             regions: &REGIONS,
             spared: &spared,
@@ -219,15 +234,17 @@ impl Soak {
                 .map(|policy| (policy.route.clone(), MeterSummary::new(policy, &windows)))
                 .collect(),
             features,
+            webhooks: webhooks.catch_up().await,
+            tokens: 0,
             windows_ambiguous: windows.interrupted,
             windows_errors: windows.errors,
             over_admitted: BTreeMap::new(),
             unmeasured: BTreeMap::new(),
             broken_invariants: 0,
-            panics: 0,
+            panics: panics_in(&webhooks.running.process.log()),
         };
         report.measured(&cluster).await;
-        report.judge(spared.len());
+        report.judge(spared.len() + 1);
         cluster.stop().await;
         report
     }
@@ -256,6 +273,10 @@ async fn quiet_phase(
     (freed_after, load.ledger.answers())
 }
 
+fn panics_in(log: &str) -> u64 {
+    log.lines().filter(|line| line.contains("panicked")).count() as u64
+}
+
 impl SoakReport {
     /// Reads metrics and logs.
     async fn measured(&mut self, cluster: &DevCluster) {
@@ -269,6 +290,8 @@ impl SoakReport {
             };
             let broken = series("tidegate_broken_invariants_total");
             self.broken_invariants += broken.map(|(_, value)| value).sum::<u64>();
+            let tokens = series(r#"tidegate_tokens_total{result="valid"}"#);
+            self.tokens += tokens.map(|(_, value)| value).sum::<u64>();
             let over = ("tidegate_over_admitted_total", &mut self.over_admitted);
             let unmeasured = ("tidegate_over_admitted_unmeasured_total", &mut self.unmeasured);
             for (family, of_limits) in [over, unmeasured] {
@@ -279,7 +302,7 @@ impl SoakReport {
             }
         }
         for (_, text) in cluster.logs() {
-            self.panics += text.lines().filter(|line| line.contains("panicked")).count() as u64;
+            self.panics += panics_in(&text);
         }
     }
 
@@ -314,6 +337,9 @@ impl SoakReport {
                 self.features.get(&feature).is_some_and(|of| of.answered > 0 && of.wrong == 0);
             must(works, &format!("{feature:?} gives only documented answers"));
         }
+        must(self.tokens > 0, "nodes verify tokens");
+        must(self.webhooks.wrong == 0, "webhooks get only documented answers");
+        must(self.webhooks.late == 0, "webhooks arrive in order");
         must(self.broken_invariants == 0, "no invariant is broken");
         must(self.panics == 0, "nothing panics");
         must(self.growth.len() >= spared, "nodes that are never killed do not restart");
@@ -340,8 +366,10 @@ impl SoakReport {
                 &format!("{node} frees the memory of removed keys"),
             );
             let tables_kib = tables_bytes.highest.saturating_sub(tables_bytes.first) / 1024;
+            let catch_up_kib = beside.highest.saturating_sub(beside.first);
+            must(catch_up_kib <= CATCH_UP_KIB_MAX, &format!("the buffers of {node} are bounded"));
             must(
-                rss.highest <= rss.first + 2 * tables_kib + GROWTH_KIB_MAX,
+                rss.highest <= rss.first + 2 * tables_kib + catch_up_kib + GROWTH_KIB_MAX,
                 &format!("the memory of {node} is explained"),
             );
             must(

@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
+use hyper::Method;
 use rand::{RngExt, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
-use super::{load::SoakLoad, memory::MemoryWatch, network::pause, routes};
+use super::{load::SoakLoad, memory::MemoryWatch, network::pause, routes, sources::PolicySources};
 use crate::{
     child,
     dev::DevCluster,
@@ -33,6 +34,7 @@ const STALL: (u64, u64) = (100, 3_000);
 pub(super) struct ProcessFaults<'a> {
     pub(super) cluster: &'a mut DevCluster,
     pub(super) load: &'a SoakLoad,
+    pub(super) sources: &'a PolicySources,
     pub(super) watch: &'a MemoryWatch,
     pub(super) regions: &'a [&'static str],
     /// Nodes that are never killed: their memory is watched.
@@ -125,15 +127,20 @@ impl ProcessFaults<'_> {
             Ok::<_, String>(hashes)
         };
         let before = hashes().await.expect("every node runs");
-        self.cluster.write_policies(&routes::policies(version));
+        self.sources.write(self.cluster, &routes::policies(version)).await;
         eventually(RETURN, "the changed policies hold everywhere", async || {
+            for node in self.cluster.nodes() {
+                let answer = node.request_admin(Method::GET, "/v1/policies", "").await;
+                let canary = &answer.map_err(|error| error.to_string())?.json()["canary"];
+                ensure(canary["state"] != "running", || format!("{}: {canary}", node.name))?;
+            }
             let now = hashes().await?;
             ensure(now.len() == 1 && now != before, || format!("{now:?} after {before:?}"))
         })
         .await;
     }
 
-    /// Writes an invalid file, waits until it is rejected, and restores the old one.
+    /// Writes invalid policies, waits until they are rejected, and restores the old ones.
     async fn break_the_policies(&self, version: usize) {
         let rejected = async |node: &NodeClient| {
             let series = r#"tidegate_policy_reload_total{result="rejected"}"#;
@@ -144,7 +151,7 @@ impl ProcessFaults<'_> {
         for node in self.cluster.nodes() {
             before.push((node, rejected(node).await.expect("every node runs")));
         }
-        self.cluster.write_policies("[[policy]]\nname = \"half a po");
+        self.sources.write(self.cluster, "[[policy]]\nname = \"half a po").await;
         for (node, before) in before {
             eventually(RETURN, &format!("{} rejects half a policy", node.name), async || {
                 let now = rejected(node).await?;
@@ -152,7 +159,7 @@ impl ProcessFaults<'_> {
             })
             .await;
         }
-        self.cluster.write_policies(&routes::policies(version));
+        self.sources.write(self.cluster, &routes::policies(version)).await;
         // A node that has not seen the valid file would not count the same mistake again.
         for node in self.cluster.nodes() {
             eventually(RETURN, &format!("{} has valid policies again", node.name), async || {

@@ -1,0 +1,138 @@
+//! A node for webhooks on the Redis of one region, so that the faults of that Redis meet its queue.
+//!
+//! That Redis keeps nothing on disk, so a kill or a wipe loses the queue. The remaining deliveries must arrive in order.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{Router, extract::State};
+use hyper::Method;
+use parking_lot::Mutex;
+use ring::hmac;
+use serde::Serialize;
+use tokio::{
+    net::TcpListener,
+    task::JoinSet,
+    time::{self, MissedTickBehavior},
+};
+
+use super::{RECOVERY, routes::SLOWDOWN};
+use crate::{
+    ensure, eventually,
+    http::HttpClient,
+    site::{Site, TestNode, store_with_long_timeout},
+};
+
+const SECRET: &str = "the secret of the sender";
+/// The pause between two deliveries.
+const PAUSE: Duration = Duration::from_millis(50).saturating_mul(SLOWDOWN);
+const POLICIES: &str = r#"
+[[policy]]
+name = "webhooks"
+match = { webhook = "*" }
+key = []
+limit = [{ name = "receiver", algorithm = "token-bucket", quantity = 100, window = "1s" }]
+"#;
+
+/// What became of the deliveries.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub(super) struct DeliveryLedger {
+    /// Deliveries that got 202.
+    queued: u64,
+    /// Deliveries that got 503, since Redis did not answer. They may be in the queue or not.
+    unavailable: u64,
+    /// Deliveries with another status, or without an answer. There must be none.
+    pub(super) wrong: u64,
+    /// Deliveries that the receiver got, each counted once.
+    arrived: u64,
+    /// Deliveries that the receiver got again.
+    repeated: u64,
+    /// Deliveries that arrived after a later one.
+    pub(super) late: u64,
+    /// The number of the latest delivery that got 202.
+    #[serde(skip)]
+    last_queued: u64,
+    /// The number of the latest delivery that has arrived.
+    #[serde(skip)]
+    last_arrived: u64,
+}
+
+type SharedLedger = Arc<Mutex<DeliveryLedger>>;
+
+/// A sender, a node and a receiver.
+pub(super) struct WebhookLoad {
+    pub(super) running: TestNode,
+    ledger: SharedLedger,
+    /// The sender and the receiver. They end when this is dropped.
+    _tasks: JoinSet<()>,
+    _site: Site,
+}
+
+impl WebhookLoad {
+    /// Starts all three. The node uses the Redis with this URL.
+    pub(super) async fn start(redis_url: &str) -> Self {
+        let (ledger, mut tasks) = (SharedLedger::default(), JoinSet::new());
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let receiver = listener.local_addr().expect("it is bound");
+        let router = Router::new().fallback(receive).with_state(Arc::clone(&ledger));
+        tasks.spawn(async { axum::serve(listener, router).await.expect("it never ends") });
+
+        let site = Site::new(POLICIES);
+        site.write("secrets", SECRET);
+        let (place, port) = (site.place("eu", "webhooks"), site.port());
+        let store = format!("{}\nnamespace = 'webhooks'", store_with_long_timeout(redis_url));
+        let config = format!(
+            "{}[webhook]\nlisten = '127.0.0.1:{port}'\n[webhook.sender.soak]\nsignature = 'github'\n\
+             secrets_file = 'secrets'\ndeliver_to = 'http://{receiver}/'\n",
+            site.config_alone(&place, &store)
+        );
+        let running = site.serve_webhooks(&place, &config);
+        running.node.ready(RECOVERY).await;
+        tasks.spawn(send(format!("http://127.0.0.1:{port}/webhooks/soak"), Arc::clone(&ledger)));
+        Self { running, ledger, _tasks: tasks, _site: site }
+    }
+
+    /// Waits until a delivery arrives that is sent from now on. Returns the ledger.
+    pub(super) async fn catch_up(&self) -> DeliveryLedger {
+        let queued = self.ledger.lock().last_queued;
+        eventually(RECOVERY, "deliveries arrive again", async || {
+            let ledger = *self.ledger.lock();
+            ensure(ledger.last_arrived > queued, || format!("{ledger:?}")).map(|()| ledger)
+        })
+        .await
+    }
+}
+
+/// Sends deliveries one after the other, as GitHub signs them. The body of each is its number.
+async fn send(url: String, ledger: SharedLedger) {
+    let (client, key) =
+        (HttpClient::default(), hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()));
+    let mut turn = time::interval(PAUSE);
+    turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for number in 1_u64.. {
+        turn.tick().await;
+        let body = number.to_string();
+        let digest = hmac::sign(&key, body.as_bytes());
+        let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let signature = format!("sha256={digits}");
+        let headers = [("x-github-delivery", &*body), ("x-hub-signature-256", &signature)];
+        let answer = client.request(Method::POST, &url, &headers, body.clone()).await;
+        let mut ledger = ledger.lock();
+        match answer.map(|answer| answer.status) {
+            Ok(202) => (ledger.queued, ledger.last_queued) = (ledger.queued + 1, number),
+            Ok(503) => ledger.unavailable += 1,
+            _ => ledger.wrong += 1,
+        }
+    }
+}
+
+async fn receive(State(ledger): State<SharedLedger>, body: String) {
+    let number: u64 = body.parse().expect("the body is as it was sent");
+    let mut ledger = ledger.lock();
+    match number.cmp(&ledger.last_arrived) {
+        std::cmp::Ordering::Greater => {
+            (ledger.arrived, ledger.last_arrived) = (ledger.arrived + 1, number);
+        }
+        std::cmp::Ordering::Equal => ledger.repeated += 1,
+        std::cmp::Ordering::Less => ledger.late += 1,
+    }
+}
