@@ -1,7 +1,6 @@
-//! The path of a check through a node: plan, one step of the store, complete.
+//! The limiter of a node. It connects the engine with the store: `decide` has the path of a check.
 
 use std::{
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,27 +11,19 @@ use std::{
 use arc_swap::ArcSwap;
 use tidegate_core::{
     check::{
-        CheckOptions, CheckSubject, CheckTicket, Decision, DescriptorAnswer, EarlyAnswer,
-        LIMITS_MAX, OverrideError, PlanError, Purpose, Reservation, ReservationTerms,
+        CheckOptions, CheckSubject, Decision, DescriptorAnswer, LIMITS_MAX, OverrideError,
+        PlanError, Purpose, Reservation, ReservationTerms,
     },
-    engine::{
-        CallerRefundResult, CallerRefundTicket, CheckPlan, Completion, Engine, StoreResult,
-        UpdateAnswer, UpdateStep,
-    },
+    engine::{Engine, UpdateAnswer},
     ids::{Caller, Secret},
     policy::{Attributes, PolicySet},
-    store::{StoreCommand, StoreReply, can_coalesce},
-    store_guard::StoreFailure,
+    store::{StoreCommand, StoreReply},
     time::{Micros, MonoTime},
 };
-use tokio::{
-    sync::Notify,
-    time::{self, Instant},
-};
-use tracing::error;
+use tokio::sync::Notify;
 
 use canary::CanaryComparison;
-use coalesce::{CheckCoalescer, CoalesceRole};
+use coalesce::CheckCoalescer;
 
 use super::{
     BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
@@ -43,21 +34,20 @@ use crate::{
     clock::{self, SystemClock},
     guard::Mutexes,
     store::{Permit, Store, StoreError, ThrottledLog},
-    telemetry::{Metrics, TraceSpan},
+    telemetry::Metrics,
 };
 
 pub use canary::CanaryCounts;
 
 mod canary;
 mod coalesce;
+mod decide;
 mod descriptors;
 mod span;
 #[cfg(test)]
 mod tests;
+mod updates;
 mod webhook;
-
-/// How long a client waits for a store's reply that is being evaluated when its deadline passes.
-const EVALUATION_MAX: Duration = Duration::from_millis(1);
 
 /// Settings of a limiter.
 #[derive(Debug, Clone, Copy)]
@@ -210,211 +200,6 @@ impl Limiter {
     ) -> Result<StoreReply, StoreError> {
         self.0.call(op, command).await
     }
-
-    /// Runs a command, and sends it once more if it has an idempotency key and its result is unknown.
-    async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> StoreResult {
-        if !self.has_started() {
-            return Err(StoreFailure::Unreachable);
-        }
-        let mut answer = self.run_upkeep(op, command).await;
-        let may_be_done = |failure: &StoreError| !failure.kind.was_not_applied();
-        if command.once.is_some() && answer.as_ref().is_err_and(may_be_done) {
-            answer = self.run_upkeep(op, command).await;
-        }
-        answer.map_err(|failure| failure.kind)
-    }
-
-    /// Runs a refund. A task owns its ticket, as for a check.
-    async fn run_refund(
-        &self,
-        command: StoreCommand,
-        ticket: CallerRefundTicket,
-    ) -> CallerRefundResult {
-        let limiter = self.clone();
-        let task = tokio::spawn(async move {
-            let outcome = limiter.run_idempotent("refund", &command).await;
-            let inner = &limiter.0;
-            inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome)
-        });
-        task.await.unwrap_or(CallerRefundResult::NoReply)
-    }
-
-    /// Runs a report or a settlement until it is written or queued.
-    async fn run_update(
-        &self,
-        op: &'static str,
-        mut step: UpdateStep,
-    ) -> Result<UpdateAnswer, SettleError> {
-        let limiter = self.clone();
-        // The task owns the ticket, as for a check.
-        let task = tokio::spawn(async move {
-            let inner = &limiter.0;
-            loop {
-                let (command, ticket) = match step {
-                    UpdateStep::Send(command, ticket) => (command, ticket),
-                    UpdateStep::Done(answer) => return Ok(*answer?),
-                };
-                let result = if limiter.has_started() {
-                    inner.call(op, &command).await.map_err(|failure| failure.kind)
-                } else {
-                    Err(StoreFailure::Unreachable)
-                };
-                step = inner.engine.handle_update(inner.clock.now(), ticket, &result);
-                if inner.engine.is_urgent() {
-                    limiter.wake_frames();
-                }
-            }
-        });
-        task.await.unwrap_or(Err(SettleError::StoreUnavailable))
-    }
-
-    /// Decides a check that came `now` within the deadline, whatever the store does.
-    async fn decide(
-        &self,
-        now: MonoTime,
-        deadline: Duration,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
-        span: Option<&TraceSpan>,
-    ) -> Result<LimiterDecision, CheckError> {
-        let inner = &self.0;
-        if inner.store.is_local() {
-            // It answers at once.
-            return self.decide_by_store(now, subjects, purpose, options, None, span).await;
-        }
-        let early = EarlyAnswer::default();
-        let deciding = self.decide_by_store(now, subjects, purpose, options, Some(&early), span);
-        let mut deciding = pin!(deciding);
-        let mut deadline = Instant::now() + deadline;
-        loop {
-            if let Ok(answer) = time::timeout_at(deadline, deciding.as_mut()).await {
-                return answer;
-            }
-            if early.begin() {
-                break;
-            }
-            deadline = Instant::now() + EVALUATION_MAX;
-        }
-        // The task that calls the store goes on, and completes its own ticket.
-        let why = StoreFailure::Timeout.into();
-        let answer = self.decide_without_reply(subjects, purpose, options, why);
-        if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
-            early.note_refusal();
-        }
-        answer
-    }
-
-    /// Decides a check by `on_store_failure`, with a ticket of its own. The first ticket is lost, or still waits for the
-    /// store.
-    fn decide_without_reply(
-        &self,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
-        why: StoreError,
-    ) -> Result<LimiterDecision, CheckError> {
-        let inner = &self.0;
-        let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
-        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
-        Ok(match plan? {
-            CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
-            CheckPlan::Full(ticket) | CheckPlan::Send(_, ticket) => {
-                inner.without_store(ticket, why)
-            }
-            CheckPlan::Replayed(decision) => (*decision, None),
-            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
-        })
-    }
-
-    /// Decides a check by the store's reply. `early` is set if its client may be answered before.
-    async fn decide_by_store(
-        &self,
-        now: MonoTime,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
-        early: Option<&EarlyAnswer>,
-        span: Option<&TraceSpan>,
-    ) -> Result<LimiterDecision, CheckError> {
-        let inner = &self.0;
-        let (policies, secret) = (inner.policies.load(), **inner.secret.load());
-        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
-        let (command, mut ticket) = match plan? {
-            CheckPlan::Unmatched => {
-                if purpose == Purpose::Charge {
-                    inner.metrics.count_unmatched();
-                }
-                return Ok((without_limits(), None));
-            }
-            CheckPlan::Unlimited => return Ok((without_limits(), None)),
-            CheckPlan::Full(ticket) => {
-                return Ok(inner.without_store(ticket, StoreFailure::Full.into()));
-            }
-            CheckPlan::Send(command, ticket) => (command, ticket),
-            CheckPlan::Replayed(decision) => return Ok((*decision, None)),
-            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
-        };
-        if !self.has_started() {
-            let why = inner.store.why_unreachable(&command);
-            return Ok(inner.without_store(ticket, why));
-        }
-        let op = match purpose {
-            Purpose::Charge => "check",
-            Purpose::Report => "report",
-            Purpose::Usage => "usage",
-        };
-        // Ends when the store has answered, or when the client is answered without it.
-        let _waiting = span.and_then(|span| span::of_store(span, &inner.store));
-        if inner.store.is_local() {
-            return inner.run_check(op, command, ticket, &mut None).await;
-        }
-        if let Some(early) = early {
-            ticket.allow_early_answer(early.clone());
-        }
-        let on_one_server = match inner.store.access(&command) {
-            Ok(access) => access.is_some(),
-            Err(why) => return Ok(inner.without_store(ticket, why)),
-        };
-        let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
-        let role = if coalesces {
-            coalesce::join(inner, &policies, command, ticket)
-        } else {
-            CoalesceRole::Alone(command, ticket)
-        };
-        // A task owns the ticket: if the request's future is dropped, what Redis admits is still counted.
-        let answered = match role {
-            CoalesceRole::Follower(answer) => {
-                answer.await.map_err(|_| "the store call that it shared failed".to_owned())
-            }
-            CoalesceRole::Alone(command, ticket) => match inner.store.admit(&command, None) {
-                Err(why) => return Ok(inner.without_store(ticket, why)),
-                Ok(mut permit) => {
-                    let inner = Arc::clone(inner);
-                    let check =
-                        async move { inner.run_check(op, command, ticket, &mut permit).await };
-                    tokio::spawn(check).await.map_err(|panic| panic.to_string())
-                }
-            },
-            CoalesceRole::Leader(mut slot, command, ticket) => {
-                match slot.acquire_permit(&command) {
-                    Err(why) => return Ok(inner.without_store(ticket, why)),
-                    Ok(()) => {
-                        let check = async move { slot.run_one(op, command, ticket).await };
-                        tokio::spawn(check).await.map_err(|panic| panic.to_string())
-                    }
-                }
-            }
-        };
-        match answered {
-            Ok(answer) => answer,
-            Err(panic) => {
-                error!(%panic, "a check failed unexpectedly; it is answered by on_store_failure");
-                let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
-                self.decide_without_reply(subjects, purpose, options, why)
-            }
-        }
-    }
 }
 
 impl LimiterInner {
@@ -452,85 +237,9 @@ impl LimiterInner {
         (answer, answered_at)
     }
 
-    /// Runs a check at the store, or answers it without the store if the guard rejects it.
-    async fn run_if_admitted(
-        &self,
-        op: &'static str,
-        command: StoreCommand,
-        ticket: CheckTicket,
-    ) -> Result<LimiterDecision, CheckError> {
-        match self.store.admit(&command, None) {
-            Ok(mut permit) => self.run_check(op, command, ticket, &mut permit).await,
-            Err(why) => Ok(self.without_store(ticket, why)),
-        }
-    }
-
-    /// Runs a check at the store, and once more if its windows did not fit the store's clock.
-    async fn run_check(
-        &self,
-        op: &'static str,
-        mut command: StoreCommand,
-        mut ticket: CheckTicket,
-        permit: &mut Option<Permit>,
-    ) -> Result<LimiterDecision, CheckError> {
-        loop {
-            let (answer, answered_at) = self.call_with(op, &command, permit).await;
-            if let Err(failure) = &answer {
-                self.note_failure(failure);
-                // A check with an idempotency key may be sent again.
-                if !failure.kind.was_not_applied() && ticket.try_resend() {
-                    continue;
-                }
-            }
-            match self.conclude(answered_at, ticket, answer) {
-                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
-                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
-                (Completion::IdempotencyMismatch, _) => {
-                    return Err(CheckError::IdempotencyMismatch);
-                }
-            }
-        }
-    }
-
-    /// Completes a check with the store's answer. Also returns the error, if the store has not decided the check.
-    fn conclude(
-        &self,
-        now: MonoTime,
-        ticket: CheckTicket,
-        answer: Result<StoreReply, StoreError>,
-    ) -> (Completion, Option<StoreError>) {
-        let failure = match &answer {
-            Ok(StoreReply::WrongWindow { .. }) => {
-                Some(StoreError::refused("the clocks of node and store disagree".into()))
-            }
-            Ok(_) => None,
-            Err(failure) => Some(failure.clone()),
-        };
-        let result = answer.map_err(|failure| failure.kind);
-        (self.complete(now, ticket, result), failure)
-    }
-
-    fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
-        let completion = self.engine.complete(now, ticket, result);
-        if self.engine.is_urgent() {
-            self.frames_requested.notify_one();
-        }
-        completion
-    }
-
     fn note_failure(&self, failure: &StoreError) {
         self.metrics.store_failed(failure.kind);
         self.failure_log.note(self.clock.now(), failure);
-    }
-
-    fn without_store(&self, ticket: CheckTicket, why: StoreError) -> LimiterDecision {
-        self.note_failure(&why);
-        match self.complete(self.clock.now(), ticket, Err(why.kind)) {
-            Completion::Decided(decision) => (decision, Some(why)),
-            Completion::Retry(..) | Completion::IdempotencyMismatch => {
-                unreachable!("only a store says so")
-            }
-        }
     }
 }
 
@@ -645,57 +354,15 @@ impl RateLimiter for Limiter {
     }
 
     async fn report(&self, request: ReportRequest<'_>) -> Result<UpdateAnswer, SettleError> {
-        let (inner, ReportRequest { attributes, cost, limits, idempotency_key }) =
-            (&self.0, request);
-        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
-        let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
-        let subject = CheckSubject { attributes, cost };
-        let first = inner.engine.report(
-            &self.policies(),
-            &self.secret(),
-            inner.clock.now(),
-            subject,
-            &options,
-        )?;
-        self.run_update("report", first).await
+        self.charge_report(request).await
     }
 
     async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
-        let (inner, SettleRequest { token, mut actual, is_final, is_gateway }) = (&self.0, request);
-        let reservation =
-            Reservation::from_token(token, &self.secret()).ok_or(SettleError::NotFound)?;
-        let policies = self.policies();
-        if !is_gateway && actual > reservation.cost() {
-            // The excess is a report, and only gateways may report any amount.
-            actual = actual.min(reservation.settlement_max(&policies));
-        }
-        let first =
-            inner.engine.settle(&policies, inner.clock.now(), reservation, actual, is_final);
-        self.run_update("settle", first).await
+        self.settle_reservation(request).await
     }
 
     async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
-        let RefundRequest { attributes, cost, window, idempotency_key } = request;
-        let inner = &self.0;
-        let (policies, secret) = (self.policies(), self.secret());
-        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
-        let (now, subject) = (inner.clock.now(), CheckSubject { attributes, cost });
-        let planned = inner.engine.plan_caller_refund(
-            &policies,
-            &secret,
-            now,
-            &subject,
-            window,
-            idempotency_key,
-        );
-        let (command, ticket) = planned.ok_or(SettleError::NotFound)?;
-        match self.run_refund(command, ticket).await {
-            CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
-            CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
-            CallerRefundResult::Charged(charged) => Ok(charged),
-            CallerRefundResult::Unknown => Err(SettleError::NotFound),
-            CallerRefundResult::IdempotencyMismatch => Err(SettleError::IdempotencyMismatch),
-        }
+        self.refund_caller(request).await
     }
 
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {

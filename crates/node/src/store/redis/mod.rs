@@ -177,15 +177,11 @@ impl RedisStore {
         let mut pipeline = redis::pipe();
         pipeline.cmd("SET").arg(&key).arg(&ours.0[..]).arg("NX").ignore();
         pipeline.cmd("GET").arg(&key);
-        let manager = self.manager.load_full().ok_or(StoreFailure::Unreachable)?;
-        let call = async {
-            let link = manager.link().await?;
+        let call = |link: Arc<RedisLink>| async move {
             let answer = pipeline.query_async::<(Vec<u8>,)>(&mut link.connection.clone()).await;
-            noted(&manager, &link, answer.map_err(|e| StoreError::from_redis(&e)))
+            answer.map_err(|error| StoreError::from_redis(&error))
         };
-        let (found,) = time::timeout(PROBE_TIMEOUT, call)
-            .await
-            .unwrap_or(Err(StoreFailure::Timeout.into()))?;
+        let (found,) = self.on_link(PROBE_TIMEOUT, call).await?;
         read_secret(&key, found)
     }
 
@@ -194,14 +190,29 @@ impl RedisStore {
         if !self.is_reachable() {
             return Err(StoreError::without_connection(self.last_error()));
         }
+        self.on_link(self.settings.timeout(), |link| self.apply_on(link, command)).await
+    }
+
+    /// Makes a call on the shared connection, within `timeout`.
+    ///
+    /// If the connection breaks, the next call connects again, perhaps to another server behind the same address. Until
+    /// the next probe, the script checks the replication ID.
+    async fn on_link<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        timeout: Duration,
+        call: impl FnOnce(Arc<RedisLink>) -> F,
+    ) -> Result<T, StoreError> {
         let manager = self.manager.load_full().ok_or(StoreFailure::Unreachable)?;
-        let call = async {
+        let calling = async {
             let link = manager.link().await?;
-            noted(&manager, &link, self.apply_on(&link, command).await)
+            let answer = call(Arc::clone(&link)).await;
+            let failure = answer.as_ref().err().map(|error| error.kind);
+            if matches!(failure, Some(StoreFailure::Broken | StoreFailure::Unreadable)) {
+                manager.mark_broken(&link);
+            }
+            answer
         };
-        time::timeout(self.settings.timeout(), call)
-            .await
-            .unwrap_or(Err(StoreFailure::Timeout.into()))
+        time::timeout(timeout, calling).await.unwrap_or(Err(StoreFailure::Timeout.into()))
     }
 
     /// Answers a node's call about the roster.
@@ -211,7 +222,7 @@ impl RedisStore {
 
     async fn apply_on(
         &self,
-        link: &RedisLink,
+        link: Arc<RedisLink>,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
         let connection = &mut link.connection.clone();
@@ -233,20 +244,6 @@ impl RedisStore {
         let newest = self.epoch.load(Ordering::Relaxed);
         self.names.step(CallerBucket::ALL, &self.hash, (history, newest), command)
     }
-}
-
-/// Records that a connection broke. The next call connects again, perhaps to another server behind the same address.
-/// Until the next probe, the script checks the replication ID.
-fn noted<T>(
-    manager: &ConnectionManager,
-    link: &Arc<RedisLink>,
-    answer: Result<T, StoreError>,
-) -> Result<T, StoreError> {
-    let failure = answer.as_ref().err().map(|error| error.kind);
-    if matches!(failure, Some(StoreFailure::Broken | StoreFailure::Unreadable)) {
-        manager.mark_broken(link);
-    }
-    answer
 }
 
 /// The script's SHA-1 in hex.
@@ -312,24 +309,20 @@ impl Markers for RedisStore {
     }
 
     async fn ask(&self, _: CallerBucket, command: redis::Cmd) -> Result<Value, StoreError> {
-        let manager = self.manager.load_full().ok_or(StoreFailure::Unreachable)?;
-        let call = async {
-            let link = manager.link().await?;
+        let call = |link: Arc<RedisLink>| async move {
             let answer = command.query_async(&mut link.connection.clone()).await;
-            noted(&manager, &link, answer.map_err(|error| StoreError::from_redis(&error)))
+            answer.map_err(|error| StoreError::from_redis(&error))
         };
-        time::timeout(PROBE_TIMEOUT, call).await.unwrap_or(Err(StoreFailure::Timeout.into()))
+        self.on_link(PROBE_TIMEOUT, call).await
     }
 
     async fn run(&self, bucket: CallerBucket, args: &[&[u8]]) -> Result<Value, StoreError> {
-        let manager = self.manager.load_full().ok_or(StoreFailure::Unreachable)?;
-        let call = async {
-            let link = manager.link().await?;
+        let call = |link: Arc<RedisLink>| async move {
             let answer =
                 run_roster_script(&mut link.connection.clone(), &self.names, bucket, args).await;
-            noted(&manager, &link, answer.map_err(|error| StoreError::from_redis(&error)))
+            answer.map_err(|error| StoreError::from_redis(&error))
         };
-        time::timeout(PROBE_TIMEOUT, call).await.unwrap_or(Err(StoreFailure::Timeout.into()))
+        self.on_link(PROBE_TIMEOUT, call).await
     }
 }
 

@@ -126,7 +126,7 @@ impl RedisStore {
             stops_alone: field(&replication, "min_slaves_good_slaves").is_some(),
         });
         self.update_unsafe_for_rights(reason, is_new);
-        let reply = self.apply_on(&link, &StoreCommand::default()).await?;
+        let reply = self.apply_on(Arc::clone(&link), &StoreCommand::default()).await?;
         self.epoch.fetch_max(reply.epoch().0, Ordering::Relaxed);
         self.identity.store(Some(Arc::new(self.names.identity(history, reply.epoch()))));
         if is_new {

@@ -1,0 +1,255 @@
+//! The path of a check through a node: plan, one step of the store, complete.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use tidegate_core::{
+    check::{CheckOptions, CheckSubject, CheckTicket, EarlyAnswer, Purpose},
+    engine::{CheckPlan, Completion, StoreResult},
+    store::{StoreCommand, StoreReply, can_coalesce},
+    store_guard::StoreFailure,
+    time::MonoTime,
+};
+use tokio::time::{self, Instant};
+use tracing::error;
+
+use super::{
+    Limiter, LimiterDecision, LimiterInner,
+    coalesce::{self, CoalesceRole},
+    span, without_limits,
+};
+use crate::{
+    service::CheckError,
+    store::{Permit, StoreError},
+    telemetry::TraceSpan,
+};
+
+/// How long a client waits for a store's reply that is being evaluated when its deadline passes.
+const EVALUATION_MAX: Duration = Duration::from_millis(1);
+
+impl Limiter {
+    /// Decides a check that came `now` within the deadline, whatever the store does.
+    pub(super) async fn decide(
+        &self,
+        now: MonoTime,
+        deadline: Duration,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+        span: Option<&TraceSpan>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let inner = &self.0;
+        if inner.store.is_local() {
+            // It answers at once.
+            return self.decide_by_store(now, subjects, purpose, options, None, span).await;
+        }
+        let early = EarlyAnswer::default();
+        let deciding = self.decide_by_store(now, subjects, purpose, options, Some(&early), span);
+        let mut deciding = pin!(deciding);
+        let mut deadline = Instant::now() + deadline;
+        loop {
+            if let Ok(answer) = time::timeout_at(deadline, deciding.as_mut()).await {
+                return answer;
+            }
+            if early.begin() {
+                break;
+            }
+            deadline = Instant::now() + EVALUATION_MAX;
+        }
+        // The task that calls the store goes on, and completes its own ticket.
+        let why = StoreFailure::Timeout.into();
+        let answer = self.decide_without_reply(subjects, purpose, options, why);
+        if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
+            early.note_refusal();
+        }
+        answer
+    }
+
+    /// Decides a check by `on_store_failure`, with a ticket of its own. The first ticket is lost, or still waits for the
+    /// store.
+    fn decide_without_reply(
+        &self,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+        why: StoreError,
+    ) -> Result<LimiterDecision, CheckError> {
+        let inner = &self.0;
+        let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
+        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
+        Ok(match plan? {
+            CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
+            CheckPlan::Full(ticket) | CheckPlan::Send(_, ticket) => {
+                inner.without_store(ticket, why)
+            }
+            CheckPlan::Replayed(decision) => (*decision, None),
+            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
+        })
+    }
+
+    /// Decides a check by the store's reply. `early` is set if its client may be answered before.
+    async fn decide_by_store(
+        &self,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+        early: Option<&EarlyAnswer>,
+        span: Option<&TraceSpan>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let inner = &self.0;
+        let (policies, secret) = (inner.policies.load(), **inner.secret.load());
+        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
+        let (command, mut ticket) = match plan? {
+            CheckPlan::Unmatched => {
+                if purpose == Purpose::Charge {
+                    inner.metrics.count_unmatched();
+                }
+                return Ok((without_limits(), None));
+            }
+            CheckPlan::Unlimited => return Ok((without_limits(), None)),
+            CheckPlan::Full(ticket) => {
+                return Ok(inner.without_store(ticket, StoreFailure::Full.into()));
+            }
+            CheckPlan::Send(command, ticket) => (command, ticket),
+            CheckPlan::Replayed(decision) => return Ok((*decision, None)),
+            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
+        };
+        if !self.has_started() {
+            let why = inner.store.why_unreachable(&command);
+            return Ok(inner.without_store(ticket, why));
+        }
+        let op = match purpose {
+            Purpose::Charge => "check",
+            Purpose::Report => "report",
+            Purpose::Usage => "usage",
+        };
+        // Ends when the store has answered, or when the client is answered without it.
+        let _waiting = span.and_then(|span| span::of_store(span, &inner.store));
+        if inner.store.is_local() {
+            return inner.run_check(op, command, ticket, &mut None).await;
+        }
+        if let Some(early) = early {
+            ticket.allow_early_answer(early.clone());
+        }
+        let on_one_server = match inner.store.access(&command) {
+            Ok(access) => access.is_some(),
+            Err(why) => return Ok(inner.without_store(ticket, why)),
+        };
+        let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
+        let role = if coalesces {
+            coalesce::join(inner, &policies, command, ticket)
+        } else {
+            CoalesceRole::Alone(command, ticket)
+        };
+        // A task owns the ticket: if the request's future is dropped, what Redis admits is still counted.
+        let answered = match role {
+            CoalesceRole::Follower(answer) => {
+                answer.await.map_err(|_| "the store call that it shared failed".to_owned())
+            }
+            CoalesceRole::Alone(command, ticket) => match inner.store.admit(&command, None) {
+                Err(why) => return Ok(inner.without_store(ticket, why)),
+                Ok(mut permit) => {
+                    let inner = Arc::clone(inner);
+                    let check =
+                        async move { inner.run_check(op, command, ticket, &mut permit).await };
+                    tokio::spawn(check).await.map_err(|panic| panic.to_string())
+                }
+            },
+            CoalesceRole::Leader(mut slot, command, ticket) => {
+                match slot.acquire_permit(&command) {
+                    Err(why) => return Ok(inner.without_store(ticket, why)),
+                    Ok(()) => {
+                        let check = async move { slot.run_one(op, command, ticket).await };
+                        tokio::spawn(check).await.map_err(|panic| panic.to_string())
+                    }
+                }
+            }
+        };
+        match answered {
+            Ok(answer) => answer,
+            Err(panic) => {
+                error!(%panic, "a check failed unexpectedly; it is answered by on_store_failure");
+                let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
+                self.decide_without_reply(subjects, purpose, options, why)
+            }
+        }
+    }
+}
+
+impl LimiterInner {
+    /// Runs a check at the store, or answers it without the store if the guard rejects it.
+    pub(super) async fn run_if_admitted(
+        &self,
+        op: &'static str,
+        command: StoreCommand,
+        ticket: CheckTicket,
+    ) -> Result<LimiterDecision, CheckError> {
+        match self.store.admit(&command, None) {
+            Ok(mut permit) => self.run_check(op, command, ticket, &mut permit).await,
+            Err(why) => Ok(self.without_store(ticket, why)),
+        }
+    }
+
+    /// Runs a check at the store, and once more if its windows did not fit the store's clock.
+    pub(super) async fn run_check(
+        &self,
+        op: &'static str,
+        mut command: StoreCommand,
+        mut ticket: CheckTicket,
+        permit: &mut Option<Permit>,
+    ) -> Result<LimiterDecision, CheckError> {
+        loop {
+            let (answer, answered_at) = self.call_with(op, &command, permit).await;
+            if let Err(failure) = &answer {
+                self.note_failure(failure);
+                // A check with an idempotency key may be sent again.
+                if !failure.kind.was_not_applied() && ticket.try_resend() {
+                    continue;
+                }
+            }
+            match self.conclude(answered_at, ticket, answer) {
+                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
+                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::IdempotencyMismatch, _) => {
+                    return Err(CheckError::IdempotencyMismatch);
+                }
+            }
+        }
+    }
+
+    /// Completes a check with the store's answer. Also returns the error, if the store has not decided the check.
+    pub(super) fn conclude(
+        &self,
+        now: MonoTime,
+        ticket: CheckTicket,
+        answer: Result<StoreReply, StoreError>,
+    ) -> (Completion, Option<StoreError>) {
+        let failure = match &answer {
+            Ok(StoreReply::WrongWindow { .. }) => {
+                Some(StoreError::refused("the clocks of node and store disagree".into()))
+            }
+            Ok(_) => None,
+            Err(failure) => Some(failure.clone()),
+        };
+        let result = answer.map_err(|failure| failure.kind);
+        (self.complete(now, ticket, result), failure)
+    }
+
+    fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
+        let completion = self.engine.complete(now, ticket, result);
+        if self.engine.is_urgent() {
+            self.frames_requested.notify_one();
+        }
+        completion
+    }
+
+    pub(super) fn without_store(&self, ticket: CheckTicket, why: StoreError) -> LimiterDecision {
+        self.note_failure(&why);
+        match self.complete(self.clock.now(), ticket, Err(why.kind)) {
+            Completion::Decided(decision) => (decision, Some(why)),
+            Completion::Retry(..) | Completion::IdempotencyMismatch => {
+                unreachable!("only a store says so")
+            }
+        }
+    }
+}
