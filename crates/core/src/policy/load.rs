@@ -302,7 +302,10 @@ fn check_global(fields: &Fields<'_>, algorithm: Algorithm) -> Option<()> {
             "shaper",
             "a shaper cannot be global, since it needs one queue for all requests: leave it out",
         ),
-        _ => return Some(()),
+        Algorithm::FixedWindow
+        | Algorithm::SlidingWindow
+        | Algorithm::TokenBucket(_)
+        | Algorithm::LeakyBucket(_) => return Some(()),
     };
     let joint = if algorithm == Algorithm::Concurrency { "and" } else { "or" };
     fields.get(field)?.refuse(format_args!("{why}, {joint} write scope = \"region\""))
@@ -314,12 +317,9 @@ fn algorithm(
     quantity: Option<u64>,
     window: Option<Window>,
 ) -> Option<Algorithm> {
-    const FIXED: &str = "fixed-window";
-    const CONCURRENCY: &str = "concurrency";
-    let known =
-        [FIXED, "sliding-window", "sliding-log", "token-bucket", "leaky-bucket", CONCURRENCY];
+    const FIXED: &str = Algorithm::FixedWindow.as_str();
     let word = match fields.get("algorithm") {
-        Some(field) => field.choice(&known.map(|word| (word, word)))?,
+        Some(field) => field.choice(&Algorithm::NAMES.map(|word| (word, word)))?,
         None => FIXED,
     };
     if let Some((unit, _)) = window.and_then(Window::unit)
@@ -349,33 +349,21 @@ fn algorithm(
         Some(field) => field.whole(1, QUANTITY_MAX)?,
         None => quantity?,
     };
-    match word {
-        "sliding-window" => Some(Algorithm::SlidingWindow),
-        "sliding-log" => {
-            let algorithm = Algorithm::SlidingLog;
-            let checked = algorithm.check_quantity(quantity?);
-            checked.map_or_else(|wrong| fields.get("quantity")?.refuse(wrong), |()| Some(algorithm))
-        }
-        CONCURRENCY => {
-            let algorithm = Algorithm::Concurrency;
-            let checked = algorithm.check_quantity(quantity?);
-            checked.map_or_else(|wrong| fields.get("quantity")?.refuse(wrong), |()| Some(algorithm))
-        }
-        "token-bucket" | "leaky-bucket" => {
-            let Some(bucket) = Bucket::new(quantity?, window?, capacity) else {
-                let field = burst.or_else(|| fields.get("quantity"))?;
-                return field.refuse(format_args!(
-                    "a bucket of {capacity} cannot be counted exactly with this quantity and window: make the bucket smaller, or the window shorter or rounder"
-                ));
-            };
-            let is_tokens = word == "token-bucket";
-            Some(if is_tokens {
-                Algorithm::TokenBucket(bucket)
-            } else {
-                Algorithm::LeakyBucket(if shapes { bucket.shaping() } else { bucket })
-            })
-        }
-        _ => Some(Algorithm::FixedWindow),
+    let bucket = if has_burst {
+        let Some(bucket) = Bucket::new(quantity?, window?, capacity) else {
+            let field = burst.or_else(|| fields.get("quantity"))?;
+            return field.refuse(format_args!(
+                "a bucket of {capacity} cannot be counted exactly with this quantity and window: make the bucket smaller, or the window shorter or rounder"
+            ));
+        };
+        Some(if shapes { bucket.shaping() } else { bucket })
+    } else {
+        None
+    };
+    let algorithm = Algorithm::named(word, bucket).expect("each of the names has an algorithm");
+    match algorithm.check_quantity(quantity?) {
+        Ok(()) => Some(algorithm),
+        Err(wrong) => fields.get("quantity")?.refuse(wrong),
     }
 }
 

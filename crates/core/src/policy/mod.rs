@@ -82,6 +82,29 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
+    /// The words for all algorithms.
+    pub const NAMES: [&str; 6] = [
+        "fixed-window",
+        "sliding-window",
+        "sliding-log",
+        "token-bucket",
+        "leaky-bucket",
+        "concurrency",
+    ];
+
+    /// The algorithm for one of [`NAMES`](Self::NAMES). `None` for another word, and for a bucket without `bucket`.
+    pub fn named(word: &str, bucket: Option<Bucket>) -> Option<Self> {
+        match word {
+            "fixed-window" => Some(Self::FixedWindow),
+            "sliding-window" => Some(Self::SlidingWindow),
+            "sliding-log" => Some(Self::SlidingLog),
+            "token-bucket" => bucket.map(Self::TokenBucket),
+            "leaky-bucket" => bucket.map(Self::LeakyBucket),
+            "concurrency" => Some(Self::Concurrency),
+            _ => None,
+        }
+    }
+
     /// The word for it in policy files and answers.
     pub const fn as_str(self) -> &'static str {
         match self {

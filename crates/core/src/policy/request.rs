@@ -174,12 +174,13 @@ impl RequestLimit {
     fn new_shape(&self, policy: &str) -> Result<Limit, FieldMistake> {
         check_name(&self.name).map_err(|wrong| ("name", wrong))?;
         let window = self.window()?;
-        let mut known = Vec::from([Algorithm::FixedWindow]);
-        // Calendar windows have no rate.
-        if let Some(bucket) = Bucket::new(1, window, 1) {
-            known.extend([Algorithm::SlidingWindow, Algorithm::SlidingLog, Algorithm::Concurrency]);
-            known.extend([Algorithm::TokenBucket(bucket), Algorithm::LeakyBucket(bucket)]);
-        }
+        let known: Vec<_> = match Bucket::new(1, window, 1) {
+            // Calendar windows have no rate.
+            None => Vec::from([Algorithm::FixedWindow]),
+            bucket => {
+                Algorithm::NAMES.iter().filter_map(|word| Algorithm::named(word, bucket)).collect()
+            }
+        };
         let word = self.algorithm.as_deref().unwrap_or(Algorithm::FixedWindow.as_str());
         let Some(algorithm) = known.iter().copied().find(|algorithm| algorithm.as_str() == word)
         else {

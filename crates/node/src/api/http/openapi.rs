@@ -8,12 +8,13 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use axum::{http::header::CONTENT_TYPE, response::IntoResponse};
+use tidegate_core::policy;
 use utoipa::{
-    IntoParams, IntoResponses, Modify, OpenApi, ToSchema,
+    IntoParams, IntoResponses, Modify, OpenApi, PartialSchema, ToSchema,
     openapi::{
-        self, ContentBuilder, Ref, ResponseBuilder,
+        self, ContentBuilder, Ref, RefOr, ResponseBuilder,
         header::HeaderBuilder,
-        schema::{ObjectBuilder, Type},
+        schema::{ObjectBuilder, Schema, Type},
         security::{Http, HttpAuthScheme, SecurityScheme},
     },
 };
@@ -211,16 +212,19 @@ enum RefundAnswer {
 }
 
 /// How a limit counts.
-#[derive(ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Algorithm {
-    FixedWindow,
-    SlidingWindow,
-    SlidingLog,
-    TokenBucket,
-    LeakyBucket,
-    Concurrency,
+pub(super) struct Algorithm;
+
+impl PartialSchema for Algorithm {
+    fn schema() -> RefOr<Schema> {
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .description(Some("How a limit counts."))
+            .enum_values(Some(policy::Algorithm::NAMES))
+            .into()
+    }
 }
+
+impl ToSchema for Algorithm {}
 
 /// Where counts add up: in each region, or over all regions.
 #[derive(ToSchema)]

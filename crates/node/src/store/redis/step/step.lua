@@ -55,7 +55,7 @@ for i, start in ipairs(starts) do
     terms = {tonumber(ARGV[more + 1]), tonumber(ARGV[more + 2]), tonumber(ARGV[more + 3]), tonumber(ARGV[more + 4])}
     o[2], o[12], more = o[2] % WITH_HOLD, o[12] - HOLD_FIELDS, more + HOLD_FIELDS
   end
-  local places = o[2] >= PLACES * WORKS
+  local places = o[2] - work == PLACES * WORKS
   if o[2] >= WORKS and not places then
     make_meters()
     rule = math.floor(o[2] / WORKS)
