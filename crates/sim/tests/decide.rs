@@ -112,6 +112,25 @@ fn a_monthly_quota_runs_out_in_the_cut_and_may_be_eventual() {
 }
 
 #[test]
+fn a_few_attempts_are_used_up_quickly_and_a_small_region_has_no_share_of_them() {
+    let text = format!("expect = {{ over_worst = '0%' }}{SECOND}")
+        .replace("quantity = 10\nwindow = \"1s\"", "quantity = 5\nwindow = \"15m\"")
+        .replace("duration = \"20s\"\nwarm_up = 2", "gossip = '500ms'")
+        .replace(r#"["eu", "us"]"#, "['eu', 'us', 'ap']\nweights = { eu = 3, us = 6, ap = 1 }");
+    let (input, advised) = advice(&text);
+    let over = |name| advised.limits[0].candidate(name).unwrap().when(Situation::Cut).over_units;
+    assert_eq!((over("eventual"), over("strict")), (Some(5), Some(0)));
+    let page = Page::of_advice(&input.scenario, &advised, String::new()).to_string();
+    assert!(page.contains("The share of ap is less than one unit."), "{page}");
+
+    let bucket = "quantity = 2\nburst = 3\nalgorithm = 'token-bucket'";
+    let text = text.replace("quantity = 5", bucket).replace("consistency = \"strict\"", "");
+    let (input, advised) = advice(&text);
+    let page = Page::of_advice(&input.scenario, &advised, String::new()).to_string();
+    assert!(page.contains("`strict`: a strict bucket of this quantity"), "{page}");
+}
+
+#[test]
 fn the_loss_of_a_customer_of_one_region_is_shown_beside_the_mean() {
     let text = format!("expect = {{ over_worst = '0%' }}{SECOND}")
         .replace("quantity = 10\nwindow = \"1s\"", "quantity = 20\nwindow = \"10s\"")

@@ -30,9 +30,11 @@ fn table<const N: usize>(entries: [(&str, Value); N]) -> Value {
     Value::Table(entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-fn parse(policy: Table) -> Option<PolicySet> {
+/// The policies of a file with only this one, or its first mistake.
+fn parse(policy: Table) -> Result<PolicySet, String> {
     let file = Table::from_iter([("policy".to_owned(), Value::from(vec![policy]))]);
-    PolicySet::parse(&file.to_string()).ok()
+    PolicySet::parse(&file.to_string())
+        .map_err(|mistakes| mistakes.first().map(|first| first.message.clone()).unwrap_or_default())
 }
 
 /// Leaves a tier or an override only its quantity for one limit. Returns whether it has one.
@@ -84,7 +86,7 @@ impl LimitAlone {
             "override" => value.as_array().is_some_and(|overrides| !overrides.is_empty()),
             _ => true,
         });
-        let parsed = parse(policy.clone())?;
+        let parsed = parse(policy.clone()).ok()?;
         let first = parsed.policies.first()?;
         Some(Self {
             policy_name: first.name.to_string(),
@@ -99,16 +101,20 @@ impl LimitAlone {
         format!("{}/{}", self.policy_name, self.limit.name)
     }
 
-    /// The policies with another consistency; `None` if the limit cannot have it.
-    pub(super) fn with(&self, consistency: &str, overdraft_pct: Option<f64>) -> Option<PolicySet> {
+    /// The policies with another consistency, or why the limit cannot have it.
+    pub(super) fn with(
+        &self,
+        consistency: &str,
+        overdraft_pct: Option<f64>,
+    ) -> Result<PolicySet, String> {
         let mut policy = self.policy.clone();
-        let limit = policy.get_mut("limit")?.get_mut(0)?.as_table_mut()?;
+        let limit = policy["limit"][0].as_table_mut().expect("`new` has written this table");
         limit.insert("consistency".into(), consistency.into());
         limit.remove("overdraft");
         limit.extend(
             overdraft_pct.map(|percent| ("overdraft".into(), format!("{percent}%").into())),
         );
-        parse(policy.clone()).or_else(|| {
+        parse(policy.clone()).or_else(|_| {
             // Limits under rights cannot fail open.
             policy.remove("on_store_failure");
             parse(policy)

@@ -94,6 +94,10 @@ pub struct LimitAdvice {
     pub per_second: f64,
     /// The consistencies that the limit can have, the preferred ones first.
     pub candidates: Vec<Candidate>,
+    /// The other consistencies, each with the reason.
+    pub impossible: Vec<String>,
+    /// The whole units of a `strict` or `bounded` limit that the region which is cut off has by its weight.
+    pub cut_share: u64,
 }
 
 /// The advice for all limits of a scenario.
@@ -226,6 +230,8 @@ fn judge(
         runs_out_once: plan.greedy.runs_out_once,
         per_second: plan.per_second,
         candidates,
+        impossible: plan.impossible.clone(),
+        cut_share: plan.cut_share,
     }
 }
 

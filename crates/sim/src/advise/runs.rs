@@ -87,16 +87,21 @@ pub(super) struct LimitRuns {
     pub(super) per_second: f64,
     pub(super) greedy: GreedyCustomer,
     pub(super) choices: Vec<ConsistencyRuns>,
+    pub(super) impossible: Vec<String>,
+    pub(super) cut_share: u64,
 }
 
 impl LimitRuns {
     /// Plans the runs; `None` if no load meets the limit.
     pub(super) fn new(base: &Scenario, alone: &LimitAlone, overdraft_pct: f64) -> Option<Self> {
-        let possible = CONSISTENCIES.into_iter().filter_map(|consistency| {
+        let (mut possible, mut impossible) = (Vec::new(), Vec::new());
+        for consistency in CONSISTENCIES {
             let overdraft_pct = (consistency == "bounded").then_some(overdraft_pct);
-            Some((consistency, overdraft_pct, alone.with(consistency, overdraft_pct)?))
-        });
-        let possible: Vec<_> = possible.collect();
+            match alone.with(consistency, overdraft_pct) {
+                Ok(policies) => possible.push((consistency, overdraft_pct, policies)),
+                Err(why) => impossible.push(format!("`{consistency}`: {why}")),
+            }
+        }
         let policies = &possible.first()?.2;
         // The greedy customer has the usual quantity if any caller has, and otherwise that of a tier or an override.
         let callers = base.loads.iter().flat_map(|load| limited_callers(load, policies));
@@ -154,6 +159,8 @@ impl LimitRuns {
             has_fixed_windows: limit.algorithm == Algorithm::FixedWindow,
             per_second: traffic.iter().map(ScenarioLoad::per_second).sum(),
             choices,
+            impossible,
+            cut_share: share(limit.capacity(), &base.topology, farthest_region(&base.topology)),
             greedy,
         })
     }
@@ -161,6 +168,12 @@ impl LimitRuns {
     pub(super) fn scenarios(&self) -> impl Iterator<Item = &Scenario> {
         self.choices.iter().flat_map(|choice| choice.scenarios.iter().chain(&choice.one_region))
     }
+}
+
+/// A region's part of these units, by its weight, rounded down.
+fn share(units: u64, topology: &Topology, region: usize) -> u64 {
+    let weights: u128 = topology.regions.iter().map(|region| u128::from(region.weight)).sum();
+    (u128::from(units) * u128::from(topology.regions[region].weight) / weights) as u64
 }
 
 fn seconds(time: Micros) -> f64 {
@@ -358,10 +371,10 @@ impl GreedyCustomer {
         let capacity = limit.capacity() as f64;
         let runs_out_s = schedule.seconds_of_load(schedule.measured_from) + RUNS_OUT_AT as f64;
         let least = GREEDY_RATES_MIN[usize::from(is_long(limit))] * cost.mean();
-        let mut demand = least.max(GREEDY_MULTIPLE * allowed);
-        if is_long(limit) {
-            demand = demand.min(refill + capacity / runs_out_s);
-        }
+        let demand = least.max(GREEDY_MULTIPLE * allowed);
+        // A small quota of a long window would run out before the faults. So its customer begins later.
+        let lasts_s = capacity / (demand - refill);
+        let start_s = if is_long(limit) { (runs_out_s - lasts_s).max(0.0) } else { 0.0 };
         if demand / cost.mean() > GREEDY_RATE_MAX {
             cost = Cost::Constant((libm::ceil(demand / GREEDY_RATE_MAX) as u64).min(COST_MAX));
         }
@@ -377,7 +390,8 @@ impl GreedyCustomer {
         }
         // A run has only streams, or none.
         let streams = like.load.streams.filter(|_| loads.is_empty());
-        loads.push(load(RequestSource::Random(traffic), streams));
+        let start = Micros((start_s * 1e6) as u64);
+        loads.push(ScenarioLoad { start, ..load(RequestSource::Random(traffic), streams) });
         Self {
             per_second,
             multiple: demand / allowed,
@@ -391,10 +405,9 @@ impl GreedyCustomer {
 ///
 /// Each region is asked in proportion to its weight, so that it has the rights.
 fn earlier_use(units: u64, topology: &Topology) -> Arc<Recording> {
-    let weights: u128 = topology.regions.iter().map(|region| u128::from(region.weight)).sum();
     let mut requests = Vec::new();
-    for (region, spec) in (0..).zip(&topology.regions) {
-        let share = (u128::from(units) * u128::from(spec.weight) / weights) as u64;
+    for region in 0..topology.regions.len() as u32 {
+        let share = share(units, topology, region as usize);
         // The cost of a simulated request has 32 bits.
         let count = EARLIER_REQUESTS.max(share.div_ceil(u32::MAX.into()));
         let costs = (0..count).map(|n| (share + n) / count).filter(|cost| *cost > 0);

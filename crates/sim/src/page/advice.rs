@@ -92,7 +92,7 @@ fn worst_over(limit: &LimitAdvice, run: &SituationFigures) -> String {
 /// How the choice is made.
 fn rule(advice: &Advice) -> String {
     format!(
-        "the first of eventual, bounded, strict and plain that {}, and {}. `expect` in the scenario sets both",
+        "the first of eventual, bounded, strict and plain that {}, and {}. `expect` in the scenario can set each",
         over_rule(advice),
         honest_rule(advice)
     )
@@ -153,6 +153,7 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         summary: format!("{greedy} {over}. {}", words::honest_loss(calm.honest_refused_pct)),
         cautions: [
             misses(advice, limit),
+            impossible(limit),
             window_edge(advice, limit),
             reason(advice, limit),
             trade_off(advice, limit),
@@ -200,19 +201,28 @@ fn shortcomings(advice: &Advice, candidate: &Candidate) -> Option<String> {
 }
 
 fn misses(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
-    let text = format!(
+    let mut text = format!(
         "`{}` comes closest, but {}. Accept that with `expect.{}`, raise the limit, or give the limit a longer window.",
         limit.take,
         shortcomings(advice, limit.chosen())?,
         if limit.chosen().keeps_over { "honest_refused" } else { "over_worst" }
     );
+    if !limit.chosen().keeps_honest && matches!(limit.take, "bounded" | "strict") {
+        text += " A request that is refused while its share is transferred passes soon after: if your clients retry, set `retries = 1`.";
+    }
     Some(Caution { title: "No consistency keeps both thresholds".into(), text, is_failure: true })
+}
+
+/// Why the tables lack some consistencies.
+fn impossible(limit: &LimitAdvice) -> Option<Caution> {
+    let (title, text) = ("Not possible for this limit".into(), limit.impossible.join(". ") + ".");
+    (!limit.impossible.is_empty()).then_some(Caution { title, text, is_failure: false })
 }
 
 /// A user who allows no over-admission has a hard cap, such as a partner's. Its owner may count in other windows.
 fn window_edge(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let text = format!(
-        "The limit holds in each fixed window. Across a window's end, {} units may pass within {}. For a cap in every interval, take a `strict` token bucket whose quantity and burst add up to the cap.",
+        "The limit holds in each fixed window. Across a window's end, {} units may pass within {}. For a cap in every interval, take a `strict` token bucket whose quantity and burst add up to the cap. The burst must not exceed the quantity.",
         number(2.0 * limit.quantity as f64),
         limit.window
     );
@@ -262,14 +272,19 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
 /// What the cut costs a customer of one region. The mean over all customers hides that.
 fn one_region(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let region = &advice.cut_region;
+    let has_shares = matches!(limit.take, "bounded" | "strict");
     let text = match limit.chosen().one_region_refused_pct {
         Some(part) if part > CALM_REFUSED_MAX => format!(
             "A customer who uses {ONE_REGION_PCT} % of the limit, all in {region}, loses {} of its requests in {MEASURED} s, of which {} s are cut. During the cut, it loses more. `advise` adds this customer, and the choice does not depend on it.",
             percent(part),
             CUT.end - CUT.start
         ),
-        None if matches!(limit.take, "bounded" | "strict") => format!(
-            "During the cut, a customer who calls only {region} can use only the share that this region holds. It may be refused although its quota is not used up."
+        None if has_shares && limit.cut_share == 0 => format!(
+            "The share of {region} is less than one unit. So during the cut, a customer who calls only {region} may get nothing at all. To prevent that, give the regions more equal weights."
+        ),
+        None if has_shares => format!(
+            "During the cut, a customer who calls only {region} can use only the share that this region holds: at first {}. It may be refused although its quota is not used up.",
+            count(limit.cut_share, "unit")
         ),
         _ => return None,
     };
