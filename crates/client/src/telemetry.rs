@@ -28,7 +28,7 @@ pub(crate) fn note_decision(admission: &Admission, waited: Option<Duration>) {
     if let Some(error) = admission.error()
         && is_due(&WARNED_AT)
     {
-        warn!(%error, allowed = admission.is_allowed(), "Tidegate has not decided a request");
+        warn!(%error, "Tidegate has not decided a request");
     }
 }
 

@@ -19,7 +19,7 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use crate::{
-    admission::Admission,
+    admission::{Admission, Grounds, OnFailure},
     client::{Client, SettleOnDrop},
 };
 
@@ -45,7 +45,11 @@ pub struct RateLimitLayer {
     cost: Arc<dyn Fn(&Parts) -> u64 + Send + Sync>,
     sends_route: bool,
     reserve: Option<Duration>,
+    on_failure: Option<Arc<OnFailureOf>>,
 }
+
+/// Chooses what happens to a request that no node decides.
+type OnFailureOf = dyn Fn(&Parts) -> OnFailure + Send + Sync;
 
 /// What a request has really cost. A handler puts it into the extensions of its response: see
 /// [`RateLimitLayer::reserve`].
@@ -68,6 +72,7 @@ impl RateLimitLayer {
             cost: Arc::new(|_| 1),
             sends_route: true,
             reserve: None,
+            on_failure: None,
         }
     }
 
@@ -79,6 +84,11 @@ impl RateLimitLayer {
     /// Sets the cost of a request, 0 to 2^53 - 1. Any other cost is answered with 500.
     pub fn cost(self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
         Self { cost: Arc::new(cost), ..self }
+    }
+
+    /// Chooses for each request what happens if no node decides it. This replaces the client's own setting.
+    pub fn on_failure(self, choose: impl Fn(&Parts) -> OnFailure + Send + Sync + 'static) -> Self {
+        Self { on_failure: Some(Arc::new(choose)), ..self }
     }
 
     /// Leaves out the attributes `route` and `method`, so that one lease serves all requests of a caller.
@@ -108,10 +118,16 @@ impl RateLimitLayer {
                 .extend(own.into_iter().filter(|(own, _)| key.iter().all(|(name, _)| name != own)));
         }
         let cost = (self.cost)(request);
-        Ok(match self.reserve {
+        let (mut admission, reservation) = match self.reserve {
             Some(ttl) => self.client.admit_reserving(&attributes, cost, ttl).await,
             None => (self.client.admit(&attributes, cost).await, None),
-        })
+        };
+        if let (Grounds::Failure(_, on_failure), Some(choose)) =
+            (&mut admission.0, &self.on_failure)
+        {
+            *on_failure = choose(request);
+        }
+        Ok((admission, reservation))
     }
 }
 

@@ -81,6 +81,18 @@ async fn a_check_has_the_peer_and_the_whole_decoded_route() {
     assert_eq!(without_peer.status(), 500);
 }
 
+#[tokio::test]
+async fn a_layer_chooses_by_request_how_it_fails() {
+    let client = patient(&PlayedNode::start("the node is dead").url).build().unwrap();
+    let layer = RateLimitLayer::new(client).key(GlobalKeyExtractor).on_failure(|request| {
+        if request.uri.path() == "/login" { OnFailure::Closed } else { OnFailure::Open }
+    });
+    for (path, status) in [("/login", 503), ("/orders", 200)] {
+        let request = Request::get(path).body(Body::empty()).unwrap();
+        assert_eq!(service(layer.clone()).oneshot(request).await.unwrap().status(), status);
+    }
+}
+
 #[test]
 fn a_sender_cannot_choose_its_key_by_more_headers() {
     let head = |name, values: [&str; 2]| {
