@@ -517,6 +517,62 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegateFileRejected", severity="ticket"}', value: 2}
 
+  - name: etcd is down
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_policy_source_up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",source="etcd"}', values: '0x60'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TidegatePolicySourceDown", severity="ticket"}', value: 1}
+
+  - name: a canary is rolled back
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_canary_rolled_back{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x3 1x60'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="TidegateCanaryRolledBack", severity="ticket"}', value: 1}
+
+  - name: a receiver is down
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_webhook_oldest_seconds{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",sender="github"}', values: '0+30x60'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="TidegateWebhooksLate", severity="ticket"}', value: 1}
+
+  - name: a delivery has failed
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_webhook_failed{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",sender="github"}', values: '0x3 1x60'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="TidegateWebhooksFailed", severity="ticket"}', value: 1}
+
   - name: a certificate has two weeks left
     interval: 30s
     input_series:

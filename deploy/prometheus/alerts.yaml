@@ -336,6 +336,29 @@ groups:
             mistake.
           runbook_url: docs/runbook.md#tidegatefilerejected
 
+      - alert: TidegatePolicySourceDown
+        expr: min by (tidegate_region, source) (tidegate_policy_source_up) == 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Region {{ $labels.tidegate_region }} cannot read its policies from {{ $labels.source }}
+          description: >-
+            The last good policies stay in force, so changes have no effect there. A node can only start if it has its
+            `policies.cache`. /readyz has the error.
+          runbook_url: docs/runbook.md#tidegatepolicysourcedown
+
+      - alert: TidegateCanaryRolledBack
+        expr: max(tidegate_canary_rolled_back) == 1
+        labels:
+          severity: ticket
+        annotations:
+          summary: New policies were rolled back
+          description: >-
+            The old policies are in force, but the source still has the new ones. Correct it, before a node starts
+            without its cache. `tidegate policy canary status` has the reason.
+          runbook_url: docs/runbook.md#tidegatecanaryrolledback
+
       - alert: TidegateCertificateExpires
         expr: tidegate:certificate_left:seconds < 14 * 86400
         for: 10m
@@ -355,3 +378,27 @@ groups:
         labels:
           severity: page
         annotations: *certificate
+
+  - name: tidegate-webhooks
+    rules:
+      - alert: TidegateWebhooksLate
+        expr: max by (tidegate_region, sender) (tidegate_webhook_oldest_seconds) > 900
+        for: 1m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Webhooks of {{ $labels.sender }} have waited for {{ $value | humanizeDuration }}
+          description: >-
+            The receiver is down, or deliveries come faster than their policy allows. They fail after
+            `webhook.age_max`, and a full queue refuses new ones.
+          runbook_url: docs/runbook.md#tidegatewebhookslate
+
+      - alert: TidegateWebhooksFailed
+        expr: max by (tidegate_region, sender) (tidegate_webhook_failed) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $value }} webhooks of {{ $labels.sender }} have failed"
+          description: >-
+            The receiver has rejected them, or they have waited too long. They are kept until you retry or discard them.
+          runbook_url: docs/runbook.md#tidegatewebhooksfailed

@@ -1,8 +1,8 @@
-//! A real Prometheus scrapes a real cluster. Every query of the dashboard has an answer, and each alert in
-//! `deploy/prometheus/alerts.yaml` fires for its fault.
+//! A real Prometheus scrapes a real cluster. Every query of the dashboard has an answer, and the alerts in
+//! `deploy/prometheus/alerts.yaml` fire for their faults.
 //!
-//! `TidegateBrokenInvariant` is missing, since no fault breaks an invariant. `deploy/prometheus/alerts.test.yaml` tests
-//! it, and also that nothing fires while nodes are restarted one after the other.
+//! `deploy/prometheus/alerts.test.yaml` tests the rest: broken invariants, sources of policies, canaries and webhooks.
+//! It also tests that nothing fires while nodes are restarted one after the other.
 
 use std::{fs, path::Path, time::Duration};
 
