@@ -241,6 +241,8 @@ async fn nodes_with_other_policies_are_named_by_all_until_they_have_the_same() {
     let even: &[(&str, &str)] = &[("eu/eu-0", &hashes[0]), ("us/us-0", &hashes[2])];
     for (served, others) in nodes.iter().zip([odd, even, odd]) {
         eventually(SOON, "the differing nodes are named", async || {
+            let log = served.process.log();
+            ensure(log.contains("have different policies from this node"), || log)?;
             reports_differing(&served.node, others).await
         })
         .await;

@@ -186,14 +186,14 @@ fn a_policy_file_is_checked_line_by_line() {
     };
     let sound = check(include_str!("../../../config/demo-policies.toml"));
     assert_eq!((code(&sound), &*sound.stdout), (Some(0), &b""[..]));
-    assert_eq!(stderr(&sound), "");
+    assert!(stderr(&sound).contains("has no mistakes (policies: "), "{}", stderr(&sound));
     let small = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 60\n\
                  window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"strict\"\n";
     let warned = check(small);
     assert_eq!((code(&warned), &*warned.stdout), (Some(0), &b""[..]));
     let warnings = stderr(&warned);
-    let all = warnings.lines().all(|line| line.contains("warning: ") && line.contains("strict"));
-    assert!(warnings.lines().count() == 2 && all, "{warnings}");
+    let is_warning = |line: &&str| line.contains("warning: ") && line.contains("strict");
+    assert_eq!(warnings.lines().filter(is_warning).count(), 2, "{warnings}");
     let wrong = check("[[policy]]\nname = \"a\"\nkey = 7\n");
     assert_eq!(code(&wrong), Some(2));
     let text = String::from_utf8_lossy(&wrong.stdout).into_owned();
@@ -202,6 +202,18 @@ fn a_policy_file_is_checked_line_by_line() {
         text.lines().count() > 1 && text.lines().all(|line| line.starts_with(&begin)),
         "{text}"
     );
+}
+
+#[test]
+fn a_folder_with_nothing_to_check_does_not_pass() {
+    let home = tempfile::tempdir().expect("a directory");
+    let check = || run(&["policy", "check", &home.path().display().to_string()]);
+    fs::write(home.path().join("shop.txt"), "domain: shop\n").expect("writes");
+    assert_eq!(code(&check()), Some(2));
+    fs::write(home.path().join("shop.yaml"), "domain: shop\n").expect("writes");
+    let found = check();
+    assert_eq!(code(&found), Some(0));
+    assert!(stderr(&found).contains("(domains: shop)"), "{}", stderr(&found));
 }
 
 #[test]

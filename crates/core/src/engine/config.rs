@@ -15,6 +15,8 @@ use crate::{
 pub struct ConfigStatus {
     /// The configuration that the node uses.
     pub acting: ConfigEpoch,
+    /// The newest configuration that the node knows. It is later than `acting` until it takes effect.
+    pub configured: ConfigEpoch,
     /// What the own region has adopted; `None` as long as the store was not read.
     pub own: Option<StoreConfig>,
     /// Whether all regions split windows by it, or will soon.
@@ -39,6 +41,7 @@ impl<G: GuardFamily> Engine<G> {
                 acting == ConfigEpoch(0) || adoptions.agreed(&self.regions, acting).is_some();
             ConfigStatus {
                 acting,
+                configured: self.regions.epoch(),
                 own: adoptions.of(self.own_region),
                 agreed,
                 missing: self.regions.iter().filter(|region| !agreed && !has(region)).collect(),

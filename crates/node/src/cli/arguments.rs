@@ -286,7 +286,7 @@ pub(crate) enum PolicyCommand {
         /// A policy file, a YAML file of descriptors, or a folder of either.
         file: PathBuf,
         /// Allow several files of descriptors with one domain.
-        #[arg(long)]
+        #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = clap::builder::BoolishValueParser::new())]
         merge_domains: bool,
     },
     /// Translate descriptors of envoyproxy/ratelimit into a policy file, and print it.

@@ -1,9 +1,6 @@
 //! `tidegate policy`, and the check of policies before a cluster starts.
 
-use std::{
-    io::{self, IsTerminal as _},
-    path::Path,
-};
+use std::path::Path;
 
 use tidegate_core::policy::{
     Attributes, Condition, Descriptors, ExplainedLimit, Limit, PolicyExplanation, PolicySet,
@@ -31,19 +28,15 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
     let texts = read_path(file);
     let has_no_policies = texts.as_ref().is_ok_and(|texts| texts.documents.is_empty());
     if has_no_policies || is_yaml(file) {
-        let mistakes = descriptors(file, merge_domains)?.err();
-        mistakes.iter().for_each(|mistakes| output::line(mistakes));
-        return Ok(if mistakes.is_none() { Exit::Done } else { Exit::Usage });
+        return check_descriptors(file, merge_domains);
     }
     match texts.map_err(CliError::usage)?.validate() {
         Ok(policies) => {
             for warning in policies.warnings(CLOCK_ERROR) {
                 print_error(&format_args!("warning: {}: {warning}", file.display()));
             }
-            // Scripts read the exit code, and expect no output.
-            if io::stderr().is_terminal() {
-                print_error(&format_args!("{} has no mistakes", file.display()));
-            }
+            let (count, hash) = (policies.policies.len(), &policies.hash);
+            confirm(file, &format!("policies: {count}, hash: {hash}"));
             Ok(Exit::Done)
         }
         Err(mistakes) => {
@@ -51,6 +44,29 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
             Ok(Exit::Usage)
         }
     }
+}
+
+/// Prints one line per mistake in descriptors. It is a mistake if there are none, so that a wrong path does not pass.
+fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError> {
+    let mistakes = match descriptors(path, merge_domains)? {
+        Ok(found) if found.is_empty() => format!(
+            "{} has no policies and no descriptors: name the folder that has the files *.toml or *.yaml",
+            path.display()
+        ),
+        Ok(found) => {
+            let domains: Vec<_> = found.domains().iter().map(|domain| domain.name()).collect();
+            confirm(path, &format!("domains: {}", domains.join(", ")));
+            return Ok(Exit::Done);
+        }
+        Err(mistakes) => mistakes,
+    };
+    output::line(&mistakes);
+    Ok(Exit::Usage)
+}
+
+/// Says what was checked. Standard output stays empty, since scripts take each line there for a mistake.
+fn confirm(path: &Path, content: &str) {
+    print_error(&format_args!("{} has no mistakes ({content})", path.display()));
 }
 
 /// Prints descriptors as a policy file. Prints to standard error where the policies decide otherwise.

@@ -1,11 +1,16 @@
 //! Detects policy drift: nodes with other policies in force than this one.
 
+use std::time::Duration;
+
 use tidegate_core::ids::NodeId;
+use tokio::time;
 use tracing::{info, warn};
 
 use super::view::View;
 use crate::membership::Member;
 
+/// A shorter drift is not worth a warning. Each change, and each step of a canary, reaches some nodes before others.
+const TELL_AFTER: Duration = Duration::from_secs(3);
 /// How many nodes one log line names; `/readyz` names all.
 const NAMED_MAX: usize = 8;
 
@@ -38,11 +43,17 @@ fn shown(hash: &str) -> String {
     if is_hash { hash } else { "unreadable" }.to_owned()
 }
 
-/// Logs when policies begin to differ between nodes, and when they agree again. Returns at once without a cluster.
+/// Logs when policies have differed for some seconds, and when they agree again. Returns at once without a cluster.
 pub(super) async fn watch(view: &View) {
     let Some(mut members) = view.network.watch_members() else { return };
     let mut agree = true;
     loop {
+        if agree && !view.drifted_nodes().is_empty() {
+            let converged = async {
+                while members.changed().await.is_ok() && !view.drifted_nodes().is_empty() {}
+            };
+            let _elapsed = time::timeout(TELL_AFTER, converged).await;
+        }
         members.borrow_and_update();
         let differing = view.drifted_nodes();
         if differing.is_empty() != agree {

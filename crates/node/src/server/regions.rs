@@ -40,9 +40,9 @@ fn log_change(view: &View, now: &ConfigStatus, before: Option<&ConfigStatus>) {
             );
         }
     }
-    if adopted > now.acting {
+    if adopted > now.configured {
         warn!(
-            config_epoch = acting,
+            config_epoch = now.configured.0,
             adopted = adopted.0,
             "the regions in this node's configuration are older than its store's, so `strict` and `bounded` limits \
              are closed on this node: give it the configuration of the other nodes"
