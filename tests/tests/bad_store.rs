@@ -10,7 +10,7 @@ use std::{
 };
 
 use tidegate_tests::{
-    binary, ensure, eventually,
+    binary, child, ensure, eventually,
     node::NodeClient,
     redis_server::RedisServer,
     sentinel::Sentinel,
@@ -91,24 +91,30 @@ async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_i
     let first = start("eu-0").await;
     first.node.admits(&[], SOON).await;
     let second = start("eu-1").await;
-    let open = eventually(3 * SOON, "one node is not ready", async || {
+    let (open, shut_out) = eventually(3 * SOON, "one node is not ready", async || {
         // A node notices that it was removed when the store refuses it.
         for served in [&first, &second] {
             served.node.check(&[], 1).await;
         }
         match (first.node.readyz().await?.0, second.node.readyz().await?.0) {
-            (200, 503) => Ok(&first.node),
-            (503, 200) => Ok(&second.node),
+            (200, 503) => Ok((&first, &second)),
+            (503, 200) => Ok((&second, &first)),
             statuses => Err(format!("{statuses:?}")),
         }
     })
     .await;
     let mut turn = tokio::time::interval(RECLAIM_AFTER / 10);
-    for _ in 0..30 {
-        turn.tick().await;
-        let check = open.check(&[], 1).await;
+    // A member reads the roster every 10 s. The other node waits for twice the time between two removals.
+    let patience = 2 * (RECLAIM_AFTER + Duration::from_secs(10));
+    let end = turn.tick().await + patience + RECLAIM_AFTER;
+    while turn.tick().await < end {
+        let check = open.node.check(&[], 1).await;
         assert!(check.allowed, "{check:?}");
     }
+
+    child::kill(open.process.pid());
+    shut_out.node.admits(&[], 2 * patience).await;
+    shut_out.node.ready(SOON).await;
 }
 
 /// A full Redis answers `PING`, so its operator needs the reason.

@@ -12,7 +12,7 @@ use tidegate_tests::{
 
 /// How soon every region must have the exact sum, also after a cut has healed.
 const CONVERGENCE: Duration = Duration::from_secs(2);
-/// The same between continents: four nodes each dial two others, and exchange their counts over round trips of 180 ms.
+/// How soon distant regions must have the exact sum. Their nodes dial and catch up over round trips of 180 ms.
 const CONVERGENCE_FAR: Duration = Duration::from_secs(6);
 /// How long a cut may take to be noticed.
 const NOTICED: Duration = Duration::from_secs(10);

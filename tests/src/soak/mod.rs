@@ -82,7 +82,7 @@ const SLOT_BYTES_MIN: u64 = 16;
 /// The most that a node may allocate besides its tables for a moment, above its first value. After a cut, it dials its
 /// four distant peers several times at once, and sends them what they have missed. Each may have 8 MiB on their way.
 const CATCH_UP_KIB_MAX: u64 = 4 * 8 * 1024;
-/// The most that a process may grow besides these allocations and its tables, which take up to twice their size while
+/// The most that a process may grow besides its buffers and its tables. Tables take up to twice their size while
 /// they are resized. The allocator keeps freed pages for ten seconds.
 const GROWTH_KIB_MAX: u64 = 8 * 1024;
 /// The most that allocations besides the tables may exceed their first value after the quiet phase: membership's data
@@ -340,6 +340,11 @@ impl SoakReport {
         must(self.tokens > 0, "nodes verify tokens");
         must(self.webhooks.wrong == 0, "webhooks get only documented answers");
         must(self.webhooks.late == 0, "webhooks arrive in order");
+        let times = |fault| self.faults.get(fault).copied().unwrap_or(0);
+        must(
+            self.webhooks.losses <= times("Redis killed") + times("Redis wiped"),
+            "webhooks are lost only with their Redis",
+        );
         must(self.broken_invariants == 0, "no invariant is broken");
         must(self.panics == 0, "nothing panics");
         must(self.growth.len() >= spared, "nodes that are never killed do not restart");

@@ -2,7 +2,7 @@
 //!
 //! That Redis keeps nothing on disk, so a kill or a wipe loses the queue. The remaining deliveries must arrive in order.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Ordering, collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::{Router, extract::State};
 use hyper::Method;
@@ -33,8 +33,8 @@ key = []
 limit = [{ name = "receiver", algorithm = "token-bucket", quantity = 100, window = "1s" }]
 "#;
 
-/// What became of the deliveries.
-#[derive(Debug, Clone, Copy, Default, Serialize)]
+/// The results of the deliveries.
+#[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct DeliveryLedger {
     /// Deliveries that got 202.
     queued: u64,
@@ -48,9 +48,16 @@ pub(super) struct DeliveryLedger {
     repeated: u64,
     /// Deliveries that arrived after a later one.
     pub(super) late: u64,
-    /// The number of the latest delivery that got 202.
+    /// Deliveries that got 202 and never arrived.
+    lost: u64,
+    /// How often some were lost. Only a kill or a wipe of Redis may cause that.
+    pub(super) losses: u64,
+    /// The numbers of deliveries that got 202, and may still arrive.
     #[serde(skip)]
-    last_queued: u64,
+    waiting: BTreeSet<u64>,
+    /// The number of the latest delivery that was sent.
+    #[serde(skip)]
+    last_sent: u64,
     /// The number of the latest delivery that has arrived.
     #[serde(skip)]
     last_arrived: u64,
@@ -68,7 +75,7 @@ pub(super) struct WebhookLoad {
 }
 
 impl WebhookLoad {
-    /// Starts all three. The node uses the Redis with this URL.
+    /// Starts the sender, the node and the receiver. The node uses the Redis with this URL.
     pub(super) async fn start(redis_url: &str) -> Self {
         let (ledger, mut tasks) = (SharedLedger::default(), JoinSet::new());
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -93,10 +100,10 @@ impl WebhookLoad {
 
     /// Waits until a delivery arrives that is sent from now on. Returns the ledger.
     pub(super) async fn catch_up(&self) -> DeliveryLedger {
-        let queued = self.ledger.lock().last_queued;
+        let sent = self.ledger.lock().last_sent;
         eventually(RECOVERY, "deliveries arrive again", async || {
-            let ledger = *self.ledger.lock();
-            ensure(ledger.last_arrived > queued, || format!("{ledger:?}")).map(|()| ledger)
+            let ledger = self.ledger.lock().clone();
+            ensure(ledger.last_arrived > sent, || format!("{ledger:?}")).map(|()| ledger)
         })
         .await
     }
@@ -117,8 +124,15 @@ async fn send(url: String, ledger: SharedLedger) {
         let headers = [("x-github-delivery", &*body), ("x-hub-signature-256", &signature)];
         let answer = client.request(Method::POST, &url, &headers, body.clone()).await;
         let mut ledger = ledger.lock();
+        ledger.last_sent = number;
         match answer.map(|answer| answer.status) {
-            Ok(202) => (ledger.queued, ledger.last_queued) = (ledger.queued + 1, number),
+            Ok(202) => {
+                ledger.queued += 1;
+                // The delivery may be faster than this answer.
+                if number > ledger.last_arrived {
+                    ledger.waiting.insert(number);
+                }
+            }
             Ok(503) => ledger.unavailable += 1,
             _ => ledger.wrong += 1,
         }
@@ -129,10 +143,14 @@ async fn receive(State(ledger): State<SharedLedger>, body: String) {
     let number: u64 = body.parse().expect("the body is as it was sent");
     let mut ledger = ledger.lock();
     match number.cmp(&ledger.last_arrived) {
-        std::cmp::Ordering::Greater => {
+        Ordering::Greater => {
             (ledger.arrived, ledger.last_arrived) = (ledger.arrived + 1, number);
+            let skipped = ledger.waiting.range(..number).count() as u64;
+            ledger.lost += skipped;
+            ledger.losses += u64::from(skipped > 0);
+            ledger.waiting.retain(|waiting| *waiting > number);
         }
-        std::cmp::Ordering::Equal => ledger.repeated += 1,
-        std::cmp::Ordering::Less => ledger.late += 1,
+        Ordering::Equal => ledger.repeated += 1,
+        Ordering::Less => ledger.late += 1,
     }
 }
