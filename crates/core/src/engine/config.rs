@@ -15,7 +15,7 @@ use crate::{
 pub struct ConfigStatus {
     /// The configuration that the node uses.
     pub acting: ConfigEpoch,
-    /// The newest configuration that the node knows. It is later than `acting` until it takes effect.
+    /// The configuration in the node's settings. It is later than `acting` until it takes effect.
     pub configured: ConfigEpoch,
     /// What the own region has adopted; `None` as long as the store was not read.
     pub own: Option<StoreConfig>,

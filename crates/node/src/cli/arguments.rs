@@ -4,6 +4,7 @@ use std::{convert::Infallible, fmt, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidegate_core::time::Micros;
+use tidegate_node::config::ratelimit::parse_flag;
 
 use super::commands::{LogFormat, without_credentials};
 
@@ -286,7 +287,7 @@ pub(crate) enum PolicyCommand {
         /// A policy file, a YAML file of descriptors, or a folder of either.
         file: PathBuf,
         /// Allow several files of descriptors with one domain.
-        #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = clap::builder::BoolishValueParser::new())]
+        #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = ratelimit_flag)]
         merge_domains: bool,
     },
     /// Translate descriptors of envoyproxy/ratelimit into a policy file, and print it.
@@ -394,6 +395,11 @@ fn duration(text: &str) -> Result<std::time::Duration, String> {
         Some(millis @ 1..=86_400_000) => Ok(std::time::Duration::from_millis(millis)),
         _ => Err("a time is a whole number and a unit (ms, s, m, h), from 1ms to 24h".into()),
     }
+}
+
+/// Reads a boolean as `tidegate ratelimit` reads its variables.
+fn ratelimit_flag(text: &str) -> Result<bool, &'static str> {
+    if text.is_empty() { Ok(false) } else { parse_flag(text).ok_or("expected true or false") }
 }
 
 #[cfg(test)]

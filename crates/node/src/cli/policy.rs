@@ -64,7 +64,7 @@ fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError>
     Ok(Exit::Usage)
 }
 
-/// Says what was checked. Standard output stays empty, since scripts take each line there for a mistake.
+/// Prints what was checked. Standard output stays empty, since scripts take each line there for a mistake.
 fn confirm(path: &Path, content: &str) {
     print_error(&format_args!("{} has no mistakes ({content})", path.display()));
 }

@@ -10,7 +10,7 @@ use super::view::View;
 use crate::membership::Member;
 
 /// A shorter drift is not worth a warning. Each change, and each step of a canary, reaches some nodes before others.
-const TELL_AFTER: Duration = Duration::from_secs(3);
+const WARN_AFTER: Duration = Duration::from_secs(3);
 /// How many nodes one log line names; `/readyz` names all.
 const NAMED_MAX: usize = 8;
 
@@ -52,7 +52,7 @@ pub(super) async fn watch(view: &View) {
             let converged = async {
                 while members.changed().await.is_ok() && !view.drifted_nodes().is_empty() {}
             };
-            let _elapsed = time::timeout(TELL_AFTER, converged).await;
+            let _elapsed = time::timeout(WARN_AFTER, converged).await;
         }
         members.borrow_and_update();
         let differing = view.drifted_nodes();

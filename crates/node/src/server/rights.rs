@@ -10,7 +10,7 @@ use tracing::{info, warn};
 use super::view::View;
 
 /// A shorter closure is not worth a line in the log.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const WARN_AFTER: Duration = Duration::from_secs(1);
 
 /// Parts of the store in which this node may not spend rights now, or not in running windows.
 pub(super) fn closed_parts(roster: &RosterStatus) -> usize {
@@ -84,7 +84,7 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
 pub(super) async fn watch(view: &View) {
     let mut logged = None;
     loop {
-        time::sleep(TELL_AFTER).await;
+        time::sleep(WARN_AFTER).await;
         let reason = if view.limiter.has_started() {
             reason(view, &view.engine.status(view.clock.now()))
         } else {

@@ -111,7 +111,7 @@ impl Environment {
 }
 
 /// Reads a boolean in the spellings of Go.
-pub(super) fn parse_flag(text: &str) -> Option<bool> {
+pub fn parse_flag(text: &str) -> Option<bool> {
     match &*text.to_ascii_lowercase() {
         "1" | "t" | "true" => Some(true),
         "0" | "f" | "false" => Some(false),

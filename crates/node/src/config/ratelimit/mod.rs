@@ -15,6 +15,8 @@ use super::NodeConfig;
 use crate::client_tls::ClientTls;
 use environment::Environment;
 
+pub use environment::parse_flag;
+
 mod environment;
 mod node;
 #[cfg(test)]
