@@ -200,7 +200,7 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Limit {{ $labels.policy }}/{{ $labels.limit }} refuses far more than yesterday
+          summary: Limit {{ $labels.policy }}/{{ $labels.limit }} refuses far more than before
           description: >-
             The refused part of its requests has grown by {{ $value | humanizePercentage }} of all. Either a few clients
             send too much, which is what the limit is for, or the limit is too low for paying customers. Find out
@@ -215,9 +215,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Region {{ $labels.tidegate_region }} refuses all requests under `strict` and `bounded` limits
+          summary: Region {{ $labels.tidegate_region }} has closed `strict` and `bounded` limits
           description: >-
-            Customers are refused although they have units left, since the region cannot be sure what was used.
+            Customers are refused although they have units left, since the region cannot be sure what was used. After a
+            lost store, each limit opens when its window ends.
             /readyz on a node has the reason, and says what opens these limits.
           runbook_url: docs/runbook.md#tidegatestrictlimitsclosed
 

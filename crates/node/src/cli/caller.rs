@@ -67,6 +67,9 @@ pub(crate) async fn reset(asked: &Reset) -> Result<Exit, CliError> {
     let policies = answer["policies"].as_array().map(Vec::as_slice).unwrap_or_default();
     let names: Vec<_> = policies.iter().filter_map(Value::as_str).collect();
     output::line(&format!("the caller starts anew under {}", names.join(", ")));
+    super::print_error(
+        &"regions follow in about a second, or in a minute if their store has just lost its counts: do not repeat this",
+    );
     Ok(Exit::Done)
 }
 

@@ -11,6 +11,7 @@ use tidegate_core::{
     policy::Attributes,
     time::{ClusterTime, Micros, MonoTime},
 };
+use tracing::info;
 
 use super::view::View;
 
@@ -61,6 +62,9 @@ pub(super) fn begin(view: &View, attributes: &Attributes<'_>) -> Option<Vec<Stri
     view.network.announce(|facts| facts.resets = announced);
     // The task that calls the store carries them out.
     view.limiter.wake_transfers();
+    if !names.is_empty() {
+        info!(policies = names.join(", "), "an operator has reset a caller");
+    }
     Some(names)
 }
 

@@ -55,8 +55,8 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
     }
     if status.not_admitted > 0 {
         return Some(format!(
-            "{LIMITS} until the region's store has admitted this node. If that lasts, the nodes of this region cannot \
-             reach each other: check their certificates, and UDP between them"
+            "{LIMITS} until the region's store has admitted this node. After a start, that takes a second. If it \
+             lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
         ));
     }
     let region = &engine.session().id.region;

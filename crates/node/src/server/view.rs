@@ -296,6 +296,10 @@ impl Admin for View {
 
     fn problems(&self) -> Vec<NodeProblem> {
         let (reachable, synced) = (self.store.is_reachable(), self.limiter.has_started());
+        let refusal = self.limiter.recent_store_refusal();
+        // Without traffic, a circuit breaker is half open most of the time.
+        let is_on_trial =
+            self.store.guard_state().is_some_and(|guard| guard.state == BreakerState::HalfOpen);
         let mut problems = Vec::new();
         let mut add = |kind, text| problems.push(NodeProblem { kind, text });
         if !reachable {
@@ -305,8 +309,7 @@ impl Admin for View {
                 None => "the store has not answered yet: see `store.url`".to_owned(),
             };
             add(ProblemKind::Store, why);
-        } else if self.store_state() == "open" {
-            let refusal = self.limiter.recent_store_refusal();
+        } else if self.store_state() == "open" || (is_on_trial && refusal.is_some()) {
             let cause =
                 refusal.map_or_else(|| "see the log".to_owned(), |refusal| refusal.to_string());
             add(
@@ -377,7 +380,13 @@ impl Admin for View {
             add(ProblemKind::Certificate, why);
         }
         let peers = self.region_states();
-        for (region, _) in peers.iter().filter(|(_, state)| **state != ConnectionState::Connected) {
+        let silent = peers.iter().filter(|(_, state)| **state != ConnectionState::Connected);
+        // Gossip tells a new node of removed regions too.
+        let is_expected = |region: &str| {
+            let mut present = self.present_regions.iter();
+            self.present_regions.is_empty() || present.any(|present| present.as_str() == region)
+        };
+        for (region, _) in silent.filter(|(region, _)| is_expected(region)) {
             let why = format!(
                 "no counts arrive from region {region}: check that its nodes run, and that UDP gets through to \
                  `cluster.listen` on both sides"
