@@ -82,7 +82,9 @@ impl NodeRequest<'_> {
         }
         let unreachable = |why: &dyn fmt::Display| {
             let listener = self.listener;
-            CliError::unreachable(format_args!("{url}: {why}; does the node run, and is that its `{listener}`?"))
+            CliError::unreachable(format_args!(
+                "{url}: {why}; does the node run, and is that its `{listener}`?"
+            ))
         };
         let connector = connector(request.uri(), self.tls)?;
         let client = http::Client::builder(TokioExecutor::new()).build(connector);
