@@ -311,7 +311,7 @@ async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
                 let least = (windows.floor() * QUANTITY as f64) as u64;
                 assert!(count + results.lost + 2 * windows as u64 >= least, "{summary} of {least}");
             }
-            _ => {
+            "token-bucket" | "leaky-bucket" | "shaper" => {
                 let seconds = |length: Duration| length.as_secs_f64();
                 let most = |length: Duration| {
                     (QUANTITY as f64 * (1.0 + seconds(length) / seconds(WINDOW))) as u64
@@ -329,6 +329,7 @@ async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
                 let least = most(last - first).saturating_sub(QUANTITY / 10);
                 assert!(count + results.lost >= least, "{summary} of {least}");
             }
+            other => panic!("write the bounds of {other} here"),
         }
     }
     cluster.stop().await;

@@ -117,10 +117,10 @@ async fn mixed_limits(s: &StoreFixture) {
     };
     let (admitted, parts) = s.parts(all(4, 10)).await;
     assert!(admitted && parts.iter().all(|(passes, ..)| *passes));
-    // Three have room, the last has not: nothing is charged.
+    // Only the last has no room: nothing is charged.
     let (admitted, parts) = s.parts(all(4, 7)).await;
     assert!(!admitted);
-    assert_eq!(parts.iter().map(|p| p.0).collect::<Vec<_>>(), [true, true, true, false]);
+    assert!(parts.iter().map(|p| p.0).eq(CASES.iter().map(|_| true).chain([false])), "{parts:?}");
     assert!(parts.iter().all(|(_, counts, status)| {
         counts.used == 4 && status.is_none_or(|status| status.used == 4)
     }));
