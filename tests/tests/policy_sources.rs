@@ -153,12 +153,20 @@ async fn etcd_is_wrong_frozen_killed_and_back() {
     etcd.put("/t/a", &policy("api", 1)).await;
     etcd.put("/t0", "not under the prefix").await;
     let mut world = World::start(site, &etcd.settings()).await;
+    let open_files = |pid| fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count();
+    let before = open_files(etcd.process.pid());
     world
         .under_load(async || {
-            for quantity in 2..=4 {
+            for quantity in (1..=4).cycle().take(12) {
                 etcd.put("/t/a", &policy("api", quantity)).await;
                 world.has_quantity(quantity, "a write to etcd").await;
             }
+            // Each change is read over a new connection.
+            eventually(SOON, "the node closes its former connections", async || {
+                let now = open_files(etcd.process.pid());
+                ensure(now <= before + 2, || format!("etcd has {now} open files, after {before}"))
+            })
+            .await;
             etcd.put("/t/b", &policy("api", 9)).await;
             world.reports(&["/t/b:2", "/t/a:2"]).await;
             etcd.put("/t/b", "policy = []").await;

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use axum::{body::Body, http::HeaderValue};
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
-use tokio::time;
+use tokio::{sync::oneshot, time};
 use tonic::{Code, Status};
 
 use super::{PolicySource, READ_MAX, SourceError};
@@ -102,8 +102,10 @@ impl EtcdSource {
             self.last_read.as_mut().ok_or_else(|| Status::unavailable("no connection"))?;
         let create = Some(KeyRange { start_revision: *revision + 1, ..keys });
         let request = Ok::<_, Infallible>(client::encode(&WatchRequest { create }));
-        // The watch lasts as long as its request.
-        let body = Body::from_stream(stream::iter([request]).chain(stream::pending()));
+        // The watch lasts as long as its request. A request that never ended would keep its connection open for ever.
+        let (_watching, ended) = oneshot::channel::<()>();
+        let body =
+            Body::from_stream(stream::iter([request]).chain(stream::pending().take_until(ended)));
         let mut responses = session.send(WATCH, body).await?;
         while let Some(message) = responses.next().await? {
             let WatchResponse { canceled, events } = client::decode(&message)?;
