@@ -248,9 +248,12 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let (chosen, cut_s) = (limit.chosen(), CUT.end - CUT.start);
     if matches!(limit.take, "bounded" | "strict") {
         let mut text = format!(
-            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share. Shares follow the weights of regions, so set `topology.weights` and the nodes' `cluster.regions` like your traffic.",
+            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share.",
             advice.cut_region,
         );
+        if limit.cut_share > 0 {
+            text += " Shares follow the weights of regions, so set `topology.weights` and the nodes' `cluster.regions` like your traffic.";
+        }
         if let Some(part) = chosen.when(Cut).honest_refused_pct {
             text += &format!(
                 " In {MEASURED} s with a cut of {cut_s} s, customers within their limit lose {}.",
