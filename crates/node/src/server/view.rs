@@ -381,7 +381,7 @@ impl Admin for View {
         }
         let peers = self.region_states();
         let silent = peers.iter().filter(|(_, state)| **state != ConnectionState::Connected);
-        // Gossip tells a new node of removed regions too.
+        // Gossip still lists removed regions when a node starts.
         let is_expected = |region: &str| {
             let mut present = self.present_regions.iter();
             self.present_regions.is_empty() || present.any(|present| present.as_str() == region)
