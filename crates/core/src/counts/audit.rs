@@ -80,7 +80,7 @@ pub(super) struct WindowAudit {
     quantities: Quantities,
     /// Over-admission of the limits that this node has applied.
     over: BTreeMap<LimitId, OverAdmission>,
-    /// Cells that are held, by the end of their window.
+    /// Cells that are held, by the end of the window after their own. Until then their counts could change.
     held: BTreeMap<(ClusterTime, u16), CellGroup>,
     held_cells: usize,
 }
@@ -204,26 +204,25 @@ impl Shard {
     }
 
     /// Audits up to `budget` cells of ended windows. A cell is measured when its window ended `grace` before `now`. It
-    /// is collected when the next window did so too (INV-5), unless it is to be held. Returns how many were measured or
-    /// collected, whichever is more.
+    /// is collected when the next window did so too (INV-5). A cell of a global limit is held instead, if it could
+    /// change within the last `gap`. Returns how many were measured or collected, whichever is more.
     pub(crate) fn sweep(
         &mut self,
         now: ClusterTime,
         grace: Micros,
-        hold: bool,
+        gap: Option<Micros>,
         budget: usize,
     ) -> usize {
         let measured = self.measure(now, grace, budget);
+        let is_incomplete = |kept_until| gap.is_some_and(|gap| now.since(kept_until) < gap);
         let mut collected = 0;
         while collected < budget {
             let mut ended = self.by_end.keys().copied().take_while(|(end, _)| *end + grace <= now);
-            let due = ended.find(|(end, shape)| {
-                let window = self.in_use(*shape).map(|shape| shape.window);
-                window.map_or(*end, |window| window.kept_until(*end)) + grace <= now
-            });
-            let Some(due) = due else { break };
+            let Some(due) = ended.find(|group| self.kept_until(*group) + grace <= now) else {
+                break;
+            };
             let global = self.in_use(due.1).is_some_and(|shape| shape.scope == Scope::Global);
-            if hold && global {
+            if global && is_incomplete(self.kept_until(due)) {
                 self.hold(due);
                 continue;
             }
@@ -236,14 +235,18 @@ impl Shard {
             gone.into_iter().for_each(|at| self.measure_and_remove(at));
         }
         let held_max = self.cells_max / 8;
-        while collected < budget && (!hold || self.audit.held_cells > held_max) {
+        while collected < budget {
             let Some(mut oldest) = self.audit.held.first_entry() else { break };
-            let limit = oldest.key().1;
+            let (kept_until, limit) = *oldest.key();
+            let is_needed = is_incomplete(kept_until);
+            if is_needed && self.audit.held_cells <= held_max {
+                break;
+            }
             let gone = take(&mut oldest.get_mut().places, budget - collected);
             if oldest.get().places.is_empty() {
                 oldest.remove();
             }
-            if hold
+            if is_needed
                 && let Some(shape) = self.in_use(limit)
                 && let Some(over) = self.audit.over.get_mut(&shape.limit)
             {
@@ -256,10 +259,16 @@ impl Shard {
         collected.max(measured)
     }
 
+    /// The end of the window after that of a group.
+    fn kept_until(&self, (end, shape): (ClusterTime, u16)) -> ClusterTime {
+        self.in_use(shape).map_or(end, |shape| shape.window.kept_until(end))
+    }
+
     fn hold(&mut self, due: (ClusterTime, u16)) {
+        let held_as = (self.kept_until(due), due.1);
         if let Some(mut group) = self.by_end.remove(&due) {
             self.audit.held_cells += group.places.len();
-            self.audit.held.entry(due).or_default().places.append(&mut group.places);
+            self.audit.held.entry(held_as).or_default().places.append(&mut group.places);
         }
     }
 
@@ -326,6 +335,7 @@ mod tests {
     };
 
     const SECOND: Micros = Micros::from_secs(1);
+    const CUT: Option<Micros> = Some(Micros::from_secs(60));
     const GRACE: Micros = Micros::from_secs(2);
     const BUDGET: usize = 100;
 
@@ -392,16 +402,16 @@ mod tests {
     fn what_was_admitted_above_the_quantity_is_measured_once_the_label_is_over() {
         let mut shard = shard(100, &[(1, 8), (2, 9), (3, 10)]);
         merge(&mut shard, 1, 5);
-        shard.sweep(at(6), GRACE, false, BUDGET);
+        shard.sweep(at(6), GRACE, None, BUDGET);
         assert_eq!(over(&shard), (0, 0, 0), "late counts may be on their way");
-        shard.sweep(at(8), GRACE, false, BUDGET);
+        shard.sweep(at(8), GRACE, None, BUDGET);
         assert_eq!(over(&shard), (3, 1, 0));
         // Late counts still count, once.
         assert_eq!(merge(&mut shard, 1, 7), Some(true));
         assert_eq!(merge(&mut shard, 2, 2), Some(true));
         assert_eq!(merge(&mut shard, 2, 2), Some(false));
         assert_eq!(over(&shard), (3 + 2 + 1, 2, 0));
-        shard.sweep(at(9), GRACE, false, BUDGET);
+        shard.sweep(at(9), GRACE, None, BUDGET);
         assert_eq!((shard.len(), over(&shard)), (0, (6, 2, 0)));
         assert_eq!(merge(&mut shard, 1, 9), None);
         assert_eq!(over(&shard), (6, 2, 1), "too late to be weighed, but not unnoticed");
@@ -412,7 +422,7 @@ mod tests {
         let mut shard = shard(100, &[(1, 10)]);
         ask(&mut shard, 1, 5, 15);
         ask(&mut shard, 1, 0, 5);
-        shard.sweep(at(8), GRACE, false, BUDGET);
+        shard.sweep(at(8), GRACE, None, BUDGET);
         assert_eq!(over(&shard), (0, 0, 0));
     }
 
@@ -420,25 +430,35 @@ mod tests {
     fn while_a_region_is_out_of_touch_cells_are_held_within_a_bound() {
         let callers: Vec<_> = (0..20).map(|caller| (caller, 8)).collect();
         let mut held = shard(160, &callers);
-        held.sweep(at(60), GRACE, true, BUDGET);
+        held.sweep(at(60), GRACE, CUT, BUDGET);
         assert_eq!(held.len(), 20);
         assert_eq!(merge(&mut held, 3, 4), Some(true));
         assert_eq!(over(&held), (2, 1, 0), "found after the cut");
-        held.sweep(at(61), GRACE, false, BUDGET);
+        held.sweep(at(61), GRACE, None, BUDGET);
         assert_eq!((held.len(), over(&held)), (0, (2, 1, 0)));
 
         let mut full = shard(80, &callers);
-        full.sweep(at(60), GRACE, true, BUDGET);
-        full.sweep(at(60), GRACE, true, BUDGET);
+        full.sweep(at(60), GRACE, CUT, BUDGET);
+        full.sweep(at(60), GRACE, CUT, BUDGET);
         assert!(full.len() <= 10, "an eighth of 80");
         assert_eq!(over(&full), (0, 0, 20 - full.len() as u64));
+    }
+
+    #[test]
+    fn cells_from_before_the_gap_are_not_held() {
+        let mut shard = shard(160, &[(1, 11)]);
+        shard.sweep(at(60), GRACE, CUT, BUDGET);
+        assert_eq!(shard.len(), 1);
+        // The first peer is back, and another one is out of touch now.
+        shard.sweep(at(61), GRACE, Some(Micros::from_secs(10)), BUDGET);
+        assert_eq!((shard.len(), over(&shard)), (0, (1, 1, 0)));
     }
 
     #[test]
     fn who_never_decided_about_a_caller_does_not_measure_it() {
         let mut shard = Shard::new(100);
         shard.merge(&entry(1, 50), RegionIndex(1), false, Tick::default()).expect("room");
-        shard.sweep(at(8), GRACE, false, BUDGET);
+        shard.sweep(at(8), GRACE, None, BUDGET);
         assert_eq!(over(&shard), (0, 0, 0));
     }
 
@@ -455,7 +475,7 @@ mod tests {
             for more in 0..1_000 {
                 ask(&mut shard, 0, 0, round * 10_000 + 2 * more + 1);
             }
-            shard.sweep(at(9), GRACE, false, 10_000);
+            shard.sweep(at(9), GRACE, None, 10_000);
             assert_eq!((shard.len(), over(&shard).1), (0, round * 3_999), "in round {round}");
         }
     }
@@ -467,7 +487,7 @@ mod tests {
             ask(&mut shard, caller, 2 * caller + 2, 2 * caller + 1);
             ask(&mut shard, caller, 0, 2 * caller + 1);
         }
-        shard.sweep(at(8), GRACE, false, 10_000);
+        shard.sweep(at(8), GRACE, None, 10_000);
         assert_eq!(over(&shard), (4_096, 4_096, 904));
         // Raised where there is no room: it is not measured by what it was before either.
         ask(&mut shard, 0, 0, 100_000);
@@ -476,12 +496,12 @@ mod tests {
 
     #[test]
     fn what_is_collected_before_a_round_came_to_measure_it_is_measured_then() {
-        for hold in [false, true] {
+        for gap in [None, CUT] {
             let mut shard = shard(1_000, &[(1, 11), (2, 11), (3, 11)]);
-            shard.sweep(at(60), GRACE, hold, 1);
-            shard.sweep(at(60), GRACE, hold, 1);
-            shard.sweep(at(60), GRACE, false, BUDGET);
-            assert_eq!((shard.len(), over(&shard)), (0, (3, 3, 0)), "held: {hold}");
+            shard.sweep(at(60), GRACE, gap, 1);
+            shard.sweep(at(60), GRACE, gap, 1);
+            shard.sweep(at(60), GRACE, None, BUDGET);
+            assert_eq!((shard.len(), over(&shard)), (0, (3, 3, 0)), "gap: {gap:?}");
         }
     }
 
@@ -489,10 +509,10 @@ mod tests {
     fn measuring_goes_on_where_the_budget_ended() {
         let mut shard = shard(100, &[(1, 11), (2, 11), (3, 11)]);
         for round in 1..=3 {
-            shard.sweep(at(8), GRACE, false, 1);
+            shard.sweep(at(8), GRACE, None, 1);
             assert_eq!(over(&shard), (round, round, 0));
         }
-        shard.sweep(at(8), GRACE, false, 1);
+        shard.sweep(at(8), GRACE, None, 1);
         assert_eq!(over(&shard), (3, 3, 0));
     }
 }

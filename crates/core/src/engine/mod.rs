@@ -72,8 +72,6 @@ const SURVEY_BUDGET: u32 = 8_192;
 const SURVEY_ROUNDS: u32 = 300;
 /// Counters scanned per lock of a shard, since its checks wait meanwhile.
 const SURVEY_AT_ONCE: u32 = 512;
-/// Time until missing counts have arrived, once all peers are reachable again.
-const HOLD_AFTER: Micros = Micros::from_secs(10);
 
 /// Settings of an engine, fixed when it starts.
 #[derive(Debug, Clone)]
@@ -344,8 +342,6 @@ struct Upkeep {
     next: MonoTime,
     /// When counters of ended windows are collected again.
     next_sweep: MonoTime,
-    /// Until when counters of ended windows are kept, since counts of an unreachable peer are missing.
-    hold_until: Option<MonoTime>,
     survey: Survey,
     broken: BTreeMap<Invariant, u64>,
     relabelled: u64,
@@ -408,7 +404,6 @@ impl<G: GuardFamily> Engine<G> {
             upkeep: Guard::new(Upkeep {
                 next: now,
                 next_sweep: now,
-                hold_until: None,
                 survey: Survey::default(),
                 broken: BTreeMap::new(),
                 relabelled: 0,
@@ -597,27 +592,23 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Maintains counters and change logs, and resends unacknowledged changes. Bounded, and harmless when early.
     pub fn handle_timeout(&self, now: MonoTime) {
-        let (missing, grace, is_quiet) = self.exchange.with(|exchange| {
+        let (gap, grace, is_quiet) = self.exchange.with(|exchange| {
             exchange.handle_timeout(now);
             self.follow_clocks(now, exchange);
-            (exchange.misses_a_peer(now), exchange.grace(), exchange.is_quiet(now))
+            (exchange.longest_gap(now), exchange.grace(), exchange.is_quiet(now))
         });
-        let (due, sweep_due, hold) = self.upkeep.with(|upkeep| {
-            if missing {
-                upkeep.hold_until = Some(now + HOLD_AFTER);
-            }
+        let (due, sweep_due) = self.upkeep.with(|upkeep| {
             let due = upkeep.next <= now;
             if due {
                 upkeep.next = if is_quiet { now.next_tick(UPKEEP) } else { now + UPKEEP };
             }
-            let hold = upkeep.hold_until.is_some_and(|until| now < until);
-            (due, upkeep.next_sweep <= now, hold)
+            (due, upkeep.next_sweep <= now)
         });
         if due {
             self.clock.with(|clock| clock.handle_timeout(now));
         }
         if sweep_due {
-            self.collect_ended(now, grace, hold);
+            self.collect_ended(now, grace, gap);
         }
         if !due {
             return;
@@ -650,12 +641,12 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Measures and collects counters of ended windows, by a bounded part. The next part follows soon, if there is one.
-    fn collect_ended(&self, now: MonoTime, grace: Micros, hold: bool) {
+    fn collect_ended(&self, now: MonoTime, grace: Micros, gap: Option<Micros>) {
         let (cluster, may_forget) =
             self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
         let mut has_more = false;
         for shard in self.shards.iter().filter(|_| may_forget) {
-            let swept = shard.with(|shard| shard.sweep(cluster, grace, hold, SWEEP_BUDGET));
+            let swept = shard.with(|shard| shard.sweep(cluster, grace, gap, SWEEP_BUDGET));
             has_more |= swept == SWEEP_BUDGET;
         }
         self.upkeep.with(|upkeep| {

@@ -43,6 +43,7 @@ mod anti_entropy;
 mod clocks;
 mod convert;
 mod departed;
+mod gap;
 mod levels;
 mod outgoing;
 mod peer;
@@ -329,12 +330,9 @@ impl Replication {
         others.filter(|region| !met(*region) && !has_left(*region)).count()
     }
 
-    /// Whether a peer that sent a frame within the last hour is unreachable now.
-    pub(crate) fn misses_a_peer(&self, now: MonoTime) -> bool {
-        let recent = |peer: &ReplicationPeer| {
-            peer.incoming.newest_at().is_some_and(|at| now.since(at) < MISSED_MAX)
-        };
-        self.peers.values().any(|peer| recent(peer) && !peer.is_in_touch(now))
+    /// The age of the oldest counts that may not have been exchanged with some peer. `None` if all are in touch.
+    pub(crate) fn longest_gap(&self, now: MonoTime) -> Option<Micros> {
+        self.peers.values().filter_map(|peer| peer.gap.length(now)).max()
     }
 
     /// Nodes whose demand counts in forecasts: all peers that sent a frame within the last hour.
@@ -490,7 +488,8 @@ impl Replication {
             // A peer that we have forgotten may remember us: its acknowledgements of old frames must not
             // be taken for ones of new frames.
             let outgoing = SendState::new(start, self.forgotten_number);
-            let peer = ReplicationPeer::new(session.clone(), index, region, outgoing);
+            let mut peer = ReplicationPeer::new(session.clone(), index, region, outgoing);
+            peer.gap = self.peers.get(&session.id).map(|earlier| earlier.gap).unwrap_or_default();
             let earlier = self.peers.insert(session.id.clone(), peer);
             if let Some(earlier) = earlier.filter(|peer| peer.region == RegionIndex::OWN) {
                 self.departed.add(earlier.index, shards.count());
@@ -659,8 +658,16 @@ impl Replication {
         merged.whole()
     }
 
-    /// Resends changes that have waited too long for an acknowledgement.
+    /// Notes which peers are out of touch, and resends changes that have waited too long for an acknowledgement.
     pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
+        for peer in self.peers.values_mut() {
+            match peer.incoming.newest_at() {
+                Some(at) if now.since(at) < MISSED_MAX && !peer.is_in_touch(now) => {
+                    peer.gap.handle_missed(now, at);
+                }
+                _ => peer.gap.handle_not_missed(now),
+            }
+        }
         for peer in self.peers.values_mut().filter(|peer| peer.connected) {
             let patience = peer.acknowledgement_timeout(self.gossip);
             if peer.outgoing.resend_at(patience).is_some_and(|at| at <= now) {

@@ -5,7 +5,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{anti_entropy::AntiEntropyState, outgoing::SendState};
+use super::{anti_entropy::AntiEntropyState, gap::Gap, outgoing::SendState};
 use crate::{
     counts::CountSource,
     ids::{RegionIndex, RegionNumber, Session, SessionIndex},
@@ -213,6 +213,8 @@ pub(super) struct ReplicationPeer {
     pub(super) met_at: MonoTime,
     /// When its first frame came after a silence.
     pub(super) resumed_at: Option<MonoTime>,
+    /// The time whose counts may not have been exchanged with its node.
+    pub(super) gap: Gap,
     /// When the next frame is due.
     pub(super) next_at: MonoTime,
     /// When it was last sent changes, or frames in every period.
@@ -253,6 +255,7 @@ impl ReplicationPeer {
             refused_at: None,
             met_at: MonoTime::default(),
             resumed_at: None,
+            gap: Gap::default(),
             next_at: MonoTime::default(),
             busy_at: MonoTime::default(),
             last_sent: None,

@@ -53,7 +53,7 @@ fn all_slots_are_bounded_and_each_cell_has_room_for_its_own() {
     (0..64).for_each(|caller| add_own(&mut shard, caller));
     assert_eq!(shard.slots, 64 * SLOTS_PER_CELL);
     // They are removed with their window.
-    while shard.sweep(ClusterTime(9_000_000), Micros::ZERO, false, 100) > 0 {}
+    while shard.sweep(ClusterTime(9_000_000), Micros::ZERO, None, 100) > 0 {}
     assert_eq!(shard.slots, 0);
     assert_eq!(taken(&mut shard, 1, 10), 10);
 }

@@ -48,6 +48,30 @@ fn what_was_admitted_on_both_sides_of_a_cut_is_measured_when_it_heals() {
 }
 
 #[test]
+fn links_that_fail_in_turns_do_not_pile_up_cells() {
+    let regions = [("eu", "eu-0"), ("us", "us-0"), ("ap", "ap-0")];
+    let mut world = World::new(regions.map(|(region, node)| session(region, node, 1)).into());
+    world.policies = PolicySet::parse(EACH_SECOND).expect("the policies are right");
+    for (a, b) in [(0, 1), (0, 2), (1, 2)] {
+        world.connect(a, b);
+    }
+    world.run(1_000, |_, _| true);
+    // eu always misses one of the two others, each for twenty seconds.
+    for second in 0..200 {
+        let cut_off = 1 + second / 20 % 2;
+        for at in 0..3 {
+            assert!(world.ask(at, "k", 4));
+        }
+        world.run(1_000, |from, to| from != cut_off && to != cut_off);
+        let cells = world.nodes[0].0.stats().cells;
+        assert!(cells <= 50, "{cells} cells after {second} s");
+    }
+    world.run(9_000, |_, _| true);
+    // 12 of 10, in each window.
+    assert_eq!(over(&world, 0), (400, 0));
+}
+
+#[test]
 fn how_much_may_come_on_top_is_said_before_it_does() {
     let mut world = two_regions();
     world.run(1_000, |_, _| true);
