@@ -89,7 +89,8 @@ fn descriptors(path: &Path, merge_domains: bool) -> Result<Result<Descriptors, S
     commands::start_logs(commands::LogFormat::Text)?;
     let mut config = EnvoyConfig::default();
     config.settings.merge_domains = merge_domains;
-    let descriptors = read_descriptors(path, &config);
+    let descriptors = read_descriptors(path, &config)
+        .map_err(|mistakes| mistakes.replace("envoy.merge_domains", "--merge-domains"));
     for warning in descriptors.iter().flat_map(Descriptors::warnings) {
         print_error(&format_args!("warning: {warning}"));
     }

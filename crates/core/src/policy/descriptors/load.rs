@@ -148,10 +148,17 @@ impl<'s> TreeReader<'s, '_> {
         let name = not_empty(&field)?;
         match trees.get(name) {
             Some((first, _)) if !self.merges => field.refuse(format_args!(
-                "{first} has this domain already: join the two, or set envoy.merge_domains (MERGE_DOMAIN_CONFIG)"
+                "{first} has this domain already: join the two, or set envoy.merge_domains"
             )),
-            None if trees.len() == DOMAINS_MAX => field.refuse(format_args!("there are more than {DOMAINS_MAX} domains")),
-            _ => Some(&mut trees.entry(name.into()).or_insert_with(|| (self.source, DescriptorLevel::default())).1),
+            None if trees.len() == DOMAINS_MAX => {
+                field.refuse(format_args!("there are more than {DOMAINS_MAX} domains"))
+            }
+            _ => Some(
+                &mut trees
+                    .entry(name.into())
+                    .or_insert_with(|| (self.source, DescriptorLevel::default()))
+                    .1,
+            ),
         }
     }
 
