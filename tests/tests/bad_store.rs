@@ -132,6 +132,19 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
         ensure(body["reasons"].to_string().contains("maxmemory"), || body.to_string())
     })
     .await;
+    eventually(SOON, "the circuit breaker opens", async || {
+        served.node.check(&[("api_key", "k"), ("route", "/open")], 1).await;
+        let state = served.node.metric("tidegate_breaker_state").await?;
+        ensure(state == 2.0, || state.to_string())
+    })
+    .await;
+    eventually(SOON, "the reason stays without traffic", async || {
+        let is_half_open = served.node.metric("tidegate_breaker_state").await? == 1.0;
+        let (_, body) = served.node.readyz().await?;
+        let is_shown = body["reasons"].to_string().contains("maxmemory");
+        ensure(is_half_open && is_shown, || body.to_string())
+    })
+    .await;
 }
 
 /// Otherwise no node of a region would be used if its Redis and all nodes restart together.

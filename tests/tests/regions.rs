@@ -118,6 +118,8 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     }
     spends_all(&nodes[0].node).await;
     let [eu, us] = nodes;
+    let log = eu.process.log();
+    assert!(!log.contains("older than its store's"), "{log}");
     eu.stop().await;
 
     // A peer with other weights under the same number stops both.
@@ -162,6 +164,9 @@ async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_n
     assert!(is_dialled(ap.cluster).await, "it may return");
 
     let node = &eu_node.node;
+    let (_, body) = node.readyz().await.unwrap();
+    let reasons = body["reasons"].to_string();
+    assert!(reasons.contains("region us") && !reasons.contains("region ap"), "{body}");
     eventually(Duration::from_secs(60), "only the removed region is forgotten", async || {
         let (_, body) = node.readyz().await?;
         ensure(body["peers"] == serde_json::json!({ "us": "missing" }), || body.to_string())
