@@ -298,6 +298,7 @@ impl View {
             ("queues", transport.queued_bytes),
             ("received", transport.received_bytes),
             ("gossip", self.network.gossip_bytes()),
+            ("recent", self.limiter.recent_checks_bytes() as u64),
         ];
         if let Some(faults) = &self.faults {
             tables.push(("delayed", faults.delayed_bytes() as u64));

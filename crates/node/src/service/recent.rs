@@ -79,6 +79,12 @@ impl RecordedRequest {
         Some(Self { attributes: joined.into(), needed: needed.collect() })
     }
 
+    /// Its bytes, with the two counters of its `Arc`.
+    fn memory_bytes(&self) -> usize {
+        let needed = self.needed.capacity() * size_of::<(LimitId, Caller, u64)>();
+        2 * size_of::<usize>() + size_of::<Self>() + self.attributes.len() + needed
+    }
+
     /// Takes the use in a later reading, where that is higher or the limit is new.
     pub fn raise_to(&mut self, usage: &Decision) {
         for verdict in &usage.limits {
@@ -178,6 +184,17 @@ impl RecentChecks {
         records.push_back(RecentCheck { peak: record(), ..new });
     }
 
+    /// The bytes of all records.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let of_part = |part: &Mutex<VecDeque<RecentCheck>>| {
+            let records = part.lock();
+            let requests = records.iter().filter_map(|check| check.peak.as_deref());
+            records.capacity() * size_of::<RecentCheck>()
+                + requests.map(RecordedRequest::memory_bytes).sum::<usize>()
+        };
+        self.parts.iter().map(of_part).sum()
+    }
+
     /// The records of a caller, the newest first.
     pub(super) fn of(&self, caller: Caller) -> Vec<RecentCheck> {
         let records = self.part(caller).lock();
@@ -262,6 +279,7 @@ mod tests {
         }
         assert_eq!(recent.of(Caller([1, 0])).len(), 1);
         assert_eq!(recent.parts[0].lock().len(), RECORDS_MAX);
+        assert_eq!(recent.memory_bytes() / (RECORDS_MAX * size_of::<RecentCheck>()), 1);
     }
 
     #[test]

@@ -168,6 +168,11 @@ impl Limiter {
         self.0.policies.store(policies);
     }
 
+    /// The memory of the recent checks, in bytes.
+    pub fn recent_checks_bytes(&self) -> usize {
+        self.0.recent.memory_bytes()
+    }
+
     /// The recent checks of all callers that this node remembers.
     pub fn all_recent_checks(&self) -> Vec<RecentCheck> {
         self.0.recent.all()
