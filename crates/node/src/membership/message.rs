@@ -1,10 +1,11 @@
-//! Reads a message of chitchat, unless it unpacks to more than any node has to send.
+//! The bytes of chitchat's messages: edits a digest, and refuses a message that unpacks to more than any node has to
+//! send.
 //!
 //! Data about runs comes in blocks, each of which may be compressed. chitchat bounds what one block unpacks to, but not
 //! their sum, which may be a thousand times the message. So the blocks are unpacked here first, one after the other
 //! into the same buffer, and only counted.
 
-use chitchat::{ChitchatId, ChitchatMessage, Deserializable};
+use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
 /// How many bytes the blocks of a message may unpack to. The data of the greatest number of members, all with the
 /// longest names, takes less than three quarters of it.
@@ -14,7 +15,8 @@ const BLOCK_MAX: usize = u16::MAX as usize;
 /// The bytes of a run in a digest, beside its name: its heartbeat and two versions.
 const DIGEST_BYTES: usize = 24;
 
-/// The kinds of messages with blocks; the first has a digest of the sender's runs before them.
+/// The kinds of messages. The first two begin with a digest of the sender's runs, and the last two end with blocks.
+const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
 
@@ -57,6 +59,31 @@ pub(super) fn unpacked(mut bytes: &[u8]) -> Result<usize, GossipMessageError> {
     of_blocks(rest)
 }
 
+/// Copies a message. `edit` gets each run of its digest with the heartbeat, and returns a heartbeat, or `None` to leave
+/// the run out.
+pub(super) fn edit_digest(
+    message: &[u8],
+    edit: impl Fn(&ChitchatId, u64) -> Option<u64>,
+) -> anyhow::Result<Vec<u8>> {
+    let rest = &mut &*message;
+    let header @ [.., SYN | SYN_ACK] = <[u8; 4]>::deserialize(rest)? else {
+        return Ok(message.to_vec());
+    };
+    let (mut count, mut digest) = (0_u16, Vec::new());
+    for _ in 0..u16::deserialize(rest)? {
+        let id = ChitchatId::deserialize(rest)?;
+        let heartbeat = u64::deserialize(rest)?;
+        let versions = <[u8; DIGEST_BYTES - size_of::<u64>()]>::deserialize(rest)?;
+        if let Some(heartbeat) = edit(&id, heartbeat) {
+            count += 1;
+            id.serialize(&mut digest);
+            heartbeat.serialize(&mut digest);
+            digest.extend(versions);
+        }
+    }
+    Ok([&header, &*count.serialize_to_vec(), &digest, rest].concat())
+}
+
 fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
     let mut unpacker = zstd::bulk::Decompressor::new().map_err(anyhow::Error::from)?;
     let mut place = vec![0; BLOCK_MAX];
@@ -87,6 +114,9 @@ fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
 /// Reads a message, and compares the result with that of chitchat.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(bytes: &[u8]) {
+    if let Ok(copy) = edit_digest(bytes, |_, heartbeat| Some(heartbeat)) {
+        assert_eq!(copy.len(), bytes.len());
+    }
     match unpacked(bytes) {
         Ok(unpacked) => {
             assert!(unpacked <= UNPACKED_MAX);
@@ -102,8 +132,6 @@ pub(super) fn fuzz(bytes: &[u8]) {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use chitchat::Serializable as _;
-
     use super::*;
 
     /// An `Ack` of these blocks.

@@ -12,9 +12,12 @@ use async_trait::async_trait;
 use chitchat::{ChitchatMessage, Serializable};
 use parking_lot::Mutex;
 use tidegate_core::ids::Session;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
-use super::message::{self, GossipMessageError, UNPACKED_MAX};
+use super::{
+    hearsay::Hearsay,
+    message::{self, GossipMessageError, UNPACKED_MAX},
+};
 use crate::{
     sanitize::sanitize,
     transport::{GossipMessage, Inbox, Transport},
@@ -70,6 +73,7 @@ pub(super) struct GossipTransport {
     pub(super) transport: Transport,
     pub(super) in_hand: CurrentSender,
     pub(super) taken: UnpackedBudget,
+    pub(super) hearsay: Hearsay,
 }
 
 /// chitchat's socket. Neither method ever fails: an error would end the gossip.
@@ -78,6 +82,7 @@ struct Socket {
     messages: Inbox<GossipMessage>,
     in_hand: CurrentSender,
     taken: UnpackedBudget,
+    hearsay: Hearsay,
 }
 
 #[async_trait]
@@ -88,7 +93,8 @@ impl chitchat::transport::Transport for GossipTransport {
     ) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
         let messages = self.transport.membership_messages();
         let (transport, in_hand) = (self.transport.clone(), self.in_hand.clone());
-        Ok(Box::new(Socket { transport, messages, in_hand, taken: self.taken.clone() }))
+        let (taken, hearsay) = (self.taken.clone(), self.hearsay.clone());
+        Ok(Box::new(Socket { transport, messages, in_hand, taken, hearsay }))
     }
 }
 
@@ -99,6 +105,7 @@ impl chitchat::transport::Socket for Socket {
         // chitchat answers, so it has survived the last message.
         self.in_hand.set(None);
         let bytes = message.serialize_to_vec();
+        let bytes = self.hearsay.mark(Instant::now(), &bytes).unwrap_or(bytes);
         // A node that received too much must not be accused for passing it on.
         if let Err(GossipMessageError::Large) = message::unpacked(&bytes) {
             tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {UNPACKED_MAX} bytes");
@@ -118,7 +125,8 @@ impl chitchat::transport::Socket for Socket {
                 // Another socket was opened instead of this one.
                 anyhow::bail!("the socket was replaced");
             };
-            match message::read(&bytes) {
+            let skipped = self.hearsay.skip(&bytes).map_err(GossipMessageError::from);
+            match skipped.and_then(|bytes| message::read(&bytes)) {
                 Ok((message, unpacked)) => {
                     self.taken.add(bytes.len() + unpacked);
                     self.in_hand.set(Some(from));

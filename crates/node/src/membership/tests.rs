@@ -119,6 +119,32 @@ async fn leave_and_return(first_boot: u64, second_boot: u64) {
 }
 
 #[tokio::test]
+async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
+    let authority = Authority::generate().unwrap();
+    let join = |region, seed: &Gossiper| {
+        Gossiper::start(config(&authority, region, 1), &[seed.node.address()])
+    };
+    let leave = async |gossiper: Gossiper| {
+        drop(gossiper.membership);
+        gossiper.node.transport.close().await;
+    };
+    let has = |members: &[Member], region| members.iter().any(|m| m.id.region.as_str() == region);
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let us = join("us", &eu);
+    eu.until(|members| live(members).len() == 2).await;
+    leave(us).await;
+
+    let ap = join("ap", &eu);
+    ap.until(|members| live(members) == [("ap", 1), ("eu", 1)] && has(members, "us")).await;
+    leave(eu).await;
+    tokio::time::sleep(hearsay::TRUSTED_FOR).await;
+
+    let sa = join("sa", &ap);
+    sa.until(|members| live(members) == [("ap", 1), ("sa", 1)] && has(members, "eu")).await;
+    assert!(!has(&sa.membership.members(), "us"), "{:?}", sa.membership.members());
+}
+
+#[tokio::test]
 async fn gossip_that_dies_is_started_again() {
     let authority = Authority::generate().unwrap();
     let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
@@ -252,7 +278,12 @@ fn names_without_a_sign_of_life_push_no_living_member_out() {
 
 fn over(node: &TransportNode, in_hand: &CurrentSender) -> GossipTransport {
     let (transport, in_hand) = (node.transport.clone(), in_hand.clone());
-    GossipTransport { transport, in_hand, taken: UnpackedBudget::default() }
+    GossipTransport {
+        transport,
+        in_hand,
+        taken: UnpackedBudget::default(),
+        hearsay: Hearsay::default(),
+    }
 }
 
 #[tokio::test]
@@ -328,6 +359,7 @@ fn gossip_of(
         members,
         bytes: Arc::default(),
         taken: UnpackedBudget::default(),
+        hearsay: Hearsay::default(),
     };
     (gossip, published)
 }
