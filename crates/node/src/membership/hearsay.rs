@@ -18,17 +18,26 @@ use chitchat::{Chitchat, ChitchatId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::message;
+use super::message::{self, DigestEntry};
 
-/// How long a new session is passed on before it was seen alive. That takes two heartbeats, and must not delay a join.
+/// How long a new session is passed on before it was seen alive. That takes three heartbeats, and must not delay a join.
 pub(super) const TRUSTED_FOR: Duration = Duration::from_secs(5);
 /// The heartbeat of hearsay in a digest.
 const NO_HEARTBEAT: u64 = 0;
+/// The entry of a session whose data the sender of a digest does not want.
+const NOT_WANTED: DigestEntry =
+    DigestEntry { heartbeat: NO_HEARTBEAT, last_gc_version: 0, max_version: u64::MAX };
 
 #[derive(Debug, Clone, Copy)]
 enum Evidence {
     SeenAlive,
     FirstHeardOf(Instant),
+}
+
+impl Evidence {
+    fn is_hearsay(self, now: Instant) -> bool {
+        matches!(self, Self::FirstHeardOf(at) if now - at >= TRUSTED_FOR)
+    }
 }
 
 /// The sessions that chitchat knows, and which of them are hearsay.
@@ -52,17 +61,66 @@ impl Hearsay {
     /// A message of this node, with its hearsay marked.
     pub(super) fn mark(&self, now: Instant, outgoing: &[u8]) -> anyhow::Result<Vec<u8>> {
         let known = self.0.lock();
-        message::edit_digest(outgoing, |id, heartbeat| match known.get(id) {
-            Some(Evidence::FirstHeardOf(at)) if now - *at >= TRUSTED_FOR => Some(NO_HEARTBEAT),
-            _ => Some(heartbeat),
+        message::edit_digest(outgoing, |digest| {
+            for (id, entry) in digest {
+                if known.get(id).is_some_and(|evidence| evidence.is_hearsay(now)) {
+                    entry.heartbeat = NO_HEARTBEAT;
+                }
+            }
         })
     }
 
-    /// A message of a peer, without the peer's hearsay about sessions that this node does not know.
-    pub(super) fn skip(&self, incoming: &[u8]) -> anyhow::Result<Vec<u8>> {
+    /// A message of a peer, edited so that hearsay passes in neither direction.
+    pub(super) fn skip(&self, now: Instant, incoming: &[u8]) -> anyhow::Result<Vec<u8>> {
         let known = self.0.lock();
-        message::edit_digest(incoming, |id, heartbeat| {
-            (heartbeat != NO_HEARTBEAT || known.contains_key(id)).then_some(heartbeat)
+        message::edit_digest(incoming, |digest| {
+            digest.retain(|id, entry| entry.heartbeat != NO_HEARTBEAT || known.contains_key(id));
+            // Otherwise chitchat would send their data in every answer, ahead of all news.
+            for (id, _) in known.iter().filter(|(_, evidence)| evidence.is_hearsay(now)) {
+                digest.entry(id.clone()).or_insert(NOT_WANTED);
+            }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(name: &str) -> ChitchatId {
+        ChitchatId::new(name, 1, ([127, 0, 0, 1], 7946).into())
+    }
+
+    const fn entry(heartbeat: u64) -> DigestEntry {
+        DigestEntry { heartbeat, last_gc_version: 0, max_version: 9 }
+    }
+
+    /// A `Syn` with this digest.
+    fn syn(entries: &[(&str, DigestEntry)]) -> Vec<u8> {
+        let entries = entries.iter().map(|(name, entry)| (id(name), *entry));
+        let empty = [0x53, 0xB0, 0, 0, 0, 0, 1, 0, b't'];
+        let syn = message::edit_digest(&empty, |digest| digest.extend(entries)).unwrap();
+        assert!(message::read(&syn).is_ok());
+        syn
+    }
+
+    #[test]
+    fn hearsay_is_marked_and_passes_in_neither_direction() {
+        let start = Instant::now();
+        let now = start + TRUSTED_FOR;
+        let hearsay = Hearsay::default();
+        hearsay.0.lock().extend([
+            (id("alive"), Evidence::SeenAlive),
+            (id("heard"), Evidence::FirstHeardOf(start)),
+            (id("new"), Evidence::FirstHeardOf(now)),
+        ]);
+
+        let own = syn(&[("alive", entry(7)), ("heard", entry(7)), ("new", entry(7))]);
+        let marked = syn(&[("alive", entry(7)), ("heard", entry(0)), ("new", entry(7))]);
+        assert_eq!(hearsay.mark(now, &own).unwrap(), marked);
+
+        let received = syn(&[("alive", entry(0)), ("ended", entry(0)), ("joined", entry(7))]);
+        let skipped = syn(&[("alive", entry(0)), ("heard", NOT_WANTED), ("joined", entry(7))]);
+        assert_eq!(hearsay.skip(now, &received).unwrap(), skipped);
     }
 }

@@ -5,6 +5,8 @@
 //! their sum, which may be a thousand times the message. So the blocks are unpacked here first, one after the other
 //! into the same buffer, and only counted.
 
+use std::collections::BTreeMap;
+
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
 /// How many bytes the blocks of a message may unpack to. The data of the greatest number of members, all with the
@@ -59,29 +61,46 @@ pub(super) fn unpacked(mut bytes: &[u8]) -> Result<usize, GossipMessageError> {
     of_blocks(rest)
 }
 
-/// Copies a message. `edit` gets each run of its digest with the heartbeat, and returns a heartbeat, or `None` to leave
-/// the run out.
+/// What the sender of a digest knows of one run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct DigestEntry {
+    pub(super) heartbeat: u64,
+    pub(super) last_gc_version: u64,
+    /// The sender has the run's data up to this version.
+    pub(super) max_version: u64,
+}
+
+/// Copies a message, and lets `edit` change its digest, if it has one.
 pub(super) fn edit_digest(
     message: &[u8],
-    edit: impl Fn(&ChitchatId, u64) -> Option<u64>,
+    edit: impl FnOnce(&mut BTreeMap<ChitchatId, DigestEntry>),
 ) -> anyhow::Result<Vec<u8>> {
     let rest = &mut &*message;
     let header @ [.., SYN | SYN_ACK] = <[u8; 4]>::deserialize(rest)? else {
         return Ok(message.to_vec());
     };
-    let (mut count, mut digest) = (0_u16, Vec::new());
+    let mut digest = BTreeMap::new();
     for _ in 0..u16::deserialize(rest)? {
         let id = ChitchatId::deserialize(rest)?;
-        let heartbeat = u64::deserialize(rest)?;
-        let versions = <[u8; DIGEST_BYTES - size_of::<u64>()]>::deserialize(rest)?;
-        if let Some(heartbeat) = edit(&id, heartbeat) {
-            count += 1;
-            id.serialize(&mut digest);
-            heartbeat.serialize(&mut digest);
-            digest.extend(versions);
-        }
+        let entry = DigestEntry {
+            heartbeat: u64::deserialize(rest)?,
+            last_gc_version: u64::deserialize(rest)?,
+            max_version: u64::deserialize(rest)?,
+        };
+        digest.insert(id, entry);
     }
-    Ok([&header, &*count.serialize_to_vec(), &digest, rest].concat())
+    edit(&mut digest);
+
+    let mut copy = header.to_vec();
+    u16::try_from(digest.len())?.serialize(&mut copy);
+    for (id, DigestEntry { heartbeat, last_gc_version, max_version }) in digest {
+        id.serialize(&mut copy);
+        [heartbeat, last_gc_version, max_version]
+            .iter()
+            .for_each(|number| number.serialize(&mut copy));
+    }
+    copy.extend_from_slice(rest);
+    Ok(copy)
 }
 
 fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
@@ -114,8 +133,8 @@ fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
 /// Reads a message, and compares the result with that of chitchat.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(bytes: &[u8]) {
-    if let Ok(copy) = edit_digest(bytes, |_, heartbeat| Some(heartbeat)) {
-        assert_eq!(copy.len(), bytes.len());
+    if let Ok(copy) = edit_digest(bytes, |_| {}) {
+        assert!(copy.len() <= bytes.len());
     }
     match unpacked(bytes) {
         Ok(unpacked) => {

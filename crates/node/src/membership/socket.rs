@@ -125,7 +125,8 @@ impl chitchat::transport::Socket for Socket {
                 // Another socket was opened instead of this one.
                 anyhow::bail!("the socket was replaced");
             };
-            let skipped = self.hearsay.skip(&bytes).map_err(GossipMessageError::from);
+            let skipped =
+                self.hearsay.skip(Instant::now(), &bytes).map_err(GossipMessageError::from);
             match skipped.and_then(|bytes| message::read(&bytes)) {
                 Ok((message, unpacked)) => {
                     self.taken.add(bytes.len() + unpacked);
