@@ -135,6 +135,21 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     us.stop().await;
 }
 
+#[tokio::test]
+async fn a_removed_region_that_still_runs_says_why_it_refuses() {
+    let site = Site::new(POLICIES);
+    let places = ["eu", "us"].map(|region| site.place(region, &format!("{region}-0")));
+    let removed = "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\nregions = { eu = 1 }";
+    let [eu, us] = [0, 1].map(|at| serve(&site, &places, at, removed));
+    let says_so = async |served: &TestNode| {
+        let (_, body) = served.node.readyz().await?;
+        ensure(body["reasons"].to_string().contains("was removed"), || body.to_string())
+    };
+    eventually(SOON, "the removed region says so", async || says_so(&us).await).await;
+    eu.node.ready(SOON).await;
+    assert!(says_so(&eu).await.is_err());
+}
+
 /// Whether any node dials this port within 3 s. Nodes dial a missing peer several times a second.
 async fn is_dialled(port: u16) -> bool {
     let socket = UdpSocket::bind(("127.0.0.1", port)).await.expect("its node has stopped");

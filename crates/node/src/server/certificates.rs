@@ -19,7 +19,8 @@ use crate::{
 const REMIND_EVERY: Duration = Duration::from_secs(3600);
 /// A certificate is about to expire in the last 1/`PARTS` of its life.
 const PARTS: u32 = 10;
-const EXPIRED: &str = "the certificate in `cluster.cert` has expired, and peers refuse this node";
+const EXPIRED: &str =
+    "the certificate in `cluster.cert` has expired, and peers refuse its new connections";
 const REMEDY: &str = "make another with `tidegate certs node`; no restart is needed";
 
 /// Reloads the files whenever one of them changes or `asked` is signalled, one reload at a time. Invalid files change

@@ -38,12 +38,20 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
         };
         return Some(format!("{LIMITS}: {why}"));
     }
+    let region = &engine.session().id.region;
+    let is_left_out = !view.present_regions.is_empty() && !view.present_regions.contains(region);
+    if is_left_out && status.config.acting == status.config.configured {
+        return Some(format!(
+            "{LIMITS} in new windows, because region {region} was removed from `cluster.regions`: send its requests \
+             to other regions"
+        ));
+    }
     let status = &status.roster;
     if status.waits_for_regions {
         let peers = engine.peers(view.clock.now());
         let answered =
             peers.iter().filter(|peer| peer.answered).map(|peer| &peer.session.id.region);
-        let answered: BTreeSet<_> = answered.chain([&engine.session().id.region]).collect();
+        let answered: BTreeSet<_> = answered.chain([region]).collect();
         let missing = view.region_names.iter().filter(|region| !answered.contains(region));
         let missing: Vec<_> = missing.map(ToString::to_string).collect();
         if !missing.is_empty() {
@@ -59,7 +67,6 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
              lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
         ));
     }
-    let region = &engine.session().id.region;
     let waits = match status.awaited.len() {
         0 => "no node is left that can restore them".to_owned(),
         1 => "a node that may have admitted requests is missing or has restarted".to_owned(),
