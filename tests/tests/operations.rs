@@ -377,6 +377,25 @@ async fn a_region_that_lost_all_counts_is_opened_by_hand() {
     lab.admits(0, "k").await;
 }
 
+#[tokio::test]
+async fn a_region_that_lost_all_counts_opens_by_itself_if_its_settings_say_so() {
+    const RECLAIM_AFTER: Duration = Duration::from_secs(3);
+    let mut lab = Lab::open(&policies(QUANTITY, "400d", "strict")).await;
+    lab.regions[0].nodes = [None, None];
+    lab.regions[0].redis.kill().expect("killed");
+    lab.regions[0].redis.restart().await.expect("restarted, and empty");
+    lab.cluster += &format!("\nunproven = \"open\"\nreclaim_after = \"{RECLAIM_AFTER:?}\"");
+    let started = Instant::now();
+    lab.start_region(0).await;
+    let node = lab.nodes(0).next().expect("runs");
+    eventually(START, "the region opens", async || {
+        let check = node.try_check(&[("api_key", "k")]).await?;
+        ensure(check.allowed, || format!("{check:?}"))
+    })
+    .await;
+    assert!(started.elapsed() >= RECLAIM_AFTER, "it has not waited for the lost nodes");
+}
+
 /// Rights move to where they are needed, and back.
 #[tokio::test]
 async fn large_requests_pass_like_under_plain() {

@@ -4,7 +4,7 @@
 use alloc::boxed::Box;
 
 use super::{
-    Access, COUNT_MAX, Operation, Record, RenewalRequest, RightsRequest, Work, step::Draft,
+    Access, COUNT_MAX, Operation, Record, RenewalRequest, RightsRequest, Work, step::RecordDraft,
 };
 use crate::{
     algorithm::{Meter, MeterState, RenewalMark, renewal::RenewingUse},
@@ -60,7 +60,7 @@ impl Record {
     }
 }
 
-impl Draft {
+impl RecordDraft {
     /// Brings rights that renew up to the time of an operation. This comes before its transfers are merged: they renew
     /// nothing in the time before they came.
     pub(super) fn bring_up(

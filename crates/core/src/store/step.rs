@@ -56,7 +56,7 @@ pub trait Records {
 pub struct TableFull;
 
 /// A record while the step works on it.
-pub(super) struct Draft {
+pub(super) struct RecordDraft {
     key: Key,
     /// As it was found; `None` if there was none.
     found: Option<Record>,
@@ -257,7 +257,7 @@ impl Record {
     }
 }
 
-impl Draft {
+impl RecordDraft {
     /// Adds a hold; `false` if there is no room for it.
     fn hold(&mut self, terms: &HoldTerms, label: WindowId, amount: u64, now: StoreTime) -> bool {
         let fits = self.charged.hold(terms, label, amount, now);
@@ -333,7 +333,7 @@ pub fn step<R: Records>(
     if let Some(reply) = charge_one(records, command, now) {
         return Ok(reply);
     }
-    let mut drafts: Vec<Draft> = Vec::with_capacity(command.operations.len());
+    let mut drafts: Vec<RecordDraft> = Vec::with_capacity(command.operations.len());
     let mut replies = Vec::with_capacity(command.operations.len());
     let mut left_out = Vec::new();
     let mut admitted = true;
@@ -516,7 +516,7 @@ fn current<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> V
 /// idempotency key. Transfers are recorded whether the command is admitted or not. The record no longer has the window
 /// before its newest, so nothing is spent in that.
 fn spend(
-    draft: &mut Draft,
+    draft: &mut RecordDraft,
     operation: &Operation,
     request: &RightsRequest,
     (access, now, repeats): (Access, StoreTime, Option<Micros>),
@@ -583,11 +583,11 @@ fn wrong_window<R: Records>(records: &R, command: &StoreCommand, now: StoreTime)
 /// The draft of an operation's record, moved to its window. `None` if the window does not fit the store's clock, or the
 /// record has moved on.
 fn draft_for<'a, R: Records>(
-    drafts: &'a mut Vec<Draft>,
+    drafts: &'a mut Vec<RecordDraft>,
     records: &R,
     operation: &Operation,
     now: StoreTime,
-) -> Option<&'a mut Draft> {
+) -> Option<&'a mut RecordDraft> {
     let changes_hold = operation.work.changes_hold();
     let rule = operation.basis.rule();
     if !changes_hold && !operation.is_valid_at(now) {
@@ -601,7 +601,7 @@ fn draft_for<'a, R: Records>(
             let mut start = found.clone().unwrap_or(fresh);
             start.follow_clock(rule, now);
             let (key, lifted) = (operation.key, start.clone());
-            drafts.push(Draft { key, found, lifted, charged: start, moved: false });
+            drafts.push(RecordDraft { key, found, lifted, charged: start, moved: false });
             drafts.len() - 1
         }
     };

@@ -306,7 +306,7 @@ pub(crate) enum PolicyCommand {
     /// Show what new policies change, and which callers they would newly refuse or admit.
     Plan(Box<Plan>),
     /// Show or steer the release of new policies, in all regions.
-    Canary(Canary),
+    Canary(CanaryArguments),
 }
 
 /// `tidegate policy plan`.
@@ -346,7 +346,7 @@ pub(crate) struct Plan {
 
 /// `tidegate policy canary`.
 #[derive(Debug, Args)]
-pub(crate) struct Canary {
+pub(crate) struct CanaryArguments {
     /// What to do.
     pub(crate) action: CanaryAction,
     /// `listen.admin` of any node. Without a token it has to be on this machine, except for `status`.

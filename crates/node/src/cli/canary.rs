@@ -7,7 +7,7 @@ use tidegate_node::{
 };
 
 use super::{
-    arguments::{Canary, CanaryAction},
+    arguments::{CanaryAction, CanaryArguments},
     caller::duration_text,
     exit::{CliError, Exit},
     output,
@@ -16,7 +16,7 @@ use super::{
 
 /// Sends the command, and prints the state after it. `status` ends with 1 while the source's policies are rejected or
 /// rolled back.
-pub(crate) async fn run(asked: &Canary) -> Result<Exit, CliError> {
+pub(crate) async fn run(asked: &CanaryArguments) -> Result<Exit, CliError> {
     let (method, path) = match asked.action {
         CanaryAction::Status => (Method::GET, "/v1/policies"),
         CanaryAction::Start => (Method::POST, "/v1/policies/canary/start"),

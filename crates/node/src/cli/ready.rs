@@ -26,20 +26,20 @@ pub(crate) async fn ready(asked: &Ready) -> Result<Exit, CliError> {
             Err(error) => error.exit == Exit::Unreachable,
         };
         if !may_become_ready || time::Instant::now() >= last_attempt {
-            return answer.map(Readiness::print);
+            return answer.map(ReadyAnswer::print);
         }
         time::sleep(READY_PAUSE).await;
     }
 }
 
 /// What a node says about itself.
-struct Readiness {
+struct ReadyAnswer {
     exit: Exit,
     /// For operators; some do not make the node unready.
     reasons: Vec<String>,
 }
 
-impl Readiness {
+impl ReadyAnswer {
     fn print(self) -> Exit {
         output::line(if self.exit == Exit::Done { "ready" } else { "not ready" });
         for reason in &self.reasons {
@@ -49,7 +49,7 @@ impl Readiness {
     }
 }
 
-async fn readiness(asked: &Ready) -> Result<Readiness, CliError> {
+async fn readiness(asked: &Ready) -> Result<ReadyAnswer, CliError> {
     let request = NodeRequest {
         method: Method::GET,
         url: &asked.url,
@@ -71,5 +71,5 @@ async fn readiness(asked: &Ready) -> Result<Readiness, CliError> {
         }
     };
     let reasons = json["reasons"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    Ok(Readiness { exit, reasons: reasons.map(str::to_owned).collect() })
+    Ok(ReadyAnswer { exit, reasons: reasons.map(str::to_owned).collect() })
 }

@@ -7,13 +7,13 @@
 //! without waiting for gossip to find a way around it.
 
 mod gossip_size;
-mod hearsay;
 mod member_table;
 mod message;
 mod seeds;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,10 +41,10 @@ use tokio::{sync::watch, task::AbortHandle, time::Instant};
 
 use crate::{clock, sanitize::sanitize, transport::Transport};
 use gossip_size::{GossipOverflow, GossipSize};
-use hearsay::Hearsay;
 use member_table::MemberTable;
 use seeds::{GossipSeeds, LOOK_UP};
 use socket::{CurrentSender, GossipTransport, UnpackedBudget};
+use witness::Witness;
 
 /// Gossip with peers of another cluster is ignored; certificates already keep them out.
 const CLUSTER: &str = "tidegate";
@@ -198,7 +198,7 @@ impl Membership {
             members: members_sender,
             bytes: Arc::clone(&bytes),
             taken: UnpackedBudget::default(),
-            hearsay: Hearsay::default(),
+            witness: Witness::default(),
         };
         let task = tokio::spawn(gossip.supervise()).abort_handle();
         Ok(Self { members, facts: facts_sender, bytes, task })
@@ -248,7 +248,7 @@ struct Gossip {
     /// The memory that chitchat uses, in bytes.
     bytes: Arc<AtomicU64>,
     taken: UnpackedBudget,
-    hearsay: Hearsay,
+    witness: Witness,
 }
 
 /// Why chitchat has ended.
@@ -330,7 +330,7 @@ impl Gossip {
         let facts = identity.into_iter().chain(announced);
         let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
         let (transport, taken) = (self.transport.clone(), self.taken.clone());
-        let network = GossipTransport { transport, in_hand, taken, hearsay: self.hearsay.clone() };
+        let network = GossipTransport { transport, in_hand, taken, witness: self.witness.clone() };
         spawn_chitchat(config, facts, &network).await
     }
 
@@ -354,7 +354,7 @@ impl Gossip {
                         self.bytes.store(held.bytes(), Ordering::Relaxed);
                         // If it holds too much, no members are passed on either.
                         held.too_much().map_or(Ok(()), Err)?;
-                        self.hearsay.update(Instant::now(), chitchat);
+                        self.witness.update(Instant::now(), chitchat);
                         Ok(read_members(chitchat))
                     };
                     let members = match handle.0.with_chitchat(look).await {

@@ -15,8 +15,8 @@ use tidegate_core::ids::Session;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    hearsay::Hearsay,
     message::{self, GossipMessageError, UNPACKED_MAX},
+    witness::Witness,
 };
 use crate::{
     sanitize::sanitize,
@@ -73,7 +73,7 @@ pub(super) struct GossipTransport {
     pub(super) transport: Transport,
     pub(super) in_hand: CurrentSender,
     pub(super) taken: UnpackedBudget,
-    pub(super) hearsay: Hearsay,
+    pub(super) witness: Witness,
 }
 
 /// chitchat's socket. Neither method ever fails: an error would end the gossip.
@@ -82,7 +82,7 @@ struct Socket {
     messages: Inbox<GossipMessage>,
     in_hand: CurrentSender,
     taken: UnpackedBudget,
-    hearsay: Hearsay,
+    witness: Witness,
 }
 
 #[async_trait]
@@ -93,8 +93,8 @@ impl chitchat::transport::Transport for GossipTransport {
     ) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
         let messages = self.transport.membership_messages();
         let (transport, in_hand) = (self.transport.clone(), self.in_hand.clone());
-        let (taken, hearsay) = (self.taken.clone(), self.hearsay.clone());
-        Ok(Box::new(Socket { transport, messages, in_hand, taken, hearsay }))
+        let (taken, witness) = (self.taken.clone(), self.witness.clone());
+        Ok(Box::new(Socket { transport, messages, in_hand, taken, witness }))
     }
 }
 
@@ -105,7 +105,7 @@ impl chitchat::transport::Socket for Socket {
         // chitchat answers, so it has survived the last message.
         self.in_hand.set(None);
         let bytes = message.serialize_to_vec();
-        let bytes = self.hearsay.mark(Instant::now(), &bytes).unwrap_or(bytes);
+        let bytes = self.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
         // A node that received too much must not be accused for passing it on.
         if let Err(GossipMessageError::Large) = message::unpacked(&bytes) {
             tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {UNPACKED_MAX} bytes");
@@ -126,7 +126,7 @@ impl chitchat::transport::Socket for Socket {
                 anyhow::bail!("the socket was replaced");
             };
             let skipped =
-                self.hearsay.skip(Instant::now(), &bytes).map_err(GossipMessageError::from);
+                self.witness.skip(Instant::now(), &bytes).map_err(GossipMessageError::from);
             match skipped.and_then(|bytes| message::read(&bytes)) {
                 Ok((message, unpacked)) => {
                     self.taken.add(bytes.len() + unpacked);

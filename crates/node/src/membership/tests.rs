@@ -137,7 +137,7 @@ async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
     let ap = join("ap", &eu);
     ap.until(|members| live(members) == [("ap", 1), ("eu", 1)] && has(members, "us")).await;
     leave(eu).await;
-    tokio::time::sleep(hearsay::TRUSTED_FOR).await;
+    tokio::time::sleep(witness::TRUSTED_FOR).await;
 
     let sa = join("sa", &ap);
     sa.until(|members| live(members) == [("ap", 1), ("sa", 1)] && has(members, "eu")).await;
@@ -282,7 +282,7 @@ fn over(node: &TransportNode, in_hand: &CurrentSender) -> GossipTransport {
         transport,
         in_hand,
         taken: UnpackedBudget::default(),
-        hearsay: Hearsay::default(),
+        witness: Witness::default(),
     }
 }
 
@@ -359,7 +359,7 @@ fn gossip_of(
         members,
         bytes: Arc::default(),
         taken: UnpackedBudget::default(),
-        hearsay: Hearsay::default(),
+        witness: Witness::default(),
     };
     (gossip, published)
 }

@@ -32,7 +32,7 @@ struct HandshakeCounts {
 }
 
 /// How an incoming connection is answered.
-pub(super) enum Admission {
+pub(super) enum HandshakeVerdict {
     /// Answer it; its handshake counts until this is dropped.
     Answer(HandshakePermit),
     /// Request a proof of its address first (QUIC retry), which takes no memory.
@@ -54,27 +54,27 @@ impl HandshakeLimiter {
     }
 
     /// Decides how a connection from `address` is answered. `proven`: whether the peer has proved that it owns it.
-    pub(super) fn admit(&self, address: IpAddr, proven: bool) -> Admission {
+    pub(super) fn admit(&self, address: IpAddr, proven: bool) -> HandshakeVerdict {
         let source = proven.then(|| source(address));
         let mut places = self.0.lock();
         let taken = places.taken;
         if taken >= MEETINGS_MAX {
-            return Admission::Ignore;
+            return HandshakeVerdict::Ignore;
         }
         match source {
-            None if taken >= MEETINGS_UNPROVEN_MAX => return Admission::Prove,
+            None if taken >= MEETINGS_UNPROVEN_MAX => return HandshakeVerdict::Prove,
             None => {}
             Some(source) => {
                 let from_there = places.by_source.entry(source).or_default();
                 if *from_there >= MEETINGS_PER_ADDRESS_MAX {
-                    return Admission::Ignore;
+                    return HandshakeVerdict::Ignore;
                 }
                 *from_there += 1;
             }
         }
         places.taken += 1;
         drop(places);
-        Admission::Answer(HandshakePermit { gate: self.clone(), source })
+        HandshakeVerdict::Answer(HandshakePermit { gate: self.clone(), source })
     }
 }
 
@@ -118,18 +118,19 @@ mod tests {
         let mut places = Vec::new();
         for n in 0..MEETINGS_MAX {
             if n >= MEETINGS_UNPROVEN_MAX {
-                assert!(matches!(gate.admit(from(n), false), Admission::Prove));
+                assert!(matches!(gate.admit(from(n), false), HandshakeVerdict::Prove));
             }
-            let Admission::Answer(place) = gate.admit(from(n), n >= MEETINGS_UNPROVEN_MAX) else {
+            let HandshakeVerdict::Answer(place) = gate.admit(from(n), n >= MEETINGS_UNPROVEN_MAX)
+            else {
                 panic!("no place for the {n}th")
             };
             places.push(place);
         }
         for proven in [true, false] {
-            assert!(matches!(gate.admit(from(MEETINGS_MAX), proven), Admission::Ignore));
+            assert!(matches!(gate.admit(from(MEETINGS_MAX), proven), HandshakeVerdict::Ignore));
         }
         places.pop();
-        assert!(matches!(gate.admit(from(MEETINGS_MAX), true), Admission::Answer(_)));
+        assert!(matches!(gate.admit(from(MEETINGS_MAX), true), HandshakeVerdict::Answer(_)));
     }
 
     #[test]
@@ -137,17 +138,17 @@ mod tests {
         let gate = HandshakeLimiter::new();
         let mut places = Vec::new();
         for _ in 0..1_000 {
-            if let Admission::Answer(place) = gate.admit(from(1), true) {
+            if let HandshakeVerdict::Answer(place) = gate.admit(from(1), true) {
                 places.push(place);
             }
         }
         assert_eq!(places.len(), MEETINGS_PER_ADDRESS_MAX);
         // An IPv4-mapped IPv6 address is the same one; a neighbour is another.
         let dressed = "::ffff:10.0.0.1".parse().unwrap();
-        assert!(matches!(gate.admit(dressed, true), Admission::Ignore));
-        assert!(matches!(gate.admit(from(2), true), Admission::Answer(_)));
+        assert!(matches!(gate.admit(dressed, true), HandshakeVerdict::Ignore));
+        assert!(matches!(gate.admit(from(2), true), HandshakeVerdict::Answer(_)));
         drop(places);
-        assert!(matches!(gate.admit(from(1), true), Admission::Answer(_)));
+        assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));
         assert!(gate.0.lock().by_source.is_empty(), "nothing is kept of who has left");
     }
 
@@ -156,9 +157,9 @@ mod tests {
         let gate = HandshakeLimiter::new();
         let places: Vec<_> =
             (0..MEETINGS_UNPROVEN_MAX).map(|_| gate.admit(from(1), false)).collect();
-        assert!(places.iter().all(|place| matches!(place, Admission::Answer(_))));
-        assert!(matches!(gate.admit(from(1), false), Admission::Prove));
-        assert!(matches!(gate.admit(from(1), true), Admission::Answer(_)));
+        assert!(places.iter().all(|place| matches!(place, HandshakeVerdict::Answer(_))));
+        assert!(matches!(gate.admit(from(1), false), HandshakeVerdict::Prove));
+        assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));
     }
 
     #[test]

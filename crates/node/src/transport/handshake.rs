@@ -10,7 +10,7 @@ use tidegate_core::{
 
 use super::{
     TransportInner,
-    admission::{Admission, HandshakeLimiter},
+    admission::{HandshakeLimiter, HandshakeVerdict},
     connection::{self, ConnectionParts, PeerConnection},
     credentials, hello,
     refusal::{CODE_GOODBYE, CODE_SUPERSEDED, ConnectError, Refusal},
@@ -26,7 +26,7 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
     while let Some(incoming) = inner.endpoint.accept().await {
         let peer = incoming.remote_address();
         match gate.admit(peer.ip(), incoming.remote_address_validated()) {
-            Admission::Answer(place) => {
+            HandshakeVerdict::Answer(place) => {
                 let inner = inner.clone();
                 tokio::spawn(async move {
                     if let Err(failure) = answer(&inner, incoming).await {
@@ -36,8 +36,8 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
                 });
             }
             // Fails only if the peer has proved its address already, which admission excludes.
-            Admission::Prove => drop(incoming.retry()),
-            Admission::Ignore => {
+            HandshakeVerdict::Prove => drop(incoming.retry()),
+            HandshakeVerdict::Ignore => {
                 let detail = "too many peers are connecting at the same time";
                 inner.record_failure(peer, &ConnectError::refused(Refusal::Limit, detail));
                 incoming.ignore();

@@ -56,7 +56,7 @@ use credentials::{Credentials, NewCredentials};
 use dialer::Dialer;
 use duplicate_name::DuplicateName;
 use quarantine::QuarantineList;
-use received::{ReceiveBudget, ReceivePermit, Sender};
+use received::{InboxSender, ReceiveBudget, ReceivePermit};
 use refusal::{CODE_GOODBYE, ConnectError, FailureLog};
 use registry::Registry;
 use stats::Counters;
@@ -188,9 +188,9 @@ struct TransportInner {
     faults: Option<Arc<FaultInjector>>,
     registry: Registry,
     kept: Mutex<Dialer>,
-    events: Sender<TransportEvent>,
+    events: InboxSender<TransportEvent>,
     /// Delivers membership messages, to the latest caller of `membership_messages`.
-    membership: Mutex<Option<Sender<GossipMessage>>>,
+    membership: Mutex<Option<InboxSender<GossipMessage>>>,
     received: ReceiveBudget,
     counters: Counters,
     failures: FailureLog,

@@ -117,15 +117,15 @@ struct InboxItem<T> {
 }
 
 /// A bounded queue; its two ends.
-pub(super) fn inbox<T>(items_max: usize) -> (Sender<T>, Inbox<T>) {
+pub(super) fn inbox<T>(items_max: usize) -> (InboxSender<T>, Inbox<T>) {
     let (sender, waiting) = mpsc::channel(items_max);
-    (Sender(sender), Inbox { waiting, taken: Vec::new() })
+    (InboxSender(sender), Inbox { waiting, taken: Vec::new() })
 }
 
 /// The sending end of a queue.
-pub(super) struct Sender<T>(mpsc::Sender<InboxItem<T>>);
+pub(super) struct InboxSender<T>(mpsc::Sender<InboxItem<T>>);
 
-impl<T> Sender<T> {
+impl<T> InboxSender<T> {
     /// Waits while the queue is full; false if the receiver is gone.
     pub(super) async fn send(&self, what: T, held: Option<ReceivePermit>) -> bool {
         self.0.send(InboxItem { what, _held: held }).await.is_ok()

@@ -70,7 +70,7 @@ impl TraceSettings {
     }
 
     pub(super) fn read(values: BTreeMap<String, String>) -> Result<Option<Self>, BadTraceSettings> {
-        let variables = Variables(values);
+        let variables = OtelVariables(values);
         if !variables.traces_are_on() {
             return Ok(None);
         }
@@ -106,9 +106,9 @@ fn environment() -> BTreeMap<String, String> {
     variables.collect()
 }
 
-struct Variables(BTreeMap<String, String>);
+struct OtelVariables(BTreeMap<String, String>);
 
-impl Variables {
+impl OtelVariables {
     /// The value of a variable. An empty one counts as not set.
     fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|value| &**value).filter(|value| !value.is_empty())

@@ -16,7 +16,7 @@ use crate::time::Micros;
 mod calendar;
 mod plans;
 
-const EXAMPLE: &str = include_str!("../../../../../config/policies.example.toml");
+const EXAMPLE: &str = include_str!("../../../../../../config/policies.example.toml");
 
 /// A file of one policy with one limit; `policy` and `limit` are further lines of each.
 fn file(policy: &str, limit: &str) -> String {

@@ -4,7 +4,7 @@
 //! that starts meanwhile hears of the session, and begins its own ten minutes. So while nodes keep starting, no session
 //! would be forgotten, and messages would grow until they are too large.
 //!
-//! A session is *hearsay* if this node has never seen it alive. The node lists such a session with a heartbeat of 0,
+//! A session is *unconfirmed* if this node has never seen it alive. The node lists such a session with a heartbeat of 0,
 //! which no real session has. A peer that knows the session then still sees which data this node has. All other peers
 //! skip it.
 
@@ -22,7 +22,7 @@ use super::message::{self, DigestEntry};
 
 /// How long a new session is passed on before it was seen alive. That takes three heartbeats, and must not delay a join.
 pub(super) const TRUSTED_FOR: Duration = Duration::from_secs(5);
-/// The heartbeat of hearsay in a digest.
+/// The heartbeat of an unconfirmed session in a digest.
 const NO_HEARTBEAT: u64 = 0;
 /// The entry of a session whose data the sender of a digest does not want.
 const NOT_WANTED: DigestEntry =
@@ -35,16 +35,16 @@ enum Evidence {
 }
 
 impl Evidence {
-    fn is_hearsay(self, now: Instant) -> bool {
+    fn is_unconfirmed(self, now: Instant) -> bool {
         matches!(self, Self::FirstHeardOf(at) if now - at >= TRUSTED_FOR)
     }
 }
 
-/// The sessions that chitchat knows, and which of them are hearsay.
+/// The sessions that chitchat knows, and which of them this node has seen alive.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hearsay(Arc<Mutex<BTreeMap<ChitchatId, Evidence>>>);
+pub(super) struct Witness(Arc<Mutex<BTreeMap<ChitchatId, Evidence>>>);
 
-impl Hearsay {
+impl Witness {
     /// Follows the sessions that chitchat knows now.
     pub(super) fn update(&self, now: Instant, chitchat: &Chitchat) {
         let (states, mut known) = (chitchat.node_states(), self.0.lock());
@@ -58,25 +58,25 @@ impl Hearsay {
         }
     }
 
-    /// A message of this node, with its hearsay marked.
+    /// A message of this node, with its unconfirmed sessions marked.
     pub(super) fn mark(&self, now: Instant, outgoing: &[u8]) -> anyhow::Result<Vec<u8>> {
         let known = self.0.lock();
         message::edit_digest(outgoing, |digest| {
             for (id, entry) in digest {
-                if known.get(id).is_some_and(|evidence| evidence.is_hearsay(now)) {
+                if known.get(id).is_some_and(|evidence| evidence.is_unconfirmed(now)) {
                     entry.heartbeat = NO_HEARTBEAT;
                 }
             }
         })
     }
 
-    /// A message of a peer, edited so that hearsay passes in neither direction.
+    /// A message of a peer, edited so that unconfirmed sessions pass in neither direction.
     pub(super) fn skip(&self, now: Instant, incoming: &[u8]) -> anyhow::Result<Vec<u8>> {
         let known = self.0.lock();
         message::edit_digest(incoming, |digest| {
             digest.retain(|id, entry| entry.heartbeat != NO_HEARTBEAT || known.contains_key(id));
             // Otherwise chitchat would send their data in every answer, ahead of all news.
-            for (id, _) in known.iter().filter(|(_, evidence)| evidence.is_hearsay(now)) {
+            for (id, _) in known.iter().filter(|(_, evidence)| evidence.is_unconfirmed(now)) {
                 digest.entry(id.clone()).or_insert(NOT_WANTED);
             }
         })
@@ -105,11 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn hearsay_is_marked_and_passes_in_neither_direction() {
+    fn unconfirmed_sessions_are_marked_and_pass_in_neither_direction() {
         let start = Instant::now();
         let now = start + TRUSTED_FOR;
-        let hearsay = Hearsay::default();
-        hearsay.0.lock().extend([
+        let witness = Witness::default();
+        witness.0.lock().extend([
             (id("alive"), Evidence::SeenAlive),
             (id("heard"), Evidence::FirstHeardOf(start)),
             (id("new"), Evidence::FirstHeardOf(now)),
@@ -117,10 +117,10 @@ mod tests {
 
         let own = syn(&[("alive", entry(7)), ("heard", entry(7)), ("new", entry(7))]);
         let marked = syn(&[("alive", entry(7)), ("heard", entry(0)), ("new", entry(7))]);
-        assert_eq!(hearsay.mark(now, &own).unwrap(), marked);
+        assert_eq!(witness.mark(now, &own).unwrap(), marked);
 
         let received = syn(&[("alive", entry(0)), ("ended", entry(0)), ("joined", entry(7))]);
         let skipped = syn(&[("alive", entry(0)), ("heard", NOT_WANTED), ("joined", entry(7))]);
-        assert_eq!(hearsay.skip(now, &received).unwrap(), skipped);
+        assert_eq!(witness.skip(now, &received).unwrap(), skipped);
     }
 }
