@@ -339,6 +339,26 @@ async fn regions_change_twice_and_one_is_lost() {
 }
 
 #[tokio::test]
+async fn a_region_transfers_its_part_until_its_removal_takes_effect() {
+    let mut lab = Lab::open(&policies(QUANTITY, "400d", "strict")).await;
+    // In the year 2100.
+    lab.cluster = "config_epoch = 1\nregions_before = { eu = 1, us = 1, ap = 1 }\n\
+                   regions = { eu = 1, us = 1 }\nconfig_effective = 4102444800000"
+        .into();
+    for n in 0..6 {
+        lab.restart(n / 2, n % 2).await;
+    }
+    for at in 0..3 {
+        lab.admits(at, "warm").await;
+    }
+    eventually(START, "eu gets the parts of both other regions", async || {
+        let check = lab.check(0, "k", QUANTITY - 1).await;
+        ensure(check.allowed, || format!("{check:?}"))
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_raised_quantity_holds_at_once() {
     let lab = Lab::open(&policies(QUANTITY, "400d", "strict")).await;
     assert_eq!(lab.spend("k").await, QUANTITY);

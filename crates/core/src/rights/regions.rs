@@ -87,6 +87,11 @@ impl Regions {
         self.now.has(region)
     }
 
+    /// Whether a region may be asked for units at a cluster time. A removed one may, until its removal takes effect.
+    pub(crate) fn can_transfer(&self, at: ClusterTime, region: RegionNumber) -> bool {
+        self.has_now(region) || (at < self.effective && self.all.contains(&region))
+    }
+
     /// The weight of a region; 0 if it has none.
     pub fn weight(&self, region: RegionNumber) -> u32 {
         self.now.weight(region)
@@ -100,6 +105,12 @@ impl Regions {
     /// The part of a region in a quantity by the present configuration.
     pub fn base(&self, quantity: u64, region: RegionNumber) -> u64 {
         self.now.base(quantity, region)
+    }
+
+    /// The part of a region in a quantity by the configuration that is in force at a cluster time.
+    pub(crate) fn base_at(&self, at: ClusterTime, quantity: u64, region: RegionNumber) -> u64 {
+        let weights = if at < self.effective { &self.before } else { &self.now };
+        weights.base(quantity, region)
     }
 
     /// The regions of the present configuration, and their parts in a quantity.

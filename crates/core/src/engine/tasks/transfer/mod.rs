@@ -159,7 +159,10 @@ impl<G: GuardFamily> Engine<G> {
         is_for_large: bool,
     ) -> Vec<RightsStock> {
         let elapsed = snapshot.cluster.since(of.limit.term().start(of.label));
-        let others = snapshot.regions.iter().filter(|(region, _)| self.regions.has_now(*region));
+        let others = snapshot
+            .regions
+            .iter()
+            .filter(|(region, _)| self.regions.can_transfer(snapshot.cluster, *region));
         let stock = |(region, index): &(RegionNumber, RegionIndex)| {
             let RegionContact { delay, age, demand } =
                 self.contact(shard, of, *index, snapshot, reach)?;
