@@ -1,12 +1,12 @@
 //! Keeps ended sessions from circulating in gossip for ever.
 //!
-//! chitchat gossips about an ended session for ten minutes, counted from when this node first found it dead. A node
-//! that starts meanwhile hears of the session, and begins its own ten minutes. So while nodes keep starting, no session
-//! would be forgotten, and messages would grow until they are too large.
+//! chitchat gossips about an ended session for ten minutes, counted from when this node first found it dead. A new
+//! node receives the session from its peers, and then gossips about it for another ten minutes. So while nodes keep
+//! starting, no session would be forgotten, and messages would grow until they are too large.
 //!
-//! A session is *unconfirmed* if this node has never seen it alive. The node lists such a session with a heartbeat of 0,
-//! which no real session has. A peer that knows the session then still sees which data this node has. All other peers
-//! skip it.
+//! A session is *unconfirmed* if this node has known it for 5 s without seeing it alive. The node lists such a session
+//! with a heartbeat of 0, which no real session has. A peer that knows the session then still sees which data this node
+//! has. All other peers skip it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -164,7 +164,7 @@ fn what_there_is_no_room_to_weigh_is_counted_as_unmeasured() {
     }
     shard.sweep(at(8), GRACE, None, 10_000);
     assert_eq!(over(&shard), (4_096, 4_096, 904));
-    // Raised where there is no room: it is not measured by what it was before either.
+    // The table has no room for the raised quantity. So the cell becomes unmeasured, and its old excess is dropped.
     ask(&mut shard, 0, 0, 100_000);
     assert_eq!(over(&shard), (4_095, 4_095, 905));
 }
