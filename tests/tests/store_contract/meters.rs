@@ -136,6 +136,32 @@ async fn every_store_counts_by_every_rule() {
     }
 }
 
+/// The refill of an emptied bucket is slowed. A refusal must then keep its record beyond the old expiry.
+async fn of_a_slowed_bucket(name: &str, s: &StoreFixture) {
+    let expires = s.clock.store_time() + Micros::from_secs(3);
+    let charge = |rule, cost| Operation { expires, ..s.metered(rule, cost) };
+    // It is full again after 3 s, or after ten hours.
+    let fast = |bounds| Rule::Bucket(bounds, bucket(12_000, 10));
+    let slow = |bounds| Rule::Bucket(bounds, bucket(1, 10));
+    assert!(s.parts(vec![charge(fast, 10)]).await.0, "{name}");
+    let after_the_old_expiry = s.clock.store_time() + Micros::from_millis(3_100);
+    assert!(!s.parts(vec![charge(slow, 10)]).await.0, "{name}");
+    eventually(Duration::from_secs(10), "the old expiry has passed", async || {
+        ensure(s.clock.store_time() > after_the_old_expiry, || "not yet".into())
+    })
+    .await;
+    assert!(!s.parts(vec![s.metered(slow, 10)]).await.0, "{name}: a second burst");
+}
+
+#[tokio::test]
+async fn a_slowed_bucket_gives_no_second_burst() {
+    for (name, subject) in
+        [("memory", StoreFixture::memory()), ("Redis", StoreFixture::redis().await)]
+    {
+        of_a_slowed_bucket(name, &subject).await;
+    }
+}
+
 /// Random commands of every rule over few keys, at instants that mostly increase.
 struct RandomCommands {
     random: Xoshiro256PlusPlus,

@@ -240,7 +240,10 @@ local function make_meters()
       if given > 0 then refund(m, rule, p, given, math.min(p.starts + p.length, now)) end
     end
     -- A level is stored until it has drained.
-    if rule == BUCKET then d.expires = math.max(d.expires or 0, o[11], now + reset(r, m, rule, p)) end
+    if rule == BUCKET then
+      local drained = now + reset(r, m, rule, p)
+      d.expires, d.drains_late = math.max(d.expires or 0, o[11], drained), drained > o[11]
+    end
     return passes, wait
   end
 end

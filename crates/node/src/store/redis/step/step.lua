@@ -177,7 +177,13 @@ if writes then
     local value, account = packed_with(r, d.account, d.meters and d.meters.l or d.stored, d.h.l), d.account
     local empty = r[2] == 0 and r[3] == 0 and r[4] == 0 and r[5] == 0 and #d.h.l == 0
     if account then empty = empty and not (next(account.given) or next(account.received)) end
-    if value ~= d.found and (d.found or not empty) then
+    local is_changed = value ~= d.found
+    -- A refusal changes no value. But if the refill was slowed, the record must live longer: else the bucket is full
+    -- too early. 10 ms cover the rounding of the time to live.
+    if not is_changed and d.drains_late then
+      is_changed = now + (redis.call('PTTL', KEYS[key]) + 10) * 1000 < d.expires
+    end
+    if is_changed and (d.found or not empty) then
       if d.expires then
         redis.call('SET', KEYS[key], value, 'PXAT', math.ceil(d.expires / 1000))
       else
