@@ -1,7 +1,10 @@
 //! Operators' procedures, on real processes, while a `strict` limit of a day is in use: three regions with two nodes
 //! and a Redis each. No procedure closes the limit for longer than five seconds, and none makes it exceed its quantity.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -145,8 +148,12 @@ impl Lab {
     /// Reserves units of the caller `k`, and returns the reservation.
     async fn reserve(&self, at: usize, node: usize, cost: u64) -> String {
         let body = json!({ "attributes": { "api_key": "k" }, "cost": cost, "ttl_ms": 60_000 });
-        let answer = self.post(at, node, "/v1/reserve", &body).await;
-        answer["reservation"].as_str().unwrap_or_else(|| panic!("{answer}")).into()
+        // Another region may hold the units. A refusal requests them, so a client retries.
+        eventually(SOON, "the units are reserved", async || {
+            let answer = self.post(at, node, "/v1/reserve", &body).await;
+            answer["reservation"].as_str().map(String::from).ok_or_else(|| answer.to_string())
+        })
+        .await
     }
 
     async fn settle(&self, at: usize, node: usize, reservation: &str, actual: u64) {
@@ -338,24 +345,46 @@ async fn regions_change_twice_and_one_is_lost() {
     assert!((QUANTITY / 2..=QUANTITY).contains(&newest), "{newest}");
 }
 
+/// The settings that remove `ap` at a time since 1970.
+fn without_ap(effective: Duration) -> String {
+    format!(
+        "config_epoch = 1\nregions_before = {{ eu = 1, us = 1, ap = 1 }}\n\
+         regions = {{ eu = 1, us = 1 }}\nconfig_effective = {}",
+        effective.as_millis()
+    )
+}
+
+fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().expect("after 1970")
+}
+
 #[tokio::test]
-async fn a_region_transfers_its_part_until_its_removal_takes_effect() {
+async fn a_removed_region_gives_and_receives_units_until_the_window_ends() {
     let mut lab = Lab::open(&policies(QUANTITY, "400d", "strict")).await;
-    // In the year 2100.
-    lab.cluster = "config_epoch = 1\nregions_before = { eu = 1, us = 1, ap = 1 }\n\
-                   regions = { eu = 1, us = 1 }\nconfig_effective = 4102444800000"
-        .into();
+    lab.cluster = without_ap(unix_time());
     for n in 0..6 {
         lab.restart(n / 2, n % 2).await;
     }
     for at in 0..3 {
         lab.admits(at, "warm").await;
     }
-    eventually(START, "eu gets the parts of both other regions", async || {
-        let check = lab.check(0, "k", QUANTITY - 1).await;
-        ensure(check.allowed, || format!("{check:?}"))
-    })
-    .await;
+    for (at, caller) in [(0, "in-eu"), (2, "in-ap")] {
+        eventually(START, &format!("{caller} gets the parts of all regions"), async || {
+            let check = lab.check(at, caller, QUANTITY - 1).await;
+            ensure(check.allowed, || format!("{check:?}"))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn stores_that_all_start_empty_do_not_wait_for_a_pending_change() {
+    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
+    lab.cluster = without_ap(unix_time() + Duration::from_secs(3_600));
+    (0..6).for_each(|n| lab.start(n / 2, n % 2));
+    lab.ready().await;
+    let sum = lab.admits(0, "k").await + lab.admits(1, "k").await;
+    assert_eq!(sum + lab.spend("k").await, QUANTITY);
 }
 
 #[tokio::test]

@@ -123,14 +123,17 @@ impl Replication {
         if requests.entries.iter().any(|entry| entry.total.max(entry.unit) > COUNT_MAX) {
             return Err(FrameError::Unsound);
         }
-        if !self.regions.has_now(from) || from == self.sessions.own_region() {
+        let label = WindowId(requests.label);
+        if !self.regions.can_transfer(window.start(label), from)
+            || from == self.sessions.own_region()
+        {
             return Ok(Vec::new());
         }
         let request = |entry: TransferRequestEntry| TransferRequest {
             from,
             key: Key { caller: Caller::from_bytes(entry.caller), limit: shape.limit },
             shape,
-            label: WindowId(requests.label),
+            label,
             quantity: entry.quantity,
             total: entry.total,
             unit: entry.unit.max(1),

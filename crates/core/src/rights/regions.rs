@@ -87,9 +87,10 @@ impl Regions {
         self.now.has(region)
     }
 
-    /// Whether a region may be asked for units at a cluster time. A removed one may, until its removal takes effect.
-    pub(crate) fn can_transfer(&self, at: ClusterTime, region: RegionNumber) -> bool {
-        self.has_now(region) || (at < self.effective && self.all.contains(&region))
+    /// Whether a region may give and receive units of a window that begins at `start`. A removed region may, in windows
+    /// that began before its removal.
+    pub(crate) fn can_transfer(&self, start: ClusterTime, region: RegionNumber) -> bool {
+        self.has_now(region) || (start < self.effective && self.all.contains(&region))
     }
 
     /// The weight of a region; 0 if it has none.
@@ -107,15 +108,10 @@ impl Regions {
         self.now.base(quantity, region)
     }
 
-    /// The part of a region in a quantity by the configuration that is in force at a cluster time.
-    pub(crate) fn base_at(&self, at: ClusterTime, quantity: u64, region: RegionNumber) -> u64 {
-        let weights = if at < self.effective { &self.before } else { &self.now };
-        weights.base(quantity, region)
-    }
-
-    /// The regions of the present configuration, and their parts in a quantity.
-    pub(crate) fn bases(&self, quantity: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
-        self.now.bases(quantity)
+    /// The weights that a window is expected to be split by, if it begins at `start`. It is an estimate: only a
+    /// region's store knows from when on it has adopted a configuration.
+    pub(crate) fn weights_at(&self, start: ClusterTime) -> &RegionWeights {
+        if start < self.effective { &self.before } else { &self.now }
     }
 
     /// The largest part that a region can have in a quantity, by this configuration or the one before.

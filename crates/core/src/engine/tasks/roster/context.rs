@@ -16,6 +16,7 @@ use crate::{
     ids::{ConfigEpoch, RegionNumber, SessionNumber, StoreEpoch},
     policy::PolicySet,
     replication::Replication,
+    rights::RegionConfigs,
     store::CallerBucket,
     time::{ClusterTime, Micros, MonoTime, Window},
 };
@@ -52,8 +53,8 @@ pub(super) struct PeerReports {
     pub(super) own_epoch: StoreEpoch,
     /// The first store epoch of each other region that has spent rights.
     pub(super) founded: BTreeMap<RegionNumber, StoreEpoch>,
-    /// From when on all regions split windows by the configuration that is in force; `None`: not known yet.
-    pub(super) agreed: Option<ClusterTime>,
+    /// The configuration that each region's store has adopted.
+    pub(super) configs: RegionConfigs,
     /// The newest configuration that the own store has adopted, as siblings report, and whether it is agreed.
     adopted: Option<(ConfigEpoch, bool)>,
 }
@@ -88,7 +89,7 @@ impl<G: GuardFamily> Engine<G> {
         let first = self.epoch_of(CallerBucket::ALL);
         let (peers, founding) = self.exchange.with(|exchange| {
             let founding = first.map_or(Founding::Unknown, |first| self.founding(exchange, first));
-            (self.peer_reports(exchange, cluster, acting), founding)
+            (self.peer_reports(exchange, cluster), founding)
         });
         let is_trusted = self.regions.is_one() || self.clock.with(|clock| clock.is_trusted(now));
         self.rosters.with(|rosters| {
@@ -117,12 +118,7 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    fn peer_reports(
-        &self,
-        exchange: &Replication,
-        cluster: ClusterTime,
-        acting: ConfigEpoch,
-    ) -> PeerReports {
+    fn peer_reports(&self, exchange: &Replication, cluster: ClusterTime) -> PeerReports {
         let own = self.own_region;
         let (mut founded, mut adopted) = (BTreeMap::new(), None);
         for (session, reading) in exchange.readings() {
@@ -139,7 +135,7 @@ impl<G: GuardFamily> Engine<G> {
             siblings: exchange.siblings().collect(),
             own_epoch: exchange.own_epoch(),
             founded,
-            agreed: exchange.region_configs().agreed(&self.regions, acting),
+            configs: exchange.region_configs().clone(),
             adopted,
         }
     }

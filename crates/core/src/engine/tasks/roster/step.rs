@@ -228,8 +228,13 @@ impl<G: GuardFamily> Engine<G> {
             let regions = self.regions.clone();
             return Some(RosterChange::Adopt { regions, own: self.own_region, from });
         }
-        let is_open = acting == newest.epoch && newest.agreed.is_none();
-        let agreed = around.peers.agreed.filter(|_| is_open)?;
-        Some(RosterChange::Agree(acting, agreed))
+        // An empty store begins with the configuration of its node, even if that is not in force yet. If all stores
+        // did, no region has a part by the old one, and waiting would only refuse requests.
+        let is_known = newest.epoch == acting || newest.epoch == self.regions.epoch();
+        if !is_known || newest.agreed.is_some() {
+            return None;
+        }
+        let agreed = around.peers.configs.agreed(&self.regions, newest.epoch)?;
+        Some(RosterChange::Agree(newest.epoch, agreed))
     }
 }

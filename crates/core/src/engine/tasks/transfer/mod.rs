@@ -158,11 +158,10 @@ impl<G: GuardFamily> Engine<G> {
         reach: Reach,
         is_for_large: bool,
     ) -> Vec<RightsStock> {
-        let elapsed = snapshot.cluster.since(of.limit.term().start(of.label));
-        let others = snapshot
-            .regions
-            .iter()
-            .filter(|(region, _)| self.regions.can_transfer(snapshot.cluster, *region));
+        let start = of.limit.term().start(of.label);
+        let elapsed = snapshot.cluster.since(start);
+        let others =
+            snapshot.regions.iter().filter(|(region, _)| self.regions.can_transfer(start, *region));
         let stock = |(region, index): &(RegionNumber, RegionIndex)| {
             let RegionContact { delay, age, demand } =
                 self.contact(shard, of, *index, snapshot, reach)?;
