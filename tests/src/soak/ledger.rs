@@ -14,7 +14,7 @@ use super::routes::Route;
 
 /// A node may die before it has replicated admissions of this last time: a gossip interval, with room for a busy
 /// machine.
-const UNREPLICATED_MAX: Duration = Duration::from_secs(1);
+pub(super) const UNREPLICATED_MAX: Duration = Duration::from_secs(1);
 
 /// The holder of an account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

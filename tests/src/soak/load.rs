@@ -88,6 +88,22 @@ impl SoakLoad {
     }
 }
 
+/// Fills a node's table of recent checks with refusals.
+///
+/// Otherwise the soak would fill it within an hour, and that growth would hide a leak of the same size.
+pub(super) async fn fill_recent_checks(node: &NodeClient) {
+    /// The table has 16,384 records, and callers do not spread evenly over its parts.
+    const REFUSALS: u32 = 24_000;
+    /// More than the limit of the route admits.
+    const COST: u64 = 3;
+    let (client, route) = (crate::node::direct_client(&node.http, TIMEOUT), Route::Churn);
+    for turn in 0..REFUSALS {
+        let name = format!("c{}", turn % route.callers());
+        let answer = client.check(&[("api_key", &name), ("route", route.path())], COST).await;
+        assert!(answer.as_ref().is_ok_and(|answer| !answer.allowed), "{answer:?}");
+    }
+}
+
 async fn send_requests(
     targets: Arc<Vec<TargetNode>>,
     index: usize,

@@ -18,7 +18,7 @@
 //!
 //! Some counts may be missing or added, as documented. The ledger bounds them:
 //!
-//! - `/exact` and `/local` are paused on a node while it is killed, and its sibling has received its counts before.
+//! - `/exact` and `/local` are paused on a node from a second before it is killed, and its sibling has received its counts before.
 //!   Nothing may be missing.
 //! - `/rough` is not paused: some of the node's admissions in its last second may be missing.
 //! - A request that a kill leaves without an answer may be counted or not.
@@ -64,6 +64,8 @@ mod webhooks;
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 /// How soon everything must run and be connected after the last fault.
 const RECOVERY: Duration = Duration::from_secs(30);
+/// A soak of this length can show a trend in memory. It begins with a warm-up.
+const LONG: Duration = Duration::from_secs(600);
 /// How often memory and files are sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// How soon nodes must have freed the counts that they kept for unreachable peers.
@@ -148,7 +150,7 @@ impl Soak {
     ///
     /// # Panics
     ///
-    /// If the cluster does not start, recover or agree in time. The logs of all processes are then shown.
+    /// If the cluster does not start or recover in time. The logs of all processes are then shown.
     pub async fn run(self) -> SoakReport {
         let dev = ClusterBuilder::new(&REGIONS, &routes::policies(0)).redis(2);
         let mut cluster = dev.with(&["--restart", "--wan", "typical"]).start().await;
@@ -167,6 +169,12 @@ impl Soak {
             .filter(|(index, _)| *index != killed_region)
             .map(|(_, region)| format!("{region}-{}", self.seed % 2))
             .collect();
+        if self.duration >= LONG {
+            let watched = cluster.nodes().filter(|node| spared.contains(&node.name));
+            for node in watched {
+                load::fill_recent_checks(node).await;
+            }
+        }
         let pids = |node: &NodeClient| (node.clone(), cluster.ready_line(&node.name).pid);
         let webhook_node = (webhooks.running.node.clone(), webhooks.running.process.pid());
         let watch = MemoryWatch::new(cluster.nodes().map(pids).chain([webhook_node]));
@@ -209,7 +217,7 @@ impl Soak {
         }
         cluster.wait_connected().await;
         let recovery = healed.elapsed();
-        let (convergence, sums) = verdict::converge(&load.targets, &REGIONS, &load.ledger).await;
+        let comparison = verdict::converge(&load.targets, &REGIONS, &load.ledger).await;
         let keys_explained = routes::cells_explained(u32::try_from(nodes.len()).expect("few"));
         let (freed_after, in_peace) = tokio::select! {
             done = quiet_phase(nodes, keys_explained, self.seed) => done,
@@ -220,12 +228,12 @@ impl Soak {
         let mut report = SoakReport {
             seed: self.seed,
             seconds: begun.elapsed().as_secs_f64(),
-            broken: Vec::new(),
+            broken: comparison.mismatches,
             answers: load.ledger.answers(),
             faults,
             recovery_ms: recovery.as_millis(),
-            convergence_ms: convergence.as_millis(),
-            sums: sums.into_iter().map(|(route, sums)| (route.path(), sums)).collect(),
+            convergence_ms: comparison.took.as_millis(),
+            sums: comparison.sums,
             growth: watch.growth(faults_end),
             keys_explained,
             let_go_ms: freed_after.as_millis(),

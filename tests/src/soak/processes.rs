@@ -12,7 +12,10 @@ use hyper::Method;
 use rand::{RngExt, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
-use super::{load::SoakLoad, memory::MemoryWatch, network::pause, routes, sources::PolicySources};
+use super::{
+    ledger::UNREPLICATED_MAX, load::SoakLoad, memory::MemoryWatch, network::pause, routes,
+    sources::PolicySources,
+};
 use crate::{
     child,
     dev::DevCluster,
@@ -101,6 +104,8 @@ impl ProcessFaults<'_> {
         // The sibling has the counts of the paused routes before the node dies. The other routes go on: there are
         // requests under way.
         let quiet = self.load.quiet(&name).await;
+        // Frames alone do not prove it: on a busy machine, several that were built earlier can still be under way.
+        sleep(UNREPLICATED_MAX).await;
         wait_for_replication(&nodes).await;
         let before = self.cluster.ready_line(&name).clone();
         self.load.ledger.before_kill(&name);

@@ -1,6 +1,9 @@
 //! Compares the cluster's counts with the answers to clients, after all faults have ended.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::Serialize;
 use serde_json::Value;
@@ -35,37 +38,55 @@ pub(super) struct Sums {
     pub(super) surplus_in_stores: u64,
 }
 
-/// Waits until every node's counts match the answers. Returns how long that took, and the sums by route.
+/// How the counts of all nodes compare with the answers.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// How long it took until they matched, or until the wait ended.
+    pub(super) took: Duration,
+    pub(super) sums: BTreeMap<&'static str, Sums>,
+    /// For each caller whose counts do not match: why, and what each node reports.
+    pub(super) mismatches: Vec<String>,
+}
+
+/// Waits until every node's counts match the answers, for at most [`CONVERGENCE`].
 pub(super) async fn converge(
     targets: &[TargetNode],
     regions: &[&str],
     ledger: &ClientLedger,
-) -> (Duration, Vec<(Route, Sums)>) {
+) -> Comparison {
     let begun = Instant::now();
-    let mut all = Vec::new();
+    let mut comparison = Comparison::default();
     for route in Route::BOOKED {
-        let mut sums = Sums::default();
+        let sums = comparison.sums.entry(route.path()).or_default();
         for caller in 0..route.callers() {
             let accounts: Vec<_> = (0..regions.len())
                 .map(|region| ledger.account(AccountHolder { route, caller, region }))
                 .collect();
             let what = format!("{} of c{caller} is counted on every node", route.path());
-            let left = CONVERGENCE.saturating_sub(begun.elapsed());
-            let views = eventually(left, &what, async || {
+            // A mismatch is reported, not thrown: a long soak has other verdicts too.
+            let (views, matched) = eventually(2 * CONVERGENCE, &what, async || {
                 let views = views(targets, route, caller, regions).await?;
-                for (region, account) in accounts.iter().enumerate() {
-                    agree(targets, &views, (region, regions[region]), route, *account)?;
+                let matched = accounts.iter().enumerate().try_for_each(|(region, account)| {
+                    agree(targets, &views, (region, regions[region]), route, *account)
+                });
+                if begun.elapsed() < CONVERGENCE {
+                    matched.clone()?;
                 }
-                Ok(views)
+                Ok((views, matched))
             })
             .await;
+            if let Err(why) = matched {
+                let names = targets.iter().map(|target| &target.node.name);
+                let by_node: Vec<_> = names.zip(&views).collect();
+                comparison.mismatches.push(format!("{what}: {why}; for {regions:?}: {by_node:?}"));
+            }
             for (region, account) in accounts.iter().enumerate() {
-                add(&mut sums, targets, &views, region, *account);
+                add(sums, targets, &views, region, *account);
             }
         }
-        all.push((route, sums));
     }
-    (begun.elapsed(), all)
+    comparison.took = begun.elapsed();
+    comparison
 }
 
 /// What each node reports as the use of each region, or 0 if it reports none.
