@@ -3,14 +3,17 @@
 #
 #   docker build -f deploy/Dockerfile -t tidegate .
 
-FROM rust:1-bookworm AS build
+# Name a digest to repeat a build. The base needs Rust, Python 3 and Debian's libraries.
+ARG BASE=rust:1-bookworm
+FROM ${BASE} AS build
 WORKDIR /src
 COPY . .
 # The metric tidegate_build_info shows it: --build-arg TIDEGATE_COMMIT=$(git rev-parse HEAD)
 ARG TIDEGATE_COMMIT=""
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --locked --profile dist -p tidegate-node --bin tidegate \
-    && deploy/image/rootfs target/dist/tidegate /rootfs
+    && deploy/image/rootfs target/dist/tidegate /rootfs \
+    && scripts/parts licenses >/rootfs/usr/share/doc/tidegate/THIRD-PARTY-LICENSES.txt
 
 FROM scratch
 ARG TIDEGATE_COMMIT=""
