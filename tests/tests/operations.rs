@@ -1,10 +1,7 @@
 //! Operators' procedures, on real processes, while a `strict` limit of a day is in use: three regions with two nodes
 //! and a Redis each. No procedure closes the limit for longer than five seconds, and none makes it exceed its quantity.
 
-use std::{
-    path::PathBuf,
-    time::{Duration, SystemTime},
-};
+use std::{path::PathBuf, time::Duration};
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -126,6 +123,15 @@ impl Lab {
             admitted += 1;
         }
         admitted
+    }
+
+    /// Waits until a region admits one large request.
+    async fn admits_at_once(&self, at: usize, caller: &str, cost: u64) {
+        eventually(START, &format!("{caller} gets {cost} units"), async || {
+            let check = self.check(at, caller, cost).await;
+            ensure(check.allowed, || format!("{check:?}"))
+        })
+        .await;
     }
 
     /// Sends checks to all nodes in turn until none is admitted any more. Returns the number of admissions.
@@ -345,46 +351,55 @@ async fn regions_change_twice_and_one_is_lost() {
     assert!((QUANTITY / 2..=QUANTITY).contains(&newest), "{newest}");
 }
 
-/// The settings that remove `ap` at a time since 1970.
-fn without_ap(effective: Duration) -> String {
-    format!(
-        "config_epoch = 1\nregions_before = {{ eu = 1, us = 1, ap = 1 }}\n\
-         regions = {{ eu = 1, us = 1 }}\nconfig_effective = {}",
-        effective.as_millis()
-    )
-}
-
-fn unix_time() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().expect("after 1970")
-}
+/// The settings that remove `ap`.
+const WITHOUT_AP: &str =
+    "config_epoch = 1\nregions_before = { eu = 1, us = 1, ap = 1 }\nregions = { eu = 1, us = 1 }";
 
 #[tokio::test]
 async fn a_removed_region_gives_and_receives_units_until_the_window_ends() {
     let mut lab = Lab::open(&policies(QUANTITY, "400d", "strict")).await;
-    lab.cluster = without_ap(unix_time());
+    lab.cluster = WITHOUT_AP.into();
     for n in 0..6 {
         lab.restart(n / 2, n % 2).await;
     }
     for at in 0..3 {
         lab.admits(at, "warm").await;
     }
-    for (at, caller) in [(0, "in-eu"), (2, "in-ap")] {
-        eventually(START, &format!("{caller} gets the parts of all regions"), async || {
-            let check = lab.check(at, caller, QUANTITY - 1).await;
-            ensure(check.allowed, || format!("{check:?}"))
-        })
-        .await;
+    lab.admits_at_once(0, "in-eu", QUANTITY - 1).await;
+    lab.admits_at_once(2, "in-ap", QUANTITY - 1).await;
+}
+
+#[tokio::test]
+async fn a_new_region_receives_units_of_a_running_sliding_window() {
+    let sliding = policies(QUANTITY, "400d", "strict") + "algorithm = \"sliding-window\"\n";
+    let mut lab = Lab::new(&sliding).await;
+    lab.cluster = "regions = { eu = 1, us = 1 }".into();
+    for at in 0..2 {
+        lab.start_region(at).await;
     }
+    for at in 0..2 {
+        lab.admits(at, "warm").await;
+    }
+    lab.cluster = "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\n\
+                   regions = { eu = 1, us = 1, ap = 1 }"
+        .into();
+    for n in 0..4 {
+        lab.restart(n / 2, n % 2).await;
+    }
+    lab.start_region(2).await;
+    lab.admits(2, "k").await;
 }
 
 #[tokio::test]
 async fn stores_that_all_start_empty_do_not_wait_for_a_pending_change() {
     let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
-    lab.cluster = without_ap(unix_time() + Duration::from_secs(3_600));
+    // In the year 2100.
+    lab.cluster = format!("{WITHOUT_AP}\nconfig_effective = 4102444800000");
     (0..6).for_each(|n| lab.start(n / 2, n % 2));
     lab.ready().await;
     let sum = lab.admits(0, "k").await + lab.admits(1, "k").await;
     assert_eq!(sum + lab.spend("k").await, QUANTITY);
+    lab.admits_at_once(0, "in-eu", QUANTITY - 1).await;
 }
 
 #[tokio::test]

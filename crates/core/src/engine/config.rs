@@ -1,13 +1,14 @@
 //! The configurations of regions, as a node sees them.
 
 use alloc::vec::Vec;
+use core::sync::atomic::Ordering;
 
 use super::Engine;
 use crate::{
     guard::{Guard, GuardFamily},
     ids::{ConfigEpoch, NodeId, RegionNumber},
-    rights::StoreConfig,
-    time::MonoTime,
+    rights::{StoreConfig, WindowSplit},
+    time::{ClusterTime, MonoTime},
 };
 
 /// The status of a node's configuration of regions.
@@ -29,6 +30,16 @@ pub struct ConfigStatus {
 }
 
 impl<G: GuardFamily> Engine<G> {
+    /// Records the configuration that the own region's store has adopted.
+    pub(super) fn note_adopted(&self, adopted: Option<StoreConfig>) {
+        self.agreed_from.store(self.regions.agreed_from(adopted).0, Ordering::Relaxed);
+    }
+
+    /// The expected split of a window that begins at `start`.
+    pub(super) fn window_split(&self, start: ClusterTime) -> WindowSplit<'_> {
+        self.regions.window_split(start, ClusterTime(self.agreed_from.load(Ordering::Relaxed)))
+    }
+
     /// The status of this node's configuration of regions.
     pub(super) fn config_status(&self, now: MonoTime) -> ConfigStatus {
         let acting = self.acting(now);

@@ -170,7 +170,7 @@ impl<G: GuardFamily> Engine<G> {
                 level: rule.advance(level, drains, now),
             }
         };
-        self.regions.weights_at(start).bases(limit.capacity()).map(estimate).collect()
+        self.window_split(start).bases(limit.capacity()).map(estimate).collect()
     }
 
     /// The share of one region at a time, if the limit's rights renew.

@@ -254,6 +254,8 @@ pub struct Engine<G: GuardFamily> {
     suspended: AtomicBool,
     /// Whether a peer has a different configuration of regions under the same number.
     configured_otherwise: AtomicBool,
+    /// The cluster time from which all regions split windows by the present configuration, for the request path.
+    agreed_from: AtomicU64,
     /// State of the pseudo-random generator for decisions.
     chance: AtomicU64,
     /// The newest epoch of each of the store's buckets.
@@ -389,6 +391,7 @@ impl<G: GuardFamily> Engine<G> {
             shares: Arc::default(),
         };
         let stalest = StalestRegion(AtomicU64::default());
+        let agreed_from = AtomicU64::new(settings.regions.agreed_from(None).0);
         stalest.update(&views);
         Ok(Self {
             shards: (0..count).map(|_| Guard::new(Shard::new(per_shard))).collect(),
@@ -424,6 +427,7 @@ impl<G: GuardFamily> Engine<G> {
             began: now,
             suspended: AtomicBool::new(false),
             configured_otherwise: AtomicBool::new(false),
+            agreed_from,
             chance: AtomicU64::new(chance),
             epochs: (0..settings.buckets).map(|_| tasks::BucketEpoch::default()).collect(),
             settings,

@@ -323,8 +323,7 @@ impl<G: GuardFamily> Engine<G> {
         let used = used.map_or(0, |(_, tally)| tally.counts.net());
         let balance = shard.hot_keys.get(key).map_or(0, |f| f.balance(region, label));
         // What this region was given by it, or has given to it, is known best here.
-        let weights = self.regions.weights_at(limit.term().start(label));
-        let base = weights.base(limit.capacity(), region);
+        let base = self.window_split(limit.term().start(label)).base(limit.capacity(), region);
         base.saturating_add_signed(balance).saturating_sub(used)
     }
 }

@@ -124,9 +124,9 @@ impl Replication {
             return Err(FrameError::Unsound);
         }
         let label = WindowId(requests.label);
-        if !self.regions.can_transfer(window.start(label), from)
-            || from == self.sessions.own_region()
-        {
+        let agreed_from = self.regions.agreed_from(self.own_region.adopted);
+        let split = self.regions.window_split(window.start(label), agreed_from);
+        if !split.can_transfer(from) || from == self.sessions.own_region() {
             return Ok(Vec::new());
         }
         let request = |entry: TransferRequestEntry| TransferRequest {

@@ -18,6 +18,7 @@
 
 pub use account::RightsAccount;
 pub(crate) use balance::{ShareBalance, ShareStock};
+pub(crate) use regions::WindowSplit;
 pub use regions::{ConfigFingerprints, Regions};
 pub use roster::{MemberList, RegionFacts, Roster, RosterChange, SessionSet};
 pub use row::RegionTotals;

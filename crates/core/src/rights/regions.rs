@@ -4,7 +4,7 @@
 
 use alloc::{boxed::Box, collections::BTreeSet, vec::Vec};
 
-use super::RegionWeights;
+use super::{RegionWeights, StoreConfig};
 use crate::{
     ids::{ConfigEpoch, RegionNumber},
     partition::mix,
@@ -87,12 +87,6 @@ impl Regions {
         self.now.has(region)
     }
 
-    /// Whether a region may give and receive units of a window that begins at `start`. A removed region may, in windows
-    /// that began before its removal.
-    pub(crate) fn can_transfer(&self, start: ClusterTime, region: RegionNumber) -> bool {
-        self.has_now(region) || (start < self.effective && self.all.contains(&region))
-    }
-
     /// The weight of a region; 0 if it has none.
     pub fn weight(&self, region: RegionNumber) -> u32 {
         self.now.weight(region)
@@ -108,10 +102,24 @@ impl Regions {
         self.now.base(quantity, region)
     }
 
-    /// The weights that a window is expected to be split by, if it begins at `start`. It is an estimate: only a
-    /// region's store knows from when on it has adopted a configuration.
-    pub(crate) fn weights_at(&self, start: ClusterTime) -> &RegionWeights {
-        if start < self.effective { &self.before } else { &self.now }
+    /// The start of the first windows that all regions split by the present configuration, by what a store has
+    /// adopted. It is the end of time until that is agreed.
+    pub(crate) fn agreed_from(&self, adopted: Option<StoreConfig>) -> ClusterTime {
+        if self.epoch == ConfigEpoch(0) {
+            return ClusterTime(0);
+        }
+        let present = adopted.filter(|adopted| adopted.epoch >= self.epoch);
+        present.and_then(|adopted| adopted.agreed).unwrap_or(ClusterTime(u64::MAX))
+    }
+
+    /// The expected split of a window that begins at `start`. See [`agreed_from`](Self::agreed_from).
+    pub(crate) fn window_split(
+        &self,
+        start: ClusterTime,
+        agreed_from: ClusterTime,
+    ) -> WindowSplit<'_> {
+        let weights = if start < agreed_from { &self.before } else { &self.now };
+        WindowSplit { regions: self, weights }
     }
 
     /// The largest part that a region can have in a quantity, by this configuration or the one before.
@@ -153,6 +161,35 @@ impl Regions {
             before: fingerprint(self.before.numbers()),
             rest: fingerprint(gone.chain([self.effective.0])),
         }
+    }
+}
+
+/// How a node expects one window to be split among the regions. A window keeps the split that it began with.
+///
+/// This guides transfers and answers only. Each region's store knows its own part, and enforces it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WindowSplit<'a> {
+    regions: &'a Regions,
+    weights: &'a RegionWeights,
+}
+
+impl WindowSplit<'_> {
+    /// Whether a region may give and receive units of the window. A removed one may while it has a part.
+    pub(crate) fn can_transfer(self, region: RegionNumber) -> bool {
+        self.regions.has_now(region)
+            || (self.weights.has(region) && !self.regions.gone.contains(&region))
+    }
+
+    /// The part of a region in a quantity.
+    pub(crate) fn base(self, quantity: u64, region: RegionNumber) -> u64 {
+        self.weights.base(quantity, region)
+    }
+
+    /// All regions that can transfer, and their parts in a quantity. A region that has joined since has 0.
+    pub(crate) fn bases(self, quantity: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
+        let joined = self.regions.now.regions().filter(move |region| !self.weights.has(*region));
+        let all = self.weights.bases(quantity).chain(joined.map(|region| (region, 0)));
+        all.filter(move |(region, _)| self.can_transfer(*region))
     }
 }
 

@@ -387,6 +387,7 @@ impl<G: GuardFamily> Engine<G> {
         });
         let RegionFacts { mut founded, shares } = facts;
         let adopted = Some(shares.newest());
+        self.note_adopted(adopted);
         self.views.with(|views| {
             if *views.shares != shares {
                 views.shares = shares.into();

@@ -159,9 +159,8 @@ impl<G: GuardFamily> Engine<G> {
         is_for_large: bool,
     ) -> Vec<RightsStock> {
         let start = of.limit.term().start(of.label);
-        let elapsed = snapshot.cluster.since(start);
-        let others =
-            snapshot.regions.iter().filter(|(region, _)| self.regions.can_transfer(start, *region));
+        let (elapsed, split) = (snapshot.cluster.since(start), self.window_split(start));
+        let others = snapshot.regions.iter().filter(|(region, _)| split.can_transfer(*region));
         let stock = |(region, index): &(RegionNumber, RegionIndex)| {
             let RegionContact { delay, age, demand } =
                 self.contact(shard, of, *index, snapshot, reach)?;
