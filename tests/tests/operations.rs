@@ -370,6 +370,49 @@ async fn a_removed_region_gives_and_receives_units_until_the_window_ends() {
 }
 
 #[tokio::test]
+async fn a_removal_stays_agreed_when_the_region_has_stopped() {
+    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
+    lab.cluster = WITHOUT_AP.into();
+    (0..6).for_each(|n| lab.start(n / 2, n % 2));
+    lab.ready().await;
+    for at in 0..2 {
+        lab.admits(at, "warm").await;
+    }
+    lab.regions[2].nodes = [None, None];
+    for node in 0..2 {
+        lab.restart(0, node).await;
+    }
+    for node in lab.nodes(0) {
+        eventually(SOON, "the change is still agreed", async || {
+            ensure(node.metric("tidegate_config_agreed").await? == 1.0, || "no".into())
+        })
+        .await;
+    }
+    // One node names the region as gone, and the others do not yet.
+    lab.cluster = format!("{WITHOUT_AP}\nregions_gone = [\"ap\"]");
+    lab.restart(1, 0).await;
+    for at in 0..2 {
+        lab.admits(at, "k").await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_stops_reporting_closed_limits_when_their_window_ends() {
+    let mut lab = Lab::open(&policies(QUANTITY, "2s", "strict")).await;
+    lab.regions[0].nodes = [None, None];
+    lab.regions[0].redis.command::<()>(&["FLUSHALL"]).await.expect("wiped");
+    lab.start_region(0).await;
+    let node = lab.nodes(0).next().expect("a node runs");
+    // It takes `store.fence` and a window.
+    node.admits(&[("api_key", "k")], 2 * START).await;
+    eventually(SOON, "the node gives no reason", async || {
+        let (_, body) = node.readyz().await?;
+        ensure(!body.to_string().contains("closed"), || body.to_string())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_new_region_receives_units_of_a_running_sliding_window() {
     let sliding = policies(QUANTITY, "400d", "strict") + "algorithm = \"sliding-window\"\n";
     let mut lab = Lab::new(&sliding).await;

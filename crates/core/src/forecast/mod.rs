@@ -46,6 +46,9 @@ const HEAVY: u64 = 2;
 const PEER_DEMANDS_MAX: usize = 1_024;
 /// How long a demand without new reports is remembered. Otherwise the sessions of each deployment would pile up.
 const PEER_DEMAND_KEPT: Micros = Micros::from_secs(3_600);
+/// The shortest time that a node's first report is taken to cover. Frames can arrive microseconds apart, and a single
+/// request in that time would look like a flood for seconds.
+const FIRST_INTERVAL_MIN: Micros = Micros::from_millis(10);
 /// The highest believable demand of a node: this many times the quantity per second, or per window if that is shorter.
 /// That uses up the limit within a millisecond. The cap bounds false reports, which are forgotten within some ten time
 /// constants of the rates.
@@ -425,7 +428,7 @@ impl Forecast {
             Some(at) => at,
             None => {
                 let (session, label) = (news.session, news.label);
-                let demand = Demand::new(news.since);
+                let demand = Demand::new(news.since.min(news.told - FIRST_INTERVAL_MIN));
                 self.told.retain(|told| news.told.since(told.demand.at()) < PEER_DEMAND_KEPT);
                 if self.told.len() == PEER_DEMANDS_MAX {
                     // There are few sessions, and ended ones are no longer reported.

@@ -100,6 +100,15 @@ fn less_than_one_request_under_way_is_plain() {
 }
 
 #[test]
+fn one_request_right_behind_another_frame_is_no_flood() {
+    let mut forecast = forecast();
+    let since = ms(200) - Micros::new(20);
+    forecast.handle_report(&DemandReport { since, ..news(1, LABEL, false, 0, 200) });
+    let ceiling = forecast.ceiling(&question(290, 1, 0), &sight(ms(290), &[peer(ms(200))])).0.net;
+    assert!(ceiling >= 980, "{ceiling}");
+}
+
+#[test]
 fn who_cannot_be_heard_is_given_its_share_and_after_a_while_nothing() {
     let mut forecast = forecast();
     forecast.handle_report(&news(200, LABEL, false, 0, 200));

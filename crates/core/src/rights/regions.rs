@@ -2,7 +2,7 @@
 //!
 //! Each configuration has a number, the *config epoch*, and knows the one before.
 
-use alloc::{boxed::Box, collections::BTreeSet, vec::Vec};
+use alloc::{boxed::Box, vec::Vec};
 
 use super::{RegionWeights, StoreConfig};
 use crate::{
@@ -57,9 +57,7 @@ impl Regions {
         let mut all: Vec<_> = now.regions().chain(left).collect();
         all.retain(|region| !gone.contains(region));
         all.sort_unstable();
-        // Nodes may list the same regions in another order.
-        let gone: Vec<_> = gone.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
-        Self { epoch, now, before, gone, all: all.into(), effective, is_named: true }
+        Self { epoch, now, before, gone: gone.to_vec(), all: all.into(), effective, is_named: true }
     }
 
     /// Its number.
@@ -154,12 +152,12 @@ impl Regions {
 
     /// Numbers by which nodes check that they are configured alike.
     pub fn fingerprints(&self) -> ConfigFingerprints {
-        let gone = self.gone.iter().map(|region| u64::from(region.0));
+        // Regions that are gone are left out: operators name them later, one node after the other.
         ConfigFingerprints {
             epoch: self.epoch,
             now: fingerprint(self.now.numbers()),
             before: fingerprint(self.before.numbers()),
-            rest: fingerprint(gone.chain([self.effective.0])),
+            rest: fingerprint([self.effective.0].into_iter()),
         }
     }
 }
@@ -206,7 +204,7 @@ pub struct ConfigFingerprints {
     pub now: u64,
     /// The fingerprint of the previous regions and weights.
     pub before: u64,
-    /// The fingerprint of all other settings.
+    /// The fingerprint of the time at which it takes effect.
     pub rest: u64,
 }
 
@@ -228,14 +226,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_of_gone_regions_does_not_matter() {
+    fn nodes_may_differ_in_which_regions_are_gone() {
         let [a, b, c] = [1, 2, 3].map(RegionNumber);
         let regions = |gone: &[RegionNumber]| {
             let (before, now) = (RegionWeights::even(&[a, b, c]), RegionWeights::even(&[a]));
             let (before, now) = (before.expect("a split"), now.expect("a split"));
             Regions::next(ConfigEpoch(1), before, now, gone, ClusterTime(0)).fingerprints()
         };
-        assert!(!regions(&[b, c]).contradicts(&regions(&[c, b])));
-        assert!(regions(&[b, c]).contradicts(&regions(&[b])));
+        assert!(!regions(&[b, c]).contradicts(&regions(&[])));
     }
 }

@@ -241,10 +241,14 @@ impl RegionConfigs {
     }
 
     /// The start of the first windows that all regions split by this configuration. `None` until all regions, except
-    /// those that are gone, are known to have adopted it or a later one.
+    /// those that are gone, are known to have adopted it or a later one, or one region reports that it is agreed.
     pub fn agreed(&self, regions: &Regions, epoch: ConfigEpoch) -> Option<ClusterTime> {
         let from =
             |region| self.of(region).filter(|adopted| adopted.epoch >= epoch).map(|a| a.from);
-        regions.iter().map(from).try_fold(ClusterTime(0), |last, from| Some(last.max(from?)))
+        let by_all =
+            regions.iter().map(from).try_fold(ClusterTime(0), |last, from| Some(last.max(from?)));
+        // A removed region reports nothing once it has stopped. The others remember that it had adopted the change.
+        let with_it = self.0.values().filter(|adopted| adopted.epoch == epoch);
+        by_all.or_else(|| with_it.filter_map(|adopted| adopted.agreed).max())
     }
 }

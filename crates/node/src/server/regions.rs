@@ -35,8 +35,8 @@ fn log_change(view: &View, now: &ConfigStatus, before: Option<&ConfigStatus>) {
             warn!(
                 %node,
                 config_epoch = acting,
-                "a node has different regions or weights with the same cluster.config_epoch: `strict` and `bounded` \
-                 limits are closed until both nodes have the same"
+                "a node has different regions or weights, or another cluster.config_effective, with the same \
+                 cluster.config_epoch: `strict` and `bounded` limits are closed until both nodes have the same"
             );
         }
     }

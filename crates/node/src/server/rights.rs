@@ -67,6 +67,9 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
              lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
         ));
     }
+    if !engine.has_closed_windows(&policies, view.clock.now()) {
+        return None;
+    }
     let waits = match status.awaited.len() {
         0 => "no node is left that can restore them".to_owned(),
         1 => "a node that may have admitted requests is missing or has restarted".to_owned(),
