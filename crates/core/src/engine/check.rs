@@ -281,6 +281,7 @@ impl<G: GuardFamily> Engine<G> {
         // Peers need the demand soon only where forecasts use it.
         let is_forecast = !rights || consistency.overdraft() > 0;
         let forecast = shard.hot_keys.touch(&plan.key, now)?;
+        forecast.drop_replaced_sessions(&snapshot.participants);
         if meter.is_some() {
             forecast.set_window(plan.limit().window);
             forecast.note_quantity(quantity.max(capacity));

@@ -452,6 +452,15 @@ impl Forecast {
         told.stopped |= news.note.stopped && news.label == told.label;
     }
 
+    /// Drops the demand of sessions that were replaced, once they outnumber the others. Otherwise each restart of a node
+    /// would add to every hot key for an hour.
+    pub(crate) fn drop_replaced_sessions(&mut self, participants: &[Participant]) {
+        if self.told.len() > 2 * participants.len() {
+            self.told.retain(|told| participants.iter().any(|node| node.session == told.session));
+            self.told.shrink_to(2 * participants.len());
+        }
+    }
+
     /// The highest believable demand of a node, in units per second, and cost of a request. `None` before the first
     /// decision.
     fn most(&self) -> Option<(f64, f64)> {

@@ -259,3 +259,15 @@ fn the_demand_of_a_hundred_nodes_is_forecast() {
     let (growth, _) = forecast.growth(&question(290, 200, 0), &sight(ms(290), &nodes));
     assert_eq!(libm::round(growth), 90.0);
 }
+
+#[test]
+fn restarts_of_a_node_do_not_make_a_forecast_grow() {
+    let mut forecast = forecast();
+    for session in (1..=300).map(SessionIndex) {
+        forecast.handle_report(&DemandReport { session, ..news(2, LABEL, false, 0, 200) });
+        let nodes = [Participant { session, ..peer(ms(200)) }];
+        forecast.drop_replaced_sessions(&nodes);
+        assert!(forecast.demand_of(&nodes[0]).is_some());
+    }
+    assert!(forecast.memory_bytes() <= 4 * size_of::<PeerDemand>());
+}
