@@ -394,6 +394,14 @@ async fn a_removal_stays_agreed_when_the_region_has_stopped() {
     for at in 0..2 {
         lab.admits(at, "k").await;
     }
+    // That node stops spending if the region returns.
+    lab.cluster = WITHOUT_AP.into();
+    lab.start(2, 0);
+    let node = lab.nodes(1).next().expect("a node runs");
+    eventually(START, "rights are suspended", async || {
+        ensure(node.metric("tidegate_rights_suspended").await? == 1.0, || "no".into())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -24,8 +24,8 @@ pub struct ConfigStatus {
     pub agreed: bool,
     /// Regions that have not adopted it, as far as is known, while it is not agreed.
     pub missing: Vec<RegionNumber>,
-    /// Connected nodes with a different configuration under the same number. While there are any, spending rights is
-    /// suspended.
+    /// Connected nodes with a different configuration under the same number, or of a region that is named as gone.
+    /// While there are any, spending rights is suspended.
     pub otherwise: Vec<NodeId>,
 }
 

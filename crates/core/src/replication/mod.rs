@@ -409,14 +409,15 @@ impl Replication {
         siblings.map(|(_, reading)| SessionNumber(reading.member))
     }
 
-    /// Connected nodes with a different configuration of regions under the same number.
+    /// Connected nodes with a different configuration of regions under the same number, or of a region that is named as
+    /// gone.
     pub(crate) fn misconfigured_peers(&self) -> impl Iterator<Item = &Session> {
         let ours = self.regions.fingerprints();
         let shares = self.regions.share_limits();
         let differs = move |peer: &&ReplicationPeer| {
-            peer.connected
-                && shares
-                && peer.reading.is_some_and(|of| ours.contradicts(&of.configured.into()))
+            let contradicts =
+                peer.reading.is_some_and(|of| ours.contradicts(&of.configured.into()));
+            peer.connected && shares && (contradicts || self.regions.is_gone(peer.region_number))
         };
         self.peers.values().filter(differs).map(|peer| &peer.session)
     }

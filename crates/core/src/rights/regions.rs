@@ -85,6 +85,11 @@ impl Regions {
         self.now.has(region)
     }
 
+    /// Whether the operator has named a region as gone for good.
+    pub(crate) fn is_gone(&self, region: RegionNumber) -> bool {
+        self.gone.contains(&region)
+    }
+
     /// The weight of a region; 0 if it has none.
     pub fn weight(&self, region: RegionNumber) -> u32 {
         self.now.weight(region)
@@ -174,8 +179,7 @@ pub(crate) struct WindowSplit<'a> {
 impl WindowSplit<'_> {
     /// Whether a region may give and receive units of the window. A removed one may while it has a part.
     pub(crate) fn can_transfer(self, region: RegionNumber) -> bool {
-        self.regions.has_now(region)
-            || (self.weights.has(region) && !self.regions.gone.contains(&region))
+        self.regions.has_now(region) || (self.weights.has(region) && !self.regions.is_gone(region))
     }
 
     /// The part of a region in a quantity.

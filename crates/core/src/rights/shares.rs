@@ -241,14 +241,38 @@ impl RegionConfigs {
     }
 
     /// The start of the first windows that all regions split by this configuration. `None` until all regions, except
-    /// those that are gone, are known to have adopted it or a later one, or one region reports that it is agreed.
+    /// those that are gone, are known to have adopted it or a later one.
+    ///
+    /// A removed region reports nothing once it has stopped. It has adopted the configuration if another region
+    /// reports that as agreed.
     pub fn agreed(&self, regions: &Regions, epoch: ConfigEpoch) -> Option<ClusterTime> {
-        let from =
-            |region| self.of(region).filter(|adopted| adopted.epoch >= epoch).map(|a| a.from);
-        let by_all =
-            regions.iter().map(from).try_fold(ClusterTime(0), |last, from| Some(last.max(from?)));
-        // A removed region reports nothing once it has stopped. The others remember that it had adopted the change.
         let with_it = self.0.values().filter(|adopted| adopted.epoch == epoch);
-        by_all.or_else(|| with_it.filter_map(|adopted| adopted.agreed).max())
+        let reported = with_it.filter_map(|adopted| adopted.agreed).max();
+        let from = |region| match self.of(region) {
+            Some(adopted) => (adopted.epoch >= epoch).then_some(adopted.from),
+            None => reported.filter(|_| !regions.has_now(region)),
+        };
+        regions.iter().map(from).try_fold(ClusterTime(0), |last, from| Some(last.max(from?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rights::RegionWeights;
+
+    #[test]
+    fn a_report_of_agreement_stands_in_for_a_silent_removed_region_only() {
+        let [eu, us, ap] = [1, 2, 3].map(RegionNumber);
+        let split = |regions: &[RegionNumber]| RegionWeights::even(regions).expect("a split");
+        let (epoch, from) = (ConfigEpoch(1), ClusterTime(7));
+        let regions = Regions::next(epoch, split(&[eu, us, ap]), split(&[eu, us]), &[], from);
+        let mut configs = RegionConfigs::default();
+        configs.note(us, &StoreConfig { epoch, from, agreed: Some(ClusterTime(9)) });
+        assert_eq!(configs.agreed(&regions, epoch), None, "eu has not reported");
+        configs.note(eu, &StoreConfig { epoch, from, agreed: None });
+        assert_eq!(configs.agreed(&regions, epoch), Some(ClusterTime(9)));
+        configs.note(ap, &StoreConfig::first());
+        assert_eq!(configs.agreed(&regions, epoch), None, "ap runs with the old configuration");
     }
 }

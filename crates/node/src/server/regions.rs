@@ -36,7 +36,8 @@ fn log_change(view: &View, now: &ConfigStatus, before: Option<&ConfigStatus>) {
                 %node,
                 config_epoch = acting,
                 "a node has different regions or weights, or another cluster.config_effective, with the same \
-                 cluster.config_epoch: `strict` and `bounded` limits are closed until both nodes have the same"
+                 cluster.config_epoch, or its region is in cluster.regions_gone: `strict` and `bounded` limits are \
+                 closed until the settings of both nodes agree"
             );
         }
     }
