@@ -434,10 +434,11 @@ async fn a_new_region_receives_units_of_a_running_sliding_window() {
     lab.cluster = "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\n\
                    regions = { eu = 1, us = 1, ap = 1 }"
         .into();
+    // The new region starts first, as the documents say.
+    lab.start_region(2).await;
     for n in 0..4 {
         lab.restart(n / 2, n % 2).await;
     }
-    lab.start_region(2).await;
     lab.admits(2, "k").await;
 }
 

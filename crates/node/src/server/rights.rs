@@ -56,7 +56,8 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
         let missing: Vec<_> = missing.map(ToString::to_string).collect();
         if !missing.is_empty() {
             return Some(format!(
-                "{LIMITS} until each region of `cluster.regions` has answered once; missing: {}",
+                "{LIMITS} until each region of `cluster.regions` has answered once, or a running node of this \
+                 region has admitted this one, which takes a second; missing: {}",
                 missing.join(", ")
             ));
         }

@@ -219,7 +219,9 @@ impl Resolver<'_> {
                 return Err(format!("names \"{name}\", which is still in cluster.regions"));
             }
             if before.is_some_and(|before| !before.has(number)) {
-                return Err(format!("names \"{name}\", which is not in cluster.regions_before"));
+                return Err(format!(
+                    "names \"{name}\", which is not in cluster.regions_before. Leave out a region that went in an earlier change"
+                ));
             }
             Ok(number)
         };
