@@ -12,6 +12,7 @@ FILES = r"""
 /etc/(group|nsswitch\.conf|passwd|ssl/certs/ca-certificates\.crt|tidegate/(node|policies)\.toml)
 /lib.*/(ld-linux.*|lib(c|gcc_s|m))\.so\.[0-9]+
 /usr/local/bin/tidegate
+/usr/share/doc/(tidegate/LICENSE-(APACHE|MIT)|(libc6|libgcc-s1)/copyright)
 """.split()
 
 
