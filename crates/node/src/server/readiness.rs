@@ -158,22 +158,28 @@ async fn wait_until_available(store: &Store) {
 async fn sync(view: &View, config: &NodeConfig, clock: SystemClock, until: Instant) {
     let Some(cluster) = &config.cluster else { return };
     let mut look = time::interval(LOOK_EVERY);
+    let mut silent: Vec<&NodeAddress> = cluster.seeds.iter().collect();
     let answered = async {
         let mut seeds = Vec::new();
         for seed in &cluster.seeds {
-            seeds.push(addresses_of(seed).await);
+            seeds.push((seed, addresses_of(seed).await));
         }
         let has_answered = |addresses: &Vec<SocketAddr>| {
             let peers = view.engine.peers(clock.now());
             addresses.iter().any(|address| view.network.has_answered(*address, &peers))
         };
-        while !seeds.iter().all(has_answered) {
+        while !silent.is_empty() {
             look.tick().await;
+            let unanswered = seeds.iter().filter(|(_, addresses)| !has_answered(addresses));
+            silent = unanswered.map(|(seed, _)| *seed).collect();
         }
     };
     match time::timeout_at(until, answered).await {
         Ok(()) => info!("initial sync is done: every seed has answered"),
-        Err(_) => info!("initial sync has timed out: some seeds have not answered"),
+        Err(_) => {
+            let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            info!(%seeds, "initial sync has timed out: these seeds have not answered");
+        }
     }
 }
 

@@ -39,8 +39,23 @@ pub(super) struct RosterContext {
     pub(super) acting: ConfigEpoch,
     pub(super) founding: Founding,
     pub(super) peers: PeerReports,
-    /// The terms of all limits under rights, and how long their use counts after them.
-    windows: Vec<(Window, Micros)>,
+    terms: Terms,
+}
+
+/// The terms of all limits under rights, and how long their use counts after them.
+pub(super) struct Terms(Vec<(Window, Micros)>);
+
+impl Terms {
+    pub(super) fn of(policies: &PolicySet) -> Self {
+        Self(
+            limits_under_rights(policies).map(|limit| (limit.term(), limit.carry_time())).collect(),
+        )
+    }
+
+    /// When the last window that runs at `opens` stops counting. `None`: no limit is under rights.
+    pub(super) fn last_end(&self, opens: ClusterTime) -> Option<ClusterTime> {
+        self.0.iter().map(|(term, carry)| term.end(term.id_at(opens)) + *carry).max()
+    }
 }
 
 /// Reports of connected nodes about the regions' stores.
@@ -73,8 +88,7 @@ pub(super) enum Founding {
 impl RosterContext {
     /// Whether all windows are over that began before `opens`.
     pub(super) fn is_over(&self, opens: ClusterTime) -> bool {
-        let ends = self.windows.iter().map(|(term, carry)| term.end(term.id_at(opens)) + *carry);
-        ends.max().is_none_or(|ends| ends + KEPT <= self.cluster)
+        self.terms.last_end(opens).is_none_or(|ends| ends + KEPT <= self.cluster)
     }
 
     /// Whether a session is connected, or is this one.
@@ -111,9 +125,7 @@ impl<G: GuardFamily> Engine<G> {
                 acting,
                 founding,
                 peers,
-                windows: limits_under_rights(policies)
-                    .map(|limit| (limit.term(), limit.carry_time()))
-                    .collect(),
+                terms: Terms::of(policies),
             }
         })
     }

@@ -13,7 +13,7 @@ use alloc::{
 use core::sync::atomic::Ordering;
 
 use self::{
-    context::Founding,
+    context::{Founding, Terms},
     step::{RosterBucket, RosterStep},
 };
 use super::Engine;
@@ -484,13 +484,8 @@ impl<G: GuardFamily> Engine<G> {
     /// Whether a running window of these policies is closed in some bucket. A roster stays incomplete for a minute
     /// longer than that.
     pub fn has_closed_windows(&self, policies: &PolicySet, now: MonoTime) -> bool {
-        let cluster = self.cluster_time(now);
-        let is_running = |opens: ClusterTime| {
-            let mut limits = limits_under_rights(policies);
-            limits.any(|limit| {
-                cluster < limit.term().end(limit.term().id_at(opens)) + limit.carry_time()
-            })
-        };
+        let (cluster, terms) = (self.cluster_time(now), Terms::of(policies));
+        let is_running = |opens| terms.last_end(opens).is_some_and(|ends| cluster < ends);
         self.rosters.with(|rosters| {
             let mut all = rosters.standings.iter().filter_map(BucketMembership::roster);
             all.any(|roster| !roster.is_whole() && roster.opens.is_none_or(is_running))
