@@ -436,6 +436,12 @@ async fn a_new_region_receives_units_of_a_running_sliding_window() {
         .into();
     // The new region starts first, as the documents say.
     lab.start_region(2).await;
+    eventually(SOON, "the new region says what it waits for", async || {
+        let (_, ready) = lab.nodes(2).next().expect("runs").readyz().await?;
+        let reasons = ready["reasons"].to_string();
+        ensure(reasons.contains("restart the other regions' nodes"), || reasons.clone())
+    })
+    .await;
     for n in 0..4 {
         lab.restart(n / 2, n % 2).await;
     }

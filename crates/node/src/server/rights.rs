@@ -61,6 +61,10 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
                 missing.join(", ")
             ));
         }
+        return Some(format!(
+            "{LIMITS} until each other region has confirmed that region {region} is new. After a start, that takes a \
+             second. If you are adding {region}, go on: restart the other regions' nodes with it in `cluster.regions`"
+        ));
     }
     if status.not_admitted > 0 {
         return Some(format!(
