@@ -255,7 +255,11 @@ async fn nodes_are_restarted_one_after_the_other_and_then_the_stores_forget() {
     for at in 0..3 {
         for node in 0..2 {
             lab.restart(at, node).await;
-            sum += lab.admits(at, "k").await;
+            // A load balancer sends checks as soon as the node is ready.
+            let restarted = lab.nodes(at).nth(node).expect("runs");
+            let first = restarted.check(&[("api_key", "k")], 1).await;
+            assert!(first.allowed, "{first:?}");
+            sum += 1 + lab.admits(at, "k").await;
         }
     }
     // For a moment, no node of the region runs. The next ones restore the counts.

@@ -22,6 +22,8 @@ use crate::{
 
 /// How long a node that starts waits for its store and for seeds that do not answer, before it accepts callers.
 const START_MAX: Duration = Duration::from_secs(2);
+/// How long it then waits until it may spend `strict` and `bounded` limits.
+const ADMISSION_MAX: Duration = Duration::from_secs(1);
 /// How often initial sync, the secret and the store are checked.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// How often the node checks that Redis still has the secret.
@@ -51,6 +53,7 @@ pub(super) async fn upkeep(
         limiter.start();
         if agreed.is_ok() {
             let _ = time::timeout_at(open_at_last, wait_until_available(store)).await;
+            let _ = time::timeout(ADMISSION_MAX, wait_until_admitted(limiter, store, view)).await;
             view.callers.send_replace(CallerAccess::Due);
         }
         keep_secret(limiter, store, config).await;
@@ -150,6 +153,13 @@ async fn keep_secret(limiter: &Limiter, store: &Store, config: &NodeConfig) {
 /// Waits until the store can serve every caller: each server of a Redis Cluster has a part of them.
 async fn wait_until_available(store: &Store) {
     while !store.is_reachable() || !store.unavailable().is_empty() {
+        time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Waits until the store has admitted this node. Before, it would refuse callers that its siblings admit.
+async fn wait_until_admitted(limiter: &Limiter, store: &Store, view: &View) {
+    while store.is_reachable() && view.engine.awaits_admission(&limiter.policies()) {
         time::sleep(LOOK_EVERY).await;
     }
 }

@@ -305,8 +305,10 @@ impl Admin for View {
         if !reachable {
             let why = match self.store.last_error() {
                 Some(refused) if refused.kind == StoreFailure::Refused => refused.to_string(),
-                Some(error) => format!("{error}: see `store.url`"),
-                None => "the store has not answered yet: see `store.url`".to_owned(),
+                Some(error) => format!("{error}: see `store.url` or `store.url_file`"),
+                None => {
+                    "the store has not answered yet: see `store.url` or `store.url_file`".to_owned()
+                }
             };
             add(ProblemKind::Store, why);
         } else if self.store_state() == "open" || (is_on_trial && refusal.is_some()) {

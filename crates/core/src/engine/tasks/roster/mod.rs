@@ -243,8 +243,7 @@ impl<G: GuardFamily> Engine<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> Option<(CallerBucket, RosterCall, RosterTicket)> {
-        let has_rights = limits_under_rights(policies).next().is_some();
-        let in_use = self.regions.share_limits() && has_rights;
+        let in_use = self.needs_rosters(policies);
         self.rosters.with(|rosters| rosters.in_use = in_use);
         if !in_use {
             return None;
@@ -479,6 +478,17 @@ impl<G: GuardFamily> Engine<G> {
             let founded = roster.and_then(|roster| roster.facts.founded.get(&self.own_region));
             founded == Some(&epoch)
         })
+    }
+
+    fn needs_rosters(&self, policies: &PolicySet) -> bool {
+        self.regions.share_limits() && limits_under_rights(policies).next().is_some()
+    }
+
+    /// Whether limits of these policies are closed for this session, because its store has not admitted it yet.
+    pub fn awaits_admission(&self, policies: &PolicySet) -> bool {
+        let is_member_everywhere =
+            self.epochs.iter().all(|seen| seen.is_member.load(Ordering::Acquire));
+        self.needs_rosters(policies) && !is_member_everywhere
     }
 
     /// Whether a running window of these policies is closed in some bucket. A roster stays incomplete for a minute
