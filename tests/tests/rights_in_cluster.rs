@@ -84,6 +84,25 @@ async fn until_normal(load: &OpenLoopLoad, after: &str) {
     .await;
 }
 
+#[tokio::test]
+async fn a_node_that_joins_its_region_admits_as_soon_as_it_is_ready() {
+    let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
+    let site = Site::new(POLICIES);
+    let places = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.place(r, n));
+    let running = [serve(&site, &places, 0, &eu), serve(&site, &places, 2, &us)];
+    let caller = [("api_key", "k"), ("route", "/")];
+    eventually(SOON, "the region is open", async || {
+        let check = running[0].node.try_check(&caller).await?;
+        ensure(check.allowed, || format!("{check:?}"))
+    })
+    .await;
+
+    let joining = serve(&site, &places, 1, &eu);
+    joining.node.ready(SOON).await;
+    let first = joining.node.check(&caller, 1).await;
+    assert!(first.allowed, "{first:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
     let mut eu = RedisCluster::start(3, 0).await;

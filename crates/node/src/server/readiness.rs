@@ -24,6 +24,8 @@ use crate::{
 const START_MAX: Duration = Duration::from_secs(2);
 /// How long it then waits until it may spend `strict` and `bounded` limits.
 const ADMISSION_MAX: Duration = Duration::from_secs(1);
+/// The same while a sibling serves the region. Admission to the 1,024 rosters of a Redis Cluster takes seconds.
+const ADMISSION_BY_SIBLING_MAX: Duration = Duration::from_secs(15);
 /// How often initial sync, the secret and the store are checked.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// How often the node checks that Redis still has the secret.
@@ -53,7 +55,7 @@ pub(super) async fn upkeep(
         limiter.start();
         if agreed.is_ok() {
             let _ = time::timeout_at(open_at_last, wait_until_available(store)).await;
-            let _ = time::timeout(ADMISSION_MAX, wait_until_admitted(limiter, store, view)).await;
+            wait_until_admitted(limiter, store, view).await;
             view.callers.send_replace(CallerAccess::Due);
         }
         keep_secret(limiter, store, config).await;
@@ -157,9 +159,14 @@ async fn wait_until_available(store: &Store) {
     }
 }
 
-/// Waits until the store has admitted this node. Before, it would refuse callers that its siblings admit.
+/// Waits a short while for the store to admit this node. Before that, it would refuse callers that its siblings admit.
 async fn wait_until_admitted(limiter: &Limiter, store: &Store, view: &View) {
-    while store.is_reachable() && view.engine.awaits_admission(&limiter.policies()) {
+    let (engine, began) = (&view.engine, Instant::now());
+    while store.is_reachable() && engine.awaits_admission(&limiter.policies()) {
+        let is_served = engine.has_admitted_sibling();
+        if began.elapsed() >= if is_served { ADMISSION_BY_SIBLING_MAX } else { ADMISSION_MAX } {
+            return;
+        }
         time::sleep(LOOK_EVERY).await;
     }
 }

@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidegate_core::engine::{EngineStatus, RosterStatus};
+use tidegate_core::{
+    engine::{EngineStatus, RosterStatus},
+    ids::ConfigEpoch,
+};
 use tokio::time;
 use tracing::{info, warn};
 
@@ -46,6 +49,7 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
              to other regions"
         ));
     }
+    let is_changing = status.config.configured > ConfigEpoch(0) && !status.config.agreed;
     let status = &status.roster;
     if status.waits_for_regions {
         let peers = engine.peers(view.clock.now());
@@ -61,14 +65,16 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
                 missing.join(", ")
             ));
         }
-        return Some(format!(
-            "{LIMITS} until each other region has confirmed that region {region} is new. After a start, that takes a \
-             second. If you are adding {region}, go on: restart the other regions' nodes with it in `cluster.regions`"
-        ));
+        if is_changing {
+            return Some(format!(
+                "{LIMITS} until the region's store has admitted this node. If you are adding region {region}, go on: \
+                 restart the other regions' nodes with it in `cluster.regions`"
+            ));
+        }
     }
     if status.not_admitted > 0 {
         return Some(format!(
-            "{LIMITS} until the region's store has admitted this node. After a start, that takes a second. If it \
+            "{LIMITS} until the region's store has admitted this node. After a start, that takes seconds. If it \
              lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
         ));
     }

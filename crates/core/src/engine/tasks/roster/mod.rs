@@ -491,6 +491,14 @@ impl<G: GuardFamily> Engine<G> {
         self.needs_rosters(policies) && !is_member_everywhere
     }
 
+    /// Whether a connected node of this region is a member of a roster: it decides checks, and can admit this session.
+    pub fn has_admitted_sibling(&self) -> bool {
+        self.rosters.with(|rosters| {
+            let mut all = rosters.standings.iter().filter_map(BucketMembership::roster);
+            all.any(|roster| !roster.members.is_disjoint(&rosters.siblings))
+        })
+    }
+
     /// Whether a running window of these policies is closed in some bucket. A roster stays incomplete for a minute
     /// longer than that.
     pub fn has_closed_windows(&self, policies: &PolicySet, now: MonoTime) -> bool {
