@@ -440,16 +440,29 @@ async fn a_new_region_receives_units_of_a_running_sliding_window() {
         .into();
     // The new region starts first, as the documents say.
     lab.start_region(2).await;
+    for n in 0..4 {
+        lab.restart(n / 2, n % 2).await;
+    }
+    lab.admits(2, "k").await;
+}
+
+#[tokio::test]
+async fn a_new_region_says_that_it_waits_for_the_restart_of_the_others() {
+    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
+    lab.cluster = "regions = { eu = 1, us = 1 }".into();
+    (0..2).for_each(|at| lab.start(at, 0));
+    // In the year 2100.
+    lab.cluster = "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\n\
+                   regions = { eu = 1, us = 1, ap = 1 }\nconfig_effective = 4102444800000"
+        .into();
+    lab.start(2, 0);
+    lab.ready().await;
     eventually(SOON, "the new region says what it waits for", async || {
         let (_, ready) = lab.nodes(2).next().expect("runs").readyz().await?;
         let reasons = ready["reasons"].to_string();
         ensure(reasons.contains("restart the other regions' nodes"), || reasons.clone())
     })
     .await;
-    for n in 0..4 {
-        lab.restart(n / 2, n % 2).await;
-    }
-    lab.admits(2, "k").await;
 }
 
 #[tokio::test]

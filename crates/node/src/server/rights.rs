@@ -3,10 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidegate_core::{
-    engine::{EngineStatus, RosterStatus},
-    ids::ConfigEpoch,
-};
+use tidegate_core::engine::{EngineStatus, RosterStatus};
 use tokio::time;
 use tracing::{info, warn};
 
@@ -49,7 +46,7 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
              to other regions"
         ));
     }
-    let is_changing = status.config.configured > ConfigEpoch(0) && !status.config.agreed;
+    let is_changing = status.config.configured > status.config.acting || !status.config.agreed;
     let status = &status.roster;
     if status.waits_for_regions {
         let peers = engine.peers(view.clock.now());
