@@ -29,7 +29,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rand::{SeedableRng, rngs::StdRng};
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{self, Instant};
 
 use self::{
     features::{Feature, FeatureLedger, FeatureLoad},
@@ -96,11 +96,13 @@ const BESIDE_KIB_MAX: u64 = 4 * 1024;
 /// time.
 const FILES_MAX: u64 = 24;
 
-/// The duration and the seed of a soak.
+/// The durations and the seed of a soak.
 #[derive(Debug, Clone, Copy)]
 pub struct Soak {
     /// How long faults happen.
     pub duration: Duration,
+    /// How long the whole load goes on afterwards, without faults.
+    pub calm: Duration,
     /// Decides which faults happen when.
     pub seed: u64,
 }
@@ -169,7 +171,7 @@ impl Soak {
             .filter(|(index, _)| *index != killed_region)
             .map(|(_, region)| format!("{region}-{}", self.seed % 2))
             .collect();
-        if self.duration >= LONG {
+        if self.duration + self.calm >= LONG {
             let watched = cluster.nodes().filter(|node| spared.contains(&node.name));
             for node in watched {
                 load::fill_recent_checks(node).await;
@@ -205,7 +207,11 @@ impl Soak {
             () = watch.sample_periodically(SAMPLE_EVERY) => unreachable!("it never ends"),
         };
         faults.extend(more);
-        let faults_end = begun.elapsed();
+        if !self.calm.is_zero() {
+            cluster.heal().await;
+            let _ = time::timeout(self.calm, watch.sample_periodically(SAMPLE_EVERY)).await;
+        }
+        let load_end = begun.elapsed();
 
         let healed = Instant::now();
         cluster.heal().await;
@@ -234,7 +240,7 @@ impl Soak {
             recovery_ms: recovery.as_millis(),
             convergence_ms: comparison.took.as_millis(),
             sums: comparison.sums,
-            growth: watch.growth(faults_end),
+            growth: watch.growth(load_end),
             keys_explained,
             let_go_ms: freed_after.as_millis(),
             in_peace,
