@@ -24,7 +24,7 @@ use crate::{
 const START_MAX: Duration = Duration::from_secs(2);
 /// How long it then waits until it may spend `strict` and `bounded` limits.
 const ADMISSION_MAX: Duration = Duration::from_secs(1);
-/// The same while a sibling serves the region. Admission to the 1,024 rosters of a Redis Cluster takes seconds.
+/// How long it waits for that while a sibling serves the region. In a Redis Cluster, admission takes seconds.
 const ADMISSION_BY_SIBLING_MAX: Duration = Duration::from_secs(15);
 /// How often initial sync, the secret and the store are checked.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
