@@ -1,6 +1,7 @@
 //! A regional store in memory: the records of a step, bounded, with exact accounting.
 
 use alloc::{sync::Arc, vec::Vec};
+use core::mem;
 
 use super::{
     IdempotencyRecord, RequestId, RosterCall, RosterReply, StoreCommand, StoreReply,
@@ -20,6 +21,10 @@ use crate::{
 /// Places that a full table looks at for expired records before it refuses a new key.
 const ROOM_SWEEP_PLACES: usize = 256;
 
+/// How many places a lazy sweep may visit for each record that is new or has expired. So about one place in this many
+/// holds an expired record, at most.
+const PLACES_PER_RECORD: usize = 8;
+
 /// Places that one page of accounts looks at.
 const ACCOUNT_PLACES: u32 = 1_024;
 
@@ -38,6 +43,8 @@ pub struct RecordTable {
     roster: Arc<Roster>,
     /// Where the next sweep begins.
     hand: u32,
+    /// New records since the last lazy sweep.
+    inserted: usize,
 }
 
 impl RecordTable {
@@ -52,6 +59,7 @@ impl RecordTable {
             epoch,
             roster: Arc::default(),
             hand: 0,
+            inserted: 0,
         }
     }
 
@@ -142,6 +150,26 @@ impl RecordTable {
         forgotten
     }
 
+    /// Like [`sweep`](Self::sweep), but it ends early while few records are new or have expired, and the table is at most
+    /// half full. Visiting live records takes time, and pushes others out of the processor's caches.
+    pub fn sweep_lazily(&mut self, now: StoreTime, budget: usize) -> usize {
+        let for_new_records = mem::take(&mut self.inserted).saturating_mul(PLACES_PER_RECORD);
+        if self.slab.len() + self.memories.len() > self.records_max / 2 {
+            return self.sweep(now, budget);
+        }
+        self.memories.sweep(now, budget);
+        let part = (self.slab.sweep_length() as usize).max(for_new_records).min(budget);
+        let mut dropped = 0;
+        for _ in 0..budget.checked_div(part).unwrap_or(0) {
+            let expired = self.sweep(now, part);
+            dropped += expired;
+            if expired * PLACES_PER_RECORD < part {
+                break;
+            }
+        }
+        dropped
+    }
+
     fn find(&self, key: &Key) -> Option<u32> {
         self.index.find(key_hash(key), |at| self.slab.get(at).is_some_and(|(k, _)| k == key))
     }
@@ -180,6 +208,7 @@ impl Records for RecordTable {
             None => {
                 let at = self.slab.insert((*key, record));
                 self.index.insert(key_hash(key), at);
+                self.inserted = self.inserted.saturating_add(1);
             }
         }
     }

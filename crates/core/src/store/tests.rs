@@ -139,6 +139,51 @@ fn a_full_table_makes_room_by_what_has_expired() {
     assert_eq!(table.len(), 1);
 }
 
+/// A table of 6,400 records that expire at 20 s.
+fn table_with_room_for(records_max: usize) -> RecordTable {
+    let mut table = RecordTable::new(records_max, StoreEpoch(1));
+    for n in 0..6_400 {
+        ask(&mut table, vec![charge(crate::partition::mix(n), 5, 1, 10)]);
+    }
+    table.sweep_lazily(NOW, 0);
+    table
+}
+
+#[test]
+fn lazy_sweeps_keep_up_with_new_callers_among_records_that_live_long() {
+    let mut table = table_with_room_for(100_000);
+    for tick in 1..=500 {
+        let now = StoreTime(NOW.0 + tick);
+        for n in 0..80 {
+            let caller = crate::partition::mix(10_000 * tick + n);
+            let brief = Operation { expires: StoreTime(now.0 + 1), ..charge(caller, 5, 1, 10) };
+            table.apply(&StoreCommand::new(vec![brief]), now).expect("room");
+        }
+        table.sweep_lazily(now, 2_048);
+        assert!(table.len() < 6_400 * 5 / 4, "{} records in tick {tick}", table.len());
+    }
+}
+
+#[test]
+fn a_lazy_sweep_uses_its_whole_budget_while_records_have_expired() {
+    let mut table = table_with_room_for(100_000);
+    assert_eq!(table.sweep_lazily(NOW, 2_048), 0);
+    assert_eq!(table.sweep_lazily(StoreTime(20_000_000), 2_048), 2_048);
+}
+
+#[test]
+fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
+    for (records_max, calls) in [(100_000, 100), (10_000, 1)] {
+        let mut table = table_with_room_for(records_max);
+        ask(&mut table, vec![Operation { expires: StoreTime(NOW.0 + 1), ..charge(1, 5, 1, 10) }]);
+        let found = (1..=200).find(|_| table.sweep_lazily(StoreTime(NOW.0 + 1), 8_192) == 1);
+        assert!(
+            found.is_some_and(|call| usize::abs_diff(call, calls) <= 1),
+            "{found:?} of {calls}"
+        );
+    }
+}
+
 fn heal(n: u64, label: u64, used: u64) -> Operation {
     let floor = Counts { used, refunded: 0 };
     Operation { work: Work::Lift, floor, enforce: false, ..charge(n, label, 1, 0) }

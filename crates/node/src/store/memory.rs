@@ -24,7 +24,7 @@ use crate::clock::{self, SystemClock};
 const SHARDS: usize = 64;
 /// How often expired records are removed.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
-/// Table entries that one call of [`MemoryStore::sweep`] visits, per shard.
+/// The most table entries that one sweep visits, per shard.
 const SWEEP_PLACES: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
 const COPY_PLACES: u32 = 2_048;
@@ -200,27 +200,17 @@ impl MemoryStore {
         loop {
             every.tick().await;
             for shard in &self.shards {
-                let records = self.sweep_shard(shard);
+                let records = {
+                    let mut table = shard.lock();
+                    table.sweep_lazily(self.clock.store_time(), SWEEP_PLACES);
+                    table.len()
+                };
                 // It has taken a while: checks that have come meanwhile are answered first.
                 if records >= SWEEP_PLACES {
                     task::yield_now().await;
                 }
             }
         }
-    }
-
-    /// Removes some expired records; call every 100 ms or so.
-    pub fn sweep(&self) {
-        for shard in &self.shards {
-            self.sweep_shard(shard);
-        }
-    }
-
-    /// Removes some expired records of a shard. Returns how many records it has.
-    fn sweep_shard(&self, shard: &Mutex<RecordTable>) -> usize {
-        let mut table = shard.lock();
-        table.sweep(self.clock.store_time(), SWEEP_PLACES);
-        table.len()
     }
 
     /// Records in the store, including expired ones that are not swept yet.
