@@ -123,7 +123,7 @@ fn skewed() -> String {
          end\n"
     );
     let text = put(STEP_SCRIPT, time, &format!("{ahead}{still}time[1] = time[1] + ahead\n"));
-    let end = "math.ceil(d.expires / 1000)";
+    let end = "math.ceil(expires / 1000)";
     put(&text, end, &format!("{end} - ahead * 1000"))
 }
 

@@ -518,7 +518,7 @@ async fn answers_as_memory_does(redis: &StoreFixture) {
     for store in [&memory, redis] {
         assert!(store.change(&accounts::begin(None, 1_250)).await.0);
     }
-    for round in 0..random_rounds(4_000) {
+    for round in 0..random_rounds(5_000) {
         let base = 100 + round / 40;
         let change = match round {
             2_000 => Some(RosterChange::Open),
@@ -528,11 +528,26 @@ async fn answers_as_memory_does(redis: &StoreFixture) {
             let expected = memory.change(&change).await;
             assert_eq!(redis.change(&change).await, expected, "seed {seed}, {change:?}");
         }
-        let operations = random_command(&memory, &mut random, base, epochs[0]);
+        let mut operations = random_command(&memory, &mut random, base, epochs[0]);
+        if random.random_bool(0.25) {
+            as_usual_charges(&mut operations, &mut random);
+        }
         let story = format!("seed {seed}, round {round}: {operations:?}");
         let expected = memory.outcome(operations.clone()).await;
         let found = redis.outcome(of_epoch(operations, epochs)).await;
         assert_eq!(found, expected, "{story}");
+    }
+}
+
+/// Makes all operations charges of fixed windows, for which the script has a path of its own. Most get records that
+/// never have more than counts.
+fn as_usual_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
+    for operation in operations {
+        operation.basis = Basis::Count;
+        operation.work = Work::Charge { cost: random.random_range(0..8), hold: None };
+        if random.random_bool(0.8) {
+            operation.key.limit = LimitId(u32::MAX);
+        }
     }
 }
 

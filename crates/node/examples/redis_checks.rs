@@ -11,7 +11,7 @@ use std::{
     error::Error,
     ffi::OsString,
     fs,
-    io::Write as _,
+    io::{Seek as _, Write as _},
     net::TcpListener,
     os::unix::ffi::OsStringExt as _,
     process::{Child, Command, Stdio},
@@ -152,11 +152,17 @@ async fn bare(
     arguments: &Arguments,
     pipeline: usize,
 ) -> Result<Leg, Failed> {
+    // The last word has zero bytes, so it is read from standard input.
+    let (last, words) = call.split_last().ok_or("the call is empty")?;
+    let mut input = tempfile::tempfile()?;
+    input.write_all(last.as_encoded_bytes())?;
+    input.rewind()?;
     let (before, begun) = (server.cpu()?, Instant::now());
     let ended = tokio::process::Command::new("redis-benchmark")
         .args(["-p", &server.port.to_string(), "-q", "-n", &arguments.calls.to_string()])
-        .args(["-c", &arguments.clients.to_string(), "-P", &pipeline.to_string()])
-        .args(call)
+        .args(["-c", &arguments.clients.to_string(), "-P", &pipeline.to_string(), "-x"])
+        .args(words)
+        .stdin(input)
         .stdout(Stdio::null())
         .status()
         .await?;
@@ -269,7 +275,7 @@ impl BenchNode {
         }
     }
 
-    /// Finds a caller whose calls `redis-benchmark` can send: an argument has no zero byte. Returns the words of a
+    /// Finds a caller whose calls `redis-benchmark` can send: no word but the last has a zero byte. Returns the words of a
     /// call, as the server received them.
     async fn find_hot(
         &mut self,
@@ -292,7 +298,7 @@ impl BenchNode {
                     break words;
                 }
             };
-            if words.iter().flatten().all(|byte| *byte != 0) {
+            if words[..words.len() - 1].iter().flatten().all(|byte| *byte != 0) {
                 self.hot = key;
                 return Ok(words.into_iter().map(OsString::from_vec).collect());
             }

@@ -237,7 +237,7 @@ impl RedisStore {
             }
             other => other,
         };
-        read_answer(command, answer.map_err(|e| StoreError::from_redis(&e))?)
+        read_answer(command, &answer.map_err(|e| StoreError::from_redis(&e))?)
     }
 
     fn call(&self, history: &str, command: &StoreCommand) -> redis::Cmd {

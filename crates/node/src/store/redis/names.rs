@@ -11,6 +11,12 @@ use crate::store::identity_of;
 /// An odd number of which half the bits are set: 2^64 by the golden ratio.
 const LIMIT_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
+/// The parts of a call beside its records: `EVALSHA`, the hash, the number of keys, the marker, the idempotency record
+/// and the script's argument.
+const PARTS_BESIDE_RECORDS: usize = 6;
+/// Room for one part of a call, in bytes, without the namespace.
+const PART_BYTES: usize = 80;
+
 /// Builds the names of this store's keys.
 #[derive(Debug)]
 pub(super) struct KeyNames {
@@ -49,7 +55,7 @@ impl KeyNames {
     /// The key of a marker, which has the epoch of a bucket's records. On a single server all records are in bucket 0.
     /// In a cluster the bucket's number is the hash tag of marker and records, so that they are in one slot.
     pub(super) fn marker(&self, bucket: CallerBucket) -> String {
-        format!("{}:{{{}}}epoch", self.namespace, bucket.0)
+        [&self.namespace, ":{", itoa::Buffer::new().format(bucket.0), "}epoch"].concat()
     }
 
     /// The key of a record. In a cluster it is `namespace:{bucket}callerlimit`, caller and limit in hex. On a single
@@ -106,24 +112,24 @@ impl KeyNames {
         }
     }
 
-    /// Begins a call of the script with its keys: of records, and of the idempotency record. The caller adds the
-    /// arguments.
-    pub(super) fn call<'a>(
+    /// A call of the script with its keys, of records and of the idempotency record, and with its argument.
+    pub(super) fn call(
         &self,
         hash: &str,
         bucket: CallerBucket,
-        keys: impl ExactSizeIterator<Item = &'a Key>,
+        keys: &[Key],
         remembered: Option<String>,
+        argument: &[u8],
     ) -> Cmd {
-        let mut call = redis::cmd("EVALSHA");
+        let parts = PARTS_BESIDE_RECORDS + keys.len();
+        let bytes = parts * (self.namespace.len() + PART_BYTES) + argument.len();
+        let mut call = Cmd::with_capacity(parts, bytes);
         let names = 1 + keys.len() + usize::from(remembered.is_some());
-        call.arg(hash).arg(names).arg(self.marker(bucket));
+        call.arg("EVALSHA").arg(hash).arg(names).arg(self.marker(bucket));
         for key in keys {
             call.arg(self.record(bucket, key));
         }
-        if let Some(remembered) = remembered {
-            call.arg(remembered);
-        }
+        call.arg(remembered).arg(argument);
         call
     }
 }

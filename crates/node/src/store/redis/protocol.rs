@@ -2,7 +2,11 @@
 //!
 //! The numbers that both sides know are in one table, which also writes the first lines of the script.
 
-use redis::{FromRedisValue, Value};
+use redis::Value;
+use rmp::{
+    decode,
+    encode::{self, ByteBuf},
+};
 use tidegate_core::{
     algorithm::{self, Bucket, LimitStatus, Renewal, RenewalMark, Rule, WindowBounds},
     ids::{Key, LimitId, RegionNumber, StoreEpoch},
@@ -31,6 +35,7 @@ macro_rules! numbers_of_the_script {
             "\n", include_str!("step/arguments.lua"),
             "\n", include_str!("step/epoch.lua"),
             "\n", include_str!("step/records.lua"),
+            "\n", include_str!("step/counts.lua"),
             "\n", include_str!("step/meters.lua"),
             "\n", include_str!("step/holds.lua"),
             "\n", include_str!("step/rights.lua"),
@@ -99,6 +104,11 @@ const _: () = assert!(
     "the script has other constants than the core"
 );
 
+/// Room for the numbers of one operation. Only a request under rights, or a bucket with a hold, has more.
+const USUAL_NUMBERS: usize = 20;
+/// The most bytes of a number in MessagePack.
+const NUMBER_BYTES_MAX: usize = 9;
+
 impl KeyNames {
     /// Builds a call of the script: a command whose records are in one bucket. It carries the server's replication ID,
     /// if known, and the newest epoch seen of the bucket, or 0.
@@ -110,7 +120,7 @@ impl KeyNames {
         command: &StoreCommand,
     ) -> redis::Cmd {
         let mut keys: Vec<Key> = Vec::with_capacity(command.operations.len());
-        let mut numbers = Vec::new();
+        let mut numbers = Vec::with_capacity(command.operations.len() * USUAL_NUMBERS);
         let once = command.once.as_ref().filter(|_| !command.operations.is_empty());
         if let Some(once) = once {
             let answer = command.answer.as_deref().map_or_else(Vec::new, answer_numbers);
@@ -130,18 +140,30 @@ impl KeyNames {
             add_operation(&mut numbers, place as u64 + 2, operation);
         }
         let record = once.zip(keys.first()).map(|(once, key)| self.request(bucket, key, &once.id));
-        let mut call = self.call(hash, bucket, keys.iter(), record);
-        call.arg(history).arg(newest.min(COUNT_MAX));
-        match once.map(|once| once.ttl.as_millis_ceil()) {
-            None => call.arg(0),
-            Some(0) => call.arg(-1),
-            Some(millis) => call.arg(millis.min(COUNT_MAX)),
+        let ttl_millis = match once.map(|once| once.ttl.as_millis_ceil()) {
+            None => 0,
+            Some(0) => -1,
+            Some(millis) => millis.min(COUNT_MAX).cast_signed(),
         };
-        for number in numbers {
-            call.arg(number.min(COUNT_MAX));
-        }
-        call
+        let argument = pack(history, newest, ttl_millis, &numbers);
+        self.call(hash, bucket, &keys, record, &argument)
     }
+}
+
+/// The script's one argument: a list in MessagePack, as `step/arguments.lua` describes it.
+fn pack(history: &str, newest: u64, ttl_millis: i64, numbers: &[u64]) -> Vec<u8> {
+    let items = 3 + numbers.len();
+    let mut list = ByteBuf::with_capacity(history.len() + items * NUMBER_BYTES_MAX);
+    let written = encode::write_array_len(&mut list, items as u32)
+        .and_then(|_| encode::write_str(&mut list, history))
+        .and_then(|()| encode::write_uint(&mut list, newest.min(COUNT_MAX)))
+        .and_then(|_| encode::write_sint(&mut list, ttl_millis))
+        .and_then(|_| {
+            let write = |number: &u64| encode::write_uint(&mut list, COUNT_MAX.min(*number));
+            numbers.iter().map(write).try_for_each(|written| written.map(drop))
+        });
+    written.expect("a buffer takes every byte");
+    list.into_vec()
 }
 
 /// Appends the numbers of an operation, whose record is at `place` in the script's keys.
@@ -250,14 +272,17 @@ fn rights_numbers(limit: LimitId, request: &RightsRequest) -> Vec<u64> {
 }
 
 /// Parses the answer to a command.
-pub(super) fn read_answer(command: &StoreCommand, answer: Value) -> Result<StoreReply, StoreError> {
+pub(super) fn read_answer(
+    command: &StoreCommand,
+    answer: &Value,
+) -> Result<StoreReply, StoreError> {
     read_reply(answer, command.operations.len())
 }
 
 /// Parses the answer to this number of operations.
-fn read_reply(value: Value, operations: usize) -> Result<StoreReply, StoreError> {
+fn read_reply(value: &Value, operations: usize) -> Result<StoreReply, StoreError> {
     let unreadable = |why: String| StoreError::unreadable(sanitize(&why));
-    let numbers = Vec::<u64>::from_redis_value(value).map_err(|e| unreadable(e.to_string()))?;
+    let numbers = numbers_in(value).ok_or_else(|| unreadable("no list of numbers".into()))?;
     match *numbers {
         [WRONG_WINDOW, now, epoch, ref newest @ ..] if newest.len() == operations => {
             Ok(StoreReply::WrongWindow {
@@ -327,6 +352,19 @@ fn read_reply(value: Value, operations: usize) -> Result<StoreReply, StoreError>
     }
 }
 
+/// The numbers of a reply, which is one list in MessagePack.
+fn numbers_in(reply: &Value) -> Option<Vec<u64>> {
+    let Value::BulkString(bytes) = reply else { return None };
+    let mut rest = &bytes[..];
+    let count = decode::read_array_len(&mut rest).ok()? as usize;
+    // Each number has a byte at least.
+    let mut numbers = Vec::with_capacity(count.min(rest.len()));
+    for _ in 0..count {
+        numbers.push(decode::read_int(&mut rest).ok()?);
+    }
+    rest.is_empty().then_some(numbers)
+}
+
 /// Adds the numbers at the end of a reply to their operations: the reservations in the way of refused charges.
 fn with_holds(mut replies: Vec<OperationReply>, numbers: &[u64]) -> Option<Vec<OperationReply>> {
     let (statuses, []) = numbers.as_chunks() else { return None };
@@ -379,7 +417,7 @@ pub(in crate::store) fn fuzz_reply(bytes: &[u8]) {
     answer_limit::fuzz(bytes);
     let Ok(value) = redis::parse_redis_value(bytes) else { return };
     for expected in 0..4 {
-        let reply = read_reply(value.clone(), expected);
+        let reply = read_reply(&value, expected);
         if let Ok(StoreReply::Done { operations, .. }) = reply {
             assert_eq!(operations.len(), expected);
         }
@@ -397,18 +435,32 @@ mod tests {
 
     use super::*;
 
-    /// The arguments of a call after its keys.
+    /// The items of a call's argument.
     fn arguments(command: &StoreCommand) -> String {
         let call = KeyNames::on_one("a").step(CallerBucket::ALL, "hash", ("id", 8), command);
-        let all: Vec<_> = call
-            .args_iter()
-            .filter_map(|arg| match arg {
-                Arg::Simple(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-                _ => None,
-            })
-            .collect();
-        let keys: usize = all[2].parse().expect("how many keys");
-        all[3 + keys..].join(" ")
+        let Some(Arg::Simple(mut list)) = call.args_iter().last() else { panic!("no argument") };
+        let items = decode::read_array_len(&mut list).unwrap();
+        let mut text = decode::read_str(&mut list, &mut [0; 40]).unwrap().to_owned();
+        for _ in 1..items {
+            text = format!("{text} {}", decode::read_int::<i64, _>(&mut list).unwrap());
+        }
+        assert!(list.is_empty());
+        text
+    }
+
+    #[test]
+    fn a_reply_is_a_whole_list_of_whole_numbers() {
+        let read = |bytes: &[u8]| numbers_in(&Value::BulkString(bytes.into()));
+        assert_eq!(read(b"\x92\x07\xcd\x01\x00"), Some(vec![7, 256]));
+        for (mistake, bytes) in [
+            ("empty", &b""[..]),
+            ("too short", b"\xdd\xff\xff\xff\xff\x01"),
+            ("too long", b"\x91\x01\x01"),
+            ("negative", b"\x91\xff"),
+            ("no list", b"\x01"),
+        ] {
+            assert_eq!(read(bytes), None, "{mistake}");
+        }
     }
 
     /// Nodes of two versions may share a Redis. Each sends its own script, so a change here is safe if records stay the

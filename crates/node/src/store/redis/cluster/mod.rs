@@ -309,7 +309,7 @@ impl ClusterInner {
         let answer =
             Box::pin(self.call_slot_owner(slot, &ClusterCall::Step(command, bucket), until))
                 .await?;
-        let reply = read_answer(command, answer)?;
+        let reply = read_answer(command, &answer)?;
         // A concurrent call may have returned an older epoch.
         self.epochs[bucket.index()].fetch_max(reply.epoch().0, Ordering::Relaxed);
         Ok(reply)

@@ -3,7 +3,8 @@
 -- before it. A transfer is a region and an amount, and a list of transfers begins with their number.
 --
 -- KEYS   the marker, one record per distinct key, and the idempotency record of a command that has an idempotency key
--- ARGV   1  the server's replication ID as the caller knows it, or an empty string
+-- ARGV   one list in MessagePack, which Redis and the node handle faster than one argument for each number:
+--        1  the server's replication ID as the caller knows it, or an empty string
 --        2  the newest epoch that the caller has seen, or 0
 --        3  how long the idempotency record is kept, in ms (0: the command has no idempotency key; -1: no record is
 --           kept, but a command that has one is not repeated)
@@ -24,7 +25,8 @@
 --        window, whether this is the region's first epoch (1 or 0), quantity, transfers sent, transfers received;
 --        where rights renew also the rule, its period, the length of a term, the node's time, units to keep free,
 --        and whether the region was in debt (1 or 0)
--- reply  {WRONG_WINDOW, now, epoch, each record's newest label or 0}: wrong window, nothing was done
+-- reply  one list in MessagePack too:
+--        {WRONG_WINDOW, now, epoch, each record's newest label or 0}: wrong window, nothing was done
 --        {REPEATED, now, epoch, how many numbers follow: for each operation its record under rights now, as below;
 --        how many numbers of a progress follow (0 or 4);
 --        nonce, time and `admitted` of the first run, and for each operation: label, passes, used, refunded, and how
@@ -53,9 +55,11 @@
 -- The marker is text, see marker.rs. This script reads the members, and writes the marker when an epoch begins.
 -- Every read comes before the first write, so that an error leaves nothing half done.
 
+local args = cmsgpack.unpack(ARGV[1])
+
 -- Where a given answer begins and ends; how many arguments come before the operations.
 local ANSWER = 8
-local ANSWER_ENDS = (ARGV[3] or '0') == '0' and 3 or 7 + tonumber(ARGV[7])
-local FIXED = ANSWER_ENDS == 3 and 3 or ANSWER_ENDS + 1 + tonumber(ARGV[ANSWER_ENDS + 1])
+local ANSWER_ENDS = args[3] == 0 and 3 or 7 + args[7]
+local FIXED = ANSWER_ENDS == 3 and 3 or ANSWER_ENDS + 1 + args[ANSWER_ENDS + 1]
 local time = redis.call('TIME')
 local now = tonumber(time[1]) * 1000000 + tonumber(time[2])

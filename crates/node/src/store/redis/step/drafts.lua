@@ -1,20 +1,20 @@
 -- Drafts: the records of a command while the step works on them, by index into KEYS.
 local drafts = {}
 
--- Where each operation's arguments begin in ARGV.
+-- Where each operation's arguments begin in `args`.
 local starts = {}
 do
   local at = FIXED
-  while at < #ARGV do
+  while at < #args do
     starts[#starts + 1] = at
-    at = at + FIELDS + tonumber(ARGV[at + FIELDS])
+    at = at + FIELDS + args[at + FIELDS]
   end
 end
 
 -- Whether any operation is on a limit under rights.
 local function is_under_rights()
   for _, start in ipairs(starts) do
-    local kind, more = tonumber(ARGV[start + 2]), tonumber(ARGV[start + FIELDS])
+    local kind, more = args[start + 2], args[start + FIELDS]
     if kind % WITH_HOLD < WORKS and more > (kind >= WITH_HOLD and HOLD_FIELDS or 0) then return true end
   end
   return false
@@ -24,12 +24,12 @@ end
 local function relabel()
   local reply = {WRONG_WINDOW, now, epoch}
   for _, start in ipairs(starts) do
-    local value, numbers = read(tonumber(ARGV[start + 1]))
+    local value, numbers = read(args[start + 1])
     if not value and numbers then return numbers end
     reply[#reply + 1] = value and numbers[1] or 0
   end
   begin()
-  return reply
+  return cmsgpack.pack(reply)
 end
 
 -- The draft of a record in window `label`. Returns nil if the window fits neither the clock nor the record, and an

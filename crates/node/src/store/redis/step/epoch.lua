@@ -15,12 +15,12 @@ if marker then
   epoch = tonumber(epoch)
 end
 local begun = false
-if history ~= ARGV[1] then
+if history ~= args[1] then
   local truth = string.match(redis.call('INFO', 'replication'), 'master_replid:(%x+)')
   if not truth then return redis.error_reply('TIDEGATE INFO replication has no master_replid') end
   if history ~= truth then
     -- A server that was wiped has lost its epochs: they may be ahead of the clock.
-    epoch = math.max(math.max(epoch or 0, tonumber(ARGV[2])) + EPOCHS_APART, now)
+    epoch = math.max(math.max(epoch or 0, args[2]) + EPOCHS_APART, now)
     history, opens, whole, members, begun = truth, '0', '0', ' ', true
   end
 end

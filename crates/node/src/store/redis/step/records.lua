@@ -163,3 +163,12 @@ local function packed_with(r, a, m, holds)
   end
   return string.char(string.byte(value) + 3) .. string.sub(value, 2) .. cmsgpack.pack(list)
 end
+
+-- Writes a record. It keeps its expiry if `expires` is nil.
+local function write(key, value, expires)
+  if expires then
+    redis.call('SET', KEYS[key], value, 'PXAT', math.ceil(expires / 1000))
+  else
+    redis.call('SET', KEYS[key], value, 'KEEPTTL')
+  end
+end

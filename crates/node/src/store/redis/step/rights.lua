@@ -13,9 +13,9 @@ local function make_rights()
     return math.max(math.min(base + total(a.received), COUNT_MAX) - total(a.given), 0)
   end
 
-  -- Reads the request of `count` numbers that begins at ARGV[c], and decides whether the store lets it spend.
+  -- Reads the request of `count` numbers that begins at args[c], and decides whether the store lets it spend.
   function request_of(c, count)
-    local function n(i) return tonumber(ARGV[c + i]) end
+    local function n(i) return args[c + i] end
     local q = {limit = n(0), epoch = n(2), base = n(4), allowance = n(5), starts = n(6), first = n(7), quantity = n(8)}
     local i, counts_from = 9, q.starts
     q.given, i = row(n, i)
@@ -29,9 +29,8 @@ local function make_rights()
     if whole == '1' or (opens ~= '0' and counts_from >= tonumber(opens) - 1) then q.access = OPEN end
     local claimed, newest = n(3), tonumber(config or 0)
     local is_current = claimed >= newest or (q.starts < tonumber(from or 0) and claimed + 1 >= newest)
-    if q.epoch ~= epoch or not is_current or not string.find(members, ' ' .. ARGV[c + 1] .. ' ', 1, true) then
-      q.access = NOT_ADMITTED
-    end
+    local is_member = string.find(members, string.format(' %.0f ', n(1)), 1, true)
+    if q.epoch ~= epoch or not is_current or not is_member then q.access = NOT_ADMITTED end
     return q
   end
 
@@ -145,8 +144,8 @@ local function make_rights()
       if passes and more > 0 then a.given[o[7]] = before + more end
     elseif o[2] == REFUND then
       -- A store that has lost an idempotency record may receive the same refund twice.
-      local kept = math.max(tonumber(ARGV[3]), 0) * 1000
-      local may_be_repeated = q.first == 0 and ARGV[3] ~= '0' and math.max(now - q.epoch, 0) < kept
+      local kept = math.max(args[3], 0) * 1000
+      local may_be_repeated = q.first == 0 and args[3] ~= 0 and math.max(now - q.epoch, 0) < kept
       if passes and not may_be_repeated then
         if q.rule and o[3] == COUNT_MAX then a.rest = 0 end
         d.c[3] = d.c[3] + math.min(o[3], refundable(a, q, math.max(net, 0)))

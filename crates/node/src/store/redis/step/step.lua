@@ -2,16 +2,16 @@
 local once, progress = FIXED > 3, nil
 if once then
   local change = {}
-  for i = ANSWER_ENDS + 2, FIXED do change[#change + 1] = tonumber(ARGV[i]) end
+  for i = ANSWER_ENDS + 2, FIXED do change[#change + 1] = args[i] end
   if change[1] then progress = {unpack(change, 1, 4)} end
   local value, fine, n = redis.call('GET', KEYS[#KEYS]), true, nil
   if value then fine, n = pcall(cmsgpack.unpack, value) end
   if value and (not fine or type(n) ~= 'table' or n[1] ~= 1) then
     return redis.error_reply('TIDEGATE record ' .. KEYS[#KEYS] .. ' is not an answer that Tidegate stored')
   end
-  if (n and n[2] ~= tonumber(ARGV[4])) or (not n and change[5]) then
+  if (n and n[2] ~= args[4]) or (not n and change[5]) then
     begin()
-    return {IDEMPOTENCY_MISMATCH, now, epoch}
+    return cmsgpack.pack({IDEMPOTENCY_MISMATCH, now, epoch})
   end
   local stored = n and type(n[3]) == 'table' and n[3] or {}
   local replaces = stored[3] == 0 and stored[1] == change[5] and stored[2] == change[6]
@@ -20,9 +20,9 @@ if once then
     local reply = {REPEATED, now, epoch, 0}
     -- A node that acts on a repeated answer must first record what the region has used.
     for _, start in ipairs(is_under_rights() and starts or {}) do
-      local found, r, a = read(tonumber(ARGV[start + 1]))
+      local found, r, a = read(args[start + 1])
       if not found and r then return r end
-      if not found or r[1] ~= tonumber(ARGV[start + 4]) then r, a = {0, 0, 0}, nil end
+      if not found or r[1] ~= args[start + 4] then r, a = {0, 0, 0}, nil end
       local list = a and {OPEN} or {}
       if a then
         list_account(a, list)
@@ -35,7 +35,7 @@ if once then
     reply[#reply + 1] = #stored
     for _, number in ipairs(stored) do reply[#reply + 1] = number end
     for i = 4, #n do reply[#reply + 1] = n[i] end
-    return reply
+    return cmsgpack.pack(reply)
   end
 end
 
@@ -47,19 +47,18 @@ local admitted = true
 local writes = false
 
 for i, start in ipairs(starts) do
-  local o = {}
-  for f = 1, FIELDS do o[f] = tonumber(ARGV[start + f]) end
+  local o = {unpack(args, start + 1, start + FIELDS)}
   local key, work, cost, label = o[1], o[2] % WORKS, o[3], o[4]
   local rule, p, request, terms, more = 0, nil, nil, nil, start + FIELDS
   if o[2] >= WITH_HOLD then
-    terms = {tonumber(ARGV[more + 1]), tonumber(ARGV[more + 2]), tonumber(ARGV[more + 3]), tonumber(ARGV[more + 4])}
+    terms = {args[more + 1], args[more + 2], args[more + 3], args[more + 4]}
     o[2], o[12], more = o[2] % WITH_HOLD, o[12] - HOLD_FIELDS, more + HOLD_FIELDS
   end
   local places = o[2] - work == PLACES * WORKS
   if o[2] >= WORKS and not places then
     make_meters()
     rule = math.floor(o[2] / WORKS)
-    local function n(f) return tonumber(ARGV[more + f]) end
+    local function n(f) return args[more + f] end
     p = {starts = n(1), length = n(2), before = n(3)}
     p.capacity, p.unit, p.drain, p.tick, p.shapes = n(4), n(5), n(6), n(7), n(8)
   elseif not places and o[12] > 0 then
@@ -183,13 +182,7 @@ if writes then
     if not is_changed and d.drains_late then
       is_changed = now + (redis.call('PTTL', KEYS[key]) + 10) * 1000 < d.expires
     end
-    if is_changed and (d.found or not empty) then
-      if d.expires then
-        redis.call('SET', KEYS[key], value, 'PXAT', math.ceil(d.expires / 1000))
-      else
-        redis.call('SET', KEYS[key], value, 'KEEPTTL')
-      end
-    end
+    if is_changed and (d.found or not empty) then write(key, value, d.expires) end
   end
 end
 
@@ -225,14 +218,14 @@ for _, o in ipairs(replies) do
   reply[#reply + 1] = #list
   for _, number in ipairs(list) do reply[#reply + 1] = number end
 end
-if once and ARGV[3] ~= '-1' and (admitted and acted or ARGV[6] == '1') then
-  local n = {1, tonumber(ARGV[4]), progress or #starts, tonumber(ARGV[5]), now}
-  for i = ANSWER, ANSWER_ENDS do n[#n + 1] = tonumber(ARGV[i]) end
+if once and args[3] ~= -1 and (admitted and acted or args[6] == 1) then
+  local n = {1, args[4], progress or #starts, args[5], now}
+  for i = ANSWER, ANSWER_ENDS do n[#n + 1] = args[i] end
   local from = 4
   if not has_answer then n[#n + 1] = reply[1] end
   for i, start in ipairs(has_answer and {} or starts) do
     local o = replies[i]
-    n[#n + 1] = tonumber(ARGV[start + 4])
+    n[#n + 1] = args[start + 4]
     for f = from, from + 2 do n[#n + 1] = reply[f] end
     -- The state of an account is not recorded.
     local count, kept = reply[from + 3], o[5] and 3 or 0
@@ -240,7 +233,7 @@ if once and ARGV[3] ~= '-1' and (admitted and acted or ARGV[6] == '1') then
     for f = 1, kept do n[#n + 1] = reply[from + 3 + f] end
     from = from + 4 + count
   end
-  redis.call('SET', KEYS[#KEYS], cmsgpack.pack(n), 'PX', ARGV[3])
+  redis.call('SET', KEYS[#KEYS], cmsgpack.pack(n), 'PX', string.format('%.0f', args[3]))
 end
 for _, number in ipairs(in_the_way) do reply[#reply + 1] = number end
-return reply
+return cmsgpack.pack(reply)
