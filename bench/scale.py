@@ -165,20 +165,29 @@ def many_policies(arguments, directory):
 
 
 def latency_under_load(arguments, directory):
+    """The bare handler gets the same rates as the node. It shows how much of p99 is the machine's."""
+    examples, port = Path(arguments.tidegate).parent / "examples", free_port()
+    bare = Server(SERVER_CORE, port, examples / "bare", "--listen", f"127.0.0.1:{port}")
     node = Node(arguments.tidegate, directory, HERE / "one-limit.toml")
-    generator, rows = Path(arguments.tidegate).parent / "examples/paced_checks", {0.1: [], 0.25: [], 0.5: []}
+
+    def paced(kind, server, rate):
+        command = [examples / "paced_checks", kind, f"127.0.0.1:{server.port}", str(rate), "2"]
+        return map(float, subprocess.check_output(command).split())
+
+    rows = {0.1: [], 0.25: [], 0.5: []}
     try:
         for _ in range(5):
             highest = Load(directory).run(node, REQUESTS["check"], CALLERS, 2)
             for part, rounds in rows.items():
                 rate = int(part * highest["requests"] / highest["seconds"])
-                found = subprocess.check_output([generator, f"127.0.0.1:{node.port}", str(rate), "2"])
-                rounds.append((rate, *map(float, found.split())))
+                rounds.append((rate, *paced("node", node, rate), *paced("bare", bare, rate)))
     finally:
         node.end()
-    print("| of the highest rate | checks/s | p50 ms | p99 ms |\n|--:|--:|--:|--:|")
+        bare.end()
+    print("| of the highest rate | checks/s | p50 ms | p99 ms | bare handler: p50 ms | p99 ms |\n" + "|--:" * 6 + "|")
     for part, rounds in rows.items():
-        print("| {} | {:,} | {:.2f} | {:.2f} |".format(part, *map(statistics.median, zip(*rounds))))
+        medians = map(statistics.median, zip(*rounds))
+        print("| {:.0%} | {:,} | {:.2f} | {:.2f} | {:.2f} | {:.2f} |".format(part, *medians))
 
 
 def idle_nodes(arguments):

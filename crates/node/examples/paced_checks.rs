@@ -1,8 +1,8 @@
 //! An open loop of checks that never sleeps, for `scripts/scale latency`. It needs a core of its own.
 //!
 //! `tidegate bench` takes more processor time for a check than a node does, so on one core it cannot load a node by
-//! half. Arguments: the node's address, checks per second, and seconds. Prints p50 and p99 in milliseconds, counted from
-//! when each check was due.
+//! half. Arguments: `node` or `bare` (the example of that name), its address, checks per second, and seconds. Prints
+//! p50 and p99 in milliseconds, counted from when each check was due.
 
 #![allow(clippy::disallowed_methods, reason = "what is measured here is real time")]
 
@@ -17,11 +17,12 @@ use std::{
 
 const CONNECTIONS: usize = 64;
 const CALLERS: u64 = 100_000;
+const BARE_REQUEST: &str = "GET / HTTP/1.1\r\nHost: node\r\n\r\n";
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<_> = env::args().collect();
-    let [_, address, rate, seconds] = &arguments[..] else {
-        return Err("expected ADDRESS RATE SECONDS".into());
+    let [_, server, address, rate, seconds] = &arguments[..] else {
+        return Err("expected SERVER ADDRESS RATE SECONDS".into());
     };
     let (rate, seconds): (u64, u64) = (rate.parse()?, seconds.parse()?);
     let mut idle = Vec::new();
@@ -40,7 +41,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         if due <= now
             && let Some(mut stream) = idle.pop()
         {
-            stream.write_all(request(sent % CALLERS).as_bytes())?;
+            let request =
+                if server == "bare" { BARE_REQUEST.into() } else { check(sent % CALLERS) };
+            stream.write_all(request.as_bytes())?;
             waiting.push_back((stream, due));
             sent += 1;
         }
@@ -61,7 +64,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(writeln!(stdout(), "{p50} {p99}")?)
 }
 
-fn request(caller: u64) -> String {
+fn check(caller: u64) -> String {
     let body = format!(r#"{{"attributes":{{"api_key":"key-{caller:06}","route":"/api/orders"}}}}"#);
     format!("POST /v1/check HTTP/1.1\r\nHost: node\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }

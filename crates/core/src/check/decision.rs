@@ -1,6 +1,6 @@
 //! The result of a check.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::reservation::Reservation;
 use crate::{
@@ -134,8 +134,8 @@ pub struct Decision {
     pub binding: Option<usize>,
     /// The verdicts of all limits, in file order.
     pub limits: Vec<LimitVerdict>,
-    /// The reservation, if one was requested and the store has made it.
-    pub reservation: Option<Reservation>,
+    /// The reservation, if one was requested and the store has made it. It is boxed, since every decision is moved often.
+    pub reservation: Option<Box<Reservation>>,
 }
 
 impl Decision {

@@ -159,8 +159,19 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         let until = self.command_deadline(shows.max(reading));
-        let operations = ticket.planned.iter().map(|p| p.operation(ticket.purpose, clock, until));
+        let operations = ticket.planned.iter().map(|plan| {
+            let mut operation = plan.operation(ticket.purpose, clock, until);
+            operation.expires += self.expiry_jitter(plan.key, plan.limit().term());
+            operation
+        });
         StoreCommand { once: ticket.once, ..StoreCommand::new(operations.collect()) }
+    }
+
+    /// How much longer than needed a key's record is kept. It is the same on all nodes.
+    pub(super) fn expiry_jitter(&self, key: Key, window: Window) -> Micros {
+        let spread = window.usual_length().divided_by(2).min(self.settings.expiry_spread_max);
+        // A fingerprint is a keyed hash, so it is evenly spread over all numbers of 64 bits.
+        Micros(((u128::from(spread.0) * u128::from(key.caller.0[1])) >> 64) as u64)
     }
 
     /// The deadline of a command that is built now, by the store's clock. There is none if that clock is unknown.
@@ -455,7 +466,7 @@ impl<G: GuardFamily> Engine<G> {
                     None if !admitted => refusal::with_holds(&ticket, &operations, limits),
                     _ => plan::decision(admitted, limits, unanswered.filter(|_| !admitted)),
                 };
-                Completion::Decided(Decision { reservation, ..decision })
+                Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
             }
             // The policies have changed since: another number of limits applies.
             Ok(StoreReply::Repeated { first, .. })

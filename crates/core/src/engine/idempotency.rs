@@ -145,7 +145,7 @@ impl<G: GuardFamily> Engine<G> {
         ticket.set_hold_id(HoldId(first.nonce));
         let replies = || first.answer.operations.iter().map(|(_, reply)| reply);
         let reservation = self.reservation(&ticket, first.at, replies().map(|op| op.passes));
-        let reservation = reservation.filter(|_| first.answer.admitted);
+        let reservation = reservation.filter(|_| first.answer.admitted).map(Box::new);
         // The node that got the first answer has counted the charge. If it was to this very check, it was lost.
         let is_own = ticket.once.is_some_and(|once| once.nonce == first.nonce);
         if ticket.unanswered && is_own {
@@ -153,7 +153,7 @@ impl<G: GuardFamily> Engine<G> {
             self.count_check(now, &ticket, first.answer.admitted, passes);
             if first.answer.admitted {
                 let (at, passed) = ((first.at, epoch), replies().map(|op| op.passes));
-                self.track_reservation(now, at, &ticket, reservation.as_ref(), passed);
+                self.track_reservation(now, at, &ticket, reservation.as_deref(), passed);
             }
         }
         let cluster = self.cluster_time(now);

@@ -91,6 +91,9 @@ pub struct EngineSettings {
     /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
     /// timeout.
     pub call_max: Option<Micros>,
+    /// The records of a window expire spread over half a window, and at most over this time. A store that deletes
+    /// millions of records at once has little time left for checks.
+    pub expiry_spread_max: Micros,
     /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.
     pub expects_peers: bool,
     /// The regions that share limits under rights, with their weights; only the own one, if there is no
@@ -124,6 +127,7 @@ impl EngineSettings {
             buckets: 1,
             cells_max: 4_000_000,
             call_max: None,
+            expiry_spread_max: Micros::ZERO,
             expects_peers: false,
             reclaim_after: Micros::from_secs(30),
             clock_error: Micros::from_millis(500),

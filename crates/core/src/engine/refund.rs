@@ -150,6 +150,7 @@ impl<G: GuardFamily> Engine<G> {
         let (clock, shows) =
             self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
         let mut bounds = WindowValidity::of(limit.term(), label, clock).of_limit(limit);
+        bounds.expires += self.expiry_jitter(key, limit.term());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
         // and would refund the entry of another request.
         if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {

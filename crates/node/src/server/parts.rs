@@ -9,6 +9,7 @@ use tidegate_core::{
     policy::PolicySet,
     store::BUCKETS,
     store_guard::CallAdmissionSettings,
+    time::Micros,
 };
 
 use super::{
@@ -24,6 +25,10 @@ use crate::{
     membership::{self, NodeFacts},
     store::{RedisSettings, RedisTlsConnector, Store, snapshot::Lock},
 };
+
+/// The longest time over which the records of one window expire in Redis. Ten million records then expire at 33,000
+/// per second, which takes Redis a tenth of a core.
+const EXPIRY_SPREAD_MAX: Micros = Micros::from_secs(300);
 
 /// Removes this node itself from its seeds, as far as it is visible there.
 pub(super) fn remove_own_seeds(cluster: &mut ClusterConfig, advertise: SocketAddr) {
@@ -138,6 +143,7 @@ pub(super) fn engine_settings(config: &NodeConfig, session: &Session) -> EngineS
     settings.cells_max = config.counts_max;
     if let config::StoreBackend::Redis(redis) = &config.store {
         settings.call_max = Some(clock::span(redis.timeout));
+        settings.expiry_spread_max = EXPIRY_SPREAD_MAX;
         settings.fence = clock::span(redis.fence);
         if redis.url.is_cluster() {
             settings.buckets = BUCKETS;

@@ -58,11 +58,6 @@ impl Store {
         }
     }
 
-    /// Whether it answers within this process, without waiting for anything.
-    pub const fn is_local(&self) -> bool {
-        matches!(self, Self::Memory(_))
-    }
-
     /// The server that has all records of a command. `None` if no server need admit the command first: it runs in
     /// memory, or on several servers, which admit its parts one by one.
     ///
@@ -115,7 +110,8 @@ impl Store {
         match self {
             Self::Memory(memory) => memory.apply(command),
             Self::Redis(redis) => redis.apply(command).await,
-            Self::Cluster(cluster) => cluster.apply(command).await,
+            // Its future is large, and would make that of every store large.
+            Self::Cluster(cluster) => Box::pin(cluster.apply(command)).await,
         }
     }
 

@@ -187,7 +187,7 @@ impl Simulation<'_> {
                 leases.handle_answer(headroom(client_time(sent), decision));
             }
             ClientCall::Lease { client, request } => {
-                let Some(reservation) = decision.reservation.clone() else { return };
+                let Some(reservation) = decision.reservation.as_deref().cloned() else { return };
                 let (client, request) = (client as usize, self.clients.requests[request as usize]);
                 let (headroom, lease) =
                     (headroom(request.sent, decision), SimLease { by, reservation });

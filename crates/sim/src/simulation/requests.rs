@@ -316,7 +316,8 @@ impl Simulation<'_> {
         }
         charges.clear();
         self.charges = charges;
-        if let (Some(plan), Some(reservation)) = (request.reserve, &decision.reservation) {
+        if let (Some(plan), Some(reservation)) = (request.reserve, decision.reservation.as_deref())
+        {
             self.settle_later(now, (node, life), plan, reservation.clone());
         }
         if let Some(call) = request.client {

@@ -111,7 +111,7 @@ impl Simulation<'_> {
         // A reservation that was admitted without the store stays charged in full.
         let accepted =
             if decision.reservation.is_none() { settings.reserve.unwrap_or(0) } else { 0 };
-        let (number, reservation) = (self.checks, decision.reservation);
+        let (number, reservation) = (self.checks, decision.reservation.map(|boxed| *boxed));
         let open = OpenStream {
             number,
             arrival,
@@ -238,7 +238,7 @@ impl Simulation<'_> {
             }
             open.confirmed = used;
         }
-        open.reservation = decision.reservation.or(open.reservation.take());
+        open.reservation = decision.reservation.map(|boxed| *boxed).or(open.reservation.take());
         Some(())
     }
 

@@ -413,6 +413,31 @@ fn labels_are_collected_when_they_are_over() {
 }
 
 #[test]
+fn records_of_one_window_expire_spread_over_half_a_window_or_the_set_time() {
+    let expiries = |expiry_spread_max, key: &str| -> Vec<StoreTime> {
+        let settings = EngineSettings::new(session("eu", "eu-0", 1));
+        let settings = EngineSettings { expiry_spread_max, shards: 1, ..settings };
+        let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
+        let engine = Engine::<OneThread>::new(settings, MonoTime(0), START, random).expect("valid");
+        let subject =
+            CheckSubject { attributes: &[("route", "/api/x"), ("api_key", key)], cost: 1 };
+        let plan = engine.plan(&policies(), &SECRET, MonoTime(0), &[subject], Purpose::Charge);
+        let Ok(CheckPlan::Send(command, _)) = plan else { panic!("nothing to send") };
+        command.operations.iter().map(|operation| operation.expires).collect()
+    };
+    let earliest = expiries(Micros::ZERO, "any");
+    // The windows are an hour and a minute.
+    for (limit, spread) in [(0, Micros::from_secs(300)), (1, Micros::from_secs(30))] {
+        let mut by_quarter = [0; 4];
+        for caller in 0..200 {
+            let expires = expiries(Micros::from_secs(300), &alloc::format!("{caller}"))[limit];
+            by_quarter[((expires.0 - earliest[limit].0) * 4 / spread.0) as usize] += 1;
+        }
+        assert!(by_quarter.iter().all(|callers| *callers > 30), "{by_quarter:?}");
+    }
+}
+
+#[test]
 fn a_label_that_does_not_fit_the_stores_clock_is_asked_once_more() {
     let mut world = three_regions();
     // The node's clock is two hours late.

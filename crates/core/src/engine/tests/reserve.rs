@@ -52,7 +52,7 @@ impl World {
             true,
         );
         assert_eq!(decision.allowed, decision.reservation.is_some());
-        decision.reservation
+        decision.reservation.map(|boxed| *boxed)
     }
 
     /// Has node `at` settle what was reserved, on the store of node `store`.
@@ -137,7 +137,7 @@ fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
         let id = world.nodes[0].0.hold_id();
         let reserve = Some(ReservationTerms { id, lasts: TTL, charge_on_expiry: true });
         let options = CheckOptions { limits: &[], matched: &[], idempotency_key: None, reserve };
-        world.ask_in(0, cost, &options, true).reservation.expect("there is room")
+        *world.ask_in(0, cost, &options, true).reservation.expect("there is room")
     });
     assert_eq!(world.settle_at(0, 0, &settled, 5), Ok(5));
     world.run(6_100, |_, _| true);

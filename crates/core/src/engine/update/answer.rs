@@ -115,10 +115,12 @@ impl UpdateTicket {
         let allowed = verdicts.iter().all(|verdict| verdict.allowed || verdict.policy.shadow);
         let decision = Decision {
             degraded: queued.is_some(),
-            reservation: open.map(|open| Reservation {
-                settled: self.known.used,
-                renewed_until: self.ends,
-                ..open.clone()
+            reservation: open.map(|open| {
+                Box::new(Reservation {
+                    settled: self.known.used,
+                    renewed_until: self.ends,
+                    ..open.clone()
+                })
             }),
             ..plan::decision(allowed, verdicts, queued)
         };

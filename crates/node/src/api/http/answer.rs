@@ -99,8 +99,10 @@ impl JsonWriter<'_> {
         self
     }
 
+    #[inline]
     fn flag(&mut self, value: bool) {
-        self.raw(if value { "true" } else { "false" });
+        // A call for each word copies a constant length, which needs no loop.
+        _ = if value { self.raw("true") } else { self.raw("false") };
     }
 
     fn number(&mut self, value: Option<u64>) {
@@ -115,6 +117,7 @@ impl JsonWriter<'_> {
     }
 
     /// Appends a constant word, which needs no escapes.
+    #[inline]
     fn word(&mut self, value: Option<&'static str>) {
         match value {
             Some(word) => self.raw("\"").raw(word).raw("\""),
@@ -164,7 +167,7 @@ fn body_with(decision: &Decision, cost: u64, more: impl FnOnce(&mut JsonWriter<'
 pub(crate) fn of_reservation(decision: &Decision, cost: u64, token: Option<&str>) -> Vec<u8> {
     body_with(decision, cost, |out| {
         out.raw(r#","reserved":"#)
-            .number(decision.reservation.as_ref().map(Reservation::least_cost));
+            .number(decision.reservation.as_deref().map(Reservation::least_cost));
         out.raw(r#","reservation":"#).text(token);
     })
 }

@@ -85,8 +85,10 @@ fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micr
 fn write_policies(out: &mut HeaderLines, decision: &Decision) {
     for (index, verdict) in decision.limits.iter().enumerate() {
         let limit = verdict.limit();
-        out.raw(if index == 0 { "" } else { ", " }).quoted(&limit.name);
-        out.raw(";q=").number(limit.quantity.min(INTEGER_MAX));
+        if index > 0 {
+            out.raw(", ");
+        }
+        out.quoted(&limit.name).raw(";q=").number(limit.quantity.min(INTEGER_MAX));
         let window = verdict.window_length();
         // Whole seconds cannot say how long a shorter window is.
         if window >= Micros::from_secs(1) {
@@ -98,8 +100,10 @@ fn write_policies(out: &mut HeaderLines, decision: &Decision) {
 /// `"burst";r=9;t=1, "hourly";r=4187;t=123`
 fn write_states(out: &mut HeaderLines, decision: &Decision) {
     for (index, verdict) in decision.limits.iter().enumerate() {
-        out.raw(if index == 0 { "" } else { ", " }).quoted(&verdict.limit().name);
-        out.raw(";r=").number(verdict.remaining.min(INTEGER_MAX));
+        if index > 0 {
+            out.raw(", ");
+        }
+        out.quoted(&verdict.limit().name).raw(";r=").number(verdict.remaining.min(INTEGER_MAX));
         out.raw(";t=").number(verdict.reset_after.as_secs_ceil());
     }
 }

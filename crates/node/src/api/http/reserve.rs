@@ -108,7 +108,7 @@ pub(crate) async fn reserve<L: RateLimiter>(
         trace: trace.as_ref(),
     };
     let decision = api.limiter.check(check).await?;
-    let reservation = decision.reservation.as_ref();
+    let reservation = decision.reservation.as_deref();
     let token = reservation.map(|reservation| api.limiter.reservation_token(reservation));
     let body = answer::of_reservation(&decision, cost, token.as_deref());
     Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))

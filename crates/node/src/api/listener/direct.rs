@@ -6,16 +6,18 @@
 use std::{
     future::{Future, poll_fn},
     io,
+    mem::MaybeUninit,
     net::IpAddr,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::{Duration, UNIX_EPOCH},
 };
 
+use axum::http::StatusCode;
 use bytes::{Buf, Bytes};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWrite as _},
+    io::{AsyncRead as _, AsyncWrite as _, ReadBuf},
     task::yield_now,
     time::timeout,
 };
@@ -30,7 +32,7 @@ use super::{
 };
 use crate::clock;
 
-/// The longest request that is answered here, in bytes. Each request under way takes this much.
+/// The longest request that is answered here, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// How soon a body has to follow its head. Some clients send it apart.
 const BODY_FOLLOWS: Duration = Duration::from_millis(20);
@@ -64,10 +66,9 @@ pub(super) async fn serve(
     peer: IpAddr,
     progress: &Progress,
 ) -> Option<Vec<u8>> {
-    let mut buffer = Vec::new();
     let mut date = HttpDate::default();
     loop {
-        buffer.clear();
+        let mut buffer = Vec::new();
         let is_ending = || progress.is_ending();
         let mut arrived = read(stream, &mut buffer, is_ending).await;
         if arrived.is_none() && is_ending() {
@@ -112,26 +113,24 @@ pub(super) async fn serve(
 
 /// Appends what there is to the buffer, at least one byte. `None`: the client has closed the connection, or nothing is
 /// there and `is_over`.
-/// While nothing arrives, an empty buffer takes no memory.
 async fn read(
     stream: &mut Box<dyn ByteStream>,
     buffer: &mut Vec<u8>,
     is_over: impl Fn() -> bool,
 ) -> Option<usize> {
     poll_fn(|cx| {
-        if buffer.capacity() == 0 {
-            *buffer = Vec::with_capacity(REQUEST_BYTES_MAX);
-        }
-        let read = pin!(stream.read_buf(buffer)).poll(cx);
-        if read.is_pending() {
-            if buffer.is_empty() {
-                *buffer = Vec::new();
+        // On the stack, so that a request takes only as much memory as it is long.
+        let mut room = [MaybeUninit::uninit(); REQUEST_BYTES_MAX];
+        let mut arrived = ReadBuf::uninit(&mut room[buffer.len()..]);
+        match Pin::new(&mut *stream).poll_read(cx, &mut arrived) {
+            Poll::Ready(Ok(())) if !arrived.filled().is_empty() => {
+                buffer.reserve_exact(arrived.filled().len());
+                buffer.extend_from_slice(arrived.filled());
+                Poll::Ready(Some(arrived.filled().len()))
             }
-            if is_over() {
-                return Poll::Ready(None);
-            }
+            Poll::Pending if !is_over() => Poll::Pending,
+            _ => Poll::Ready(None),
         }
-        read.map(|read| read.ok().filter(|length| *length > 0))
     })
     .await
 }
@@ -140,24 +139,26 @@ async fn read(
 fn compose(answer: &RawResponse, id: &[u8], date: &str, is_last: bool) -> Vec<u8> {
     let lines = answer.headers.as_bytes();
     let mut response = Vec::with_capacity(HEAD_BYTES + lines.len() + answer.body.len());
-    for part in [
-        &b"HTTP/1.1 "[..],
-        answer.status.as_str().as_bytes(),
-        b" ",
-        answer.status.canonical_reason().unwrap_or("<none>").as_bytes(),
-        lines,
-        b"\r\ncontent-length: ",
-        itoa::Buffer::new().format(answer.body.len()).as_bytes(),
-        b"\r\nx-request-id: ",
-        id,
-        b"\r\ndate: ",
-        date.as_bytes(),
-        if is_last { b"\r\nconnection: close" } else { b"" },
-        b"\r\n\r\n",
-        &answer.body,
-    ] {
-        response.extend_from_slice(part);
+    if answer.status == StatusCode::OK {
+        response.extend_from_slice(b"HTTP/1.1 200 OK");
+    } else {
+        let reason = answer.status.canonical_reason().unwrap_or("<none>");
+        for part in ["HTTP/1.1 ", answer.status.as_str(), " ", reason] {
+            response.extend_from_slice(part.as_bytes());
+        }
     }
+    response.extend_from_slice(lines);
+    response.extend_from_slice(b"\r\ncontent-length: ");
+    response.extend_from_slice(itoa::Buffer::new().format(answer.body.len()).as_bytes());
+    response.extend_from_slice(b"\r\nx-request-id: ");
+    response.extend_from_slice(id);
+    response.extend_from_slice(b"\r\ndate: ");
+    response.extend_from_slice(date.as_bytes());
+    if is_last {
+        response.extend_from_slice(b"\r\nconnection: close");
+    }
+    response.extend_from_slice(b"\r\n\r\n");
+    response.extend_from_slice(&answer.body);
     response
 }
 
@@ -217,7 +218,7 @@ impl HttpDate {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tokio::io::{AsyncWriteExt as _, BufWriter, duplex};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, duplex};
 
     use super::{super::outgoing::PendingResponses, *};
 
@@ -245,7 +246,7 @@ mod tests {
         let mut buffer = Vec::new();
         client.write_all(b"GET").await.unwrap();
         assert_eq!(read(&mut ours, &mut buffer, || true).await, Some(3));
-        buffer.clear();
+        let mut buffer = Vec::new();
         assert_eq!(read(&mut ours, &mut buffer, || true).await, None);
         assert_eq!(buffer.capacity(), 0, "a waiting connection has no buffer");
     }

@@ -130,5 +130,9 @@ pub(super) fn is_plain_id(id: &[u8]) -> bool {
 pub(super) fn new_id() -> [u8; 32] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let random = rand::random::<u128>().to_le_bytes();
-    std::array::from_fn(|at| DIGITS[usize::from(random[at / 2] >> (4 * (at % 2)) & 0xf)])
+    let mut id = [0; 32];
+    for (pair, byte) in id.as_chunks_mut().0.iter_mut().zip(random) {
+        *pair = [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 0xf)]];
+    }
+    id
 }

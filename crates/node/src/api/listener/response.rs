@@ -120,8 +120,18 @@ fn fields_in(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Whether a text is the same between quotes, in JSON and in structured fields.
+#[inline]
 pub(crate) fn needs_no_escapes(text: &str) -> bool {
-    text.bytes().all(|byte| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\')
+    /// For each byte, whether it needs no escape. A look-up takes a third of the instructions of the comparisons.
+    static IS_PLAIN: [bool; 256] = {
+        let (mut table, mut byte) = ([false; 256], b' ');
+        while byte <= b'~' {
+            table[byte as usize] = byte != b'"' && byte != b'\\';
+            byte += 1;
+        }
+        table
+    };
+    text.bytes().all(|byte| IS_PLAIN[usize::from(byte)])
 }
 
 /// `value` as JSON.

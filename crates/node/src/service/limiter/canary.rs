@@ -21,7 +21,7 @@ use tidegate_core::{
 };
 use tokio::sync::Semaphore;
 
-use super::Limiter;
+use super::{Limiter, decide::PendingCheck};
 
 /// The most second checks that wait for the store. Further requests are not compared.
 const COMPARISONS_MAX: usize = 256;
@@ -123,15 +123,14 @@ impl Limiter {
         tokio::spawn(async move {
             let (inner, _place) = (&limiter.0, place);
             let options = CheckOptions { matched: &baseline, ..CheckOptions::default() };
-            let old = limiter.decide(
-                inner.clock.now(),
-                inner.deadline,
-                &[],
-                Purpose::Charge,
-                &options,
-                None,
-            );
-            if let Ok((old, None)) = old.await {
+            let check = PendingCheck {
+                now: inner.clock.now(),
+                subjects: &[],
+                purpose: Purpose::Charge,
+                options: &options,
+                span: None,
+            };
+            if let Ok((old, None)) = limiter.decide(&check, inner.deadline).await {
                 inner.canary.count(is_refused_new, !old.allowed);
             }
         });

@@ -4,11 +4,9 @@
 //! So a hot key costs the store a call or two at a time, however many checks there are. Each check is decided as if it
 //! were alone. It waits for one call of others, and then for its own.
 
-use std::{
-    collections::{HashMap, VecDeque, hash_map::Entry},
-    sync::Arc,
-};
+use std::{collections::VecDeque, sync::Arc};
 
+use hashbrown::{HashMap, hash_map::Entry};
 use parking_lot::Mutex;
 use tidegate_core::{
     check::CheckTicket,
@@ -39,6 +37,7 @@ pub(super) type CoalescedResult = Result<LimiterDecision, CheckError>;
 
 /// Coalesces checks by their first record (single-flight).
 pub(super) struct CheckCoalescer {
+    /// A fast hash is enough: clients cannot choose the fingerprints in the keys.
     shards: Box<[Mutex<HashMap<Key, KeyQueue>>]>,
 }
 

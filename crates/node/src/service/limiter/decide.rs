@@ -1,10 +1,11 @@
 //! The path of a check through a node: plan, one step of the store, complete.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, CheckTicket, EarlyAnswer, Purpose},
     engine::{CheckPlan, Completion, StoreResult},
+    policy::PolicySet,
     store::{StoreCommand, StoreReply, can_coalesce},
     store_guard::StoreFailure,
     time::MonoTime,
@@ -18,32 +19,121 @@ use super::{
     span, without_limits,
 };
 use crate::{
+    clock,
     service::CheckError,
-    store::{Permit, StoreError},
+    store::{MemoryStore, Permit, Store, StoreError},
     telemetry::TraceSpan,
 };
 
 /// How long a client waits for a store's reply that is being evaluated when its deadline passes.
 const EVALUATION_MAX: Duration = Duration::from_millis(1);
 
+/// A check to decide.
+#[derive(Clone, Copy)]
+pub(super) struct PendingCheck<'a> {
+    /// When the check arrived.
+    pub(super) now: MonoTime,
+    pub(super) subjects: &'a [CheckSubject<'a>],
+    pub(super) purpose: Purpose,
+    pub(super) options: &'a CheckOptions<'a>,
+    pub(super) span: Option<&'a TraceSpan>,
+}
+
+/// The label of a check's calls in the metrics of the store.
+const fn op_of(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Charge => "check",
+        Purpose::Report => "report",
+        Purpose::Usage => "usage",
+    }
+}
+
 impl Limiter {
-    /// Decides a check that came `now` within the deadline, whatever the store does.
+    /// Decides a check within the deadline, whatever the store does.
     pub(super) async fn decide(
         &self,
-        now: MonoTime,
+        check: &PendingCheck<'_>,
         deadline: Duration,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
-        span: Option<&TraceSpan>,
+    ) -> Result<LimiterDecision, CheckError> {
+        match &*self.0.store {
+            Store::Memory(store) => self.decide_in_memory(store, check),
+            // Boxed, since this future is large. Otherwise checks of the memory store would have to copy it too.
+            Store::Redis(_) | Store::Cluster(_) => {
+                Box::pin(self.decide_within(check, deadline)).await
+            }
+        }
+    }
+
+    /// Decides a check by the store of this process, which answers at once.
+    fn decide_in_memory(
+        &self,
+        store: &MemoryStore,
+        check: &PendingCheck<'_>,
     ) -> Result<LimiterDecision, CheckError> {
         let inner = &self.0;
-        if inner.store.is_local() {
-            // It answers at once.
-            return self.decide_by_store(now, subjects, purpose, options, None, span).await;
+        let (mut command, mut ticket) = match self.plan(&inner.policies.load(), check)? {
+            ControlFlow::Break(decision) => return Ok(decision),
+            ControlFlow::Continue(call) => call,
+        };
+        let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
+        loop {
+            let answer = store.apply(&command);
+            // The time includes that of the plan: another reading of the clock would cost a tenth of it.
+            let answered_at = inner.clock.now();
+            let took = clock::duration(answered_at.since(check.now));
+            inner.metrics.store_answered(op_of(check.purpose), took);
+            if let Err(failure) = &answer {
+                inner.note_failure(failure);
+            }
+            match inner.conclude(answered_at, ticket, answer) {
+                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
+                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::IdempotencyMismatch, _) => {
+                    return Err(CheckError::IdempotencyMismatch);
+                }
+            }
         }
+    }
+
+    /// Plans the call to the store, or decides a check that needs or gets none.
+    #[inline]
+    fn plan(
+        &self,
+        policies: &PolicySet,
+        check: &PendingCheck<'_>,
+    ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, CheckTicket)>, CheckError> {
+        let (inner, PendingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
+        let plan =
+            inner.engine.plan_with(policies, &self.secret(), now, subjects, purpose, options);
+        let decision = match plan? {
+            CheckPlan::Send(command, ticket) if self.has_started() => {
+                return Ok(ControlFlow::Continue((command, ticket)));
+            }
+            CheckPlan::Send(command, ticket) => {
+                inner.without_store(ticket, inner.store.why_unreachable(&command))
+            }
+            CheckPlan::Unmatched => {
+                if purpose == Purpose::Charge {
+                    inner.metrics.count_unmatched();
+                }
+                (without_limits(), None)
+            }
+            CheckPlan::Unlimited => (without_limits(), None),
+            CheckPlan::Full(ticket) => inner.without_store(ticket, StoreFailure::Full.into()),
+            CheckPlan::Replayed(decision) => (*decision, None),
+            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
+        };
+        Ok(ControlFlow::Break(decision))
+    }
+
+    /// Decides a check by Redis, or by `on_store_failure` once the deadline has passed.
+    async fn decide_within(
+        &self,
+        check: &PendingCheck<'_>,
+        deadline: Duration,
+    ) -> Result<LimiterDecision, CheckError> {
         let early = EarlyAnswer::default();
-        let deciding = self.decide_by_store(now, subjects, purpose, options, Some(&early), span);
+        let deciding = self.decide_by_redis(check, &early);
         let mut deciding = pin!(deciding);
         let mut deadline = Instant::now() + deadline;
         loop {
@@ -57,7 +147,7 @@ impl Limiter {
         }
         // The task that calls the store goes on, and completes its own ticket.
         let why = StoreFailure::Timeout.into();
-        let answer = self.decide_without_reply(subjects, purpose, options, why);
+        let answer = self.decide_without_reply(check, why);
         if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
             early.note_refusal();
         }
@@ -68,12 +158,10 @@ impl Limiter {
     /// store.
     fn decide_without_reply(
         &self,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
+        check: &PendingCheck<'_>,
         why: StoreError,
     ) -> Result<LimiterDecision, CheckError> {
-        let inner = &self.0;
+        let (inner, PendingCheck { subjects, purpose, options, .. }) = (&self.0, *check);
         let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
         let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
         Ok(match plan? {
@@ -86,51 +174,21 @@ impl Limiter {
         })
     }
 
-    /// Decides a check by the store's reply. `early` is set if its client may be answered before.
-    async fn decide_by_store(
+    /// Decides a check by the reply of Redis. Its client may be answered before, through `early`.
+    async fn decide_by_redis(
         &self,
-        now: MonoTime,
-        subjects: &[CheckSubject<'_>],
-        purpose: Purpose,
-        options: &CheckOptions<'_>,
-        early: Option<&EarlyAnswer>,
-        span: Option<&TraceSpan>,
+        check: &PendingCheck<'_>,
+        early: &EarlyAnswer,
     ) -> Result<LimiterDecision, CheckError> {
-        let inner = &self.0;
-        let (policies, secret) = (inner.policies.load(), **inner.secret.load());
-        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
-        let (command, mut ticket) = match plan? {
-            CheckPlan::Unmatched => {
-                if purpose == Purpose::Charge {
-                    inner.metrics.count_unmatched();
-                }
-                return Ok((without_limits(), None));
-            }
-            CheckPlan::Unlimited => return Ok((without_limits(), None)),
-            CheckPlan::Full(ticket) => {
-                return Ok(inner.without_store(ticket, StoreFailure::Full.into()));
-            }
-            CheckPlan::Send(command, ticket) => (command, ticket),
-            CheckPlan::Replayed(decision) => return Ok((*decision, None)),
-            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
-        };
-        if !self.has_started() {
-            let why = inner.store.why_unreachable(&command);
-            return Ok(inner.without_store(ticket, why));
-        }
-        let op = match purpose {
-            Purpose::Charge => "check",
-            Purpose::Report => "report",
-            Purpose::Usage => "usage",
+        let (inner, purpose, op) = (&self.0, check.purpose, op_of(check.purpose));
+        let policies = inner.policies.load();
+        let (command, mut ticket) = match self.plan(&policies, check)? {
+            ControlFlow::Break(decision) => return Ok(decision),
+            ControlFlow::Continue(call) => call,
         };
         // Ends when the store has answered, or when the client is answered without it.
-        let _waiting = span.and_then(|span| span::of_store(span, &inner.store));
-        if inner.store.is_local() {
-            return inner.run_check(op, command, ticket, &mut None).await;
-        }
-        if let Some(early) = early {
-            ticket.allow_early_answer(early.clone());
-        }
+        let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
+        ticket.allow_early_answer(early.clone());
         let on_one_server = match inner.store.access(&command) {
             Ok(access) => access.is_some(),
             Err(why) => return Ok(inner.without_store(ticket, why)),
@@ -141,7 +199,8 @@ impl Limiter {
         } else {
             CoalesceRole::Alone(command, ticket)
         };
-        // A task owns the ticket: if the request's future is dropped, what Redis admits is still counted.
+        // A task owns the ticket: if the request's future is dropped, what Redis admits is still counted. Its future is
+        // boxed, since spawning copies it several times.
         let answered = match role {
             CoalesceRole::Follower(answer) => {
                 answer.await.map_err(|_| "the store call that it shared failed".to_owned())
@@ -152,14 +211,14 @@ impl Limiter {
                     let inner = Arc::clone(inner);
                     let check =
                         async move { inner.run_check(op, command, ticket, &mut permit).await };
-                    tokio::spawn(check).await.map_err(|panic| panic.to_string())
+                    tokio::spawn(Box::pin(check)).await.map_err(|panic| panic.to_string())
                 }
             },
             CoalesceRole::Leader(mut slot, command, ticket) => {
                 match slot.acquire_permit(&command) {
                     Err(why) => return Ok(inner.without_store(ticket, why)),
                     Ok(()) => {
-                        let check = async move { slot.run_one(op, command, ticket).await };
+                        let check = Box::pin(slot.run_one(op, command, ticket));
                         tokio::spawn(check).await.map_err(|panic| panic.to_string())
                     }
                 }
@@ -170,7 +229,7 @@ impl Limiter {
             Err(panic) => {
                 error!(%panic, "a check failed unexpectedly; it is answered by on_store_failure");
                 let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
-                self.decide_without_reply(subjects, purpose, options, why)
+                self.decide_without_reply(check, why)
             }
         }
     }
@@ -218,6 +277,7 @@ impl LimiterInner {
     }
 
     /// Completes a check with the store's answer. Also returns the error, if the store has not decided the check.
+    #[inline]
     pub(super) fn conclude(
         &self,
         now: MonoTime,
@@ -235,6 +295,7 @@ impl LimiterInner {
         (self.complete(now, ticket, result), failure)
     }
 
+    #[inline]
     fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
         let completion = self.engine.complete(now, ticket, result);
         if self.engine.is_urgent() {

@@ -12,7 +12,7 @@ use tidegate_core::{
 };
 use tokio::time::timeout;
 
-use super::{Limiter, span, without_limits};
+use super::{Limiter, decide::PendingCheck, span, without_limits};
 use crate::{clock, service::DescriptorRequest, telemetry::TraceSpan};
 
 impl Limiter {
@@ -81,7 +81,9 @@ impl Limiter {
     ) -> Decision {
         let now = self.0.clock.now();
         let options = CheckOptions { matched: charges, ..CheckOptions::default() };
-        let result = self.decide(now, deadline, &[], Purpose::Charge, &options, span).await;
+        let check =
+            PendingCheck { now, subjects: &[], purpose: Purpose::Charge, options: &options, span };
+        let result = self.decide(&check, deadline).await;
         if let Some(span) = span {
             span::describe(span, &self.secret(), &[], &result);
         }

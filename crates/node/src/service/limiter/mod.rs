@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 
 use canary::CanaryComparison;
 use coalesce::CheckCoalescer;
+use decide::PendingCheck;
 
 use super::{
     BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
@@ -296,9 +297,14 @@ impl RateLimiter for Limiter {
             _ => &request.subjects().collect::<Vec<_>>(),
         };
         let deadline = request.deadline.map_or(inner.deadline, |own| own.min(inner.deadline));
-        let result = self
-            .decide(started, deadline, subjects, Purpose::Charge, &options, span.as_ref())
-            .await;
+        let check = PendingCheck {
+            now: started,
+            subjects,
+            purpose: Purpose::Charge,
+            options: &options,
+            span: span.as_ref(),
+        };
+        let result = self.decide(&check, deadline).await;
         if let Some(span) = &span {
             span::describe(span, &self.secret(), request.attributes, &result);
         }
@@ -317,11 +323,14 @@ impl RateLimiter for Limiter {
         requests: &[CheckRequest<'_>],
     ) -> Result<Vec<Decision>, BatchError> {
         let policies = self.policies();
+        let all_limits: usize = policies.policies.iter().map(|policy| policy.limits.len()).sum();
         let mut failed = Vec::new();
         for (index, request) in requests.iter().enumerate() {
             if request.idempotency_key.is_some() {
                 failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
-            } else if let Err(error) = check_limit_count(&policies, request) {
+            } else if all_limits * (1 + request.further.len()) > LIMITS_MAX
+                && let Err(error) = check_limit_count(&policies, request)
+            {
                 failed.push(FailedCheck { index, error: error.into() });
             }
         }
@@ -377,7 +386,14 @@ impl RateLimiter for Limiter {
     async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
         let options = CheckOptions::default();
         let (now, subjects) = (self.0.clock.now(), [CheckSubject { attributes, cost: 1 }]);
-        let reading = self.decide(now, self.0.deadline, &subjects, Purpose::Usage, &options, None);
+        let check = PendingCheck {
+            now,
+            subjects: &subjects,
+            purpose: Purpose::Usage,
+            options: &options,
+            span: None,
+        };
+        let reading = self.decide(&check, self.0.deadline);
         let (decision, failure) = reading.await.map_err(|error| match error {
             CheckError::Plan(error) => error,
             CheckError::IdempotencyMismatch | CheckError::IdempotencyKeyInBatch => {

@@ -551,7 +551,7 @@ impl LimitCounters {
         // Only `degrade` compares with the known counts; the other modes answer without them.
         let unweighed = failed && verdict.policy.on_store_failure != OnStoreFailure::Degrade;
         let tier = verdict.policy.tier_of(verdict.index);
-        let of_tier = self.by_tier.iter().find(|(name, _)| **name == *tier);
+        let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);
         // A tier that new policies have removed counts with the rest.
         let counters = of_tier.map_or(&self.by_tier[0].1, |(_, counters)| counters);
         let result = match (unweighed, verdict.allowed, verdict.policy.shadow) {

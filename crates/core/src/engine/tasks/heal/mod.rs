@@ -236,7 +236,13 @@ impl<G: GuardFamily> Engine<G> {
                 (None, None) => Basis::Count,
             };
             let not_after = weighed.not_after;
-            Operation { floor, not_after, ..bounds.operation(key, label, basis, Work::Lift) }
+            let expires = bounds.expires + self.expiry_jitter(key, window);
+            Operation {
+                floor,
+                not_after,
+                expires,
+                ..bounds.operation(key, label, basis, Work::Lift)
+            }
         };
         Some((StoreCommand::new(lifts.into_iter().map(operation).collect()), ticket))
     }

@@ -441,7 +441,8 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Operation {
         let (clock, shows) = self.clock.with(|c| (c.store_offset(now), c.store_time(now)));
         let bounds = WindowValidity::of(of.limit.term(), of.label, clock).of_limit(of.limit);
-        let bounds = bounds.until(self.command_deadline(shows));
+        let mut bounds = bounds.until(self.command_deadline(shows));
+        bounds.expires += self.expiry_jitter(of.key, of.limit.term());
         let basis = Basis::Rights(Box::new(rights));
         bounds.operation(of.key, of.label, basis, Work::Transfer { to, total })
     }

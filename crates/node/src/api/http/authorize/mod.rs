@@ -60,7 +60,7 @@ pub(super) async fn answer<L: RateLimiter>(
     api: &Api<L>,
     request: &RawRequest<'_>,
 ) -> Result<RawResponse, HttpProblem> {
-    if query::has_name(request.query, "deny_status") {
+    if !request.query.is_empty() && query::has_name(request.query, "deny_status") {
         api.gateway.log_deny_status();
     }
     let mut headers = HeaderReader::new(&request.headers);

@@ -38,7 +38,8 @@ pub(super) fn folded<'a>(mut route: Cow<'a, str>, settings: &IdentityConfig) -> 
 
 /// The path of a URI, without scheme, host and query.
 pub(super) fn path_of(uri: &str) -> &str {
-    let path = uri.split(['?', '#']).next().unwrap_or(uri);
+    let end = uri.bytes().position(|byte| matches!(byte, b'?' | b'#'));
+    let path = &uri[..end.unwrap_or(uri.len())];
     // The usual case. The search for a scheme would take 340 instructions more.
     if path.starts_with('/') {
         return path;
@@ -56,11 +57,7 @@ pub(super) fn path_of(uri: &str) -> &str {
 /// The order matters: `%2e%2e` is a dot segment only once it is decoded, and `/a//../b` is `/b` for servers that merge
 /// slashes.
 pub(crate) fn normalized(path: &str) -> Cow<'_, str> {
-    let is_normal = path.starts_with('/')
-        && !path.contains("//")
-        && !path.contains("/.")
-        && path.bytes().all(is_plain);
-    if is_normal {
+    if is_plainly_normal(path) {
         return Cow::Borrowed(path);
     }
     let path = with_one_spelling(path);
@@ -77,6 +74,13 @@ pub(crate) fn normalized(path: &str) -> Cow<'_, str> {
         normal.push('/');
     }
     Cow::Owned(normal)
+}
+
+/// Whether a path has nothing that needs a closer look, as nearly all have.
+fn is_plainly_normal(path: &str) -> bool {
+    let bytes = path.as_bytes();
+    path.starts_with('/')
+        && bytes.windows(2).all(|pair| is_plain(pair[1]) && !matches!(pair, [b'/', b'/' | b'.']))
 }
 
 /// Like [`normalized`], but `.` and `..` stay segments, as they do for a router.
@@ -144,7 +148,8 @@ fn hex_value(digit: u8) -> Option<u8> {
 
 /// What a path may contain unencoded. `%` alone is not among it.
 fn is_plain(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"-._~/!$&'()*+,;=:@".contains(&byte)
+    // The range from `&` to `;` has the digits and `'()*+,-./:`.
+    matches!(byte, b'a'..=b'z' | b'&'..=b';' | b'@'..=b'Z' | b'!' | b'$' | b'=' | b'_' | b'~')
 }
 
 #[cfg(test)]

@@ -23,7 +23,8 @@ pub(crate) struct AmbiguousRoute;
 /// The routes that a service may take a URI for, besides [`path::route_of`]. Nearly all URIs have none.
 pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> {
     let path = path_of(uri);
-    let is_plain = !path.contains("/.") && !path.bytes().any(|byte| matches!(byte, b'%' | b'\\'));
+    let is_plain = !path.as_bytes().windows(2).any(|pair| pair == b"/.")
+        && !path.bytes().any(|byte| matches!(byte, b'%' | b'\\'));
     if is_plain || !settings.normalize_path {
         return Vec::new();
     }
