@@ -129,13 +129,15 @@ def many_callers(arguments, directory):
         if cluster:
             records = cluster.records()
             print(f"Redis: {records:,} records of {(cluster.memory() - empty[1]) / records:.0f} bytes")
-        expired_for = 0
-        print("| counts | p50 ms | p99 ms | errors |\n|--:|--:|--:|--:|")
+        # Redis deletes the records of a window over half a window, so later than the node its counts.
+        stored = cluster.records if cluster else lambda: metric(node, "tidegate_keys")
+        records, expired_for = stored(), 0
+        print(f"| {'records in Redis' if cluster else 'counts'} | p50 ms | p99 ms | errors |\n|--:|--:|--:|--:|")
         while expired_for < 3:
             p50, p99, errors = latency(arguments.tidegate, node, 10, arguments.rate)
-            before, keys = keys, metric(node, "tidegate_keys")
-            print(f"| {keys:,.0f} | {p50:.2f} | {p99:.2f} | {errors} |", flush=True)
-            expired_for += before <= keys < 0.9 * arguments.callers
+            before, records = records, stored()
+            print(f"| {records:,.0f} | {p50:.2f} | {p99:.2f} | {errors} |", flush=True)
+            expired_for += before <= records < 0.9 * arguments.callers
         burst = subprocess.Popen(
             ["python3", __file__, "--tidegate", arguments.tidegate, "burst", str(node.port)], stdout=subprocess.PIPE
         )
@@ -168,7 +170,12 @@ def latency_under_load(arguments, directory):
     """The bare handler gets the same rates as the node. It shows how much of p99 is the machine's."""
     examples, port = Path(arguments.tidegate).parent / "examples", free_port()
     bare = Server(SERVER_CORE, port, examples / "bare", "--listen", f"127.0.0.1:{port}")
-    node = Node(arguments.tidegate, directory, HERE / "one-limit.toml")
+    redis = None
+    if arguments.store == "redis":
+        # The generator never sleeps, so Redis shares the node's core.
+        port = free_port()
+        redis = Server(SERVER_CORE, port, "redis-server", "--port", port, "--save", "", "--dir", directory)
+    node = Node(arguments.tidegate, directory, HERE / "one-limit.toml", redis)
 
     def paced(kind, server, rate):
         command = [examples / "paced_checks", kind, f"127.0.0.1:{server.port}", str(rate), "2"]
@@ -181,9 +188,11 @@ def latency_under_load(arguments, directory):
             for part, rounds in rows.items():
                 rate = int(part * highest["requests"] / highest["seconds"])
                 rounds.append((rate, *paced("node", node, rate), *paced("bare", bare, rate)))
+        if failed := node.store_errors():
+            print(f"{failed:,.0f} calls to the store failed or were shed")
     finally:
-        node.end()
-        bare.end()
+        for server in filter(None, (node, bare, redis)):
+            server.end()
     print("| of the highest rate | checks/s | p50 ms | p99 ms | bare handler: p50 ms | p99 ms |\n" + "|--:" * 6 + "|")
     for part, rounds in rows.items():
         medians = map(statistics.median, zip(*rounds))
@@ -216,7 +225,8 @@ def main():
     callers.add_argument("--rate", type=int, default=RATE, help="other checks per second, for the latency")
     callers.add_argument("--window", type=int, help="seconds, over half the time to send all callers: 120, or 300")
     commands.add_parser("policies", help="checks per second with 1 to 1,000 policies")
-    commands.add_parser("latency", help="latency at parts of the highest rate")
+    latency_parser = commands.add_parser("latency", help="latency at parts of the highest rate")
+    latency_parser.add_argument("store", nargs="?", choices=["memory", "redis"], default="memory")
     commands.add_parser("idle", help="processor time of idle nodes")
     commands.add_parser("grpc", help="calls from Envoy, beside an empty tonic service")
     commands.add_parser("burst").add_argument("port", type=int)

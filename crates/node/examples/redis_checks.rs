@@ -11,7 +11,7 @@ use std::{
     error::Error,
     ffi::OsString,
     fs,
-    io::{Seek as _, Write as _},
+    io::Write as _,
     net::TcpListener,
     os::unix::ffi::OsStringExt as _,
     process::{Child, Command, Stdio},
@@ -36,7 +36,7 @@ use tidegate_node::{
     clock::SystemClock,
     guard::Mutexes,
     service::{CheckRequest, Limiter, LimiterSettings, RateLimiter as _},
-    store::{RedisSettings, RedisUrl, Store},
+    store::{RedisSettings, RedisUrl, STEP_SCRIPT, Store},
     telemetry::Metrics,
 };
 
@@ -145,24 +145,33 @@ async fn of_limits(
     Ok(())
 }
 
-/// The call as it was sent, by `redis-benchmark`.
+/// `redis-benchmark` cannot send the zero bytes of the script's argument. So this loads a script that contains the
+/// argument, and returns a call of it with a filler of the same length.
+async fn with_argument_in_script(
+    mut call: Vec<Vec<u8>>,
+    client: &redis::Client,
+) -> Result<Vec<Vec<u8>>, Failed> {
+    let argument = call.last_mut().ok_or("the call is empty")?;
+    let escaped: Vec<_> = argument.iter().map(|byte| format!("\\{byte:03}")).collect();
+    argument.fill(b'x');
+    let script = STEP_SCRIPT.replace("ARGV[1]", &format!("'{}'", escaped.concat()));
+    let mut connection = client.get_multiplexed_async_connection().await?;
+    call[1] = redis::cmd("SCRIPT").arg("LOAD").arg(script).query_async(&mut connection).await?;
+    Ok(call)
+}
+
+/// The node's call, sent by `redis-benchmark`.
 async fn bare(
     server: &PinnedRedis,
     call: &[OsString],
     arguments: &Arguments,
     pipeline: usize,
 ) -> Result<Leg, Failed> {
-    // The last word has zero bytes, so it is read from standard input.
-    let (last, words) = call.split_last().ok_or("the call is empty")?;
-    let mut input = tempfile::tempfile()?;
-    input.write_all(last.as_encoded_bytes())?;
-    input.rewind()?;
     let (before, begun) = (server.cpu()?, Instant::now());
     let ended = tokio::process::Command::new("redis-benchmark")
         .args(["-p", &server.port.to_string(), "-q", "-n", &arguments.calls.to_string()])
-        .args(["-c", &arguments.clients.to_string(), "-P", &pipeline.to_string(), "-x"])
-        .args(words)
-        .stdin(input)
+        .args(["-c", &arguments.clients.to_string(), "-P", &pipeline.to_string()])
+        .args(call)
         .stdout(Stdio::null())
         .status()
         .await?;
@@ -275,8 +284,8 @@ impl BenchNode {
         }
     }
 
-    /// Finds a caller whose calls `redis-benchmark` can send: no word but the last has a zero byte. Returns the words of a
-    /// call, as the server received them.
+    /// Finds a caller whose calls `redis-benchmark` can send: no key has a zero byte. Returns the words of a call
+    /// for it.
     async fn find_hot(
         &mut self,
         limits: usize,
@@ -300,6 +309,7 @@ impl BenchNode {
             };
             if words[..words.len() - 1].iter().flatten().all(|byte| *byte != 0) {
                 self.hot = key;
+                let words = with_argument_in_script(words, &client).await?;
                 return Ok(words.into_iter().map(OsString::from_vec).collect());
             }
         }
