@@ -1,4 +1,4 @@
-//! Checks per second on Redis, compared with the bare script under `redis-benchmark`: the same call, byte for byte.
+//! Checks per second on Redis, compared with the bare script under `redis-benchmark`.
 //!
 //! One run has a server on one core. The other core runs in turn `redis-benchmark`, with a connection for each client
 //! and with pipelining (`-P`), and a node's path of a check (plan, guard, call, complete). As many tasks share the
