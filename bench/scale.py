@@ -129,7 +129,7 @@ def many_callers(arguments, directory):
         if cluster:
             records = cluster.records()
             print(f"Redis: {records:,} records of {(cluster.memory() - empty[1]) / records:.0f} bytes")
-        # Redis deletes the records of a window over half a window, so later than the node its counts.
+        # Redis deletes its records later than the node deletes its counts, so the run waits for Redis.
         stored = cluster.records if cluster else lambda: metric(node, "tidegate_keys")
         records, expired_for = stored(), 0
         print(f"| {'records in Redis' if cluster else 'counts'} | p50 ms | p99 ms | errors |\n|--:|--:|--:|--:|")

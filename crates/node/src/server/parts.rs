@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The longest time over which the records of one window expire in Redis. Ten million records then expire at 33,000
-/// per second, which takes Redis a tenth of a core.
+/// per second. Redis may still delete them in bursts.
 const EXPIRY_SPREAD_MAX: Micros = Micros::from_secs(300);
 
 /// Removes this node itself from its seeds, as far as it is visible there.

@@ -122,7 +122,7 @@ fn fields_in(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
 /// Whether a text is the same between quotes, in JSON and in structured fields.
 #[inline]
 pub(crate) fn needs_no_escapes(text: &str) -> bool {
-    /// For each byte, whether it needs no escape. A look-up takes a third of the instructions of the comparisons.
+    /// For each byte, whether it needs no escape. A look-up takes fewer instructions than the comparisons.
     static IS_PLAIN: [bool; 256] = {
         let (mut table, mut byte) = ([false; 256], b' ');
         while byte <= b'~' {

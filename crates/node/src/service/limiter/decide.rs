@@ -78,7 +78,7 @@ impl Limiter {
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         loop {
             let answer = store.apply(&command);
-            // The time includes that of the plan: another reading of the clock would cost a tenth of it.
+            // The measured time includes planning, which saves one reading of the clock.
             let answered_at = inner.clock.now();
             let took = clock::duration(answered_at.since(check.now));
             inner.metrics.store_answered(op_of(check.purpose), took);

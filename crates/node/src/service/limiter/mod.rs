@@ -323,6 +323,7 @@ impl RateLimiter for Limiter {
         requests: &[CheckRequest<'_>],
     ) -> Result<Vec<Decision>, BatchError> {
         let policies = self.policies();
+        // With few limits in all, no check can have too many, and policies need not be matched twice.
         let all_limits: usize = policies.policies.iter().map(|policy| policy.limits.len()).sum();
         let mut failed = Vec::new();
         for (index, request) in requests.iter().enumerate() {
