@@ -33,14 +33,6 @@ impl Condition {
         let fits = value.is_some_and(|value| self.patterns.iter().any(|one| one.matches(value)));
         fits != self.negated
     }
-
-    /// The only values that fit, if they are few texts without wildcards.
-    pub(super) fn literals(&self) -> Option<Vec<&str>> {
-        if self.negated {
-            return None;
-        }
-        self.patterns.iter().map(ValuePattern::literal).collect()
-    }
 }
 
 impl ValuePattern {
@@ -51,13 +43,6 @@ impl ValuePattern {
             Self::Network(network) => {
                 value.parse::<IpAddr>().is_ok_and(|address| network.contains(address))
             }
-        }
-    }
-
-    fn literal(&self) -> Option<&str> {
-        match self {
-            Self::Glob(glob) => glob.literal(),
-            Self::Network(_) => None,
         }
     }
 }

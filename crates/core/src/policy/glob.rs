@@ -79,6 +79,11 @@ impl Glob {
         (self.middle.is_empty() && self.suffix.is_empty()).then_some(&*self.prefix)
     }
 
+    /// The text that every match begins with. It may be empty.
+    pub(super) fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
     /// Whether the whole of `value` fits.
     pub fn matches(&self, mut value: &str) -> bool {
         // An empty text points to no memory, and comparing with that can take longer than all the rest.

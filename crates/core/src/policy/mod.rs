@@ -33,6 +33,7 @@ pub use request::{RequestLimit, RequestLimitError};
 
 use canary::Cohort;
 use fingerprint::CommonStarts;
+use match_index::MatchIndex;
 use quantities::AdjustedLimit;
 
 mod canary;
@@ -48,6 +49,7 @@ mod glob;
 mod global;
 mod hash;
 mod load;
+mod match_index;
 mod nesting;
 mod network;
 mod overrides;
@@ -55,6 +57,9 @@ mod quantities;
 mod request;
 mod suggest;
 mod warnings;
+
+/// Trying this many policies one by one is faster than a search of their index.
+const UNINDEXED_POLICIES_MAX: usize = 8;
 
 /// The largest quantity of a limit: what every store counts exactly.
 pub const QUANTITY_MAX: u64 = COUNT_MAX;
@@ -449,6 +454,8 @@ pub struct PolicySet {
     pub hash: Box<str>,
     /// Where each limit is, sorted by its number and quantity.
     places: Box<[LimitPlace]>,
+    /// The index of the policies' conditions.
+    index: MatchIndex,
 }
 
 /// Where one limit is in a [`PolicySet`], with the quantity of the policy, a tier or an override.
@@ -499,7 +506,8 @@ impl PolicySet {
             }));
         }
         places.sort_unstable();
-        Self { policies, descriptors, hash, places: places.into() }
+        let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
+        Self { policies, descriptors, hash, places: places.into(), index }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -560,10 +568,16 @@ impl PolicySet {
     }
 
     /// The policies that apply to a request, in file order.
+    #[inline]
     pub fn matching<'a>(
         &'a self,
         attributes: &'a Attributes<'_>,
     ) -> impl Iterator<Item = &'a Arc<Policy>> {
-        self.policies.iter().filter(move |policy| policy.applies_to(attributes))
+        let (few, candidates) = match self.policies.len() {
+            ..=UNINDEXED_POLICIES_MAX => (&self.policies[..], Vec::new()),
+            _ => (&[][..], self.index.candidates(attributes)),
+        };
+        let candidates = candidates.into_iter().map(|place| &self.policies[place as usize]);
+        few.iter().chain(candidates).filter(move |policy| policy.applies_to(attributes))
     }
 }
