@@ -115,7 +115,8 @@ impl RedisEndpoint {
         {
             return Err(self.no_answer(&error));
         }
-        let config = AsyncConnectionConfig::new().set_response_timeout(Some(within));
+        // `RedisConnection` has the timeout, so that a call with its own deadline is spared a second timer.
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
         // The library would only log in: it does not report why a login failed.
         let no_login = RedisConnectionInfo::default();
         let stream = GroupedWrites::new(stream);
@@ -125,7 +126,7 @@ impl RedisEndpoint {
         let mut drivers = JoinSet::new();
         let driver = drivers.spawn(driver);
         let driver = Arc::new(Driver { task: driver, _owner: drivers });
-        let mut connection = RedisConnection { calls, driver };
+        let mut connection = RedisConnection { calls, driver, within };
 
         if let Some(password) = &self.login.password {
             let mut login = redis::cmd("AUTH");
@@ -239,6 +240,8 @@ fn no_tls(why: &str) -> StoreError {
 pub(super) struct RedisConnection {
     calls: MultiplexedConnection,
     driver: Arc<Driver>,
+    /// How long a call through [`ConnectionLike`] waits for its answer.
+    within: Duration,
 }
 
 /// The task that writes calls and reads answers.
@@ -253,11 +256,21 @@ impl RedisConnection {
     pub(super) fn has_ended(&self) -> bool {
         self.driver.task.is_finished()
     }
+
+    /// Sends a command, and waits for its answer without a timeout. The caller must have a deadline.
+    pub(super) async fn send_without_timeout(&mut self, command: &Cmd) -> RedisResult<Value> {
+        self.calls.req_packed_command(command).await?.extract_error()
+    }
+}
+
+/// Fails a call with a timeout if it takes longer than `within`.
+fn with_timeout<'a, T: 'a>(within: Duration, call: RedisFuture<'a, T>) -> RedisFuture<'a, T> {
+    Box::pin(async move { time::timeout(within, call).await.map_err(io::Error::from)? })
 }
 
 impl ConnectionLike for RedisConnection {
     fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
-        self.calls.req_packed_command(command)
+        with_timeout(self.within, self.calls.req_packed_command(command))
     }
 
     fn req_packed_commands<'a>(
@@ -266,7 +279,7 @@ impl ConnectionLike for RedisConnection {
         offset: usize,
         count: usize,
     ) -> RedisFuture<'a, Vec<Value>> {
-        self.calls.req_packed_commands(commands, offset, count)
+        with_timeout(self.within, self.calls.req_packed_commands(commands, offset, count))
     }
 
     fn get_db(&self) -> i64 {
@@ -426,6 +439,33 @@ mod tests {
         let error = connect_to("AUTH", answer, false).await.err().expect("refused");
         assert!(error.kind == StoreFailure::Refused, "{error:?}");
         assert!(!error.to_string().contains(PASSWORD), "{error}");
+    }
+
+    #[tokio::test]
+    async fn commands_and_pipelines_time_out_if_the_server_is_silent() {
+        let server = RedisEndpoint::new("unused", 0, RedisLogin::default(), None);
+        let (stream, far_end) = tokio::io::duplex(1_024);
+        let (read, mut write) = tokio::io::split(far_end);
+        let answer_all_but_get = async {
+            let mut commands = FramedRead::new(read, ValueCodec::default());
+            while let Some(Ok(command)) = commands.next().await {
+                let words: Vec<String> = redis::from_redis_value(command).unwrap();
+                if words[0] != "GET" {
+                    write.write_all(b"+OK\r\n").await.unwrap();
+                }
+            }
+        };
+        let calls = async {
+            let mut connection = server.log_in(stream, 0, SOON).await.unwrap();
+            connection.within = Duration::from_millis(10);
+            let alone = redis::cmd("GET").exec_async(&mut connection).await;
+            let together = redis::pipe().cmd("GET").exec_async(&mut connection).await;
+            [alone, together].map(|answer| StoreError::from_redis(&answer.unwrap_err()).kind)
+        };
+        tokio::select! {
+            () = answer_all_but_get => panic!("the connection has ended"),
+            failures = time::timeout(SOON, calls) => assert_eq!(failures, Ok([StoreFailure::Timeout; 2])),
+        }
     }
 
     #[tokio::test]

@@ -227,11 +227,11 @@ impl RedisStore {
     ) -> Result<StoreReply, StoreError> {
         let connection = &mut link.connection.clone();
         let packed = self.call(&link.history.load(), command);
-        let answer = match packed.query_async::<Value>(connection).await {
+        let answer = match connection.send_without_timeout(&packed).await {
             // A restarted Redis has lost the script, and has not run it.
             Err(e) if e.kind() == ErrorKind::Server(ServerErrorKind::NoScript) => {
                 match load_script(connection).await {
-                    Ok(()) => packed.query_async::<Value>(connection).await,
+                    Ok(()) => connection.send_without_timeout(&packed).await,
                     Err(e) => Err(e),
                 }
             }

@@ -436,10 +436,10 @@ impl ClusterCall<'_> {
     }
 }
 
-/// Sends a command once; with `asking`, after an `ASKING`, to the server that the slot is moving to.
+/// Sends a command once; with `asking`, after an `ASKING`, to the server that the slot is moving to. The caller has a deadline.
 async fn send(connection: &mut RedisConnection, command: &Cmd, asking: bool) -> RedisResult<Value> {
     if !asking {
-        return command.query_async(connection).await;
+        return connection.send_without_timeout(command).await;
     }
     // In one pipeline, so that no other command comes between the two.
     let mut both = redis::pipe();
