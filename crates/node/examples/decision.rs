@@ -6,7 +6,15 @@
 
 #![allow(clippy::disallowed_methods, reason = "what is measured here is real time")]
 
-use std::{error::Error, fs, hint::black_box, io::Write as _, num::NonZeroU32, thread};
+use std::{
+    error::Error,
+    fmt::Write as _,
+    fs,
+    hint::black_box,
+    io::Write as _,
+    num::{NonZeroU32, NonZeroUsize},
+    thread,
+};
 
 use clap::Parser;
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
@@ -35,13 +43,13 @@ struct Arguments {
     /// Callers; without it, 1, 100,000 and 1,000,000.
     #[arg(long)]
     keys: Option<usize>,
-    /// Decisions in a round; so many for each key at least in the first, which does not count.
-    #[arg(long, default_value_t = 1_000_000)]
+    /// Decisions in a round. Before the first round, each key has had one.
+    #[arg(long, default_value_t = 500_000)]
     decisions: usize,
     /// Rounds.
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Threads that decide at the same time.
+    #[arg(long, default_value = "25")]
+    rounds: NonZeroUsize,
+    /// Also decides on this many threads at the same time, and compares that with one.
     #[arg(long, default_value_t = 1)]
     threads: usize,
 }
@@ -69,47 +77,70 @@ fn main() -> Result<(), Failed> {
         for (name, text) in files.iter().filter(|(name, _)| is_wanted(name)) {
             subjects.push((*name, Box::new(InProcess::new(text)?)));
         }
-        let mut figures: Vec<Vec<f64>> = vec![Vec::new(); subjects.len()];
-        for round in 0..=arguments.rounds {
-            let decisions = if round == 0 { keys } else { arguments.decisions };
-            for ((_, subject), figures) in subjects.iter().zip(&mut figures) {
-                let decide = |thread: usize| {
-                    let before = on_processor()?;
-                    for i in (thread..decisions).step_by(arguments.threads) {
-                        // A stride that visits every key, and never neighbours one after the other.
-                        if !black_box(subject.decide(&names[i * 7_919 % keys])?) {
-                            return Err("refused".into());
-                        }
-                    }
-                    Ok(on_processor()? - before)
-                };
-                let used: Result<Vec<u64>, Failed> = thread::scope(|scope| {
-                    let threads = (0..arguments.threads).map(|at| scope.spawn(move || decide(at)));
-                    let threads: Vec<_> = threads.collect();
-                    threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
-                });
-                let used = used?.iter().sum::<u64>();
-                subject.rest();
-                if round > 0 {
-                    figures.push(used as f64 / decisions as f64);
+        for (_, subject) in &subjects {
+            time_round(&**subject, &names, keys, 1)?;
+        }
+        // Nanoseconds of each round, by subject: with one thread, and with all.
+        let mut figures = vec![(Vec::new(), Vec::new()); subjects.len()];
+        let Arguments { decisions, threads, .. } = arguments;
+        for _ in 0..arguments.rounds.get() {
+            for ((_, subject), (alone, together)) in subjects.iter().zip(&mut figures) {
+                alone.push(time_round(&**subject, &names, decisions, 1)?);
+                if threads > 1 {
+                    together.push(time_round(&**subject, &names, decisions, threads)?);
                 }
             }
         }
-        let medians = figures.into_iter().map(|mut of| {
-            of.sort_by(f64::total_cmp);
-            of[of.len() / 2]
-        });
-        let medians: Vec<f64> = medians.collect();
-        for ((name, _), median) in subjects.iter().zip(&medians) {
-            let (all, of) = (medians[0], subjects[0].0);
-            let ratio = median / all;
-            writeln!(
-                std::io::stdout(),
-                "{keys:>9} keys, {name:<10} {median:>7.0} ns, {ratio:.2} of {of}"
-            )?;
+        for ((name, _), (alone, together)) in subjects.iter().zip(&figures) {
+            let (nanos, of) = (median(alone.clone()), subjects[0].0);
+            let ratio = median_ratio(alone, &figures[0].0);
+            let mut line =
+                format!("{keys:>9} keys, {name:<10} {nanos:>7.0} ns, {ratio:.2} of {of}");
+            if threads > 1 {
+                let ratio = median_ratio(together, alone);
+                write!(line, "; {threads} threads take {ratio:.2} times as much")?;
+            }
+            writeln!(std::io::stdout(), "{line}")?;
         }
     }
     Ok(())
+}
+
+/// Makes decisions on some threads, and returns the nanoseconds of processor time for each.
+fn time_round(
+    subject: &dyn Decides,
+    names: &[String],
+    decisions: usize,
+    threads: usize,
+) -> Result<f64, Failed> {
+    // Each round begins elsewhere, so that it does not find the keys of the last one in the processor's caches.
+    let first = rand::random_range(0..names.len());
+    let decide = |thread: usize| {
+        let before = on_processor()?;
+        for i in (first + thread..first + decisions).step_by(threads) {
+            // A stride that visits every key, and never neighbours one after the other.
+            if !black_box(subject.decide(&names[i * 7_919 % names.len()])?) {
+                return Err("refused".into());
+            }
+        }
+        Ok(on_processor()? - before)
+    };
+    let used: Result<u64, Failed> = thread::scope(|scope| {
+        let running: Vec<_> = (0..threads).map(|at| scope.spawn(move || decide(at))).collect();
+        running.into_iter().map(|thread| thread.join().expect("no panic")).sum()
+    });
+    subject.rest();
+    Ok(used? as f64 / decisions as f64)
+}
+
+fn median(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
+}
+
+/// Compares figures round by round, since the speed of a shared machine changes within seconds.
+fn median_ratio(figures: &[f64], base: &[f64]) -> f64 {
+    median(figures.iter().zip(base).map(|(figure, base)| figure / base).collect())
 }
 
 /// Nanoseconds that this thread was on a processor since its start.
