@@ -98,7 +98,7 @@ fn main() -> Result<(), Failed> {
                 format!("{keys:>9} keys, {name:<10} {nanos:>7.0} ns, {ratio:.2} of {of}");
             if threads > 1 {
                 let ratio = median_ratio(together, alone);
-                write!(line, "; {threads} threads take {ratio:.2} times as much")?;
+                write!(line, "; {threads} threads take {ratio:.2} of the CPU per decision")?;
             }
             writeln!(std::io::stdout(), "{line}")?;
         }
@@ -145,6 +145,8 @@ fn median_ratio(figures: &[f64], base: &[f64]) -> f64 {
 
 /// Nanoseconds that this thread was on a processor since its start.
 fn on_processor() -> Result<u64, Failed> {
+    // Without this, the kernel updates the figure only at its ticks, which are milliseconds apart.
+    thread::yield_now();
     let text = fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(text.split(' ').next().ok_or("no number")?.parse()?)
 }

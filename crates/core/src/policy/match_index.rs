@@ -1,6 +1,6 @@
 //! An index of `match` tables, which finds the few that may apply to a request (an inverted index).
 //!
-//! A table is listed under the values of one of its conditions: whole values such as `acme`, or starts such as `/api`
+//! A table is listed under the values of one of its conditions: whole values such as `acme`, or prefixes such as `/api`
 //! of `/api/**`. A table without such a condition is tried for every request.
 
 use alloc::{boxed::Box, vec::Vec};
@@ -24,16 +24,16 @@ pub(super) struct MatchIndex {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ValueIndex {
     by_whole: HashMap<Box<str>, Places>,
-    by_start: HashMap<Box<str>, Places>,
-    /// The lengths of all starts in bytes, in ascending order. A request costs one look-up for each.
-    start_lengths: Vec<usize>,
+    by_prefix: HashMap<Box<str>, Places>,
+    /// The lengths of all prefixes in bytes, in ascending order. A request costs one look-up for each.
+    prefix_lengths: Vec<usize>,
 }
 
-/// A text that every value has that fits a pattern.
+/// A key of the index: a pattern's exact value, or its literal prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum IndexTerm<'a> {
     Whole(&'a str),
-    Start(&'a str),
+    Prefix(&'a str),
 }
 
 impl MatchIndex {
@@ -63,14 +63,15 @@ impl MatchIndex {
         index
     }
 
-    /// Passes `visit` the lists of tables that may apply to a request. Every table that applies is in one at least.
+    /// Passes `visit` the lists of tables that may apply to a request. Every table that applies is in at least one.
     #[inline]
     pub(super) fn visit(&self, attributes: &Attributes<'_>, mut visit: impl FnMut(&[u32])) {
         for (name, value) in attributes.iter().filter(|_| !self.by_attribute.is_empty()) {
             let Some(values) = self.by_attribute.get(*name) else { continue };
-            let lengths = values.start_lengths.iter().take_while(|length| **length <= value.len());
-            let by_start = lengths.filter_map(|length| values.by_start.get(value.get(..*length)?));
-            by_start.chain(values.by_whole.get(*value)).for_each(|places| visit(places));
+            let lengths = values.prefix_lengths.iter().take_while(|length| **length <= value.len());
+            let by_prefix =
+                lengths.filter_map(|length| values.by_prefix.get(value.get(..*length)?));
+            by_prefix.chain(values.by_whole.get(*value)).for_each(|places| visit(places));
         }
         visit(&self.others);
     }
@@ -90,11 +91,11 @@ impl ValueIndex {
     fn add(&mut self, term: IndexTerm<'_>, place: u32) {
         let places = match term {
             IndexTerm::Whole(value) => self.by_whole.entry(value.into()).or_default(),
-            IndexTerm::Start(start) => {
-                if let Err(at) = self.start_lengths.binary_search(&start.len()) {
-                    self.start_lengths.insert(at, start.len());
+            IndexTerm::Prefix(prefix) => {
+                if let Err(at) = self.prefix_lengths.binary_search(&prefix.len()) {
+                    self.prefix_lengths.insert(at, prefix.len());
                 }
-                self.by_start.entry(start.into()).or_default()
+                self.by_prefix.entry(prefix.into()).or_default()
             }
         };
         if places.last() != Some(&place) {
@@ -112,7 +113,7 @@ fn terms<'a>(condition: &'a Condition) -> Option<Vec<IndexTerm<'a>>> {
         ValuePattern::Glob(glob) => match (glob.literal(), glob.prefix()) {
             (Some(value), _) => Some(IndexTerm::Whole(value)),
             (None, "") => None,
-            (None, start) => Some(IndexTerm::Start(start)),
+            (None, prefix) => Some(IndexTerm::Prefix(prefix)),
         },
         ValuePattern::Network(_) => None,
     };
@@ -157,13 +158,15 @@ mod tests {
             for table in &tables {
                 text += &format!("[[policy.override]]\n{table}\nquantity = {{ l = 5 }}\n");
             }
+            text += &policy(tables.len(), "");
             let set = PolicySet::parse(&text).expect("a policy file");
             let overrides = &set.policies[tables.len() - 1].overrides;
             for request in &requests {
                 let attributes: Vec<_> = request.iter().map(|(name, value)| (&**name, &**value)).collect();
                 let applying = set.policies.iter().filter(|policy| policy.applies_to(&attributes));
                 prop_assert!(set.matching(&attributes).eq(applying), "{attributes:?}");
-                let first = set.policies.iter().position(|policy| policy.applies_to(&attributes));
+                // The overrides have the tables of the policies, but for the last policy, which has none.
+                let first = set.policies[..tables.len()].iter().position(|policy| policy.applies_to(&attributes));
                 prop_assert_eq!(overrides.find(&attributes).map(|(place, _)| place), first);
             }
         }
@@ -184,7 +187,7 @@ mod tests {
         let tables: Vec<_> = (0..1_000).map(table).collect();
         let index = MatchIndex::new(tables.iter().map(|table| &table[..]));
         let request = [("method", "GET"), ("route", "/v17/orders"), ("tenant", "t700")];
-        // Table 42 is listed under its method, since more tables have its route. `/v1` is a start of `/v17`.
+        // Table 42 is listed under its method, since more tables have its route. `/v1` is a prefix of `/v17`.
         assert_eq!(index.candidates(&request), [0, 1, 17, 42, 700]);
     }
 }

@@ -446,7 +446,7 @@ impl Policy {
 /// All policies of one file, checked as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicySet {
-    /// In file order.
+    /// In file order. The other fields are built from them, so other policies need a [new](Self::new) set.
     pub policies: Vec<Arc<Policy>>,
     /// The trees of Envoy's descriptors. They decide only calls of Envoy's rate-limit service.
     pub descriptors: Arc<Descriptors>,

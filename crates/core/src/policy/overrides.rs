@@ -27,7 +27,7 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    /// Builds their index.
+    /// Builds the index of these overrides.
     pub(super) fn new(all: Vec<Override>) -> Self {
         let index = MatchIndex::new(all.iter().map(|one| &one.matches[..]));
         Self { all, index }

@@ -457,6 +457,7 @@ mod tests {
         };
         let calls = async {
             let mut connection = server.log_in(stream, 0, SOON).await.unwrap();
+            assert_eq!(connection.within, SOON);
             connection.within = Duration::from_millis(10);
             let alone = redis::cmd("GET").exec_async(&mut connection).await;
             let together = redis::pipe().cmd("GET").exec_async(&mut connection).await;
