@@ -4,10 +4,8 @@ The node has one core. Redis and the load generators share the other one.
 """
 
 import argparse
-import json
 import os
 import signal
-import socket
 import statistics
 import subprocess
 import tempfile
@@ -15,22 +13,20 @@ import time
 from pathlib import Path
 
 import grpc_calls
+import many_callers
 from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, dev_cluster, free_port
 
-BATCH = 1_000
-# Single checks for the latency, in an open loop.
-RATE, CALLERS = 5_000, 100_000
-BURST, BURST_SECONDS = 1_000_000, 10
+CALLERS = 100_000
 
 
-def policies(directory, number, window):
+def policies(directory, number):
     """A policy file in which the last of `number` policies matches the load. All have plenty of room."""
     path = directory / f"policies-{number}.toml"
     routes = [f"/other/{at}/**" for at in range(number - 1)] + ["/api/**"]
     path.write_text(
         "".join(
             f'[[policy]]\nname = "policy-{at}"\nmatch = {{ route = "{route}" }}\nkey = ["api_key"]\n'
-            f'[[policy.limit]]\nname = "limit"\nquantity = 1_000_000_000\nwindow = "{window}"\n'
+            '[[policy.limit]]\nname = "limit"\nquantity = 1_000_000_000\nwindow = "1h"\n'
             'scope = "global"\nconsistency = "plain"\n'
             for at, route in enumerate(routes)
         )
@@ -38,121 +34,8 @@ def policies(directory, number, window):
     return path
 
 
-class RedisCluster:
-    """Three servers, which share the callers."""
-
-    def __init__(self, directory):
-        self.servers = []
-        for at in range(3):
-            port, home = free_port(), directory / f"redis-{at}"
-            home.mkdir()
-            bus = ["--cluster-enabled", "yes", "--cluster-port", free_port(), "--save", "", "--dir", home]
-            self.servers.append(Server(GENERATOR_CORE, port, "redis-server", "--port", port, *bus))
-        addresses = [f"127.0.0.1:{server.port}" for server in self.servers]
-        create = ["redis-cli", "--cluster", "create", *addresses, "--cluster-yes"]
-        subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
-        self.url = f"redis-cluster://{addresses[0]}"
-
-    def memory(self):
-        info = lambda port: subprocess.check_output(["redis-cli", "-p", str(port), "info", "memory"], text=True)
-        used = [line for server in self.servers for line in info(server.port).splitlines()]
-        return sum(int(line.split(":")[1]) for line in used if line.startswith("used_memory:"))
-
-    def records(self):
-        return sum(int(subprocess.check_output(["redis-cli", "-p", str(s.port), "dbsize"])) for s in self.servers)
-
-    def end(self):
-        for server in self.servers:
-            server.end()
-
-
-def resident(node):
-    status = Path(f"/proc/{node.pid}/status").read_text()
-    return int(status.split("VmRSS:")[1].split()[0]) * 1024
-
-
-def metric(node, name):
-    samples = (node.get("/metrics") or "").splitlines()
-    return sum(float(sample.split()[-1]) for sample in samples if sample.startswith(name))
-
-
-def send_callers(node, first, last, per_second=None):
-    """Sends one check for each caller, in batches. Returns the seconds that it took, and how many were admitted."""
-    head = f"POST /v1/check/batch HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\nContent-Length: "
-    started, admitted = time.monotonic(), 0
-    with socket.create_connection(("127.0.0.1", node.port)) as connection:
-        answers = connection.makefile("rb")
-        for begin in range(first, last, BATCH):
-            if per_second:
-                time.sleep(max(0, started + (begin - first) / per_second - time.monotonic()))
-            checks = ",".join(
-                f'{{"attributes":{{"api_key":"caller-{caller:09}","route":"/api/orders"}}}}'
-                for caller in range(begin, min(begin + BATCH, last))
-            )
-            body = f'{{"checks":[{checks}]}}'
-            connection.sendall(f"{head}{len(body)}\r\n\r\n{body}".encode())
-            status, length = answers.readline(), 0
-            while (line := answers.readline()) != b"\r\n":
-                if line.lower().startswith(b"content-length:"):
-                    length = int(line.split(b":")[1])
-            answer = answers.read(length)
-            if b" 200 " not in status:
-                raise SystemExit(f"a batch failed: {status} {answer[:200]}")
-            admitted += answer.count(b'{"allowed":true')
-    return time.monotonic() - started, admitted
-
-
-def latency(tidegate, node, seconds, rate):
-    """p50 and p99 of single checks, in milliseconds, and how many failed or were decided without the store."""
-    command = ["taskset", "-c", str(GENERATOR_CORE), tidegate, "bench", "--url", node.url, "--rate", str(rate)]
-    command += ["--duration", f"{seconds}s", "--keys", str(CALLERS), "--attribute", "route=/api/orders", "--json"]
-    found = json.loads(subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL))
-    return found["latency_us"]["p50"] / 1000, found["latency_us"]["p99"] / 1000, found["errors"]
-
-
-def many_callers(arguments, directory):
-    cluster = RedisCluster(directory) if arguments.store == "cluster" else None
-    # Counts live for two windows. So the run takes a window that has just begun.
-    seconds = arguments.window or (300 if cluster else 120)
-    window = f"{min(range(seconds, seconds + 30), key=lambda length: time.time() % length)}s"
-    settings = f"counts_max = {2 * arguments.callers}\n"
-    store = f"[store]\nrecords_max = {2 * arguments.callers}\n"
-    if cluster:
-        store = f'[store]\nkind = "redis"\nurl = "{cluster.url}"\ntimeout = "1s"\n'
-    node = Node(arguments.tidegate, directory, policies(directory, 1, window), settings=settings, store=store)
-    try:
-        empty = resident(node), cluster.memory() if cluster else 0
-        took, admitted = send_callers(node, 0, arguments.callers)
-        keys = metric(node, "tidegate_keys")
-        print(f"{admitted:,} of {arguments.callers:,} callers admitted in {took:.0f} s; the node has {keys:,.0f} counts")
-        print(f"node: {(resident(node) - empty[0]) / arguments.callers:.0f} bytes a caller")
-        if cluster:
-            records = cluster.records()
-            print(f"Redis: {records:,} records of {(cluster.memory() - empty[1]) / records:.0f} bytes")
-        # Redis deletes its records later than the node deletes its counts, so the run waits for Redis.
-        stored = cluster.records if cluster else lambda: metric(node, "tidegate_keys")
-        records, expired_for = stored(), 0
-        print(f"| {'records in Redis' if cluster else 'counts'} | p50 ms | p99 ms | errors |\n|--:|--:|--:|--:|")
-        while expired_for < 3:
-            p50, p99, errors = latency(arguments.tidegate, node, 10, arguments.rate)
-            before, records = records, stored()
-            print(f"| {records:,.0f} | {p50:.2f} | {p99:.2f} | {errors} |", flush=True)
-            expired_for += before <= records < 0.9 * arguments.callers
-        burst = subprocess.Popen(
-            ["python3", __file__, "--tidegate", arguments.tidegate, "burst", str(node.port)], stdout=subprocess.PIPE
-        )
-        p50, p99, errors = latency(arguments.tidegate, node, BURST_SECONDS, arguments.rate)
-        took = float(burst.communicate()[0])
-        print(f"{BURST:,} new callers in {took:.0f} s: p50 {p50:.2f} ms, p99 {p99:.2f} ms, {errors} errors")
-        print(f"{node.store_errors():,.0f} calls to the store failed or were shed")
-    finally:
-        node.end()
-        if cluster:
-            cluster.end()
-
-
 def many_policies(arguments, directory):
-    nodes = {n: Node(arguments.tidegate, directory, policies(directory, n, "1h")) for n in (1, 10, 100, 1_000)}
+    nodes = {n: Node(arguments.tidegate, directory, policies(directory, n)) for n in (1, 10, 100, 1_000)}
     load, found = Load(directory), {number: [] for number in nodes}
     for node in nodes.values():
         node.signal(signal.SIGSTOP)
@@ -222,22 +105,19 @@ def main():
     callers = commands.add_parser("callers", help="bytes a caller, latency while they expire, and a burst of new ones")
     callers.add_argument("store", choices=["memory", "cluster"])
     callers.add_argument("--callers", type=int, default=10_000_000)
-    callers.add_argument("--rate", type=int, default=RATE, help="other checks per second, for the latency")
+    callers.add_argument("--rate", type=int, default=5_000, help="other checks per second, for the latency")
     callers.add_argument("--window", type=int, help="seconds, over half the time to send all callers: 120, or 300")
+    callers.add_argument("--hz", type=int, default=100, help="`hz` of Redis, whose own default is 10")
     commands.add_parser("policies", help="checks per second with 1 to 1,000 policies")
     latency_parser = commands.add_parser("latency", help="latency at parts of the highest rate")
     latency_parser.add_argument("store", nargs="?", choices=["memory", "redis"], default="memory")
     commands.add_parser("idle", help="processor time of idle nodes")
     commands.add_parser("grpc", help="calls from Envoy, beside an empty tonic service")
-    commands.add_parser("burst").add_argument("port", type=int)
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {GENERATOR_CORE})
     with tempfile.TemporaryDirectory(prefix="tidegate-scale-") as name:
         directory = Path(name)
-        if arguments.command == "burst":
-            target = argparse.Namespace(port=arguments.port)
-            print(send_callers(target, 10**8, 10**8 + BURST, BURST / BURST_SECONDS)[0])
-        elif arguments.command == "policies":
+        if arguments.command == "policies":
             many_policies(arguments, directory)
         elif arguments.command == "latency":
             latency_under_load(arguments, directory)
@@ -246,7 +126,7 @@ def main():
         elif arguments.command == "idle":
             idle_nodes(arguments)
         else:
-            many_callers(arguments, directory)
+            many_callers.measure(arguments, directory)
 
 
 if __name__ == "__main__":
