@@ -4,6 +4,8 @@
 
 #![cfg(feature = "jemalloc")]
 
+use std::{env, os::unix::process::CommandExt as _, process::Command};
+
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     check::{CheckSubject, CheckTicket, Purpose},
@@ -82,8 +84,21 @@ fn close(what: &str, counted: usize, allocated: f64) {
     assert!((0.8..1.25).contains(&ratio), "{what}: {counted} counted, {allocated} allocated");
 }
 
+/// Restarts this program without jemalloc's thread caches. They count as allocated, and jemalloc empties them at any time.
+fn restart_without_caches() {
+    let (variable, setting) = ("_RJEM_MALLOC_CONF", "tcache:false");
+    if env::var(variable).as_deref() != Ok(setting) {
+        let program = env::current_exe().expect("the test has a path");
+        let error =
+            Command::new(program).args(env::args_os().skip(1)).env(variable, setting).exec();
+        panic!("the test cannot restart: {error}");
+    }
+    assert!(!tikv_jemalloc_ctl::opt::tcache::read().expect("jemalloc has this option"));
+}
+
 #[test]
 fn all_tables_count_what_the_allocator_counts() {
+    restart_without_caches();
     records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts();
     tables_count_what_the_allocator_counts();
 }
