@@ -7,7 +7,10 @@
 use alloc::{vec, vec::Vec};
 use core::mem;
 
-use crate::memory;
+use crate::{
+    memory,
+    prefetch::{PrefetchStep, prefetch},
+};
 
 /// Entries of a cache line.
 const LINE: usize = 8;
@@ -52,6 +55,16 @@ impl Index {
     pub(crate) fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> Option<u32> {
         let at = self.position(hash, is_it)?;
         Some(self.entries[at].place)
+    }
+
+    /// Prefetches one step of a look-up. `of_entry` prefetches the entry at a place.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u32, step: PrefetchStep, of_entry: impl FnOnce(u32)) {
+        match step {
+            PrefetchStep::Index => self.entries.get(self.home(hash)).map(prefetch),
+            // Comparing keys would wait for the entry. Another key seldom has the same hash.
+            PrefetchStep::Entry => self.find(hash, |_| true).map(of_entry),
+        };
     }
 
     /// Adds a place that is not there yet.

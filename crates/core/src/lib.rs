@@ -82,12 +82,14 @@ mod forecast;
 mod index;
 mod key_table;
 mod memory;
+mod prefetch;
 mod replication;
 mod slab;
 mod wire;
 
 pub use clock::ClockStatus;
 pub use memory::MemoryUsage;
+pub use prefetch::PrefetchStep;
 pub use replication::{
     AntiEntropyStats, PeerStatus, QuarantineNotice, ReplicationStats, TrafficTotals,
 };

@@ -3,6 +3,8 @@
 use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
+use crate::prefetch::prefetch;
+
 /// Entries per chunk. Growth is by whole chunks: at most this many entries are spare per slab.
 const CHUNK: usize = 64;
 
@@ -60,6 +62,13 @@ impl<T> Slab<T> {
         match self.place_mut(at)? {
             SlabEntry::Full(value) => Some(value),
             SlabEntry::Free(_) => None,
+        }
+    }
+
+    /// Prefetches the value at a place.
+    pub(crate) fn prefetch(&self, at: u32) {
+        if let Some(entry) = self.place(at) {
+            prefetch(entry);
         }
     }
 

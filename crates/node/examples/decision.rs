@@ -13,14 +13,15 @@ use std::{
     hint::black_box,
     io::Write as _,
     num::{NonZeroU32, NonZeroUsize},
-    thread,
+    slice, thread,
 };
 
 use clap::Parser;
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
-    check::{CheckSubject, Purpose},
+    PrefetchStep,
+    check::{CheckLimits, CheckOptions, CheckSubject, Purpose},
     engine::{CheckPlan, Completion, Engine, EngineSettings},
     ids::{Boot, NodeId, Secret, Session},
     policy::PolicySet,
@@ -194,7 +195,11 @@ impl Decides for InProcess {
         let attributes = [("api_key", key.as_str()), ("route", "/api/orders")];
         let subject = [CheckSubject { attributes: &attributes, cost: 1 }];
         let (clock, engine) = (self.clock, &self.engine);
-        let plan = engine.plan(&self.policies, &SECRET, clock.now(), &subject, Purpose::Charge)?;
+        let (now, options) = (clock.now(), CheckOptions::default());
+        let limits = CheckLimits::find(&self.policies, &SECRET, &subject, &options)?;
+        engine.prefetch(now, slice::from_ref(&limits), PrefetchStep::Index);
+        self.store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
+        let plan = engine.plan_limits(limits, &SECRET, now, &subject, Purpose::Charge, &options);
         let CheckPlan::Send(command, ticket) = plan else { return Err("nothing to ask".into()) };
         let reply = Ok(self.store.apply(&command)?);
         match engine.complete(clock.now(), ticket, reply) {

@@ -7,8 +7,8 @@ pub use descriptors::{
 };
 pub use early_answer::EarlyAnswer;
 pub use plan::{
-    CALL_LIMITS_MAX, CheckOptions, CheckSubject, CheckTicket, LIMITS_MAX, MatchedLimit, PlanError,
-    Purpose, ReservationTerms,
+    CALL_LIMITS_MAX, CheckLimits, CheckOptions, CheckSubject, CheckTicket, LIMITS_MAX,
+    MatchedLimit, PlanError, Purpose, ReservationTerms,
 };
 pub use reservation::{LimitCharge, Reservation, TOKEN_CHARS_MAX};
 

@@ -206,6 +206,37 @@ pub enum PlanError {
     },
 }
 
+/// The limits that apply to a check, each with its caller. Finding them reads no counts, and changes nothing.
+#[derive(Debug)]
+pub struct CheckLimits {
+    pub(crate) planned: Vec<PlannedLimit>,
+    /// Whether any policy applies. A tier or an override may have lifted all its limits.
+    pub(crate) has_matched: bool,
+}
+
+impl CheckLimits {
+    /// Finds every limit of every policy that applies to a subject.
+    ///
+    /// # Errors
+    ///
+    /// If too many limits apply, or a limit in `options` has a mistake.
+    #[inline]
+    pub fn find(
+        policies: &PolicySet,
+        secret: &Secret,
+        subjects: &[CheckSubject<'_>],
+        options: &CheckOptions<'_>,
+    ) -> Result<Self, PlanError> {
+        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, options)?;
+        Ok(Self { planned, has_matched })
+    }
+
+    /// The keys of their records.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.planned.iter().map(|plan| &plan.key)
+    }
+}
+
 /// One limit of one subject, planned.
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedLimit {

@@ -151,6 +151,10 @@ impl Cells {
         self.cells.get_mut(at)
     }
 
+    pub(super) fn prefetch(&self, at: u32) {
+        self.cells.prefetch(at);
+    }
+
     /// All slots of a cell: one at least.
     pub(super) fn slots<'a>(
         &'a self,

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{
     check::{
-        CheckOptions, CheckSubject, CheckTicket, Decision, LimitVerdict, PlanError, Purpose,
-        Reason, RegionUse,
+        CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, LimitVerdict, PlanError,
+        Purpose, Reason, RegionUse,
         plan::{self, PlannedLimit},
         refusal,
     },
@@ -20,6 +20,7 @@ use crate::{
     ids::{Key, RegionIndex, RegionNumber, Secret},
     invariants::Invariant,
     policy::{Algorithm, GlobalMeter, Limit, PolicySet, Scope},
+    prefetch::PrefetchStep,
     replication::RegionFreshness,
     store::{
         Access, CallerBucket, Counts, HoldTerms, Idempotency, OperationReply, StoreCommand,
@@ -65,9 +66,31 @@ impl<G: GuardFamily> Engine<G> {
         purpose: Purpose,
         options: &CheckOptions<'_>,
     ) -> Result<CheckPlan, PlanError> {
-        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, options)?;
+        let limits = CheckLimits::find(policies, secret, subjects, options)?;
+        Ok(self.plan_limits(limits, secret, now, subjects, purpose, options))
+    }
+
+    /// Prefetches the counts of checks that are about to be planned.
+    pub fn prefetch(&self, now: MonoTime, checks: &[CheckLimits], step: PrefetchStep) {
+        let cluster = self.cluster_time(now);
+        for plan in checks.iter().flat_map(|limits| &limits.planned) {
+            let label = plan.limit().term().id_at(cluster);
+            self.with_shard(plan.key, |shard| shard.prefetch(plan.key, label, step));
+        }
+    }
+
+    /// Plans the command for limits that [`CheckLimits::find`] has found, with the same secret, subjects and options.
+    pub fn plan_limits(
+        &self,
+        CheckLimits { planned, has_matched }: CheckLimits,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+    ) -> CheckPlan {
         if planned.is_empty() {
-            return Ok(if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched });
+            return if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched };
         }
         let mut ticket =
             CheckTicket { reserve: options.reserve, ..CheckTicket::new(purpose, planned, now) };
@@ -78,9 +101,9 @@ impl<G: GuardFamily> Engine<G> {
             ticket.once = Some(once);
             match self.find_local_answer(now, &once) {
                 Some(LocalLookup::Same(decision)) => {
-                    return Ok(CheckPlan::Replayed(Box::new(decision)));
+                    return CheckPlan::Replayed(Box::new(decision));
                 }
-                Some(LocalLookup::Other) => return Ok(CheckPlan::IdempotencyMismatch),
+                Some(LocalLookup::Other) => return CheckPlan::IdempotencyMismatch,
                 None => {}
             }
         }
@@ -92,9 +115,9 @@ impl<G: GuardFamily> Engine<G> {
         }
         let command = self.build_command(&mut ticket, now, None);
         if ticket.planned.iter().all(|plan| plan.countable) {
-            Ok(CheckPlan::Send(command, ticket))
+            CheckPlan::Send(command, ticket)
         } else {
-            Ok(CheckPlan::Full(ticket))
+            CheckPlan::Full(ticket)
         }
     }
 

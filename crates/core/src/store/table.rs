@@ -13,6 +13,7 @@ use crate::{
     ids::{Key, StoreEpoch},
     index::Index,
     partition::key_hash,
+    prefetch::PrefetchStep,
     rights::Roster,
     slab::Slab,
     time::StoreTime,
@@ -168,6 +169,11 @@ impl RecordTable {
             }
         }
         dropped
+    }
+
+    /// Prefetches the record of a key.
+    pub fn prefetch(&self, key: &Key, step: PrefetchStep) {
+        self.index.prefetch(key_hash(key), step, |at| self.slab.prefetch(at));
     }
 
     fn find(&self, key: &Key) -> Option<u32> {

@@ -15,7 +15,7 @@ use tidegate_core::ids::Caller;
 /// The most checks of one batch that wait for the store at one time.
 const IN_FLIGHT_MAX: usize = 64;
 /// After this many checks that did not wait, other tasks get their turn.
-const TURN: usize = 128;
+pub(super) const TURN: usize = 128;
 
 /// Runs `count` checks, and returns their results in order. `check` runs the check with an index, and `callers` returns
 /// the callers that it counts for.

@@ -20,7 +20,7 @@
 //! }
 //! ```
 
-use std::{future::Future, iter, sync::Arc, time::Duration};
+use std::{future::Future, iter, ops::Deref, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{CallDescriptor, CheckSubject, Decision, DescriptorAnswer, OverrideError, Reservation},
@@ -81,9 +81,36 @@ impl<'a> CheckRequest<'a> {
         }
     }
 
-    fn subjects(&self) -> impl Iterator<Item = CheckSubject<'a>> {
+    fn subjects(&self) -> Subjects<'a> {
         let first = CheckSubject { attributes: self.attributes, cost: self.cost };
-        iter::once(first).chain(self.further.iter().copied())
+        match self.further {
+            [] => Subjects::One([first]),
+            further => {
+                Subjects::Several(iter::once(first).chain(further.iter().copied()).collect())
+            }
+        }
+    }
+
+    /// Begins the span of the check, if it is traced.
+    fn begin_span(&self) -> Option<TraceSpan> {
+        self.trace?.begin("rate_limit.check")
+    }
+}
+
+/// The subjects of a check. Nearly every check has one, and is spared the allocation.
+enum Subjects<'a> {
+    One([CheckSubject<'a>; 1]),
+    Several(Vec<CheckSubject<'a>>),
+}
+
+impl<'a> Deref for Subjects<'a> {
+    type Target = [CheckSubject<'a>];
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::One(only) => only,
+            Self::Several(all) => all,
+        }
     }
 }
 

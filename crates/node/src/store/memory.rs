@@ -6,6 +6,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
+    PrefetchStep,
+    check::CheckLimits,
     ids::{Key, StoreEpoch},
     rights::{Roster, RosterChange},
     store::{
@@ -75,6 +77,13 @@ impl MemoryStore {
     /// The epoch of its records.
     pub const fn epoch(&self) -> StoreEpoch {
         self.epoch
+    }
+
+    /// Prefetches the records of checks whose commands follow soon.
+    pub fn prefetch(&self, checks: &[CheckLimits], step: PrefetchStep) {
+        for key in checks.iter().flat_map(CheckLimits::keys) {
+            self.shards[shard_of(key)].lock().prefetch(key, step);
+        }
     }
 
     /// Carries out one command.

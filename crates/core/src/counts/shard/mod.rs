@@ -22,6 +22,7 @@ use crate::{
     memory,
     partition::mix,
     policy::Scope,
+    prefetch::PrefetchStep,
     time::{ClusterTime, Micros, MonoTime, Window, WindowId},
 };
 
@@ -272,6 +273,12 @@ impl Shard {
             })
         };
         self.index.find(hash_of(key.caller, shape, label), same)
+    }
+
+    /// Prefetches the cell of a key in one window.
+    pub(crate) fn prefetch(&self, key: Key, label: WindowId, step: PrefetchStep) {
+        let Some(shape) = self.by_limit.get(&key.limit) else { return };
+        self.index.prefetch(hash_of(key.caller, *shape, label), step, |at| self.cells.prefetch(at));
     }
 
     /// The slots of a key in one window, if there are any.

@@ -3,9 +3,9 @@
 use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject, CheckTicket, EarlyAnswer, Purpose},
+    check::{CheckLimits, CheckOptions, CheckSubject, CheckTicket, EarlyAnswer, Purpose},
     engine::{CheckPlan, Completion, StoreResult},
-    policy::PolicySet,
+    ids::Secret,
     store::{StoreCommand, StoreReply, can_coalesce},
     store_guard::StoreFailure,
     time::MonoTime,
@@ -19,9 +19,8 @@ use super::{
     span, without_limits,
 };
 use crate::{
-    clock,
     service::CheckError,
-    store::{MemoryStore, Permit, Store, StoreError},
+    store::{Permit, Store, StoreError},
     telemetry::TraceSpan,
 };
 
@@ -40,7 +39,7 @@ pub(super) struct PendingCheck<'a> {
 }
 
 /// The label of a check's calls in the metrics of the store.
-const fn op_of(purpose: Purpose) -> &'static str {
+pub(super) const fn op_of(purpose: Purpose) -> &'static str {
     match purpose {
         Purpose::Charge => "check",
         Purpose::Report => "report",
@@ -64,48 +63,17 @@ impl Limiter {
         }
     }
 
-    /// Decides a check by the store of this process, which answers at once.
-    fn decide_in_memory(
-        &self,
-        store: &MemoryStore,
-        check: &PendingCheck<'_>,
-    ) -> Result<LimiterDecision, CheckError> {
-        let inner = &self.0;
-        let (mut command, mut ticket) = match self.plan(&inner.policies.load(), check)? {
-            ControlFlow::Break(decision) => return Ok(decision),
-            ControlFlow::Continue(call) => call,
-        };
-        let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
-        loop {
-            let answer = store.apply(&command);
-            // The measured time includes planning, which saves one reading of the clock.
-            let answered_at = inner.clock.now();
-            let took = clock::duration(answered_at.since(check.now));
-            inner.metrics.store_answered(op_of(check.purpose), took);
-            if let Err(failure) = &answer {
-                inner.note_failure(failure);
-            }
-            match inner.conclude(answered_at, ticket, answer) {
-                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
-                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
-                (Completion::IdempotencyMismatch, _) => {
-                    return Err(CheckError::IdempotencyMismatch);
-                }
-            }
-        }
-    }
-
     /// Plans the call to the store, or decides a check that needs or gets none.
     #[inline]
-    fn plan(
+    pub(super) fn plan(
         &self,
-        policies: &PolicySet,
+        limits: CheckLimits,
+        secret: &Secret,
         check: &PendingCheck<'_>,
     ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, CheckTicket)>, CheckError> {
         let (inner, PendingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
-        let plan =
-            inner.engine.plan_with(policies, &self.secret(), now, subjects, purpose, options);
-        let decision = match plan? {
+        let plan = inner.engine.plan_limits(limits, secret, now, subjects, purpose, options);
+        let decision = match plan {
             CheckPlan::Send(command, ticket) if self.has_started() => {
                 return Ok(ControlFlow::Continue((command, ticket)));
             }
@@ -181,8 +149,9 @@ impl Limiter {
         early: &EarlyAnswer,
     ) -> Result<LimiterDecision, CheckError> {
         let (inner, purpose, op) = (&self.0, check.purpose, op_of(check.purpose));
-        let policies = inner.policies.load();
-        let (command, mut ticket) = match self.plan(&policies, check)? {
+        let (policies, secret) = (inner.policies.load(), self.secret());
+        let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
+        let (command, mut ticket) = match self.plan(limits, &secret, check)? {
             ControlFlow::Break(decision) => return Ok(decision),
             ControlFlow::Continue(call) => call,
         };

@@ -44,6 +44,7 @@ mod canary;
 mod coalesce;
 mod decide;
 mod descriptors;
+mod in_memory;
 mod span;
 #[cfg(test)]
 mod tests;
@@ -206,6 +207,39 @@ impl Limiter {
     ) -> Result<StoreReply, StoreError> {
         self.0.call(op, command).await
     }
+
+    /// The options of a request, as the engine takes them.
+    #[inline]
+    fn options_of<'a>(&self, request: &CheckRequest<'a>) -> CheckOptions<'a> {
+        let reserve = request.reserve.map(|lasts| ReservationTerms {
+            id: self.0.engine.hold_id(),
+            lasts: clock::span(lasts),
+            charge_on_expiry: request.charge_on_expiry,
+        });
+        let idempotency_key = request.idempotency_key.map(|key| (key, self.0.remember));
+        CheckOptions { idempotency_key, reserve, limits: request.limits, matched: &[] }
+    }
+
+    /// Records the result of a check in its span, the metrics, the recent checks and the canary.
+    fn observe(
+        &self,
+        request: &CheckRequest<'_>,
+        check: &PendingCheck<'_>,
+        result: &Result<LimiterDecision, CheckError>,
+        ended: MonoTime,
+    ) {
+        let inner = &self.0;
+        if let Some(span) = check.span {
+            span::describe(span, &self.secret(), request.attributes, result);
+        }
+        let Ok((decision, _)) = result else { return };
+        inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
+        let is_plain = request.further.is_empty() && request.limits.is_empty();
+        inner.recent.note(decision, is_plain.then_some(request.attributes), clock::unix_time);
+        if inner.canary.is_on() && request.limits.is_empty() {
+            self.compare_with_old(check.subjects, decision);
+        }
+    }
 }
 
 impl LimiterInner {
@@ -267,7 +301,7 @@ fn check_limit_count(policies: &PolicySet, request: &CheckRequest<'_>) -> Result
     let count = |CheckSubject { attributes, .. }| -> usize {
         policies.matching(attributes).map(|policy| policy.limits_for(attributes).count()).sum()
     };
-    let found = request.subjects().map(count).sum();
+    let found = request.subjects().iter().copied().map(count).sum();
     if found > LIMITS_MAX {
         return Err(PlanError::TooManyLimits { found });
     }
@@ -281,41 +315,18 @@ impl RateLimiter for Limiter {
 
     async fn check(&self, request: CheckRequest<'_>) -> Result<Decision, CheckError> {
         let inner = &self.0;
-        let started = inner.clock.now();
-        let reserve = request.reserve.map(|lasts| ReservationTerms {
-            id: inner.engine.hold_id(),
-            lasts: clock::span(lasts),
-            charge_on_expiry: request.charge_on_expiry,
-        });
-        let idempotency_key = request.idempotency_key.map(|key| (key, inner.remember));
-        let options =
-            CheckOptions { idempotency_key, reserve, limits: request.limits, matched: &[] };
-        let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
-        // Nearly every check has one subject, and is spared the allocation.
-        let subjects: &[_] = match request.further {
-            [] => &[CheckSubject { attributes: request.attributes, cost: request.cost }],
-            _ => &request.subjects().collect::<Vec<_>>(),
-        };
-        let deadline = request.deadline.map_or(inner.deadline, |own| own.min(inner.deadline));
+        let span = request.begin_span();
         let check = PendingCheck {
-            now: started,
-            subjects,
+            now: inner.clock.now(),
+            subjects: &request.subjects(),
             purpose: Purpose::Charge,
-            options: &options,
+            options: &self.options_of(&request),
             span: span.as_ref(),
         };
+        let deadline = request.deadline.map_or(inner.deadline, |own| own.min(inner.deadline));
         let result = self.decide(&check, deadline).await;
-        if let Some(span) = &span {
-            span::describe(span, &self.secret(), request.attributes, &result);
-        }
-        let (decision, _) = result?;
-        inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
-        let is_plain = request.further.is_empty() && request.limits.is_empty();
-        inner.recent.note(&decision, is_plain.then_some(request.attributes), clock::unix_time);
-        if inner.canary.is_on() && request.limits.is_empty() {
-            self.compare_with_old(subjects, &decision);
-        }
-        Ok(decision)
+        self.observe(&request, &check, &result, inner.clock.now());
+        result.map(|(decision, _)| decision)
     }
 
     async fn check_batch(
@@ -337,6 +348,10 @@ impl RateLimiter for Limiter {
         }
         if !failed.is_empty() {
             return Err(BatchError { failed });
+        }
+        if let Store::Memory(store) = &*self.0.store {
+            let decisions = self.check_batch_in_memory(store, &policies, requests).await;
+            return decisions.map_err(|check| BatchError { failed: vec![check] });
         }
         let secret = self.secret();
         let callers = |index: usize| {

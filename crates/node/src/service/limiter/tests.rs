@@ -77,6 +77,24 @@ async fn a_batch_is_decided_in_order_and_charges_nothing_if_one_check_cannot_be_
 }
 
 #[tokio::test]
+async fn a_long_batch_decides_each_check_for_its_own_caller() {
+    const USERS: usize = 71;
+    let limiter = limiter();
+    let users: Vec<_> = (0..USERS).map(|user| user.to_string()).collect();
+    let attributes: Vec<_> =
+        users.iter().map(|user| [("route", "/plain"), ("user", &**user)]).collect();
+    let checks = attributes.iter().map(|attributes| CheckRequest::new(attributes, 1));
+    let batch: Vec<_> = checks.cycle().take(4 * USERS).collect();
+    let decisions = limiter.check_batch(&batch).await.unwrap();
+    assert_eq!(decisions.len(), batch.len());
+    for (index, (decision, request)) in decisions.iter().zip(&batch).enumerate() {
+        let (verdict, round) = (&decision.limits[0], (index / USERS + 1) as u64);
+        assert_eq!((decision.allowed, verdict.used), (round <= 3, round.min(3)), "check {index}");
+        assert_eq!(verdict.caller, verdict.policy.caller(&limiter.secret(), request.attributes));
+    }
+}
+
+#[tokio::test]
 async fn an_idempotency_key_charges_once_and_a_reservation_is_settled() {
     let limiter = limiter();
     let attributes = [("route", "/plain"), ("user", "a")];

@@ -1,0 +1,134 @@
+//! Checks and batches on the memory store, which answers at once.
+
+use std::{ops::ControlFlow, slice};
+
+use tidegate_core::{
+    PrefetchStep,
+    check::{CheckLimits, CheckOptions, Decision, Purpose},
+    engine::Completion,
+    ids::Secret,
+    policy::PolicySet,
+};
+use tokio::task::yield_now;
+
+use super::{
+    Limiter, LimiterDecision,
+    decide::{PendingCheck, op_of},
+    span,
+};
+use crate::{
+    clock,
+    service::{CheckError, CheckRequest, FailedCheck, batch::TURN},
+    store::MemoryStore,
+};
+
+/// Checks of a batch that are prefetched together. A processor waits for about as many cache lines at a time.
+const GROUP: usize = 16;
+
+impl Limiter {
+    /// Decides one check.
+    pub(super) fn decide_in_memory(
+        &self,
+        store: &MemoryStore,
+        check: &PendingCheck<'_>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let (policies, secret) = (self.0.policies.load(), self.secret());
+        let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
+        // Both indexes load together. Then the record loads while the plan waits for the counts.
+        self.0.engine.prefetch(check.now, slice::from_ref(&limits), PrefetchStep::Index);
+        store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
+        self.decide_limits(store, limits, &secret, check)
+    }
+
+    /// Decides the checks of a batch in order, and stops at the first error.
+    pub(super) async fn check_batch_in_memory(
+        &self,
+        store: &MemoryStore,
+        policies: &PolicySet,
+        requests: &[CheckRequest<'_>],
+    ) -> Result<Vec<Decision>, FailedCheck> {
+        let mut decisions = Vec::with_capacity(requests.len());
+        for turn in requests.chunks(TURN) {
+            if !decisions.is_empty() {
+                yield_now().await;
+            }
+            for group in turn.chunks(GROUP) {
+                self.check_group(store, policies, group, &mut decisions)?;
+            }
+        }
+        Ok(decisions)
+    }
+
+    /// Prefetches the counts and records of some checks (group prefetching). Then it appends their decisions.
+    fn check_group(
+        &self,
+        store: &MemoryStore,
+        policies: &PolicySet,
+        requests: &[CheckRequest<'_>],
+        decisions: &mut Vec<Decision>,
+    ) -> Result<(), FailedCheck> {
+        let (inner, secret) = (&self.0, self.secret());
+        let mut now = inner.clock.now();
+        let mut all_limits = Vec::with_capacity(requests.len());
+        for (index, request) in (decisions.len()..).zip(requests) {
+            let options = CheckOptions { limits: request.limits, ..CheckOptions::default() };
+            let limits = CheckLimits::find(policies, &secret, &request.subjects(), &options);
+            all_limits.push(limits.map_err(|error| FailedCheck { index, error: error.into() })?);
+        }
+        for step in [PrefetchStep::Index, PrefetchStep::Entry] {
+            inner.engine.prefetch(now, &all_limits, step);
+            store.prefetch(&all_limits, step);
+        }
+        for (request, limits) in requests.iter().zip(all_limits) {
+            let span = request.begin_span();
+            let check = PendingCheck {
+                now,
+                subjects: &request.subjects(),
+                purpose: Purpose::Charge,
+                options: &self.options_of(request),
+                span: span.as_ref(),
+            };
+            let result = self.decide_limits(store, limits, &secret, &check);
+            // One reading of the clock ends this check, and begins the next.
+            now = inner.clock.now();
+            self.observe(request, &check, &result, now);
+            let (decision, _) =
+                result.map_err(|error| FailedCheck { index: decisions.len(), error })?;
+            decisions.push(decision);
+        }
+        Ok(())
+    }
+
+    /// Plans a check, applies its command, and completes it.
+    fn decide_limits(
+        &self,
+        store: &MemoryStore,
+        limits: CheckLimits,
+        secret: &Secret,
+        check: &PendingCheck<'_>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let inner = &self.0;
+        let (mut command, mut ticket) = match self.plan(limits, secret, check)? {
+            ControlFlow::Break(decision) => return Ok(decision),
+            ControlFlow::Continue(call) => call,
+        };
+        let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
+        loop {
+            let answer = store.apply(&command);
+            // The measured time includes planning, which saves one reading of the clock.
+            let answered_at = inner.clock.now();
+            let took = clock::duration(answered_at.since(check.now));
+            inner.metrics.store_answered(op_of(check.purpose), took);
+            if let Err(failure) = &answer {
+                inner.note_failure(failure);
+            }
+            match inner.conclude(answered_at, ticket, answer) {
+                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
+                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::IdempotencyMismatch, _) => {
+                    return Err(CheckError::IdempotencyMismatch);
+                }
+            }
+        }
+    }
+}
