@@ -16,7 +16,9 @@ use tracing::error;
 use super::{
     Limiter, LimiterDecision, LimiterInner,
     coalesce::{self, CoalesceRole},
-    span, without_limits,
+    span,
+    uncancellable::Uncancellable,
+    without_limits,
 };
 use crate::{
     service::CheckError,
@@ -113,7 +115,7 @@ impl Limiter {
             }
             deadline = Instant::now() + EVALUATION_MAX;
         }
-        // The task that calls the store goes on, and completes its own ticket.
+        // The call to the store goes on, and completes its own ticket.
         let why = StoreFailure::Timeout.into();
         let answer = self.decide_without_reply(check, why);
         if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
@@ -168,39 +170,28 @@ impl Limiter {
         } else {
             CoalesceRole::Alone(command, ticket)
         };
-        // A task owns the ticket: if the request's future is dropped, what Redis admits is still counted. Its future is
-        // boxed, since spawning copies it several times.
+        // A guard that is held while checks wait would make every other `load` of this thread slow.
+        drop(policies);
+        // If the request is cancelled, a charge that Redis admits must still be counted.
         let answered = match role {
-            CoalesceRole::Follower(answer) => {
-                answer.await.map_err(|_| "the store call that it shared failed".to_owned())
+            CoalesceRole::Follower(answer) => answer.await.ok(),
+            CoalesceRole::Alone(command, ticket) => {
+                let inner = Arc::clone(inner);
+                let call = async move { inner.run_if_admitted(op, command, ticket).await };
+                Uncancellable::new(call).await
             }
-            CoalesceRole::Alone(command, ticket) => match inner.store.admit(&command, None) {
-                Err(why) => return Ok(inner.without_store(ticket, why)),
-                Ok(mut permit) => {
-                    let inner = Arc::clone(inner);
-                    let check =
-                        async move { inner.run_check(op, command, ticket, &mut permit).await };
-                    tokio::spawn(Box::pin(check)).await.map_err(|panic| panic.to_string())
-                }
-            },
             CoalesceRole::Leader(mut slot, command, ticket) => {
                 match slot.acquire_permit(&command) {
                     Err(why) => return Ok(inner.without_store(ticket, why)),
-                    Ok(()) => {
-                        let check = Box::pin(slot.run_one(op, command, ticket));
-                        tokio::spawn(check).await.map_err(|panic| panic.to_string())
-                    }
+                    Ok(()) => Uncancellable::new(slot.run_one(op, command, ticket)).await,
                 }
             }
         };
-        match answered {
-            Ok(answer) => answer,
-            Err(panic) => {
-                error!(%panic, "a check failed unexpectedly; it is answered by on_store_failure");
-                let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
-                self.decide_without_reply(check, why)
-            }
-        }
+        answered.unwrap_or_else(|| {
+            error!("a check failed unexpectedly; it is answered by on_store_failure");
+            let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
+            self.decide_without_reply(check, why)
+        })
     }
 }
 

@@ -48,6 +48,7 @@ mod in_memory;
 mod span;
 #[cfg(test)]
 mod tests;
+mod uncancellable;
 mod updates;
 mod webhook;
 
