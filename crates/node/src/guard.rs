@@ -8,7 +8,10 @@ use tidegate_core::guard::{Guard, GuardFamily};
 pub struct Mutexes;
 
 /// A mutex that is held for one closure, which cannot await.
+///
+/// It has cache lines of its own, so that locking it does not slow threads that read its neighbours (false sharing).
 #[derive(Debug)]
+#[repr(align(64))]
 pub struct ScopedMutex<T>(Mutex<T>);
 
 impl GuardFamily for Mutexes {

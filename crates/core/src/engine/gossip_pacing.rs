@@ -11,6 +11,8 @@ use crate::{
 /// How long after a request for a watched key frames are sent in every period, even without changes. Otherwise peers
 /// would expect the demand to go on.
 const LIVELY: Micros = Micros::from_secs(1);
+/// The least step by which a deadline moves. Otherwise every check of a busy node would write it.
+const RAISE_MIN: Micros = Micros(50);
 
 /// The pace of frames to peers, by recent demand.
 #[derive(Debug, Default)]
@@ -42,7 +44,7 @@ impl GossipPacing {
 
     /// Whether frames are to be sent at once. Clears the mark.
     pub(super) fn take_urgent(&self) -> bool {
-        self.urgent.load(Ordering::Relaxed) && self.urgent.swap(false, Ordering::Relaxed)
+        take(&self.urgent)
     }
 
     /// Records that another region has requested rights.
@@ -52,7 +54,7 @@ impl GossipPacing {
 
     /// Whether another region has requested rights. Clears the mark.
     pub(super) fn take_transfers_wanted(&self) -> bool {
-        self.are_transfers_wanted() && self.transfers_wanted.swap(false, Ordering::Relaxed)
+        take(&self.transfers_wanted)
     }
 
     /// Whether another region has requested rights.
@@ -67,7 +69,7 @@ impl GossipPacing {
 
     /// Whether frames should be sent to peers at once.
     pub(super) fn is_urgent(&self) -> bool {
-        self.urgent.load(Ordering::Relaxed) || self.frames_wanted.swap(false, Ordering::Relaxed)
+        self.urgent.load(Ordering::Relaxed) || take(&self.frames_wanted)
     }
 
     /// The interval between frames now.
@@ -85,9 +87,13 @@ impl GossipPacing {
     }
 }
 
+/// Clears a mark, and returns whether it was set. It writes only then, since a write slows the other threads' checks.
+fn take(mark: &AtomicBool) -> bool {
+    mark.load(Ordering::Relaxed) && mark.swap(false, Ordering::Relaxed)
+}
+
 fn raise(instant: &AtomicU64, to: MonoTime) {
-    // Most calls raise nothing.
-    if instant.load(Ordering::Relaxed) < to.0 {
+    if to.since(MonoTime(instant.load(Ordering::Relaxed))) >= RAISE_MIN {
         instant.fetch_max(to.0, Ordering::Relaxed);
     }
 }

@@ -295,6 +295,8 @@ impl Limit {
 
 /// Matches requests by attributes, names the caller, carries limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// Every check changes the count of its `Arc`. In another cache line, that does not slow threads that read the fields.
+#[repr(align(64))]
 pub struct Policy {
     /// Unique within the file.
     pub name: Box<str>,
