@@ -1,40 +1,13 @@
 //! Fingerprints of callers. All callers of a policy have the first parts in common, so these are hashed once.
 
-use alloc::{boxed::Box, vec::Vec};
-use core::fmt;
+use alloc::vec::Vec;
 
-use once_cell::race::OnceBox;
-
-use super::{Attributes, Policy, attribute, network::counted_address};
+use super::{Attributes, Policy, attribute, memo::Memo, network::counted_address};
 use crate::ids::{Caller, CallerHasher, Secret};
 
 /// The common starts of a policy's fingerprints, under the secret that was used first. A node rarely has another one
 /// later; then nothing is kept.
-///
-/// This is a cache: copies of a policy begin without it, and it is no difference between two policies.
-#[derive(Default)]
-pub(super) struct CommonStarts(OnceBox<(Secret, Vec<CallerHasher>)>);
-
-impl Clone for CommonStarts {
-    fn clone(&self) -> Self {
-        Self::default()
-    }
-}
-
-impl PartialEq for CommonStarts {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for CommonStarts {}
-
-impl fmt::Debug for CommonStarts {
-    /// A hasher's state would show the secret.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CommonStarts")
-    }
-}
+pub(super) type CommonStarts = Memo<(Secret, Vec<CallerHasher>)>;
 
 impl Policy {
     /// The caller that a request counts for. Attribute names are part of the fingerprint: `api_key=x` and `user=x` are
@@ -81,8 +54,8 @@ impl Policy {
                 None => hasher,
             }
         };
-        let all = || Box::new((*secret, (0..=self.key.len()).map(start).collect()));
-        let (kept_for, starts) = self.common_starts.0.get_or_init(all);
+        let all = || (*secret, (0..=self.key.len()).map(start).collect());
+        let (kept_for, starts) = self.common_starts.get_or_init(all);
         match starts.get(alternative) {
             Some(kept) if kept_for == secret => kept.clone(),
             _ => start(alternative),

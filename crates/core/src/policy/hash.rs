@@ -38,6 +38,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         ipv6_prefix,
         cohort,
         common_starts: _,
+        limit_memos: _,
     } = &**policy;
     let mut hash = hash.part(name).part(on_store_failure.as_str());
     hash = hash.part(if *shadow { "shadow" } else { "enforced" }).number(u64::from(*ipv6_prefix));

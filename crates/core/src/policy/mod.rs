@@ -34,6 +34,7 @@ pub use request::{RequestLimit, RequestLimitError};
 use canary::Cohort;
 use fingerprint::CommonStarts;
 use match_index::MatchIndex;
+use memo::LimitMemos;
 use quantities::AdjustedLimit;
 
 mod canary;
@@ -50,6 +51,7 @@ mod global;
 mod hash;
 mod load;
 mod match_index;
+mod memo;
 mod nesting;
 mod network;
 mod overrides;
@@ -327,6 +329,7 @@ pub struct Policy {
     /// Set if this is the old or the new version of a policy in a canary.
     cohort: Option<Box<Cohort>>,
     common_starts: CommonStarts,
+    limit_memos: LimitMemos,
 }
 
 /// The attributes of one request: names and values; each name occurs once.
@@ -356,6 +359,7 @@ impl Policy {
             ipv6_prefix: IPV6_PREFIX,
             cohort: None,
             common_starts: CommonStarts::default(),
+            limit_memos: LimitMemos::default(),
         }
     }
 

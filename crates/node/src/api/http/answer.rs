@@ -7,7 +7,7 @@ use tidegate_core::{
     time::Micros,
 };
 
-use crate::api::listener::response::needs_no_escapes;
+use super::limit_text::LimitText;
 
 /// About how many bytes an answer takes without its limits.
 const TOP_BYTES: usize = 288;
@@ -28,9 +28,10 @@ pub(crate) fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     let limit = binding.map(LimitVerdict::limit);
     let mut out = JsonWriter(buffer);
     out.raw(r#"{"allowed":"#).flag(decision.allowed);
-    out.raw(r#","policy":"#).text(binding.map(|verdict| &*verdict.policy.name));
-    out.raw(r#","limit":"#).text(limit.map(|limit| &*limit.name));
-    out.raw(r#","quantity":"#).number(limit.map(|limit| limit.quantity));
+    match binding {
+        Some(verdict) => out.written(&LimitText::of(verdict).json.as_binding),
+        None => out.raw(r#","policy":null,"limit":null,"quantity":null"#),
+    };
     out.raw(r#","cost":"#).number(Some(cost));
     out.raw(r#","remaining":"#).number(binding.map(|verdict| verdict.remaining));
     let reset_after = binding.map(|verdict| verdict.reset_after.as_millis_ceil());
@@ -66,15 +67,11 @@ pub(crate) fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
 
 /// Writes the verdict of one limit.
 fn write_verdict(out: &mut JsonWriter<'_>, verdict: &LimitVerdict, allowed: bool) {
-    let limit = verdict.limit();
-    out.raw(r#"{"policy":"#).text(Some(&verdict.policy.name));
-    out.raw(r#","name":"#).text(Some(&limit.name));
-    out.raw(r#","quantity":"#).number(Some(limit.quantity));
+    let (limit, json) = (verdict.limit(), &LimitText::of(verdict).json);
+    out.written(&json.start);
     out.raw(r#","window_ms":"#).number(Some(verdict.window_length().as_millis()));
     out.raw(r#","label":"#).number(Some(verdict.label.0));
-    out.raw(r#","algorithm":"#).word(Some(limit.algorithm.as_str()));
-    out.raw(r#","scope":"#).word(Some(scope(limit)));
-    out.raw(r#","consistency":"#).word(consistency(limit));
+    out.written(&json.kind);
     out.raw(r#","allowed":"#).flag(verdict.allowed);
     out.raw(r#","used":"#).number(Some(verdict.used));
     out.raw(r#","remaining":"#).number(Some(verdict.remaining));
@@ -88,6 +85,39 @@ fn write_verdict(out: &mut JsonWriter<'_>, verdict: &LimitVerdict, allowed: bool
     out.raw("}");
 }
 
+/// The constant members of a limit in the JSON of answers.
+pub(super) struct LimitJson {
+    /// Names and quantity, at the top of an answer that the limit describes.
+    as_binding: Vec<u8>,
+    /// Names and quantity, at the start of its verdict.
+    start: Vec<u8>,
+    /// Algorithm, scope and consistency.
+    kind: Vec<u8>,
+}
+
+impl LimitJson {
+    pub(super) fn new(policy: &str, limit: &Limit) -> Self {
+        let names = |before_policy, before_name| {
+            let mut json = Vec::new();
+            let mut out = JsonWriter(&mut json);
+            out.raw(before_policy).text(Some(policy));
+            out.raw(before_name).text(Some(&limit.name));
+            out.raw(r#","quantity":"#).number(Some(limit.quantity));
+            json
+        };
+        let mut kind = Vec::new();
+        let mut out = JsonWriter(&mut kind);
+        out.raw(r#","algorithm":"#).word(Some(limit.algorithm.as_str()));
+        out.raw(r#","scope":"#).word(Some(scope(limit)));
+        out.raw(r#","consistency":"#).word(consistency(limit));
+        Self {
+            as_binding: names(r#","policy":"#, r#","limit":"#),
+            start: names(r#"{"policy":"#, r#","name":"#),
+            kind,
+        }
+    }
+}
+
 /// Appends JSON, piece by piece.
 struct JsonWriter<'a>(&'a mut Vec<u8>);
 
@@ -95,7 +125,13 @@ impl JsonWriter<'_> {
     /// Appends JSON unchanged.
     #[inline]
     fn raw(&mut self, json: &'static str) -> &mut Self {
-        self.0.extend_from_slice(json.as_bytes());
+        self.written(json.as_bytes())
+    }
+
+    /// Appends the output of another writer.
+    #[inline]
+    fn written(&mut self, json: &[u8]) -> &mut Self {
+        self.0.extend_from_slice(json);
         self
     }
 
@@ -127,11 +163,6 @@ impl JsonWriter<'_> {
 
     fn text(&mut self, value: Option<&str>) {
         match value {
-            // As most names are.
-            Some(text) if needs_no_escapes(text) => {
-                self.raw("\"").0.extend_from_slice(text.as_bytes());
-                self.raw("\"");
-            }
             Some(text) => serde_json::to_writer(&mut *self.0, text)
                 .expect("a string always becomes JSON, and a buffer takes it"),
             None => {

@@ -4,22 +4,45 @@ use std::time::Duration;
 
 use tidegate_core::{
     check::{Decision, LimitVerdict, Reason},
-    policy::Algorithm,
+    policy::{Algorithm, Limit},
     time::{ClusterTime, Micros},
 };
 
-use super::answer::{binding, reason};
+use super::{
+    answer::{binding, reason},
+    limit_text::LimitText,
+};
 use crate::api::listener::response::HeaderLines;
 
 /// The largest integer that a structured field may hold.
 const INTEGER_MAX: u64 = 999_999_999_999_999;
+
+/// The constant parts of a limit in the headers of answers.
+pub(super) struct LimitHeaders {
+    /// `"hourly";q=5000`
+    policy: HeaderLines,
+    /// `"hourly";r=`
+    state: HeaderLines,
+    /// The whole field `X-RateLimit-Limit`.
+    quantity: HeaderLines,
+}
+
+impl LimitHeaders {
+    pub(super) fn new(limit: &Limit) -> Self {
+        let [mut policy, mut state, mut quantity] = <[HeaderLines; 3]>::default();
+        policy.quoted(&limit.name).raw(";q=").number(limit.quantity.min(INTEGER_MAX));
+        state.quoted(&limit.name).raw(";r=");
+        quantity.field("x-ratelimit-limit").number(limit.quantity);
+        Self { policy, state, quantity }
+    }
+}
 
 /// The headers of an answer: the state of its limits and, for a refusal, its reason. `unix_now` is called only where a
 /// header needs it.
 pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> HeaderLines {
     let mut lines = without_legacy(decision);
     if let Some(binding) = binding(decision) {
-        lines.field("x-ratelimit-limit").number(binding.limit().quantity);
+        lines.append(&LimitText::of(binding).headers.quantity);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
         let reset = reset_at(binding, unix_now);
         lines.field("x-ratelimit-reset").number(reset.as_secs_ceil());
@@ -84,11 +107,10 @@ fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micr
 /// `"burst";q=10;w=1, "hourly";q=5000;w=3600`
 fn write_policies(out: &mut HeaderLines, decision: &Decision) {
     for (index, verdict) in decision.limits.iter().enumerate() {
-        let limit = verdict.limit();
         if index > 0 {
             out.raw(", ");
         }
-        out.quoted(&limit.name).raw(";q=").number(limit.quantity.min(INTEGER_MAX));
+        out.append(&LimitText::of(verdict).headers.policy);
         let window = verdict.window_length();
         // Whole seconds cannot say how long a shorter window is.
         if window >= Micros::from_secs(1) {
@@ -103,7 +125,8 @@ fn write_states(out: &mut HeaderLines, decision: &Decision) {
         if index > 0 {
             out.raw(", ");
         }
-        out.quoted(&verdict.limit().name).raw(";r=").number(verdict.remaining.min(INTEGER_MAX));
+        out.append(&LimitText::of(verdict).headers.state)
+            .number(verdict.remaining.min(INTEGER_MAX));
         out.raw(";t=").number(verdict.reset_after.as_secs_ceil());
     }
 }

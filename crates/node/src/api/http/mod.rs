@@ -44,6 +44,7 @@ mod fuzzing;
 pub(super) mod headers;
 mod health;
 mod json;
+mod limit_text;
 pub(super) mod openapi;
 mod query;
 mod reserve;

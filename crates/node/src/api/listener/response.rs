@@ -71,6 +71,13 @@ impl HeaderLines {
         self
     }
 
+    /// Appends a part that was written before.
+    #[inline]
+    pub(crate) fn append(&mut self, part: &Self) -> &mut Self {
+        self.0.extend_from_slice(&part.0);
+        self
+    }
+
     /// Appends a number.
     pub(crate) fn number(&mut self, number: u64) -> &mut Self {
         self.0.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
@@ -87,10 +94,6 @@ impl HeaderLines {
     /// Appends a name as a quoted string of a structured field. What no header may contain becomes `?`.
     pub(crate) fn quoted(&mut self, name: &str) -> &mut Self {
         self.raw("\"");
-        if needs_no_escapes(name) {
-            self.0.extend_from_slice(name.as_bytes());
-            return self.raw("\"");
-        }
         for c in name.chars() {
             match c {
                 '"' | '\\' => self.0.extend_from_slice(&[b'\\', c as u8]),
@@ -117,21 +120,6 @@ fn fields_in(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
     text.lines()
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name, value.trim_ascii_start()))
-}
-
-/// Whether a text is the same between quotes, in JSON and in structured fields.
-#[inline]
-pub(crate) fn needs_no_escapes(text: &str) -> bool {
-    /// For each byte, whether it needs no escape. A look-up takes fewer instructions than the comparisons.
-    static IS_PLAIN: [bool; 256] = {
-        let (mut table, mut byte) = ([false; 256], b' ');
-        while byte <= b'~' {
-            table[byte as usize] = byte != b'"' && byte != b'\\';
-            byte += 1;
-        }
-        table
-    };
-    text.bytes().all(|byte| IS_PLAIN[usize::from(byte)])
 }
 
 /// `value` as JSON.

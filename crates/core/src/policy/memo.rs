@@ -1,0 +1,64 @@
+//! Values that are computed once from a policy, at their first use (memoisation).
+
+use alloc::boxed::Box;
+use core::{any::Any, fmt};
+
+use once_cell::race::OnceBox;
+
+use super::Policy;
+
+/// A value that is computed once. Copies of a policy begin without it, and comparisons of policies ignore it.
+pub(super) struct Memo<T>(OnceBox<T>);
+
+/// A value of another crate for each limit of a policy.
+pub(super) type LimitMemos = Memo<Box<[Memo<Box<dyn Any + Send + Sync>>]>>;
+
+impl<T> Memo<T> {
+    #[inline]
+    pub(super) fn get_or_init(&self, compute: impl FnOnce() -> T) -> &T {
+        self.0.get_or_init(|| Box::new(compute()))
+    }
+}
+
+impl Policy {
+    /// A value that depends only on the [limit](Self::limit) at `place`, such as its text in answers. The first call
+    /// computes it, and it lives as long as the policy.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such limit, or an earlier call has stored another type.
+    #[inline]
+    pub fn memo_of<T: Any + Send + Sync>(&self, place: usize, compute: impl FnOnce() -> T) -> &T {
+        let all =
+            self.limit_memos.get_or_init(|| self.all_limits().map(|_| Memo::default()).collect());
+        let value = all[place].get_or_init(|| Box::new(compute()));
+        value.downcast_ref().expect("a program stores one type for its limits")
+    }
+}
+
+impl<T> Default for Memo<T> {
+    fn default() -> Self {
+        Self(OnceBox::new())
+    }
+}
+
+impl<T> Clone for Memo<T> {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl<T> PartialEq for Memo<T> {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl<T> Eq for Memo<T> {}
+
+impl<T> fmt::Debug for Memo<T> {
+    /// The value may contain a secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Memo")
+    }
+}
