@@ -7,14 +7,12 @@ use std::{
 
 use hyper::Method;
 use tidegate_node::{
+    api::listener::runtime_builder,
     config::NodeConfig,
     server::{Options, Server, ServerError, WanLinks, check_files},
     telemetry::{self, TraceSettings},
 };
-use tokio::{
-    runtime::Runtime,
-    signal::unix::{SignalKind, signal},
-};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
     arguments::{AdminAccess, Check},
@@ -92,7 +90,7 @@ pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
 /// Runs a node with these settings until it has stopped.
 pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), CliError> {
     open_files::make_room(&mut config.listen)?;
-    let runtime = Runtime::new().map_err(CliError::broken)?;
+    let runtime = runtime_builder().build().map_err(CliError::broken)?;
     let served = runtime.block_on(async {
         let mut hangup = signal(SignalKind::hangup()).map_err(CliError::broken)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(CliError::broken)?;

@@ -25,6 +25,7 @@ use tokio::{
 use super::{
     activity::Progress,
     front::{REQUEST_ID, is_plain_id, new_id},
+    grouping::wait_for_group,
     outgoing::{Outbox, ResponseChunk},
     request::RawRequest,
     response::RawResponse,
@@ -97,6 +98,7 @@ pub(super) async fn serve(
         progress.begin_request();
         // In memory of its own, so that a connection without a request is small.
         let answer = Box::pin(endpoints.answer(&request)).await;
+        wait_for_group().await;
         let is_last = progress.is_last_answer();
         let id = request.headers.values(REQUEST_ID.as_str()).next().filter(|id| is_plain_id(id));
         let mut response = compose(&answer, id.unwrap_or(&new_id()), date.now(), is_last);

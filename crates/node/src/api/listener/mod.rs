@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 
 pub use connections::{ConnectionStats, Connections};
 pub use front::HttpService;
+pub use grouping::runtime_builder;
 pub use socket::Listener;
 pub use tls::ServerTls;
 
@@ -19,6 +20,7 @@ pub(super) mod body;
 pub(super) mod connections;
 pub(super) mod direct;
 pub(super) mod front;
+mod grouping;
 mod outgoing;
 pub(super) mod problem;
 mod refuse;

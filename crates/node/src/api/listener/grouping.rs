@@ -1,0 +1,80 @@
+//! A busy worker thread decides all waiting requests first, and then sends their answers one after the other.
+//!
+//! Sending runs much code of the kernel, and may wake the client. In a group, both cost less for each answer. No answer
+//! waits for a timer, or for a request that has not arrived.
+
+use std::{cell::Cell, future::poll_fn, task::Poll};
+
+use tokio::runtime::Builder;
+
+/// How many answers a worker sends immediately after it was idle. Smaller groups cost more than they save.
+const UNGROUPED: u32 = 4;
+
+thread_local! {
+    /// Answers since this worker was last idle. `None` if its runtime does not report that.
+    static ANSWERS: Cell<Option<u32>> = const { Cell::new(None) };
+}
+
+/// The builder of a node's runtime, whose workers group their answers. Other runtimes send each answer immediately.
+pub fn runtime_builder() -> Builder {
+    let mut builder = Builder::new_multi_thread();
+    builder.enable_all().on_thread_park(|| ANSWERS.set(Some(0)));
+    builder
+}
+
+/// Lets the tasks that are ready run first, if this worker is busy.
+pub(super) async fn wait_for_group() {
+    let answers = ANSWERS.get().map(|answers| answers.saturating_add(1));
+    ANSWERS.set(answers);
+    let mut has_to_wait = answers.is_some_and(|answers| answers > UNGROUPED);
+    poll_fn(|cx| {
+        if !has_to_wait {
+            return Poll::Ready(());
+        }
+        has_to_wait = false;
+        // A task that wakes itself goes to the end of the queue. `yield_now` would also wait for a poll of all sockets.
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use futures_util::future::try_join_all;
+    use parking_lot::Mutex;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// The order in which requests that arrive together are decided (`d`) and sent (`s`).
+    async fn order_of(requests: usize) -> String {
+        let order = Arc::new(Mutex::new(String::new()));
+        let answer = |order: Arc<Mutex<String>>| async move {
+            order.lock().push('d');
+            wait_for_group().await;
+            order.lock().push('s');
+        };
+        try_join_all((0..requests).map(|_| tokio::spawn(answer(order.clone())))).await.unwrap();
+        order.lock().clone()
+    }
+
+    #[test]
+    fn a_busy_worker_groups_its_answers_after_the_first_ones() {
+        let runtime = runtime_builder().worker_threads(1).build().unwrap();
+        for _ in 0..2 {
+            let after_a_pause = runtime.spawn(async {
+                // Waits until the worker has been idle.
+                while ANSWERS.get() != Some(0) {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+                order_of(7).await
+            });
+            let order =
+                runtime.block_on(async { timeout(Duration::from_secs(10), after_a_pause).await });
+            assert_eq!(order.unwrap().unwrap(), "ds".repeat(4) + "dddsss");
+        }
+    }
+}
