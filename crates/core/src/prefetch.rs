@@ -13,9 +13,9 @@ const NEAREST_CACHE: i32 = 0;
 /// The part of a look-up that is prefetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrefetchStep {
-    /// The key's line of the index. This does not wait for it.
+    /// The key's line of the index. The processor does not wait for memory.
     Index,
-    /// The key's entry. This waits for the index, but not for the entry.
+    /// The key's entry. The processor waits for the index, but not for the entry.
     Entry,
 }
 

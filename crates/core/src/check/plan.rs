@@ -30,8 +30,6 @@ use crate::{
 pub const LIMITS_MAX: usize = 16;
 /// The most limits of all subjects of a check together.
 pub const CALL_LIMITS_MAX: usize = 256;
-/// Most checks have no more limits than this.
-const LIMITS_USUAL: usize = 4;
 
 /// How much longer records of limits under rights are kept. Only the record has all that was spent and transferred, and
 /// a store whose clock is set ahead by no more than this drops none.
@@ -231,7 +229,7 @@ impl CheckLimits {
         Ok(Self { planned, has_matched })
     }
 
-    /// The keys of their records.
+    /// The key of each limit's record.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.planned.iter().map(|plan| &plan.key)
     }
@@ -343,10 +341,12 @@ impl PlannedLimit {
         CheckSubject { attributes, cost }: CheckSubject<'_>,
         of_request: &[RequestLimit],
     ) -> Result<(Vec<Self>, bool), PlanError> {
-        let (mut planned, mut has_matched) = (Vec::with_capacity(LIMITS_USUAL), false);
+        let (mut planned, mut has_matched) = (Vec::new(), false);
         for policy in policies.matching(attributes) {
             let caller = policy.identify(secret, attributes);
             has_matched = true;
+            // No spare room, since a batch holds the limits of all its checks.
+            planned.reserve_exact(policy.limits.len());
             for index in policy.limits_for(attributes) {
                 planned.push(Self::new(policy, index, caller, cost));
             }

@@ -210,7 +210,7 @@ pub struct EngineStats {
 ///
 /// 1. [`new`](Self::new), once for each run of the node.
 /// 2. For each check: [`plan`](Self::plan), the store call, [`complete`](Self::complete). Complete every ticket exactly
-///    once, in the task that owns the call and not in a future that may be dropped. Other calls of clients go the same
+///    once, even if the request that has begun the call is cancelled meanwhile. Other calls of clients go the same
 ///    way: [`report`](Self::report) or [`settle`](Self::settle), and [`handle_update`](Self::handle_update);
 ///    [`plan_caller_refund`](Self::plan_caller_refund) and [`handle_caller_refund`](Self::handle_caller_refund).
 /// 3. For background calls to the store: [`poll_store`](Self::poll_store) until `None`, and

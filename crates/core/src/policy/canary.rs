@@ -95,7 +95,8 @@ impl PolicySet {
     #[must_use]
     pub fn for_replay(self) -> Self {
         let simplified = |policy: Arc<Policy>| {
-            let mut policy = Arc::unwrap_or_clone(policy);
+            // A copy has no memos, which would describe the old limits.
+            let mut policy = Policy::clone(&policy);
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
             for limit in policy.limits.iter_mut().chain(adjusted) {
                 limit.drop_rights();

@@ -62,3 +62,23 @@ impl<T> fmt::Debug for Memo<T> {
         f.write_str("Memo")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::policy::{Policy, PolicySet};
+
+    #[test]
+    fn each_quantity_of_a_limit_has_its_own_memo_and_a_copy_has_none() {
+        let text = "[[policy]]\nname = 'p'\nkey = ['user']\ntier.gold.quantity.hourly = 9\n\
+                    [[policy.limit]]\nname = 'hourly'\nquantity = 3\nwindow = '1h'\n";
+        let policies = PolicySet::parse(text).unwrap();
+        let policy = &*policies.policies[0];
+        let memo = |policy: &Policy, tier, value: u8| {
+            let place = policy.limits_for(&[("tier", tier)]).next().unwrap();
+            *policy.memo_of(place, || value)
+        };
+        assert_eq!([memo(policy, "free", 1), memo(policy, "gold", 2)], [1, 2]);
+        assert_eq!([memo(policy, "free", 3), memo(policy, "gold", 4)], [1, 2]);
+        assert_eq!(memo(&policy.clone(), "gold", 5), 5);
+    }
+}

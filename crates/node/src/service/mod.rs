@@ -170,6 +170,7 @@ pub struct RefundRequest<'a> {
 /// Decides checks, settles reservations, and refunds.
 ///
 /// A caller may drop a future, for instance when its client goes away. What the store carries out is still counted.
+/// It must poll a future that it keeps: other checks of the same records may wait for its call to the store.
 pub trait RateLimiter: Send + Sync + 'static {
     /// Checks a request, and charges it if it is allowed.
     fn check(

@@ -19,9 +19,9 @@ const INTEGER_MAX: u64 = 999_999_999_999_999;
 
 /// The constant parts of a limit in the headers of answers.
 pub(super) struct LimitHeaders {
-    /// `"hourly";q=5000`
+    /// The start of its item in `RateLimit-Policy`, such as `"hourly";q=5000`.
     policy: HeaderLines,
-    /// `"hourly";r=`
+    /// The start of its item in `RateLimit`, such as `"hourly";r=`.
     state: HeaderLines,
     /// The whole field `X-RateLimit-Limit`.
     quantity: HeaderLines,

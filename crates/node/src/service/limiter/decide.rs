@@ -170,7 +170,7 @@ impl Limiter {
         } else {
             CoalesceRole::Alone(command, ticket)
         };
-        // A guard that is held while checks wait would make every other `load` of this thread slow.
+        // A thread has few fast `ArcSwap` guards, so a check that waits must not hold one.
         drop(policies);
         // If the request is cancelled, a charge that Redis admits must still be counted.
         let answered = match role {

@@ -55,7 +55,7 @@ impl Limiter {
             // Envoy cancels a call that is slow. A large cost must be counted all the same, so it gets a task.
             let (limiter, charges) = (self.clone(), charges.to_vec());
             let task = async move { limiter.check_and_report(&charges, time_left, span).await };
-            tokio::spawn(task).await.expect("a check has its own task for what may panic")
+            tokio::spawn(task).await.expect("a check catches the panics of its store call")
         };
 
         let mut answer = call.answer(&decision, settings.count_refused);

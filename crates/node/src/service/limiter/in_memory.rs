@@ -4,10 +4,9 @@ use std::{ops::ControlFlow, slice};
 
 use tidegate_core::{
     PrefetchStep,
-    check::{CheckLimits, CheckOptions, Decision, Purpose},
+    check::{CheckLimits, Decision, Purpose},
     engine::Completion,
     ids::Secret,
-    policy::PolicySet,
 };
 use tokio::task::yield_now;
 
@@ -18,11 +17,11 @@ use super::{
 };
 use crate::{
     clock,
-    service::{CheckError, CheckRequest, FailedCheck, batch::TURN},
+    service::{CheckError, CheckRequest, batch::TURN},
     store::MemoryStore,
 };
 
-/// Checks of a batch that are prefetched together. A processor waits for about as many cache lines at a time.
+/// Checks of a batch that are prefetched together (group prefetching). It divides [`TURN`].
 const GROUP: usize = 16;
 
 impl Limiter {
@@ -40,63 +39,43 @@ impl Limiter {
         self.decide_limits(store, limits, &secret, check)
     }
 
-    /// Decides the checks of a batch in order, and stops at the first error.
+    /// Decides the checks of a batch in order. `limits` are those of each request.
     pub(super) async fn check_batch_in_memory(
         &self,
         store: &MemoryStore,
-        policies: &PolicySet,
+        secret: &Secret,
         requests: &[CheckRequest<'_>],
-    ) -> Result<Vec<Decision>, FailedCheck> {
-        let mut decisions = Vec::with_capacity(requests.len());
-        for turn in requests.chunks(TURN) {
-            if !decisions.is_empty() {
+        limits: Vec<CheckLimits>,
+    ) -> Vec<Result<Decision, CheckError>> {
+        let inner = &self.0;
+        let (mut limits, mut results) = (limits.into_iter(), Vec::with_capacity(requests.len()));
+        for group in requests.chunks(GROUP) {
+            if !results.is_empty() && results.len().is_multiple_of(TURN) {
                 yield_now().await;
             }
-            for group in turn.chunks(GROUP) {
-                self.check_group(store, policies, group, &mut decisions)?;
+            let mut now = inner.clock.now();
+            let of_group = &limits.as_slice()[..group.len()];
+            for step in [PrefetchStep::Index, PrefetchStep::Entry] {
+                inner.engine.prefetch(now, of_group, step);
+                store.prefetch(of_group, step);
+            }
+            for (request, limits) in group.iter().zip(&mut limits) {
+                let span = request.begin_span();
+                let check = PendingCheck {
+                    now,
+                    subjects: &request.subjects(),
+                    purpose: Purpose::Charge,
+                    options: &self.options_of(request),
+                    span: span.as_ref(),
+                };
+                let result = self.decide_limits(store, limits, secret, &check);
+                // One reading of the clock ends this check, and begins the next.
+                now = inner.clock.now();
+                self.observe(request, &check, &result, now);
+                results.push(result.map(|(decision, _)| decision));
             }
         }
-        Ok(decisions)
-    }
-
-    /// Prefetches the counts and records of some checks (group prefetching). Then it appends their decisions.
-    fn check_group(
-        &self,
-        store: &MemoryStore,
-        policies: &PolicySet,
-        requests: &[CheckRequest<'_>],
-        decisions: &mut Vec<Decision>,
-    ) -> Result<(), FailedCheck> {
-        let (inner, secret) = (&self.0, self.secret());
-        let mut now = inner.clock.now();
-        let mut all_limits = Vec::with_capacity(requests.len());
-        for (index, request) in (decisions.len()..).zip(requests) {
-            let options = CheckOptions { limits: request.limits, ..CheckOptions::default() };
-            let limits = CheckLimits::find(policies, &secret, &request.subjects(), &options);
-            all_limits.push(limits.map_err(|error| FailedCheck { index, error: error.into() })?);
-        }
-        for step in [PrefetchStep::Index, PrefetchStep::Entry] {
-            inner.engine.prefetch(now, &all_limits, step);
-            store.prefetch(&all_limits, step);
-        }
-        for (request, limits) in requests.iter().zip(all_limits) {
-            let span = request.begin_span();
-            let check = PendingCheck {
-                now,
-                subjects: &request.subjects(),
-                purpose: Purpose::Charge,
-                options: &self.options_of(request),
-                span: span.as_ref(),
-            };
-            let result = self.decide_limits(store, limits, &secret, &check);
-            // One reading of the clock ends this check, and begins the next.
-            now = inner.clock.now();
-            self.observe(request, &check, &result, now);
-            let (decision, _) =
-                result.map_err(|error| FailedCheck { index: decisions.len(), error })?;
-            decisions.push(decision);
-        }
-        Ok(())
+        results
     }
 
     /// Plans a check, applies its command, and completes it.

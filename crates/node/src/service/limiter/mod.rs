@@ -11,8 +11,8 @@ use std::{
 use arc_swap::ArcSwap;
 use tidegate_core::{
     check::{
-        CheckOptions, CheckSubject, Decision, DescriptorAnswer, LIMITS_MAX, OverrideError,
-        PlanError, Purpose, Reservation, ReservationTerms,
+        CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorAnswer, OverrideError,
+        Purpose, Reservation, ReservationTerms,
     },
     engine::{Engine, UpdateAnswer},
     ids::{Caller, Secret},
@@ -297,16 +297,25 @@ fn without_limits() -> Decision {
     }
 }
 
-/// Fails if too many limits apply to a request.
-fn check_limit_count(policies: &PolicySet, request: &CheckRequest<'_>) -> Result<(), PlanError> {
-    let count = |CheckSubject { attributes, .. }| -> usize {
-        policies.matching(attributes).map(|policy| policy.limits_for(attributes).count()).sum()
-    };
-    let found = request.subjects().iter().copied().map(count).sum();
-    if found > LIMITS_MAX {
-        return Err(PlanError::TooManyLimits { found });
+/// The limits of each check of a batch, or the errors of all checks that cannot be planned.
+fn limits_of_batch(
+    policies: &PolicySet,
+    secret: &Secret,
+    requests: &[CheckRequest<'_>],
+) -> Result<Vec<CheckLimits>, BatchError> {
+    let (mut all_limits, mut failed) = (Vec::with_capacity(requests.len()), Vec::new());
+    for (index, request) in requests.iter().enumerate() {
+        if request.idempotency_key.is_some() {
+            failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
+            continue;
+        }
+        let options = CheckOptions { limits: request.limits, ..CheckOptions::default() };
+        match CheckLimits::find(policies, secret, &request.subjects(), &options) {
+            Ok(limits) => all_limits.push(limits),
+            Err(error) => failed.push(FailedCheck { index, error: error.into() }),
+        }
     }
-    Ok(())
+    if failed.is_empty() { Ok(all_limits) } else { Err(BatchError { failed }) }
 }
 
 impl RateLimiter for Limiter {
@@ -334,33 +343,14 @@ impl RateLimiter for Limiter {
         &self,
         requests: &[CheckRequest<'_>],
     ) -> Result<Vec<Decision>, BatchError> {
-        let policies = self.policies();
-        // With few limits in all, no check can have too many, and policies need not be matched twice.
-        let all_limits: usize = policies.policies.iter().map(|policy| policy.limits.len()).sum();
-        let mut failed = Vec::new();
-        for (index, request) in requests.iter().enumerate() {
-            if request.idempotency_key.is_some() {
-                failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
-            } else if all_limits * (1 + request.further.len()) > LIMITS_MAX
-                && let Err(error) = check_limit_count(&policies, request)
-            {
-                failed.push(FailedCheck { index, error: error.into() });
-            }
-        }
-        if !failed.is_empty() {
-            return Err(BatchError { failed });
-        }
-        if let Store::Memory(store) = &*self.0.store {
-            let decisions = self.check_batch_in_memory(store, &policies, requests).await;
-            return decisions.map_err(|check| BatchError { failed: vec![check] });
-        }
         let secret = self.secret();
-        let callers = |index: usize| {
-            let attributes = requests[index].attributes;
-            policies.matching(attributes).map(|policy| policy.caller(&secret, attributes)).collect()
+        let limits = limits_of_batch(&self.policies(), &secret, requests)?;
+        let results = if let Store::Memory(store) = &*self.0.store {
+            self.check_batch_in_memory(store, &secret, requests, limits).await
+        } else {
+            let callers = |index: usize| limits[index].keys().map(|key| key.caller).collect();
+            batch::run_in_order(requests.len(), callers, |index| self.check(requests[index])).await
         };
-        let results =
-            batch::run_in_order(requests.len(), callers, |index| self.check(requests[index])).await;
         let mut decisions = Vec::with_capacity(requests.len());
         for (index, result) in results.into_iter().enumerate() {
             match result {

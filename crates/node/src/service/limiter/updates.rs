@@ -93,7 +93,7 @@ impl Limiter {
         answer.map_err(|failure| failure.kind)
     }
 
-    /// Runs a refund. A task owns its ticket, as for a check.
+    /// Runs a refund. A task owns its ticket.
     pub(super) async fn run_refund(
         &self,
         command: StoreCommand,
@@ -115,7 +115,7 @@ impl Limiter {
         mut step: UpdateStep,
     ) -> Result<UpdateAnswer, SettleError> {
         let limiter = self.clone();
-        // The task owns the ticket, as for a check.
+        // The task owns the ticket.
         let task = tokio::spawn(async move {
             let inner = &limiter.0;
             loop {

@@ -436,7 +436,9 @@ impl ClusterCall<'_> {
     }
 }
 
-/// Sends a command once; with `asking`, after an `ASKING`, to the server that the slot is moving to. The caller must set a deadline.
+/// Sends a command once. The caller must set a deadline.
+///
+/// With `asking`, an `ASKING` precedes it, for the server that the slot is moving to.
 async fn send(connection: &mut RedisConnection, command: &Cmd, asking: bool) -> RedisResult<Value> {
     if !asking {
         return connection.send_without_timeout(command).await;
