@@ -14,6 +14,7 @@ from pathlib import Path
 
 import grpc_calls
 import many_callers
+import two_builds
 from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, dev_cluster, free_port
 
 CALLERS = 100_000
@@ -113,6 +114,8 @@ def main():
     latency_parser.add_argument("store", nargs="?", choices=["memory", "redis"], default="memory")
     commands.add_parser("idle", help="processor time of idle nodes")
     commands.add_parser("grpc", help="calls from Envoy, beside an empty tonic service")
+    against = commands.add_parser("against", help="processor time of a check, compared with another build")
+    against.add_argument("other", help="the program `tidegate` of that build")
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {GENERATOR_CORE})
     with tempfile.TemporaryDirectory(prefix="tidegate-scale-") as name:
@@ -123,6 +126,8 @@ def main():
             latency_under_load(arguments, directory)
         elif arguments.command == "grpc":
             grpc_calls.compare(arguments.tidegate, directory)
+        elif arguments.command == "against":
+            two_builds.compare(arguments.tidegate, arguments.other, directory)
         elif arguments.command == "idle":
             idle_nodes(arguments)
         else:
