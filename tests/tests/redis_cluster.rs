@@ -349,7 +349,8 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
     assert!(by_store > 10 && without > 3 && by_store + without == 40, "{by_store}, {without}");
     let mut errors = 0.0;
     // The first check may still find the connection, which then breaks, and opens the breaker.
-    for kind in ["unreachable", "broken", "open"] {
+    // A dying server may still accept a connection and then reset it, which counts as a refusal until the next probe.
+    for kind in ["unreachable", "broken", "open", "refused"] {
         let series = format!("tidegate_store_errors_total{{kind=\"{kind}\"}}");
         errors += served.node.metric(&series).await.unwrap_or_default();
     }
