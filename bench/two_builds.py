@@ -48,7 +48,8 @@ def ratios(programs, directory, request, callers, store):
 
 
 def compare(this, other, directory):
-    print("| request | callers | store | CPU of this build, of the other's | lowest and highest round |")
+    print(f"New: {this}. Old: {other}. Medians of {ROUNDS} rounds; below 1, the new build is cheaper.\n")
+    print("| request | callers | store | CPU per check, new / old | lowest and highest round |")
     print("|---|--:|---|--:|--:|", flush=True)
     for name, callers, store in ROWS:
         found = ratios([this, other], directory, REQUESTS[name], callers, store)
