@@ -2,8 +2,9 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, File},
-    path::{Path, PathBuf},
+    fs::File,
+    os::unix::fs::FileExt as _,
+    path::Path,
     process::{ExitStatus, Stdio},
     thread,
     time::Duration,
@@ -22,7 +23,8 @@ use crate::binary::tidegate;
 pub struct Process {
     child: Child,
     name: String,
-    log: PathBuf,
+    /// It stays open, since a failing test may remove its directory before the log is shown.
+    log: File,
 }
 
 impl Process {
@@ -51,7 +53,7 @@ impl Process {
         let mut command = command(executable, arguments, log, scratch);
         command.envs(filter.map(|filter| ("RUST_LOG", filter))).stdout(Stdio::piped());
         let child = command.spawn().expect("the executable starts");
-        Self { child, name: name.into(), log: log.into() }
+        Self { child, name: name.into(), log: open_log(log) }
     }
 
     /// Starts another program in the directory `home`. All of its output goes to `log`.
@@ -69,7 +71,7 @@ impl Process {
         let mut command = command(program, arguments, log, home);
         command.env("HOME", home).current_dir(home).stdout(open_log(log));
         let child = command.spawn().expect("the executable starts");
-        Self { child, name: name.into(), log: log.into() }
+        Self { child, name: name.into(), log: open_log(log) }
     }
 
     /// Starts `tidegate` under the name `ratelimit`, by a link in `home`, with these variables and no others.
@@ -84,7 +86,11 @@ impl Process {
         }
         let mut command = command(&link, &[], &log, home);
         command.env_clear().envs(variables.iter().copied()).current_dir(home);
-        Self { child: command.spawn().expect("the executable starts"), name: name.into(), log }
+        Self {
+            child: command.spawn().expect("the executable starts"),
+            name: name.into(),
+            log: open_log(&log),
+        }
     }
 
     /// Its standard output.
@@ -108,7 +114,12 @@ impl Process {
 
     /// Its log.
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_else(|error| error.to_string())
+        let read = self.log.metadata().and_then(|file| {
+            let mut bytes = vec![0; file.len() as usize];
+            self.log.read_exact_at(&mut bytes, 0)?;
+            Ok(String::from_utf8_lossy(&bytes).into_owned())
+        });
+        read.unwrap_or_else(|error| error.to_string())
     }
 
     /// Sends it SIGTERM.
@@ -164,7 +175,7 @@ fn command(program: &Path, arguments: &[OsString], log: &Path, scratch: &Path) -
 }
 
 fn open_log(log: &Path) -> File {
-    File::options().create(true).append(true).open(log).expect("a log can be made")
+    File::options().create(true).read(true).append(true).open(log).expect("a log can be made")
 }
 
 /// Kills any process as `kill -9` does.

@@ -21,6 +21,9 @@ const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const QUANTITY: u64 = 300;
 /// After refusals for this time no region has rights left.
 const SETTLED: Duration = Duration::from_millis(400);
+/// The longest advised wait for a transfer of rights. It follows the measured round trip, which a busy machine stretches.
+/// The engine's tests hold the exact wait, in virtual time.
+const TRANSFER_MS_MAX: u64 = 2_000;
 
 fn policies(quantity: u64, window: &str, consistency: &str) -> String {
     format!(
@@ -552,7 +555,7 @@ async fn large_requests_pass_like_under_plain() {
         let caller = format!("one-{at}");
         let refused = lab.check(at, &caller, 20_000).await;
         let wait = refused.retry_after_ms.expect("it will pass");
-        assert!(!refused.allowed && wait <= 200, "{refused:?}");
+        assert!(!refused.allowed && wait <= TRANSFER_MS_MAX, "{refused:?}");
         eventually(SOON, "the next try passes", async || {
             time::sleep(Duration::from_millis(wait)).await;
             let next = lab.check(at, &caller, 20_000).await;
@@ -576,12 +579,12 @@ async fn units_that_moved_in_vain_are_found_again() {
         time::sleep(Duration::from_millis(50)).await;
         let refused = lab.check(first, &caller, 55).await;
         let wait = refused.retry_after_ms.expect("it will pass");
-        assert!(!refused.allowed && wait <= 200, "{refused:?}");
+        assert!(!refused.allowed && wait <= TRANSFER_MS_MAX, "{refused:?}");
         time::sleep(Duration::from_millis(40 * round as u64)).await;
         eventually(Duration::from_secs(5), "what is left passes", async || {
             let next = lab.check(second, &caller, 30).await;
             let wait = next.retry_after_ms.unwrap_or(0);
-            assert!(wait <= 200, "it would wait until the window ends: {next:?}");
+            assert!(wait <= TRANSFER_MS_MAX, "it would wait until the window ends: {next:?}");
             time::sleep(Duration::from_millis(wait)).await;
             ensure(next.allowed, || format!("{next:?}"))
         })
