@@ -5,8 +5,11 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use tidegate_core::time::{ClusterTime, Micros, MonoTime, StoreTime};
+use tidegate_core::time::{self, ClusterTime, Micros, MonoTime, StoreTime};
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
+
+/// The period of an idle node's timers. A timer with a multiple of it adds no wake-up.
+pub const IDLE_TICK: Duration = duration(time::IDLE_TICK);
 
 /// When the first clock of this process started.
 static FIRST_START: OnceLock<Instant> = OnceLock::new();
@@ -95,7 +98,7 @@ pub fn instant() -> Instant {
 }
 
 /// A core time span as the standard library's duration.
-pub fn duration(span: Micros) -> Duration {
+pub const fn duration(span: Micros) -> Duration {
     Duration::from_micros(span.0)
 }
 

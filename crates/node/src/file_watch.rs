@@ -10,7 +10,7 @@ use std::{
 
 use tokio::{
     task,
-    time::{self, Interval, MissedTickBehavior},
+    time::{self, Interval},
 };
 
 /// How often the files are polled.
@@ -66,9 +66,7 @@ impl FileWatch {
 
     /// Watches files that come and go. `list` is called at each poll, and may block.
     pub(crate) fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
-        let mut look = time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { list: Arc::new(list), look, reported: None }
+        Self { list: Arc::new(list), look: crate::clock::ticks(LOOK_EVERY), reported: None }
     }
 
     /// Waits until a file differs from the last reported state, and no file has changed since the poll before. So a
@@ -78,7 +76,12 @@ impl FileWatch {
         let mut before = None;
         let mut looks_alike = 0;
         loop {
-            self.look.tick().await;
+            if before.is_none() || before == self.reported {
+                self.look.tick().await;
+            } else {
+                // The next tick may be near, and a change has to last for a whole period.
+                time::sleep(LOOK_EVERY).await;
+            }
             let now = stamps(Arc::clone(&self.list)).await;
             looks_alike = if before.as_ref() == Some(&now) { looks_alike + 1 } else { 1 };
             let needed = if now.is_some() { 2 } else { LOOKS_UNTIL_GONE };

@@ -23,21 +23,23 @@ pub(super) struct GossipPacing {
     usual_until: AtomicU64,
     transfers_wanted: AtomicBool,
     frames_wanted: AtomicBool,
+    /// Whether the task that sends frames may sleep for longer than the gossip period.
+    idle: AtomicBool,
 }
 
 impl GossipPacing {
     /// Records a change that is sent at the usual pace.
     pub(super) fn note_change(&self, now: MonoTime, gossip: Micros) {
-        raise(&self.usual_until, now + gossip.times(2));
+        self.raise(&self.usual_until, now + gossip.times(2));
     }
 
     /// Records a request for a watched key.
     pub(super) fn note_demand(&self, now: MonoTime, gossip: Micros, urgency: GossipUrgency) {
-        raise(&self.lively_until, now + LIVELY);
+        self.raise(&self.lively_until, now + LIVELY);
         match urgency {
             GossipUrgency::Later => {}
             GossipUrgency::Normal => self.note_change(now, gossip),
-            GossipUrgency::Soon => raise(&self.quick_until, now + gossip),
+            GossipUrgency::Soon => self.raise(&self.quick_until, now + gossip),
             GossipUrgency::Now => self.urgent.store(true, Ordering::Relaxed),
         }
     }
@@ -72,6 +74,33 @@ impl GossipPacing {
         self.urgent.load(Ordering::Relaxed) || take(&self.frames_wanted)
     }
 
+    /// Whether the node is idle. The next change or demand ends that, and marks a frame as due.
+    pub(super) fn is_idle(&self) -> bool {
+        self.idle.load(Ordering::Relaxed)
+    }
+
+    /// Marks the node as idle, unless it has other work, a recent change or recent demand.
+    pub(super) fn update_idle(&self, now: MonoTime, has_other_work: bool) {
+        let is_active = || {
+            let deadlines = [&self.usual_until, &self.lively_until];
+            deadlines.iter().any(|until| now.0 < until.load(Ordering::SeqCst))
+        };
+        self.idle.store(!has_other_work && !is_active(), Ordering::SeqCst);
+        // A concurrent check has either seen the mark, or shows here.
+        if is_active() {
+            self.idle.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn raise(&self, deadline: &AtomicU64, to: MonoTime) {
+        if to.since(MonoTime(deadline.load(Ordering::Relaxed))) >= RAISE_MIN {
+            deadline.fetch_max(to.0, Ordering::SeqCst);
+            if self.idle.swap(false, Ordering::SeqCst) {
+                self.want_frames();
+            }
+        }
+    }
+
     /// The interval between frames now.
     pub(super) fn interval(&self, now: MonoTime, gossip: Micros) -> GossipInterval {
         let until = |instant: &AtomicU64| now.0 < instant.load(Ordering::Relaxed);
@@ -90,12 +119,6 @@ impl GossipPacing {
 /// Clears a mark, and returns whether it was set. It writes only then, since a write slows the other threads' checks.
 fn take(mark: &AtomicBool) -> bool {
     mark.load(Ordering::Relaxed) && mark.swap(false, Ordering::Relaxed)
-}
-
-fn raise(instant: &AtomicU64, to: MonoTime) {
-    if to.since(MonoTime(instant.load(Ordering::Relaxed))) >= RAISE_MIN {
-        instant.fetch_max(to.0, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]

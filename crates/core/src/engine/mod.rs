@@ -24,7 +24,7 @@ use crate::{
     rights::{RegionShares, Regions},
     store::{StoreCommand, StoreReply},
     store_guard::StoreFailure,
-    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
+    time::{ClusterTime, IDLE_TICK, Micros, MonoTime, StoreTime, WindowId},
     wire::FrameError,
 };
 
@@ -195,7 +195,7 @@ pub struct EngineStats {
     /// By how much global limits were exceeded in windows that have ended.
     pub over_admitted: BTreeMap<LimitId, OverAdmission>,
     /// The most by which any one caller may exceed the limit in its window, as of the last scan of all counters. A scan
-    /// takes up to 30 s, and longer with more than 2.4 M counters.
+    /// takes up to 30 s, and longer on an idle node or with more than 2.4 M counters.
     ///
     /// `None` until the other regions are known.
     pub over_admission_possible: Option<BTreeMap<LimitId, u64>>,
@@ -746,14 +746,28 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) and [`poll_frame`](Self::poll_frame) again.
+    ///
+    /// For an idle node, this is a multiple of [`IDLE_TICK`]. Its first change [is urgent](Self::is_urgent).
     pub fn next_deadline(&self, now: MonoTime) -> MonoTime {
-        let upkeep = self.upkeep.with(|upkeep| upkeep.next.min(upkeep.next_sweep));
-        let frame = self.exchange.with(|exchange| {
+        let (upkeep, sweep) = self.upkeep.with(|upkeep| (upkeep.next, upkeep.next_sweep));
+        let (frame, has_work) = self.exchange.with(|exchange| {
             if self.pace.take_urgent() {
                 exchange.send_soon(now);
             }
-            exchange.next_deadline(now)
+            (exchange.next_deadline(now), !exchange.is_idle(now))
         });
-        frame.map_or(upkeep, |frame| frame.min(upkeep)).max(now)
+        self.pace.update_idle(now, has_work || sweep != upkeep);
+        let first = frame.unwrap_or(upkeep).min(upkeep).min(sweep);
+        self.defer_if_idle(first).max(now)
+    }
+
+    /// Whether the node has had nothing to replicate for 10 s, and has no backlog. A node without peers is never idle.
+    pub fn is_idle(&self) -> bool {
+        self.pace.is_idle()
+    }
+
+    /// Rounds the deadline of periodic work up to a multiple of [`IDLE_TICK`], if the node is idle.
+    pub fn defer_if_idle(&self, deadline: MonoTime) -> MonoTime {
+        if self.is_idle() { (deadline - Micros(1)).next_tick(IDLE_TICK) } else { deadline }
     }
 }

@@ -81,6 +81,11 @@ pub(super) struct AntiEntropyState {
 }
 
 impl AntiEntropyState {
+    /// Whether a quick pass is under way, or an answer waits.
+    pub(super) fn has_work(&self) -> bool {
+        self.hurried > 0 || !self.outbox.is_empty()
+    }
+
     /// Bytes held beside itself.
     pub(super) fn memory_bytes(&self) -> usize {
         let waiting = self.outbox.iter().map(|frame| {
@@ -165,7 +170,7 @@ impl Replication {
         };
         let slowly = self.turns.slowly_at <= now;
         if slowly {
-            self.turns.slowly_at = now + SLOWLY;
+            self.turns.slowly_at = if self.is_quiet(now) { now.next_tick(SLOWLY) } else { now + SLOWLY };
         }
         // Small tables are scanned for several peers at a time.
         let cells = shards.with(0, |shard| shard.len()).max(1);

@@ -38,6 +38,10 @@ impl DepartedSessions {
         memory::of_queue(&self.0) + places.sum::<usize>()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether a session waits to be forwarded.
     pub(super) fn contains(&self, session: SessionIndex) -> bool {
         self.0.iter().any(|departed| departed.session == session)

@@ -57,8 +57,6 @@ mod sessions;
 const URGENT_INTERVAL: Micros = Micros::from_millis(10);
 /// How often an idle node sends an empty frame, as a heartbeat.
 const IDLE: Micros = Micros::from_secs(1);
-/// After this long without changes for its peers, a node wakes once for all of them.
-const QUIET_AFTER: Micros = Micros::from_secs(10);
 /// A node counts as departed after this long without a connection: its counts are forwarded, or compared.
 const DEPARTED_AFTER: Micros = Micros::from_secs(3);
 /// How long counts may be missing after there was no room for them. Anti-entropy brings them within about a minute, or
@@ -289,7 +287,14 @@ impl Replication {
 
     /// Whether there are peers, and none was sent changes lately.
     pub(crate) fn is_quiet(&self, now: MonoTime) -> bool {
-        self.has_peers() && self.peers.values().all(|peer| now.since(peer.busy_at) >= QUIET_AFTER)
+        self.has_peers() && self.peers.values().all(|peer| peer.is_quiet(now))
+    }
+
+    /// Whether it is quiet, and nothing but heartbeats and the slow pass of anti-entropy is left to do.
+    pub(crate) fn is_idle(&self, now: MonoTime) -> bool {
+        self.is_quiet(now)
+            && self.departed.is_empty()
+            && !self.peers.values().any(|peer| peer.has_work(now))
     }
 
     /// All other regions that a peer was ever connected from, by name.
@@ -755,6 +760,7 @@ impl Replication {
         for peer in self.peers.values_mut().filter(|peer| peer.connected && whom(peer)) {
             let soonest = peer.last_sent.map_or(now, |at| now.max(at + URGENT_INTERVAL));
             peer.next_at = peer.next_at.min(soonest);
+            peer.is_urgent = true;
         }
     }
 
@@ -785,8 +791,9 @@ impl Replication {
                 });
                 let cut = FrameBuilder { sessions, live: &live, shards, region, lively };
                 let (was_quiet, changes) =
-                    (now.since(peer.busy_at) >= QUIET_AFTER, peer.sent.changes);
+                    (peer.is_quiet(now), peer.sent.changes);
                 let more = cut.batch(peer, now, clock);
+                peer.is_urgent = false;
                 let is_busy = lively || peer.sent.changes > changes;
                 if is_busy {
                     peer.busy_at = now;

@@ -192,8 +192,7 @@ impl SendState {
     }
 
     /// Whether everything was sent and acknowledged.
-    #[cfg(test)]
-    fn is_quiet(&self) -> bool {
+    pub(super) fn is_quiet(&self) -> bool {
         self.in_flight.is_empty() && self.owed_since.is_none()
     }
 

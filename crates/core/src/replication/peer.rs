@@ -143,6 +143,8 @@ pub(super) struct PeerTiming {
     offsets: VecDeque<(Micros, i64)>,
 }
 
+/// After this long without changes for its peers, a node wakes once for all of them.
+const QUIET_AFTER: Micros = Micros::from_secs(10);
 /// Clock differences that are remembered; the one with the shortest round trip is believed.
 const OFFSETS_KEPT: usize = 8;
 
@@ -219,6 +221,8 @@ pub(super) struct ReplicationPeer {
     pub(super) next_at: MonoTime,
     /// When it was last sent changes, or frames in every period.
     pub(super) busy_at: MonoTime,
+    /// Whether its next frame was made due ahead of the period.
+    pub(super) is_urgent: bool,
     /// When the last frame was sent; `None` before the first of a connection.
     pub(super) last_sent: Option<MonoTime>,
     /// When the last reading of this node's clock was sent.
@@ -258,6 +262,7 @@ impl ReplicationPeer {
             gap: Gap::default(),
             next_at: MonoTime::default(),
             busy_at: MonoTime::default(),
+            is_urgent: false,
             last_sent: None,
             last_clock: None,
             reading: None,
@@ -309,6 +314,22 @@ impl ReplicationPeer {
     /// Whether frames arrive soon in both directions.
     pub(super) fn is_in_touch(&self, now: MonoTime) -> bool {
         self.connected && !self.is_silent(now) && self.outgoing.waits(now) < UNANSWERED_MAX
+    }
+
+    /// Whether it was sent no changes lately.
+    pub(super) fn is_quiet(&self, now: MonoTime) -> bool {
+        now.since(self.busy_at) >= QUIET_AFTER
+    }
+
+    /// Whether it needs more than heartbeats: something waits to be sent or acknowledged, or it is out of touch.
+    pub(super) fn has_work(&self, now: MonoTime) -> bool {
+        self.is_urgent
+            || self.incoming.owes
+            || !self.requests.is_empty()
+            || !self.ready.is_empty()
+            || !self.outgoing.is_quiet()
+            || self.comparison.has_work()
+            || !self.is_in_touch(now)
     }
 
     /// How long to wait for an acknowledgement: a round trip, and a period on either side.

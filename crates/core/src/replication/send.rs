@@ -71,7 +71,10 @@ impl<S: ShardAccess> FrameBuilder<'_, S> {
             }
         }
         let numbered = batches.len();
-        let idle = peer.last_sent.is_none_or(|at| now.since(at) >= IDLE);
+        // A quiet node sends at whole seconds, when it is awake anyway.
+        let is_quiet = peer.is_quiet(now);
+        let is_due = |last: MonoTime| now >= if is_quiet { last.next_tick(IDLE) } else { last + IDLE };
+        let idle = peer.last_sent.is_none_or(is_due);
         // A clock reading is useful only with an echo, which gives its age.
         let heard = peer.incoming.newest_at().is_some();
         let first_clock = heard && peer.last_clock.is_none();
@@ -83,7 +86,7 @@ impl<S: ShardAccess> FrameBuilder<'_, S> {
         let first = peer.comparison.outbox.front_mut().or(batches.front_mut());
         if let Some(sections) = first
             && heard
-            && peer.last_clock.is_none_or(|at| now.since(at) >= IDLE)
+            && peer.last_clock.is_none_or(is_due)
         {
             sections.push(Section::Clock(clocks::clock_report(clock)));
             sections.extend(self.region.map(Section::Region));

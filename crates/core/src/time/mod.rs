@@ -109,6 +109,9 @@ instant_type! {
     MonoTime
 }
 
+/// The period of an idle node's timers. Waking costs such a node more than its work does.
+pub const IDLE_TICK: Micros = Micros::from_millis(250);
+
 impl MonoTime {
     /// The next multiple of `period` after this instant. Timers that fire at such instants wake a node together (timer
     /// coalescing).

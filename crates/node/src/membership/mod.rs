@@ -53,7 +53,7 @@ const GOSSIP: Duration = Duration::from_secs(1);
 /// With how many peers a node gossips at once after a change (rumor mongering).
 const FANOUT: usize = 3;
 /// How often the results of gossip are read.
-const REVIEW: Duration = Duration::from_millis(200);
+const REVIEW: Duration = clock::IDLE_TICK;
 /// The expected gap between heartbeats of a new member. With the threshold, a member counts as dead 3 to 9 s after its
 /// last heartbeat.
 const EXPECTED_GAP: Duration = GOSSIP;

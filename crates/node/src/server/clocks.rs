@@ -1,7 +1,6 @@
 //! Monitors the store's clock: reads it even where checks are rare, and logs when it is off.
 
-use std::time::Duration;
-
+use tidegate_core::time::Micros;
 use tokio::time;
 use tracing::{info, warn};
 
@@ -9,9 +8,9 @@ use super::view::View;
 use crate::service::Limiter;
 
 /// How often the store's clock is read.
-const READ_EVERY: Duration = Duration::from_secs(1);
+const READ_EVERY: Micros = Micros::from_secs(1);
 /// How often it is read before its first answer: until then, window ids are a guess.
-const READ_FIRST: Duration = Duration::from_millis(50);
+const READ_FIRST: Micros = Micros::from_millis(50);
 
 /// Never returns.
 pub(super) async fn watch(limiter: &Limiter, view: &View) {
@@ -36,6 +35,7 @@ pub(super) async fn watch(limiter: &Limiter, view: &View) {
                 info!(error_ms, "the clock of this region's store is right again");
             }
         }
-        time::sleep(if was_read { READ_EVERY } else { READ_FIRST }).await;
+        let next = now.next_tick(if was_read { READ_EVERY } else { READ_FIRST });
+        time::sleep_until(view.clock.timer_at(next)).await;
     }
 }

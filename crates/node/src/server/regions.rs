@@ -6,7 +6,6 @@ use tidegate_core::{
     engine::ConfigStatus,
     ids::{ConfigEpoch, RegionNumber},
 };
-use tokio::time;
 use tracing::{info, warn};
 
 use super::view::View;
@@ -16,13 +15,14 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Never returns.
 pub(super) async fn watch(view: &View) {
     let mut known = None;
+    let mut every = crate::clock::ticks(LOOK_EVERY);
     loop {
+        every.tick().await;
         let status = view.engine.status(view.clock.now()).config;
         if known.as_ref() != Some(&status) {
             log_change(view, &status, known.as_ref());
             known = Some(status);
         }
-        time::sleep(LOOK_EVERY).await;
     }
 }
 

@@ -59,14 +59,17 @@ impl StoreCaller<'_> {
             }
             self.send_news();
             let now = clock.now();
-            let next = if may_call { engine.next_store(now).max(now + PAUSE_MIN) } else { look_at };
+            let mut next = engine.defer_if_idle(look_at);
+            if may_call {
+                next = next.min(engine.next_store(now).max(now + PAUSE_MIN));
+            }
             tokio::select! {
                 Some((ticket, answer)) = under_way.next() => {
                     engine.handle_store(&policies, clock.now(), ticket, answer);
                     self.send_news();
                 }
                 () = limiter.transfers_requested() => {}
-                () = time::sleep_until(clock.timer_at(next.min(look_at))) => {}
+                () = time::sleep_until(clock.timer_at(next)) => {}
             }
         }
     }

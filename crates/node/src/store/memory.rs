@@ -2,7 +2,7 @@
 //!
 //! A full store takes no new key, and never evicts a live one. It has one epoch for as long as the process runs.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc};
 
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
@@ -15,17 +15,17 @@ use tidegate_core::{
         StoreCommand, StoreReply, TableFull, step,
     },
     store_guard::StoreFailure,
-    time::StoreTime,
+    time::{IDLE_TICK, Micros, StoreTime},
 };
-use tokio::task;
+use tokio::{task, time};
 
 use super::{StoreError, snapshot};
-use crate::clock::{self, SystemClock};
+use crate::clock::SystemClock;
 
 /// Locks. More of them cost memory only while they are full.
 const SHARDS: usize = 64;
-/// How often expired records are removed.
-const SWEEP_EVERY: Duration = Duration::from_millis(100);
+/// How often expired records are removed, while records come or go.
+const SWEEP_EVERY: Micros = Micros::from_millis(100);
 /// The most table entries that one sweep visits, per shard.
 const SWEEP_PLACES: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
@@ -205,20 +205,24 @@ impl MemoryStore {
 
     /// Removes expired records, for as long as it is polled.
     pub(super) async fn keep_sweeping(&self) {
-        let mut every = clock::ticks(SWEEP_EVERY);
+        let mut kept_before = 0;
         loop {
-            every.tick().await;
+            let (mut kept, mut dropped) = (0, 0);
             for shard in &self.shards {
                 let records = {
                     let mut table = shard.lock();
-                    table.sweep_lazily(self.clock.store_time(), SWEEP_PLACES);
+                    dropped += table.sweep_lazily(self.clock.store_time(), SWEEP_PLACES);
                     table.len()
                 };
+                kept += records;
                 // It has taken a while: checks that have come meanwhile are answered first.
                 if records >= SWEEP_PLACES {
                     task::yield_now().await;
                 }
             }
+            let period = if dropped == 0 && kept == kept_before { IDLE_TICK } else { SWEEP_EVERY };
+            kept_before = kept;
+            time::sleep_until(self.clock.timer_at(self.clock.now().next_tick(period))).await;
         }
     }
 

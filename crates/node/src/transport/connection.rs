@@ -33,7 +33,7 @@ const GIVEN_UP_MAX: usize = 256;
 /// How long the answer to a confirmation may take.
 const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a connection is checked for silence.
-const SILENCE_CHECK: Duration = Duration::from_millis(200);
+const SILENCE_CHECK: Duration = crate::clock::IDLE_TICK;
 /// A connection that has been silent for this time is replaced as soon as another can be made. Keep-alives are answered
 /// several times in this time, unless the path is broken.
 const SILENT_AFTER: Duration = Duration::from_millis(1200);

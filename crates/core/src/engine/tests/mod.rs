@@ -23,6 +23,7 @@ mod calendar;
 mod early_answer;
 mod global_buckets;
 mod heal;
+mod idle;
 mod join;
 mod meters;
 mod refund;
@@ -956,18 +957,4 @@ fn sessions_whose_counts_are_over_are_forgotten() {
         world.run(300, |_, _| true);
     }
     assert_eq!((world.used(0, "key-7"), world.used(1, "key-39")), (1, 1));
-}
-
-#[test]
-fn a_quiet_node_wakes_once_a_period_and_still_sends_a_change_in_it() {
-    let mut world = three_regions();
-    world.run(11_000, |_, _| true);
-    for _ in 0..20 {
-        world.run(10, |_, _| true);
-        let engine = &world.nodes[0].0;
-        assert_eq!(engine.next_deadline(world.now), world.now.next_tick(engine.settings.gossip));
-    }
-    assert!(world.ask(0, "k", 1));
-    world.run(60, |_, _| true);
-    assert_eq!(world.used(1, "k"), 1);
 }

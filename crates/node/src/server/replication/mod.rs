@@ -157,8 +157,15 @@ impl ReplicationDriver {
     pub(super) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), TransportDown> {
         tokio::pin!(stop);
         let mut batch = Vec::with_capacity(EVENTS_AT_ONCE);
+        let mut was_idle = false;
         loop {
             let deadline = self.tick();
+            let is_idle = self.engine.is_idle();
+            if was_idle && !is_idle {
+                // The timer of calls to the store was deferred too.
+                self.limiter.wake_transfers();
+            }
+            was_idle = is_idle;
             tokio::select! {
                 () = &mut stop => break,
                 events = receive(&mut self.events, &mut batch) => match events {

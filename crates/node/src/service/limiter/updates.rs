@@ -103,7 +103,11 @@ impl Limiter {
         let task = tokio::spawn(async move {
             let outcome = limiter.run_idempotent("refund", &command).await;
             let inner = &limiter.0;
-            inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome)
+            let result = inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome);
+            if inner.engine.is_urgent() {
+                limiter.wake_frames();
+            }
+            result
         });
         task.await.unwrap_or(CallerRefundResult::NoReply)
     }

@@ -232,8 +232,12 @@ impl<G: GuardFamily> Engine<G> {
         }
         let next = self.next_roster_call(policies, now);
         if next.is_none() {
-            let pause = if self.roster_status().not_admitted > 0 { WAIT } else { RETRY };
-            self.rosters.with(|rosters| rosters.next_look = now + pause);
+            let next_look = match self.roster_status().not_admitted {
+                0 if self.is_idle() => now.next_tick(RETRY),
+                0 => now + RETRY,
+                _ => now + WAIT,
+            };
+            self.rosters.with(|rosters| rosters.next_look = next_look);
         }
         next
     }
