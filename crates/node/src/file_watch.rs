@@ -8,10 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    task,
-    time::{self, Interval},
-};
+use tokio::{task, time};
 
 /// How often the files are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -52,7 +49,6 @@ fn stamp(path: &Path) -> Option<Stamp> {
 /// Watches files that belong together.
 pub(crate) struct FileWatch {
     list: FileList,
-    look: Interval,
     /// The last state that was reported: `Some(None)` if a file was gone. At first there is none, so that a change
     /// during the start is not missed.
     reported: Option<Option<Vec<Stamp>>>,
@@ -66,18 +62,19 @@ impl FileWatch {
 
     /// Watches files that come and go. `list` is called at each poll, and may block.
     pub(crate) fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
-        Self { list: Arc::new(list), look: crate::clock::ticks(LOOK_EVERY), reported: None }
+        Self { list: Arc::new(list), reported: None }
     }
 
     /// Waits until a file differs from the last reported state, and no file has changed since the poll before. So a
     /// half-done replacement of several files is seldom reported. A missing file is waited for; if it stays away, that
     /// is a change too.
     pub(crate) async fn changed(&mut self) {
+        let mut ticks = crate::clock::ticks(LOOK_EVERY);
         let mut before = None;
         let mut looks_alike = 0;
         loop {
             if before.is_none() || before == self.reported {
-                self.look.tick().await;
+                ticks.tick().await;
             } else {
                 // The next tick may be near, and a change has to last for a whole period.
                 time::sleep(LOOK_EVERY).await;

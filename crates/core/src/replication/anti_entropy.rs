@@ -170,7 +170,8 @@ impl Replication {
         };
         let slowly = self.turns.slowly_at <= now;
         if slowly {
-            self.turns.slowly_at = if self.is_quiet(now) { now.next_tick(SLOWLY) } else { now + SLOWLY };
+            self.turns.slowly_at =
+                if self.is_quiet(now) { now.next_tick(SLOWLY) } else { now + SLOWLY };
         }
         // Small tables are scanned for several peers at a time.
         let cells = shards.with(0, |shard| shard.len()).max(1);

@@ -790,8 +790,7 @@ impl Replication {
                     self.own_region.reading(&self.regions, of, known)
                 });
                 let cut = FrameBuilder { sessions, live: &live, shards, region, lively };
-                let (was_quiet, changes) =
-                    (peer.is_quiet(now), peer.sent.changes);
+                let (was_quiet, changes) = (peer.is_quiet(now), peer.sent.changes);
                 let more = cut.batch(peer, now, clock);
                 peer.is_urgent = false;
                 let is_busy = lively || peer.sent.changes > changes;

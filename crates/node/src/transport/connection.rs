@@ -34,8 +34,8 @@ const GIVEN_UP_MAX: usize = 256;
 const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a connection is checked for silence.
 const SILENCE_CHECK: Duration = crate::clock::IDLE_TICK;
-/// A connection that has been silent for this time is replaced as soon as another can be made. Keep-alives are answered
-/// several times in this time, unless the path is broken.
+/// A connection that has been silent for this time is replaced as soon as another can be made. Keep-alives are sent
+/// twice in this time, and QUIC repeats lost ones.
 const SILENT_AFTER: Duration = Duration::from_millis(1200);
 
 /// How long the peer may take to close a connection that is not needed.

@@ -71,8 +71,8 @@ const EVENTS_MAX: usize = 1024;
 /// How many membership messages may wait for their reader.
 const MEMBERSHIP_MAX: usize = 1024;
 
-/// How often an idle connection sends a keep-alive.
-const KEEP_ALIVE: Duration = Duration::from_millis(400);
+/// How often an idle connection sends a keep-alive: once between two heartbeats of replication.
+const KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// A connection that receives nothing ends after this time. Until then others are tried beside it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(3000);
 /// The first guess at a round trip: it sets how soon a lost first datagram is sent again.
