@@ -17,7 +17,7 @@ use std::{
 };
 
 use clap::Parser;
-use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use governor::{DefaultKeyedRateLimiter, Quota};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     PrefetchStep,
@@ -34,6 +34,13 @@ const SECRET: Secret = Secret([7; 16]);
 /// What `governor` has: a rate and a burst.
 const BUCKET: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
                       quantity = 1_000_000_000\nwindow = \"1h\"\nalgorithm = \"token-bucket\"\n";
+/// The kinds of limiters, with their policies.
+const KINDS: [(&str, Option<&str>); 4] = [
+    ("governor", None),
+    ("bucket", Some(BUCKET)),
+    ("one-limit", Some(include_str!("../../../bench/one-limit.toml"))),
+    ("two-limits", Some(include_str!("../../../bench/two-limits.toml"))),
+];
 
 /// Measures decisions in process.
 #[derive(Debug, Parser)]
@@ -51,76 +58,100 @@ struct Arguments {
     #[arg(long, default_value = "25")]
     rounds: NonZeroUsize,
     /// Also decides on this many threads at the same time, and compares that with one.
-    #[arg(long, default_value_t = 1)]
-    threads: usize,
+    #[arg(long, default_value = "1")]
+    threads: NonZeroUsize,
 }
 
 fn main() -> Result<(), Failed> {
     let arguments = Arguments::parse();
-    let files = [
-        ("bucket", BUCKET),
-        ("one-limit", include_str!("../../../bench/one-limit.toml")),
-        ("two-limits", include_str!("../../../bench/two-limits.toml")),
-    ];
     let is_wanted = |name: &str| arguments.only.as_deref().is_none_or(|only| only == name);
     for keys in [1, 100_000, 1_000_000] {
         if arguments.keys.is_some_and(|wanted| wanted != keys) {
             continue;
         }
         let names: Vec<String> = (0..keys).map(|key| format!("key-{key:07}")).collect();
-        let mut subjects: Vec<(&str, Box<dyn Decides>)> = Vec::new();
-        if is_wanted("governor") {
-            let rate = NonZeroU32::new(1_000_000_000).expect("it is not zero");
-            let governor: DefaultKeyedRateLimiter<String> =
-                RateLimiter::keyed(Quota::per_second(rate));
-            subjects.push(("governor", Box::new(governor)));
+        let mut rows = Vec::new();
+        for (name, policies) in KINDS.into_iter().filter(|(name, _)| is_wanted(name)) {
+            let limiters = (0..arguments.threads.get()).map(|_| warm_limiter(policies, &names));
+            rows.push(Row {
+                name,
+                limiters: limiters.collect::<Result<_, _>>()?,
+                ..Row::default()
+            });
         }
-        for (name, text) in files.iter().filter(|(name, _)| is_wanted(name)) {
-            subjects.push((*name, Box::new(InProcess::new(text)?)));
-        }
-        for (_, subject) in &subjects {
-            time_round(&**subject, &names, keys, 1)?;
-        }
-        // Nanoseconds of each round, by subject: with one thread, and with all.
-        let mut figures = vec![(Vec::new(), Vec::new()); subjects.len()];
-        let Arguments { decisions, threads, .. } = arguments;
         for _ in 0..arguments.rounds.get() {
-            for ((_, subject), (alone, together)) in subjects.iter().zip(&mut figures) {
-                alone.push(time_round(&**subject, &names, decisions, 1)?);
-                if threads > 1 {
-                    together.push(time_round(&**subject, &names, decisions, threads)?);
-                }
-            }
+            rows.iter_mut().try_for_each(|row| row.add_round(&names, arguments.decisions))?;
         }
-        for ((name, _), (alone, together)) in subjects.iter().zip(&figures) {
-            let (nanos, of) = (median(alone.clone()), subjects[0].0);
-            let ratio = median_ratio(alone, &figures[0].0);
-            let mut line =
-                format!("{keys:>9} keys, {name:<10} {nanos:>7.0} ns, {ratio:.2} of {of}");
-            if threads > 1 {
-                let ratio = median_ratio(together, alone);
-                write!(line, "; {threads} threads take {ratio:.2} of the CPU per decision")?;
-            }
-            writeln!(std::io::stdout(), "{line}")?;
+        for row in &rows {
+            writeln!(std::io::stdout(), "{keys:>9} keys, {}", row.summary(&rows[0])?)?;
         }
     }
     Ok(())
 }
 
-/// Makes decisions on some threads, and returns the nanoseconds of processor time for each.
+/// One kind of limiter, and its nanoseconds per decision in each round.
+#[derive(Default)]
+struct Row {
+    name: &'static str,
+    /// One for each thread.
+    limiters: Vec<Box<dyn Decides>>,
+    one_thread: Vec<f64>,
+    /// With all threads on the first limiter.
+    shared: Vec<f64>,
+    /// With each thread on its own limiter. This shows what the machine adds.
+    apart: Vec<f64>,
+}
+
+impl Row {
+    fn add_round(&mut self, names: &[String], decisions: usize) -> Result<(), Failed> {
+        let all: Vec<&dyn Decides> = self.limiters.iter().map(Box::as_ref).collect();
+        self.one_thread.push(time_round(&all[..1], names, decisions)?);
+        if all.len() > 1 {
+            self.shared.push(time_round(&vec![all[0]; all.len()], names, decisions)?);
+            self.apart.push(time_round(&all, names, decisions)?);
+        }
+        Ok(())
+    }
+
+    fn summary(&self, base: &Self) -> Result<String, Failed> {
+        let nanos = median(self.one_thread.clone());
+        let ratio = median_ratio(&self.one_thread, &base.one_thread);
+        let mut line = format!("{:<10} {nanos:>7.0} ns, {ratio:.2} of {}", self.name, base.name);
+        if let threads @ 2.. = self.limiters.len() {
+            let shared = median_ratio(&self.shared, &self.one_thread);
+            write!(line, "; {threads} threads take {shared:.2} of one")?;
+            let of_apart = median_ratio(&self.shared, &self.apart);
+            write!(line, ", and {of_apart:.2} of threads that share nothing")?;
+        }
+        Ok(line)
+    }
+}
+
+/// A limiter that has decided once for each name. Without policies, it is `governor`.
+fn warm_limiter(policies: Option<&str>, names: &[String]) -> Result<Box<dyn Decides>, Failed> {
+    let rate = Quota::per_second(NonZeroU32::new(1_000_000_000).expect("it is not zero"));
+    let limiter: Box<dyn Decides> = match policies {
+        Some(text) => Box::new(InProcess::new(text)?),
+        None => Box::new(DefaultKeyedRateLimiter::<String>::keyed(rate)),
+    };
+    time_round(&[&*limiter], names, names.len())?;
+    Ok(limiter)
+}
+
+/// Makes decisions on one thread for each of `limiters`. Returns the nanoseconds of processor time per decision.
 fn time_round(
-    subject: &dyn Decides,
+    limiters: &[&dyn Decides],
     names: &[String],
     decisions: usize,
-    threads: usize,
 ) -> Result<f64, Failed> {
+    let threads = limiters.len();
     // Each round begins elsewhere, so that it does not find the keys of the last one in the processor's caches.
     let first = rand::random_range(0..names.len());
     let decide = |thread: usize| {
         let before = on_processor()?;
         for i in (first + thread..first + decisions).step_by(threads) {
             // A stride that visits every key, and never neighbours one after the other.
-            if !black_box(subject.decide(&names[i * 7_919 % names.len()])?) {
+            if !black_box(limiters[thread].decide(&names[i * 7_919 % names.len()])?) {
                 return Err("refused".into());
             }
         }
@@ -130,7 +161,7 @@ fn time_round(
         let running: Vec<_> = (0..threads).map(|at| scope.spawn(move || decide(at))).collect();
         running.into_iter().map(|thread| thread.join().expect("no panic")).sum()
     });
-    subject.rest();
+    limiters.iter().for_each(|limiter| limiter.rest());
     Ok(used? as f64 / decisions as f64)
 }
 
