@@ -23,7 +23,7 @@ use crate::binary::tidegate;
 pub struct Process {
     child: Child,
     name: String,
-    /// It stays open, since a failing test may remove its directory before the log is shown.
+    /// The log stays open, since a failing test may remove its directory before the log is shown.
     log: File,
 }
 

@@ -618,8 +618,12 @@ impl<G: GuardFamily> Engine<G> {
             return;
         }
         for (plan, (passes, region)) in ticket.planned.iter().zip(passes) {
-            if plan.cost == 0 || !plan.countable || plan.limit().algorithm == Algorithm::Concurrency
-            {
+            if plan.limit().algorithm == Algorithm::Concurrency {
+                // Places are not replicated, but a node that hands them out is not idle.
+                self.pace.note_change(now, self.settings.gossip);
+                continue;
+            }
+            if plan.cost == 0 || !plan.countable {
                 continue;
             }
             let used = if admitted && passes { plan.cost } else { 0 };

@@ -74,7 +74,7 @@ impl GossipPacing {
         self.urgent.load(Ordering::Relaxed) || take(&self.frames_wanted)
     }
 
-    /// Whether the node is idle. The next change or demand ends that, and marks a frame as due.
+    /// Whether the node is idle. The next change or demand ends that, and requests a wake-up.
     pub(super) fn is_idle(&self) -> bool {
         self.idle.load(Ordering::Relaxed)
     }

@@ -219,7 +219,8 @@ pub struct EngineStats {
 /// 4. For the peers: pass in what the network brings, by [`handle_connected`](Self::handle_connected),
 ///    [`handle_frame`](Self::handle_frame) and [`handle_disconnected`](Self::handle_disconnected).
 /// 5. For the peers too: [`handle_timeout`](Self::handle_timeout), then [`poll_frame`](Self::poll_frame) until `None`,
-///    then wait until [`next_deadline`](Self::next_deadline) or the next input. Calling too early is harmless.
+///    then wait until [`next_deadline`](Self::next_deadline) or the next input, or until
+///    [`is_urgent`](Self::is_urgent). Calling too early is harmless.
 ///
 /// [`status`](Self::status), [`stats`](Self::stats) and [`peers`](Self::peers) may be read at any time.
 ///
@@ -733,8 +734,8 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// Whether a check has caused changes that should be sent at once. Then wake the task that sends frames before its
-    /// deadline.
+    /// Whether to wake the task that sends frames before its deadline. Read it after each check, refund and update, and
+    /// after each background call to the store.
     pub fn is_urgent(&self) -> bool {
         self.pace.is_urgent()
     }

@@ -155,7 +155,7 @@ fn finer(range: u32) -> impl Iterator<Item = u32> {
 }
 
 impl Replication {
-    /// Sends digests to peers that are due. Call it ten times a second.
+    /// Sends digests to peers that are due. Call it ten times a second during a quick pass.
     pub(crate) fn run_anti_entropy<S: ShardAccess>(
         &mut self,
         now: MonoTime,

@@ -18,7 +18,7 @@ use crate::{
     ids::{NodeId, RegionIndex, RegionName, RegionNumber, Session, SessionNumber, StoreEpoch},
     memory,
     rights::{RegionConfigs, Regions, StoreConfig},
-    time::{ClusterTime, Micros, MonoTime},
+    time::{ClusterTime, IDLE_TICK, Micros, MonoTime},
     wire::{Frame, FrameError, RegionAnnouncement},
 };
 
@@ -56,7 +56,7 @@ mod sessions;
 /// The shortest time between two urgent frames to a peer.
 const URGENT_INTERVAL: Micros = Micros::from_millis(10);
 /// How often an idle node sends an empty frame, as a heartbeat.
-const IDLE: Micros = Micros::from_secs(1);
+const HEARTBEAT: Micros = Micros::from_secs(1);
 /// A node counts as departed after this long without a connection: its counts are forwarded, or compared.
 const DEPARTED_AFTER: Micros = Micros::from_secs(3);
 /// How long counts may be missing after there was no room for them. Anti-entropy brings them within about a minute, or
@@ -290,9 +290,11 @@ impl Replication {
         self.has_peers() && self.peers.values().all(|peer| peer.is_quiet(now))
     }
 
-    /// Whether it is quiet, and nothing but heartbeats and the slow pass of anti-entropy is left to do.
+    /// Whether replication is quiet, and has only heartbeats and the slow pass of anti-entropy to do.
     pub(crate) fn is_idle(&self, now: MonoTime) -> bool {
-        self.is_quiet(now)
+        // A long gossip period delays heartbeats enough by itself.
+        self.gossip < IDLE_TICK
+            && self.is_quiet(now)
             && self.departed.is_empty()
             && !self.peers.values().any(|peer| peer.has_work(now))
     }

@@ -192,7 +192,7 @@ impl SendState {
     }
 
     /// Whether everything was sent and acknowledged.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_acknowledged(&self) -> bool {
         self.in_flight.is_empty() && self.owed_since.is_none()
     }
 
@@ -260,7 +260,7 @@ mod tests {
         }
         out.handle_acknowledged(MonoTime(5), 1, 0);
         out.handle_acknowledged(MonoTime(7), 3, 2);
-        assert!(out.has_window() && !out.is_quiet());
+        assert!(out.has_window() && !out.is_acknowledged());
         assert_eq!(out.acknowledged()[0].log, 10, "2 is owed, and so all that came behind 1");
         assert_eq!(out.resend_at(patience), Some(MonoTime(100_007)));
         out.rewind();
@@ -274,7 +274,7 @@ mod tests {
         out.rewind();
         out.number(MonoTime(400_002), Some(position(30)));
         out.handle_acknowledged(MonoTime(400_003), 5, 4);
-        assert!(out.is_quiet());
+        assert!(out.is_acknowledged());
         assert_eq!(out.acknowledged()[0].log, 30);
     }
 

@@ -316,18 +316,18 @@ impl ReplicationPeer {
         self.connected && !self.is_silent(now) && self.outgoing.waits(now) < UNANSWERED_MAX
     }
 
-    /// Whether it was sent no changes lately.
+    /// Whether the peer was sent no changes lately.
     pub(super) fn is_quiet(&self, now: MonoTime) -> bool {
         now.since(self.busy_at) >= QUIET_AFTER
     }
 
-    /// Whether it needs more than heartbeats: something waits to be sent or acknowledged, or it is out of touch.
+    /// Whether the peer is out of touch, or something waits to be sent or acknowledged.
     pub(super) fn has_work(&self, now: MonoTime) -> bool {
         self.is_urgent
             || self.incoming.owes
             || !self.requests.is_empty()
             || !self.ready.is_empty()
-            || !self.outgoing.is_quiet()
+            || !self.outgoing.is_acknowledged()
             || self.comparison.has_work()
             || !self.is_in_touch(now)
     }

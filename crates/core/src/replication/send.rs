@@ -3,7 +3,7 @@
 use alloc::{collections::VecDeque, vec::Vec};
 
 use super::{
-    IDLE, ShardAccess, clocks, levels, peer::ReplicationPeer, rights, sessions::SessionTable,
+    HEARTBEAT, ShardAccess, clocks, levels, peer::ReplicationPeer, rights, sessions::SessionTable,
 };
 use crate::{
     clock::ClockSnapshot,
@@ -73,8 +73,9 @@ impl<S: ShardAccess> FrameBuilder<'_, S> {
         let numbered = batches.len();
         // A quiet node sends at whole seconds, when it is awake anyway.
         let is_quiet = peer.is_quiet(now);
-        let is_due =
-            |last: MonoTime| now >= if is_quiet { last.next_tick(IDLE) } else { last + IDLE };
+        let is_due = |last: MonoTime| {
+            now >= if is_quiet { last.next_tick(HEARTBEAT) } else { last + HEARTBEAT }
+        };
         let idle = peer.last_sent.is_none_or(is_due);
         // A clock reading is useful only with an echo, which gives its age.
         let heard = peer.incoming.newest_at().is_some();

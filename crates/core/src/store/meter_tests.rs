@@ -149,7 +149,7 @@ proptest! {
         ), 1..100),
     ) {
         let [mut alone, mut beside] = [(); 2].map(|()| RecordTable::new(10, StoreEpoch(1)));
-        let key_of = |limit: usize| Key { caller: Caller([1, 0]), limit: LimitId(limit as u64) };
+        let key_of = |limit: usize| Key { caller: Caller([1, 0]), limit: LimitId(limit as u32) };
         let mut real = 0;
         for (step, error, charges) in steps {
             real += step;

@@ -90,7 +90,8 @@ impl Outcome {
 }
 
 impl Record {
-    /// Carries out a command's only operation on this record, if that is a charge and the record has nothing but counts and a meter.
+    /// Carries out a charge that is a command's only operation on this record. `None` if the record has holds or rights,
+    /// or is in a later window.
     ///
     /// This needs no draft: an operation that does not pass has charged nothing.
     fn charge_alone(&mut self, operation: &Operation, now: StoreTime) -> Option<OperationReply> {

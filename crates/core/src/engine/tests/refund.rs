@@ -10,7 +10,14 @@ use crate::{
 impl World {
     /// Has a node refund a cost of each limit of a key, in the windows `ago` before the current ones. Returns by how much
     /// the region's refunds grew.
-    fn refund(&mut self, at: usize, key: &str, cost: u64, ago: u64, store_up: bool) -> Vec<u64> {
+    pub(super) fn refund(
+        &mut self,
+        at: usize,
+        key: &str,
+        cost: u64,
+        ago: u64,
+        store_up: bool,
+    ) -> Vec<u64> {
         let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", key)];
         let policy = self.policies.matching(attributes).next().expect("a policy").clone();
         let caller = policy.caller(&SECRET, attributes);

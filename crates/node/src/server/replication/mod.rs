@@ -179,7 +179,8 @@ impl ReplicationDriver {
         let Some((transport, _)) = &self.network.0 else { return Ok(()) };
         let end = self.clock.now() + self.gossip.times(FINAL_PERIODS).min(FINAL_PERIODS_MAX);
         while self.clock.now() < end {
-            let deadline = self.tick().min(end);
+            // Nothing wakes an idle node here, and a late reply of the store may still bring a count.
+            let deadline = self.tick().min(self.clock.now() + self.gossip).min(end);
             time::sleep_until(self.clock.timer_at(deadline)).await;
         }
         // Checked first, since `close` ends the transport too.
