@@ -138,41 +138,35 @@ proptest! {
 }
 
 proptest! {
-    /// Charges alone need no drafts. A peek beside them makes the step use drafts, which must not differ.
+    /// A command of one charge is carried out in place. A second operation makes it go by drafts, which must not differ.
     #[test]
-    fn charges_have_the_same_results_with_drafts(
-        kinds in prop::array::uniform3(prop::sample::select(&["bucket", "shaper", "log", "sliding", "count"][..])),
-        steps in prop::collection::vec((
-            0..700_000_u64,
-            -100_000..100_000_i64,
-            prop::collection::vec((0..3_usize, 1..6_u64, 0..12_u64, any::<bool>()), 1..4),
-        ), 1..100),
+    fn a_charge_alone_has_the_result_of_one_beside_others(
+        kind in prop::sample::select(&["bucket", "shaper", "log", "sliding", "count"][..]),
+        steps in prop::collection::vec(
+            (0..700_000_u64, -100_000..100_000_i64, 1..6_u64, 0..12_u64, any::<bool>()), 1..100
+        ),
     ) {
         let [mut alone, mut beside] = [(); 2].map(|()| RecordTable::new(10, StoreEpoch(1)));
-        let key_of = |limit: usize| Key { caller: Caller([1, 0]), limit: LimitId(limit as u32) };
         let mut real = 0;
-        for (step, error, charges) in steps {
+        for (step, error, cost, floor, enforce) in steps {
             real += step;
             let now = StoreTime((START + Micros(real)).0.saturating_add_signed(error));
-            let charges = charges.into_iter().map(|(limit, cost, floor, enforce)| {
-                let mut charge = operation(kinds[limit], charged(cost), now, real);
-                if kinds[limit] == "count" {
-                    charge.basis = Basis::Count;
-                }
-                charge.floor.used = floor;
-                Operation { key: key_of(limit), enforce, expires: now + Micros(HOUR), ..charge }
-            });
-            let mut command = StoreCommand::new(charges.collect());
-            let reply = alone.apply(&command, now);
-            let peek = Operation { key: key_of(3), work: Work::Peek, ..command.operations[0].clone() };
-            command.operations.push(peek);
-            let mut with_drafts = beside.apply(&command, now);
-            let Ok(StoreReply::Done { operations, .. }) = &mut with_drafts else { panic!("the window fits") };
-            operations.pop();
-            prop_assert_eq!(reply, with_drafts);
-            for key in (0..3).map(key_of) {
-                prop_assert_eq!(alone.get(&key, now), beside.get(&key, now));
+            let mut charge = operation(kind, charged(cost), now, real);
+            if kind == "count" {
+                charge.basis = Basis::Count;
             }
+            (charge.enforce, charge.floor.used, charge.expires) = (enforce, floor, now + Micros(HOUR));
+            let key = charge.key;
+            let other = Key { caller: Caller([2, 0]), ..key };
+            let peek = Operation { key: other, work: Work::Peek, ..charge.clone() };
+            let reply = ask(&mut alone, now, charge.clone());
+            let command = StoreCommand::new(vec![charge, peek]);
+            let Ok(StoreReply::Done { admitted, operations, .. }) = beside.apply(&command, now) else {
+                panic!("the window fits")
+            };
+            prop_assert_eq!(admitted, reply.passes || !enforce);
+            prop_assert_eq!(&operations[0], &reply);
+            prop_assert_eq!(alone.get(&key, now), beside.get(&key, now));
         }
     }
 }

@@ -90,8 +90,7 @@ impl Outcome {
 }
 
 impl Record {
-    /// Carries out a charge that is a command's only operation on this record. `None` if the record has holds or rights,
-    /// or is in a later window.
+    /// Carries out a command's only operation, if that is a charge and the record has nothing but counts and a meter.
     ///
     /// This needs no draft: an operation that does not pass has charged nothing.
     fn charge_alone(&mut self, operation: &Operation, now: StoreTime) -> Option<OperationReply> {
@@ -331,7 +330,7 @@ pub fn step<R: Records>(
             _ => return Ok(StoreReply::IdempotencyMismatch { now, epoch }),
         }
     }
-    if let Some(reply) = charge_simply(records, command, now) {
+    if let Some(reply) = charge_one(records, command, now) {
         return Ok(reply);
     }
     let mut drafts: Vec<RecordDraft> = Vec::with_capacity(command.operations.len());
@@ -475,40 +474,25 @@ pub fn step<R: Records>(
     Ok(StoreReply::Done { admitted, now, epoch, operations: replies })
 }
 
-/// Carries out the most usual commands without drafts: charges without conditions. `None` if the command or its records
-/// need more than that; then nothing was done.
-fn charge_simply<R: Records>(
+/// Carries out the most usual command, one charge without conditions, on the record in place. `None` if the command or
+/// its record needs more than that; then nothing was done.
+fn charge_one<R: Records>(
     records: &mut R,
     command: &StoreCommand,
     now: StoreTime,
 ) -> Option<StoreReply> {
-    let is_simple = |operation: &Operation| {
-        matches!(operation.work, Work::Charge { hold: None, cost: 1.. })
-            && matches!(operation.basis, Basis::Count | Basis::Meter(_))
-            && operation.is_valid_at(now)
-    };
-    if command.once.is_some() || !command.operations.iter().all(is_simple) {
+    let [operation] = &*command.operations else { return None };
+    let is_charge = matches!(operation.work, Work::Charge { hold: None, cost: 1.. });
+    let is_counted = matches!(operation.basis, Basis::Count | Basis::Meter(_));
+    if !is_charge || !is_counted || command.once.is_some() || !operation.is_valid_at(now) {
         return None;
     }
-    let mut operations = Vec::with_capacity(command.operations.len());
-    let epoch = records.epoch();
-    if let [only] = &*command.operations {
-        records.change(&only.key, now, |record| operations.extend(record.charge_alone(only, now)));
-        let admitted = operations.first()?.passes || !only.enforce;
-        return Some(StoreReply::Done { admitted, now, epoch, operations });
-    }
-    // Copies are charged, since a later limit may refuse.
-    let mut charged: Vec<(&Key, Record)> = Vec::with_capacity(command.operations.len());
-    for operation in &command.operations {
-        let is_new = charged.iter().all(|(key, _)| **key != operation.key);
-        let mut record = records.get(&operation.key, now).filter(|_| is_new)?;
-        operations.push(record.charge_alone(operation, now).filter(|reply| reply.passes)?);
-        charged.push((&operation.key, record));
-    }
-    for (key, record) in charged {
-        records.put(key, record);
-    }
-    Some(StoreReply::Done { admitted: true, now, epoch, operations })
+    let mut operations = Vec::with_capacity(1);
+    records.change(&operation.key, now, |record| {
+        operations.extend(record.charge_alone(operation, now));
+    });
+    let admitted = operations.first()?.passes || !operation.enforce;
+    Some(StoreReply::Done { admitted, now, epoch: records.epoch(), operations })
 }
 
 /// The present records of a command that is not carried out again; empty if none is under rights. A node that acts on a
