@@ -92,6 +92,7 @@ impl GossipPacing {
         }
     }
 
+    /// Moves a deadline later, and wakes an idle node.
     fn raise(&self, deadline: &AtomicU64, to: MonoTime) {
         if to.since(MonoTime(deadline.load(Ordering::Relaxed))) >= RAISE_MIN {
             deadline.fetch_max(to.0, Ordering::SeqCst);

@@ -757,7 +757,9 @@ impl<G: GuardFamily> Engine<G> {
             }
             (exchange.next_deadline(now), !exchange.is_idle(now))
         });
-        self.pace.update_idle(now, has_work || sweep != upkeep);
+        // A sweep has a deadline of its own only while ended windows are left.
+        let is_sweeping = sweep != upkeep;
+        self.pace.update_idle(now, has_work || is_sweeping);
         let first = frame.unwrap_or(upkeep).min(upkeep).min(sweep);
         self.defer_if_idle(first).max(now)
     }

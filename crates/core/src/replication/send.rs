@@ -76,12 +76,15 @@ impl<S: ShardAccess> FrameBuilder<'_, S> {
         let is_due = |last: MonoTime| {
             now >= if is_quiet { last.next_tick(HEARTBEAT) } else { last + HEARTBEAT }
         };
-        let idle = peer.last_sent.is_none_or(is_due);
+        let needs_heartbeat = peer.last_sent.is_none_or(is_due);
         // A clock reading is useful only with an echo, which gives its age.
         let heard = peer.incoming.newest_at().is_some();
         let first_clock = heard && peer.last_clock.is_none();
-        let has_to =
-            peer.incoming.owes || idle || first_clock || self.lively || !peer.requests.is_empty();
+        let has_to = peer.incoming.owes
+            || needs_heartbeat
+            || first_clock
+            || self.lively
+            || !peer.requests.is_empty();
         if batches.is_empty() && peer.comparison.outbox.is_empty() && has_to {
             batches.push_back(Vec::new());
         }
