@@ -14,14 +14,14 @@
 //! mode = "strict"
 //! cells = [[["R3"], ["uniform", "80/20"], ["1x"]]]   # axes of options; every combination is a cell
 //! over_worst = 0.0
-//! under_mean = { at_most = 0.4, accepted_miss = { limit = 0.5, reason = "…" } }
+//! under_mean = "report"        # measured and shown, without a target
 //! ```
 //!
 //! Instead of `cells` a grid may have `worlds`: random worlds, one for each seed.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::{
@@ -85,29 +85,18 @@ struct GridTable {
     violations: Option<ViolationsTable>,
 }
 
-/// A number, or one with an accepted miss.
+/// The largest value that meets a target, or `"report"`.
 #[derive(Debug, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a number, or \"report\"")]
 enum GoalValue {
-    Number(f64),
-    Table(GoalTable),
+    AtMost(f64),
+    Word(GoalWord),
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GoalTable {
-    at_most: f64,
-    accepted_miss: Option<AcceptedMiss>,
-}
-
-/// A known miss that is accepted up to a limit, with the reason.
-#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub struct AcceptedMiss {
-    /// A larger miss is not accepted.
-    pub limit: f64,
-    /// For people.
-    pub reason: String,
+#[serde(rename_all = "lowercase")]
+enum GoalWord {
+    Report,
 }
 
 #[derive(Debug, Deserialize)]
@@ -116,7 +105,6 @@ struct HealWindow {
     over: f64,
     under: f64,
     at_most: f64,
-    accepted_miss: Option<AcceptedMiss>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -125,7 +113,6 @@ struct ViolationsTable {
     #[serde(default)]
     checkers: Vec<String>,
     at_most: f64,
-    accepted_miss: Option<AcceptedMiss>,
 }
 
 impl GridTable {
@@ -142,30 +129,24 @@ impl GridTable {
             (Measure::Fairness, &self.fairness),
         ];
         let mut wanted = Vec::new();
-        for (measure, most) in plain {
-            match most {
-                None => {}
-                Some(GoalValue::Number(at_most)) => {
-                    wanted.push(Requirement { measure, at_most: *at_most, accepted: None });
-                }
-                Some(GoalValue::Table(GoalTable { at_most, accepted_miss })) => {
-                    let accepted = accepted_miss.clone();
-                    wanted.push(Requirement { measure, at_most: *at_most, accepted });
-                }
-            }
+        for (measure, goal) in plain {
+            let at_most = match goal {
+                None => continue,
+                Some(GoalValue::AtMost(at_most)) => Some(*at_most),
+                Some(GoalValue::Word(GoalWord::Report)) => None,
+            };
+            wanted.push(Requirement { measure, at_most });
         }
-        if let Some(HealWindow { over, under, at_most, accepted_miss }) = &self.heal_window {
+        if let Some(HealWindow { over, under, at_most }) = self.heal_window {
             wanted.push(Requirement {
-                measure: Measure::HealWindow { over: *over, under: *under },
-                at_most: *at_most,
-                accepted: accepted_miss.clone(),
+                measure: Measure::HealWindow { over, under },
+                at_most: Some(at_most),
             });
         }
-        if let Some(ViolationsTable { checkers, at_most, accepted_miss }) = &self.violations {
+        if let Some(ViolationsTable { checkers, at_most }) = &self.violations {
             wanted.push(Requirement {
                 measure: Measure::Violations(checkers.clone()),
-                at_most: *at_most,
-                accepted: accepted_miss.clone(),
+                at_most: Some(*at_most),
             });
         }
         wanted
@@ -278,18 +259,9 @@ impl TargetBuilder<'_> {
         if wanted.is_empty() {
             self.note(place, "it has no measure; add `over_mean` or another one");
         }
-        let rights = ["strict", "bounded"].contains(&rows.mode.as_str());
-        for Requirement { measure, at_most, accepted } in &wanted {
-            if !(at_most.is_finite() && *at_most >= 0.0) {
+        for Requirement { measure, at_most } in &wanted {
+            if at_most.is_some_and(|most| !(most.is_finite() && most >= 0.0)) {
                 self.note(place, &format!("{}: must be 0 or more", measure.name()));
-            }
-            let Some(AcceptedMiss { limit, reason }) = accepted else { continue };
-            if measure.is_bound(rights) {
-                self.note(place, &format!("{}: no miss of a bound is accepted", measure.name()));
-            }
-            if !(limit > at_most && limit.is_finite()) || reason.trim().is_empty() {
-                let what = "a miss has a `limit` above the target, and a `reason`";
-                self.note(place, &format!("{}: {what}", measure.name()));
             }
         }
         let mode = match &rows.overdraft {

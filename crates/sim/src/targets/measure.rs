@@ -72,15 +72,6 @@ impl Measure {
         }
     }
 
-    /// Whether a mode under rights guarantees it whatever fails: no miss of it may be accepted.
-    pub const fn is_bound(&self, rights: bool) -> bool {
-        match self {
-            Self::Violations(_) => true,
-            Self::OverMean | Self::OverWorst | Self::OverFirst => rights,
-            _ => false,
-        }
-    }
-
     /// Aggregates the runs of a cell: the mean for means, and else the worst.
     pub fn aggregate(&self, samples: &[RunSample]) -> f64 {
         let windows = || samples.iter().flat_map(|sample| &sample.windows);

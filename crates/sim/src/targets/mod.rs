@@ -13,7 +13,6 @@ mod worlds;
 
 use std::path::{Path, PathBuf};
 
-pub use file::AcceptedMiss;
 pub use measure::{Measure, RunSample};
 pub use report::{MissedTarget, TargetLine, TargetResults, TargetVerdict};
 pub use runs::measure_all;
@@ -27,10 +26,8 @@ use crate::scenario::ScenarioError;
 pub struct Requirement {
     /// What is measured.
     pub measure: Measure,
-    /// The largest value that meets it.
-    pub at_most: f64,
-    /// A known miss that is accepted.
-    pub accepted: Option<AcceptedMiss>,
+    /// The largest value that meets it. Without one, the measure is only reported.
+    pub at_most: Option<f64>,
 }
 
 /// Cells that share a mode and requirements.

@@ -14,13 +14,8 @@ pub enum TargetVerdict {
     Met,
     /// It is missed.
     Missed,
-    /// It is missed, within an accepted limit.
-    Accepted {
-        /// The accepted limit.
-        limit: f64,
-        /// Why it is accepted.
-        reason: String,
-    },
+    /// The measure has no target.
+    Reported,
     /// There is nothing to measure: the mode does not exist yet.
     Refused {
         /// The policy loader's error.
@@ -39,7 +34,7 @@ pub struct TargetLine {
     pub mode: String,
     /// What is measured.
     pub measure: String,
-    /// The required value.
+    /// The required value; empty if the measure is only reported.
     pub wanted: String,
     /// The measured value; null if it cannot be measured, or never came.
     pub measured: Option<f64>,
@@ -118,7 +113,7 @@ impl fmt::Display for TargetResults {
             let verdict = match &line.verdict {
                 TargetVerdict::Met => "yes",
                 TargetVerdict::Missed => "NO",
-                TargetVerdict::Accepted { .. } => "NO, accepted",
+                TargetVerdict::Reported => "",
                 TargetVerdict::Refused { .. } => "NO, refused",
             };
             vec![
@@ -136,16 +131,11 @@ impl fmt::Display for TargetResults {
         table(f, &head, &rows.collect::<Vec<_>>())?;
         let mut refused: Vec<(&str, &str)> = Vec::new();
         for line in &self.lines {
-            let what = format!("{}, {} ({})", line.id, line.measure, line.mode);
-            match &line.verdict {
-                TargetVerdict::Accepted { limit, reason } => {
-                    writeln!(f, "\n{what}: a miss up to {limit} is accepted: {reason}")?;
-                }
-                TargetVerdict::Refused { why } if !refused.contains(&(&line.mode, why)) => {
-                    refused.push((&line.mode, why));
-                    writeln!(f, "\nThe mode \"{}\" is refused: {why}", line.mode)?;
-                }
-                _ => {}
+            if let TargetVerdict::Refused { why } = &line.verdict
+                && !refused.contains(&(&line.mode, why))
+            {
+                refused.push((&line.mode, why));
+                writeln!(f, "\nThe mode \"{}\" is refused: {why}", line.mode)?;
             }
         }
         for missed in self.missed.iter().filter(|missed| !missed.told.is_empty()) {

@@ -134,8 +134,14 @@ pub fn measure_all(
             let of_grid: Vec<Vec<RunSample>> = samples.by_ref().take(count).collect();
             met &= judge(&mut results, target, grid, &of_grid, folder);
         }
-        results.targets += 1;
-        results.met += usize::from(met);
+        // A file that only reports is no target, unless a checker has found a violation.
+        let has_goal = target
+            .grids
+            .iter()
+            .flat_map(|grid| &grid.wanted)
+            .any(|wanted| wanted.at_most.is_some());
+        results.targets += usize::from(has_goal || !met);
+        results.met += usize::from(has_goal && met);
     }
     results
 }
@@ -148,7 +154,8 @@ fn judge(
     samples: &[Vec<RunSample>],
     folder: &Path,
 ) -> bool {
-    let line = |measure: &Measure, wanted: String, measured: Option<f64>, cell: String, verdict| {
+    let line = |wanted: &Requirement, measured: Option<f64>, cell: String, verdict| {
+        let Requirement { measure, at_most } = wanted;
         TargetLine {
             id: target.id.clone(),
             what: if grid.what.is_empty() {
@@ -158,7 +165,7 @@ fn judge(
             },
             mode: grid.mode.clone(),
             measure: measure.name(),
-            wanted,
+            wanted: at_most.map(|most| format!("≤ {}", measure.show(most))).unwrap_or_default(),
             shown: measured.map(|value| measure.show(value)).unwrap_or_default(),
             measured: measured.filter(|value| value.is_finite()),
             cell,
@@ -168,10 +175,9 @@ fn judge(
     let cells = match &grid.cells {
         Ok(cells) => cells,
         Err(refused) => {
-            for Requirement { measure, at_most, .. } in &grid.wanted {
-                let wanted = format!("≤ {}", measure.show(*at_most));
+            for wanted in &grid.wanted {
                 let verdict = TargetVerdict::Refused { why: refused.clone() };
-                results.lines.push(line(measure, wanted, None, String::new(), verdict));
+                results.lines.push(line(wanted, None, String::new(), verdict));
             }
             return false;
         }
@@ -181,10 +187,10 @@ fn judge(
     let silent = !wanted.iter().any(names_violations);
     if silent {
         let measure = Measure::Violations(Vec::new());
-        wanted.push(Requirement { measure, at_most: 0.0, accepted: None });
+        wanted.push(Requirement { measure, at_most: Some(0.0) });
     }
     let mut met = true;
-    for Requirement { measure, at_most, accepted } in &wanted {
+    for wanted @ Requirement { measure, at_most } in &wanted {
         let values = samples.iter().map(|samples| measure.aggregate(samples));
         let worst = values.clone().enumerate().fold((0, f64::NEG_INFINITY), |worst, (n, value)| {
             if value > worst.1 { (n, value) } else { worst }
@@ -194,17 +200,15 @@ fn judge(
         if violations {
             value = values.fold(0.0, |sum, value| sum + value);
         }
-        let good = value <= *at_most;
+        let good = at_most.is_none_or(|most| value <= most);
         // "No violations" is implied, and reported only if it fails.
         if violations && silent && good {
             continue;
         }
-        let verdict = match accepted {
-            _ if good => TargetVerdict::Met,
-            Some(accepted) if value <= accepted.limit => {
-                TargetVerdict::Accepted { limit: accepted.limit, reason: accepted.reason.clone() }
-            }
-            _ => TargetVerdict::Missed,
+        let verdict = match at_most {
+            None => TargetVerdict::Reported,
+            Some(_) if good => TargetVerdict::Met,
+            Some(_) => TargetVerdict::Missed,
         };
         met &= good;
         let name = cells[cell].name.clone();
@@ -224,9 +228,8 @@ fn judge(
                 scenario: text_of(&cells[cell], folder).unwrap_or_default(),
             });
         }
-        let wanted = format!("≤ {}", measure.show(*at_most));
         let cell = if violations && good { String::new() } else { name };
-        results.lines.push(line(measure, wanted, Some(value), cell, verdict));
+        results.lines.push(line(wanted, Some(value), cell, verdict));
     }
     met
 }

@@ -6,9 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use scratch::folder;
-
-mod scratch;
+use crate::scratch::folder;
 
 const QUICK: &str = r#"
 name = "quick"

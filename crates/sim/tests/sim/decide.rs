@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use scratch::folder;
+use crate::scratch::folder;
 use serde_json::Value;
 use tidegate_sim::{
     advise::{Advice, Situation, advise},
@@ -11,8 +11,6 @@ use tidegate_sim::{
     scenario::{AdviceInput, RequestSource, Scenario},
     timeline::UsageScale,
 };
-
-mod scratch;
 
 /// Ten a second. Two callers stay within that, and one asks for three times as much.
 const SECOND: &str = r#"

@@ -8,9 +8,7 @@ use std::{
 
 use tidegate_sim::targets;
 
-use scratch::folder;
-
-mod scratch;
+use crate::scratch::folder;
 
 const BASE: &str = r#"
 name = "small"
@@ -112,37 +110,24 @@ fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
 }
 
 #[test]
-fn an_accepted_miss_is_shown_and_not_counted() {
-    let accepted = |limit: &str| {
-        MISSED.replace(
-            "over_mean = 0.5",
-            &format!(
-                "over_mean = {{ at_most = 0.5, accepted_miss = {{ limit = {limit}, reason = \"it is plain\" }} }}"
-            ),
-        )
-    };
-    let folder = targets_in("accepted", &[("A", &accepted("500.0")), ("B", &accepted("0.6"))]);
-    let output = measure(&folder, &[]);
-    let out = text(&output.stdout);
-    assert_eq!((output.status.code(), last_line(&output)), (Some(1), "0 of 2 targets met"));
-    assert_eq!(out.matches("| NO, accepted |").count(), 1, "{out}");
-    assert!(out.contains("a miss up to 500 is accepted: it is plain"), "{out}");
+fn a_measure_without_a_target_is_shown_and_misses_nothing() {
+    let folder = targets_in("reported", &[("A", &MISSED.replace("0.5", "\"report\""))]);
+    let output = measure(&folder, &["--json"]);
+    assert_eq!(output.status.code(), Some(0));
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(json["lines"][0]["verdict"], "reported");
+    assert!(json["lines"][0]["measured"].as_f64() > Some(0.5), "{json}");
 }
 
 #[test]
 fn mistakes_are_exit_two_and_all_told() {
-    let accepted = "{ at_most = 0.0, accepted_miss = { limit = 1.0, reason = \"no\" } }";
-    let bound =
-        format!("[[grid]]\nmode = \"strict\"\ncells = [[[\"calm\"]]]\nover_worst = {accepted}\n");
-    let violations =
-        format!("[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\nviolations = {accepted}\n");
+    let negative = MISSED.replace("0.5", "-1.0");
     let unknown = MET.replace("calm", "wild");
     let none = "[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\"]]]\n";
     let both = "[[grid]]\nmode = \"plain\"\nover_mean = 1.0\n";
     let wrong = "set = { gossip = \"0ms\" }\n[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\"]]]\nover_mean = 1.0\n";
     let all = [
-        ("bound", &*bound),
-        ("violations", &*violations),
+        ("negative", &*negative),
         ("unknown", &*unknown),
         ("none", none),
         ("both", both),
@@ -153,8 +138,7 @@ fn mistakes_are_exit_two_and_all_told() {
     assert_eq!(output.status.code(), Some(2));
     let told = text(&output.stderr);
     for (id, part) in [
-        ("bound", "over, worst window: no miss of a bound is accepted"),
-        ("violations", "violations: no miss of a bound is accepted"),
+        ("negative", "over, mean: must be 0 or more"),
         ("unknown", "no option is called `wild`; there are calm, flash, hot"),
         ("none", "it has no measure"),
         ("both", "give either `cells` or `worlds`"),
@@ -218,7 +202,7 @@ fn the_projects_targets_are_all_there_in_short_too() {
     let load = |short| targets::load(&folder, &[], short).unwrap_or_else(|error| panic!("{error}"));
     let (whole, short) = (load(false), load(true));
     let ids: Vec<_> = whole.iter().map(|target| target.id.as_str()).collect();
-    let expected = "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19";
+    let expected = "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19 T20";
     assert_eq!(ids.join(" "), expected);
     for (whole, short) in whole.iter().zip(&short) {
         assert_eq!((&whole.id, whole.grids.len()), (&short.id, short.grids.len()));

@@ -11,9 +11,7 @@ use tidegate_sim::{
     workload::{Arrival, ArrivalSource},
 };
 
-use scratch::folder;
-
-mod scratch;
+use crate::scratch::folder;
 
 /// A limit of 200 per second in three regions; each test replaces `LOAD`.
 const TEXT: &str = r#"

@@ -187,7 +187,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
             );
         }
     }
-    let documented = include_str!("../../../docs/simulator.md");
+    let documented = include_str!("../../../../docs/simulator.md");
     let (_, table) = documented.split_once("<!-- faults -->\n").expect("it is marked");
     let (table, _) = table.split_once("<!-- faults end -->").expect("it is marked");
     let table: Vec<_> = table.lines().skip(2).collect();

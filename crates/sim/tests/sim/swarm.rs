@@ -1,6 +1,6 @@
 //! Random worlds: whatever fails among links, nodes, stores and clocks, no checker finds a violation.
 //!
-//! Two hundred of them, in four tests that may run beside each other, and fifty of limits under rights.
+//! Each test has fifty of them. Only `scripts/test --full` runs the tests whose names begin with `more_`.
 
 use std::path::Path;
 
@@ -28,17 +28,17 @@ fn the_first_fifty_worlds_hold() {
 }
 
 #[test]
-fn fifty_more_worlds_hold() {
+fn more_worlds_hold_from_seed_50() {
     worlds_hold(50);
 }
 
 #[test]
-fn the_third_fifty_worlds_hold() {
+fn more_worlds_hold_from_seed_100() {
     worlds_hold(100);
 }
 
 #[test]
-fn the_last_fifty_worlds_hold() {
+fn more_worlds_hold_from_seed_150() {
     worlds_hold(150);
 }
 

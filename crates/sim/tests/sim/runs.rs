@@ -302,7 +302,7 @@ fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
 
 #[test]
 fn the_readme_shows_what_is_printed() {
-    let readme = include_str!("../../../docs/getting-started.md");
+    let readme = include_str!("../../../../docs/getting-started.md");
     let report = result(&shipped("three-regions.toml", &[]), 1).to_string();
     // Except for the trace hash, which every change of the engine changes.
     for line in report.lines().filter(|line| !line.starts_with("Seed ")) {

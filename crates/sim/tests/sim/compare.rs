@@ -11,9 +11,7 @@ use tidegate_sim::{
     workload::ArrivalSource,
 };
 
-use scratch::folder;
-
-mod scratch;
+use crate::scratch::folder;
 
 const BASE: &str = r#"
 name = "quick"
