@@ -9,11 +9,10 @@ import shutil
 import signal
 import subprocess
 import time
-import unittest
 from pathlib import Path
 
-# For tests with containers. Continuous integration must not skip them.
-needs_root = unittest.skipIf(os.geteuid() != 0 and "CI" not in os.environ, "containers need root")
+# Programs that scripts/tools.sh has unpacked start from this folder.
+TOOLS = os.environ["TIDEGATE_TOOLS"]
 
 # What every container sees of the machine.
 DEVICES = ["/proc", "/dev/null", "/dev/urandom"]
@@ -85,7 +84,7 @@ class Containers:
         if not image:
             # The program may be outside of /usr.
             program = f"/{command[0]}"
-            mounts = [("/usr", "/usr", False), *mounts, (shutil.which(command[0]), program, False)]
+            mounts = [("/usr", "/usr", False), (TOOLS, TOOLS, False), *mounts, (shutil.which(command[0]), program, False)]
             command = [program, *command[1:]]
         steps = [f"mount --bind {root} {root}"]
         for source, target, writable in mounts:

@@ -9,7 +9,7 @@ from pathlib import Path
 import image
 import yaml
 from compose_spec import PyCompose
-from containers import Containers, needs_root, run
+from containers import Containers, run
 
 # The programs of this machine that stand in for other images, as those start them.
 OTHER_IMAGES = {
@@ -81,7 +81,6 @@ class Project:
         return names
 
 
-@needs_root
 class Compose(unittest.TestCase):
     def test_three_regions_share_a_limit(self):
         with tempfile.TemporaryDirectory() as directory, Containers(directory) as containers:

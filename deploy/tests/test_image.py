@@ -5,7 +5,7 @@ import unittest
 from pathlib import Path
 
 import image
-from containers import Containers, needs_root
+from containers import Containers
 
 FILES = r"""
 /bin/ratelimit
@@ -16,7 +16,6 @@ FILES = r"""
 """.split()
 
 
-@needs_root
 class Image(unittest.TestCase):
     def test_it_runs_as_it_is(self):
         with tempfile.TemporaryDirectory() as directory, Containers(directory) as containers:

@@ -15,9 +15,9 @@ use std::{
 use clap::Parser;
 use serde_json::Value;
 use tidegate_tests::{
-    dev::ClusterBuilder,
-    ensure, eventually,
-    open_loop::{Flow, LoadResults, OpenLoopLoad, WindowAccuracy},
+    cluster::ClusterBuilder,
+    ensure,
+    load::{CheckLoad, Flow, LoadResults, WindowAccuracy},
     replay::GlobalPolicy,
     soak::strict::StrictSoak,
 };
@@ -93,7 +93,7 @@ async fn main() -> Result<ExitCode, Failed> {
     let mut over = 0;
     for regions in TOPOLOGIES {
         let cluster = ClusterBuilder::new(regions, &policies(arguments.quantity));
-        let cluster = cluster.with(&["--wan", "typical"]).start().await;
+        let cluster = cluster.far_apart().start().await;
         for (mode, consistency) in MODES {
             for (spread, multiple) in
                 SPREADS.into_iter().flat_map(|spread| MULTIPLES.map(|multiple| (spread, multiple)))
@@ -103,14 +103,8 @@ async fn main() -> Result<ExitCode, Failed> {
                 let flow = Flow { route, api_key, per_second };
                 let nodes = regions.iter().map(|region| cluster.node(&format!("{region}-0")));
                 let nodes = nodes.zip(parts(spread, regions.len()));
-                let load = OpenLoopLoad::start_spread(nodes, &[flow], SEED);
-                let windows = arguments.labels as usize + WARM_UP + 2;
-                let within = Duration::from_secs(3 * windows as u64);
-                eventually(within, "all windows are over", async || {
-                    let found = load.windows();
-                    ensure(found >= windows, || format!("{found} of {windows}"))
-                })
-                .await;
+                let load = CheckLoad::open_with_shares(nodes, &[flow], SEED);
+                load.wait_for_windows(arguments.labels + WARM_UP as u64 + 2).await;
                 let results = load.stop().await;
                 let shape = (spread, multiple);
                 let predicted = simulated(&sim, regions, arguments.quantity, consistency, shape)?;
@@ -154,7 +148,7 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
         algorithms.join(" | ")
     )?;
     for (store, spread, multiple) in [("memory", "uniform", 3.0), ("Redis", "80/20", 1.0)] {
-        let builder = ClusterBuilder::new(regions, &file).with(&["--wan", "typical"]);
+        let builder = ClusterBuilder::new(regions, &file).far_apart();
         let cluster = if store == "Redis" { builder.redis(1) } else { builder }.start().await;
         let nodes: Vec<_> =
             regions.iter().map(|region| cluster.node(&format!("{region}-0"))).collect();
@@ -164,13 +158,13 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
                 node.admits(&[("route", &policies[1].route)], within).await;
             }
             let flows = policies.each_ref().map(|policy| policy.flow("k", multiple));
-            let load = OpenLoopLoad::start_spread(
+            let load = CheckLoad::open_with_shares(
                 nodes.iter().copied().zip(parts(spread, nodes.len())),
                 &flows,
                 SEED,
             );
             let per_second: f64 = flows.iter().map(|flow| flow.per_second).sum();
-            load.wait_for_answers(per_second as usize * arguments.labels as usize, within).await;
+            load.wait_for_answers(per_second as u64 * arguments.labels).await;
             let results = load.stop().await;
             write!(out, "| {store}, {spread}, {multiple}x | `{consistency}` |")?;
             for policy in policies {

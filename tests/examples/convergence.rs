@@ -7,11 +7,7 @@ use clap::Parser;
 use hyper::Method;
 use rand::RngExt as _;
 use serde_json::json;
-use tidegate_tests::{
-    dev::{ClusterBuilder, DevCluster},
-    ensure, eventually,
-    node::NodeClient,
-};
+use tidegate_tests::{cluster::ClusterBuilder, ensure, eventually, node::NodeClient};
 use tokio::time::{Instant, sleep};
 
 type Failed = Box<dyn Error>;
@@ -143,8 +139,7 @@ async fn traffic(node: &NodeClient, what: &str) -> Result<f64, String> {
 /// Measures how long single admissions in `eu` take to be visible elsewhere, from the start of their requests.
 async fn visibility(admissions: usize) -> Result<(), Failed> {
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES);
-    let cluster = cluster.with(&["--wan", "typical"]).start().await;
-    wait_until_synced(&cluster).await;
+    let cluster = cluster.far_apart().start().await;
     let eu = cluster.node("eu-0");
     let [mut in_us, mut in_ap] = [Vec::new(), Vec::new()];
     for admission in 0..admissions {
@@ -198,14 +193,6 @@ async fn wait_until_visible(
         }
     }
     Err(format!("{} never counted {key}", node.name))
-}
-
-/// Waits until round trips are measured and the initial sync is over.
-async fn wait_until_synced(cluster: &DevCluster) {
-    for node in cluster.nodes() {
-        node.ready(TIMEOUT).await;
-    }
-    cluster.wait_connected().await;
 }
 
 fn print(what: &serde_json::Value) -> Result<(), Failed> {

@@ -35,22 +35,6 @@ pub fn tidegate() -> &'static Path {
     })
 }
 
-/// The version before this one, which nodes must work with during an upgrade. `None` if the repository has no history.
-///
-/// # Panics
-///
-/// If it cannot be built.
-pub fn previous_version() -> Option<PathBuf> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/previous-version");
-    let output = Command::new(script).output().expect("the script starts");
-    let [path, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-    match output.status.code() {
-        Some(0) => Some(path.trim_end().into()),
-        Some(3) => None,
-        _ => panic!("{errors}"),
-    }
-}
-
 /// Runs `tidegate` with these arguments until it ends.
 ///
 /// # Panics

@@ -16,7 +16,7 @@ use tokio::{
     time,
 };
 
-use crate::binary::tidegate;
+use crate::{binary::tidegate, programs};
 
 /// A running `tidegate`.
 #[derive(Debug)]
@@ -34,23 +34,22 @@ impl Process {
     ///
     /// If it cannot be started.
     pub fn start(name: &str, arguments: &[OsString], log: &Path, scratch: &Path) -> Self {
-        Self::start_logging(name, tidegate(), arguments, log, scratch, None)
+        Self::start_logging(name, arguments, log, scratch, None)
     }
 
-    /// Starts this executable of `tidegate`, with this log filter (`RUST_LOG`) instead of the test's.
+    /// Starts `tidegate` with this log filter (`RUST_LOG`) instead of the test's.
     ///
     /// # Panics
     ///
     /// If it cannot be started.
     pub fn start_logging(
         name: &str,
-        executable: &Path,
         arguments: &[OsString],
         log: &Path,
         scratch: &Path,
         filter: Option<&str>,
     ) -> Self {
-        let mut command = command(executable, arguments, log, scratch);
+        let mut command = command(tidegate(), arguments, log, scratch);
         command.envs(filter.map(|filter| ("RUST_LOG", filter))).stdout(Stdio::piped());
         let child = command.spawn().expect("the executable starts");
         Self { child, name: name.into(), log: open_log(log) }
@@ -166,6 +165,7 @@ fn command(program: &Path, arguments: &[OsString], log: &Path, scratch: &Path) -
         .arg(program)
         .args(arguments)
         .env("TMPDIR", scratch)
+        .env("PATH", programs::path())
         .stdin(Stdio::null())
         .stderr(open_log(log))
         // A process group of its own: ^C is for the test.

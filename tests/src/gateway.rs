@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    env,
     ffi::OsString,
     fs,
     net::{Ipv4Addr, SocketAddr},
@@ -19,9 +18,9 @@ use tokio::{
 };
 
 use crate::{
-    binary,
     child::Process,
     node::accepts,
+    programs,
     site::{Site, TestNode, TestNodeSpec},
 };
 
@@ -70,36 +69,13 @@ impl Gateway {
         }
     }
 
-    /// The program, if it is installed.
-    fn program(self) -> Option<PathBuf> {
-        let name = match self {
-            Self::Kong if !Path::new(LUA_MODULES).join("ngx_http_lua_module.so").exists() => {
-                return None;
-            }
+    /// The path of its program.
+    fn program(self) -> PathBuf {
+        programs::find(match self {
             Self::Nginx | Self::Kong => "nginx",
             Self::EnvoyGrpc => "envoy",
             other => other.page(),
-        };
-        // `scripts/test` installs Envoy beside the build's profiles: target/envoy.
-        let target = binary::tidegate().ancestors().nth(2)?.join("envoy/bin");
-        let path = env::var_os("PATH")?;
-        let mut directories = env::split_paths(&path).chain([target, "/usr/sbin".into()]);
-        directories.find_map(|directory| Some(directory.join(name)).filter(|file| file.is_file()))
-    }
-
-    /// Whether it can be run here. In continuous integration it must be.
-    ///
-    /// # Panics
-    ///
-    /// If it is missing there.
-    pub fn is_installed(self) -> bool {
-        let found = self.program().is_some();
-        let missing = format!("{self:?} is not installed; ./scripts/test installs it");
-        assert!(found || env::var_os("CI").is_none(), "{missing}");
-        if !found {
-            eprintln!("skipped: {missing}");
-        }
-        found
+        })
     }
 
     fn arguments(self, home: &Path) -> Vec<OsString> {
@@ -126,8 +102,12 @@ impl Gateway {
     }
 }
 
-/// Where Debian puts nginx's modules.
-const LUA_MODULES: &str = "/usr/lib/nginx/modules";
+/// The folder of nginx's modules: the unpacked one, or else Debian's.
+fn nginx_modules() -> PathBuf {
+    const MODULES: &str = "usr/lib/nginx/modules";
+    let unpacked = programs::unpacked().join("nginx").join(MODULES);
+    if unpacked.exists() { unpacked } else { Path::new("/").join(MODULES) }
+}
 
 /// The files of a page: every fenced block after a line with nothing but a file's name and a colon.
 ///
@@ -230,8 +210,9 @@ impl GatewaySetup {
         match gateway {
             Gateway::Nginx => _ = files.insert("main.conf".into(), NGINX.into()),
             Gateway::Kong => {
-                let modules = ["ndk_http_module", "ngx_http_lua_module"]
-                    .map(|module| format!("load_module {LUA_MODULES}/{module}.so;\n"));
+                let modules = ["ndk_http_module", "ngx_http_lua_module"].map(|module| {
+                    format!("load_module {}/{module}.so;\n", nginx_modules().display())
+                });
                 files.insert("main.conf".into(), modules.concat() + NGINX);
                 files.insert("tidegate.conf".into(), include_str!("../gateways/kong.conf").into());
                 files.insert("kong.lua".into(), include_str!("../gateways/kong.lua").into());
@@ -242,7 +223,7 @@ impl GatewaySetup {
                 let removed = "request_header -X-User-ID";
                 *file =
                     file.replace(removed, &format!("{removed}\n\t\trequest_header -X-Device-ID"));
-                // The service that Debian's package starts uses the port of this interface.
+                // Another Caddy may use the port of this interface.
                 *file = file.replacen("{\n", "{\n\tadmin off\n", 1);
             }
             Gateway::Envoy | Gateway::EnvoyGrpc | Gateway::HaProxy => {}
@@ -258,7 +239,7 @@ impl GatewaySetup {
 
         let service = serve_echo(ports[1]).await;
         let node = site.serve_ready(&place, &config).await;
-        let program = gateway.program().expect("the test has checked that it is installed");
+        let program = gateway.program();
         let log = site.home().join("gateway.log");
         let arguments = gateway.arguments(site.home());
         let process =

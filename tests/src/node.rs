@@ -5,10 +5,13 @@ use std::{io, time::Duration};
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_client::{Check, CircuitBreaker, Client};
-use tokio::net::TcpStream;
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep},
+};
 
 use crate::{
-    ensure, eventually,
+    SOON, ensure, eventually,
     http::{HttpClient, HttpResponse},
 };
 
@@ -44,6 +47,33 @@ pub async fn accepts(address: &str, within: Duration) {
         TcpStream::connect(address).await.map_err(|error| error.to_string())
     })
     .await;
+}
+
+/// Posts a request with an idempotency key to these nodes in turn, from the index `first` on, until a store decides it.
+///
+/// # Panics
+///
+/// If no store does.
+pub async fn post_until_decided(
+    nodes: &[NodeClient],
+    first: usize,
+    path: &str,
+    key: &str,
+    body: &Value,
+) -> HttpResponse {
+    let deadline = Instant::now() + SOON;
+    for node in nodes.iter().cycle().skip(first % nodes.len()) {
+        let (url, headers) = (format!("http://{}{path}", node.http), [("Idempotency-Key", key)]);
+        match node.client.request(Method::POST, &url, &headers, body.to_string()).await {
+            Ok(answer) if answer.status != 503 && answer.json()["degraded"] != true => {
+                return answer;
+            }
+            // The node is down, has died during the request, or has not reached its store.
+            failed => assert!(Instant::now() < deadline, "{path} with {key}: {failed:?}"),
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    unreachable!("the cycle has no end")
 }
 
 /// Attributes of a request.
@@ -131,6 +161,15 @@ impl NodeClient {
             admitted += u64::from(self.check(attributes, 1).await.allowed);
         }
         admitted
+    }
+
+    /// Waits until a metric, written as for [`metric`](Self::metric), has at least this value.
+    pub async fn metric_reaches(&self, series: &str, least: f64) {
+        eventually(SOON, &format!("{series} of {} reaches {least}", self.name), async || {
+            let value = self.metric(series).await?;
+            ensure(value >= least, || value.to_string())
+        })
+        .await;
     }
 
     /// Waits until its store admits a check. Under rights, all regions must have answered each other before.

@@ -4,7 +4,7 @@ use std::{
     ffi::OsString,
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     time::Duration,
 };
 
@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::{child::Process, eventually};
+use crate::{child::Process, eventually, programs};
 
 /// How long a server may take to start.
 const START_MAX: Duration = Duration::from_secs(60);
@@ -23,9 +23,9 @@ const PASSWORD_IN_URL: &str = "p%40ss%2Fword";
 
 /// Runs a command line in `home`, and returns its error output if it fails.
 async fn run(line: &[OsString], home: &Path) -> Result<(), String> {
-    let output = Command::new(&line[0]).args(&line[1..]).current_dir(home).output().await;
-    let output =
-        output.unwrap_or_else(|error| panic!("{:?}: {error}; scripts/test installs it", line[0]));
+    let mut command = Command::new(&line[0]);
+    command.args(&line[1..]).env("PATH", programs::path()).current_dir(home);
+    let output = command.output().await.unwrap_or_else(|error| panic!("{:?}: {error}", line[0]));
     if output.status.success() {
         Ok(())
     } else {
@@ -128,7 +128,7 @@ fn postgres_line(program: &str, arguments: &str) -> Vec<OsString> {
         .map(|version| version.path().join("bin").join(program))
         .filter(|path| path.exists());
     let mut line = as_ordinary_user();
-    line.push(installed.max().unwrap_or_else(|| PathBuf::from(program)).into());
+    line.push(installed.max().unwrap_or_else(|| programs::find(program)).into());
     [line, words(arguments)].concat()
 }
 

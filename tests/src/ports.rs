@@ -1,4 +1,6 @@
-//! Port ranges that no two clusters share, whichever process they belong to.
+//! Ports that no two tests share, whichever process they belong to.
+//!
+//! They are below the ephemeral ports. So no connection takes the port of a server that is being restarted.
 
 use std::{
     net::{Ipv4Addr, TcpListener, UdpSocket},
@@ -7,9 +9,12 @@ use std::{
     sync::atomic::{AtomicU16, Ordering},
 };
 
-/// Below the range of ephemeral ports (from 32768 on Linux), and clear of the first ports of `tidegate dev` and the
-/// demo.
+/// The ports of nodes and gateways. Those of `tidegate dev` and the demo are below, and ephemeral ones begin at 32768.
 const ALL: Range<u16> = 23_000..32_600;
+/// The ports of Redis servers.
+const OF_REDIS: Range<u16> = 4_000..8_000;
+/// The distance between the port of a Redis Cluster's server and the port of its bus.
+pub const BUS_BEHIND: u16 = 10_000;
 /// Ports of one range: four nodes in each of ten regions, as `tidegate dev` lays them out.
 const RANGE: u16 = 400;
 /// The port of a range that marks it as claimed. No layout uses it: a region uses the first five of ten.
@@ -57,6 +62,33 @@ impl Ports {
     pub fn in_use(&self) -> Vec<u16> {
         let all = self.base..self.base + RANGE;
         all.filter(|port| *port != self.base + CLAIM && !is_free(*port)).collect()
+    }
+}
+
+/// The port of one Redis server and that of its cluster bus, claimed for as long as this lives.
+#[derive(Debug)]
+pub struct RedisPort {
+    /// The TCP port.
+    pub number: u16,
+    /// The UDP port of the same number. While this is bound, no other claim succeeds.
+    _claim: UdpSocket,
+}
+
+impl RedisPort {
+    /// Claims a free port.
+    ///
+    /// # Panics
+    ///
+    /// If there is none.
+    pub fn claim() -> Self {
+        let first = rand::random_range(OF_REDIS);
+        let claimed = (first..OF_REDIS.end).chain(OF_REDIS.start..first).find_map(|number| {
+            let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
+            let is_unused = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+            (is_unused(number) && is_unused(number + BUS_BEHIND))
+                .then_some(Self { number, _claim: claim })
+        });
+        claimed.unwrap_or_else(|| panic!("no free port within {OF_REDIS:?}"))
     }
 }
 

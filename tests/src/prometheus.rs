@@ -1,18 +1,11 @@
 //! A Prometheus server that scrapes nodes and evaluates the rules in `deploy/prometheus/alerts.yaml`.
 
-use std::{
-    env,
-    ffi::OsString,
-    fmt::Write as _,
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{ffi::OsString, fmt::Write as _, fs, path::Path, time::Duration};
 
 use hyper::Method;
 use serde_json::Value;
 
-use crate::{binary, child::Process, ensure, eventually, http::HttpClient, node::NodeClient};
+use crate::{child::Process, ensure, eventually, http::HttpClient, node::NodeClient, programs};
 
 /// How long a server may take to start.
 const START_MAX: Duration = Duration::from_secs(20);
@@ -37,21 +30,6 @@ pub struct Alert {
 }
 
 impl Prometheus {
-    /// Whether it can be run here. In continuous integration it must be.
-    ///
-    /// # Panics
-    ///
-    /// If it is missing there.
-    pub fn is_installed() -> bool {
-        const MISSING: &str = "Prometheus is not installed; ./scripts/test installs it";
-        let found = program().is_some();
-        assert!(found || env::var_os("CI").is_none(), "{MISSING}");
-        if !found {
-            eprintln!("skipped: {MISSING}");
-        }
-        found
-    }
-
     /// Starts a server with a new directory in `home`, which scrapes these nodes as `docs/production.md` describes.
     ///
     /// # Panics
@@ -80,7 +58,7 @@ impl Prometheus {
             format!("--web.listen-address={address}"),
         ];
         let arguments: Vec<_> = arguments.into_iter().map(OsString::from).collect();
-        let program = program().expect("the test has checked that it is installed");
+        let program = programs::find("prometheus");
         let log = home.join("log");
         let process = Process::start_program("prometheus", &program, &arguments, &log, &home);
         let client = HttpClient::default();
@@ -133,15 +111,4 @@ impl Prometheus {
         let answer = self.client.request(Method::GET, &url, &[], "").await;
         answer.map(|answer| answer.json()).map_err(|error| format!("prometheus: {error}"))
     }
-}
-
-/// The program, if it is installed.
-fn program() -> Option<PathBuf> {
-    // `scripts/test` unpacks it beside the build's profiles, if the system does not have it.
-    let target = binary::tidegate().ancestors().nth(2)?.join("prometheus/usr/bin");
-    let path = env::var_os("PATH")?;
-    let mut directories = env::split_paths(&path).chain([target]);
-    directories.find_map(|directory| {
-        Some(directory.join("prometheus")).filter(|program| program.is_file())
-    })
 }

@@ -1,18 +1,13 @@
 //! A Redis Cluster for one test: real servers, joined by commands.
 
-use std::{ops::Range, time::Duration};
+use std::ops::Range;
 
 use redis::FromRedisValue;
 
-use crate::{
-    ensure, eventually,
-    redis_server::{BUS_BEHIND, RedisServer},
-};
+use crate::{SOON, ensure, eventually, ports::BUS_BEHIND, redis_server::RedisServer};
 
 /// Slots of every cluster.
 const SLOTS: u16 = 16_384;
-/// How long servers may take to find each other, and to agree about the slots.
-const SOON: Duration = Duration::from_secs(60);
 /// `cluster-node-timeout`: a silent server is considered dead after this time, in milliseconds.
 pub const NODE_TIMEOUT_MS: u64 = 1_000;
 /// How many keys one command moves.
@@ -307,6 +302,8 @@ fn has(line: &str, slot: u16) -> bool {
 async fn server(more: &[&str]) -> RedisServer {
     let timeout = NODE_TIMEOUT_MS.to_string();
     let own = [
+        "--cluster-enabled",
+        "yes",
         "--cluster-node-timeout",
         &timeout,
         "--cluster-require-full-coverage",
@@ -314,5 +311,5 @@ async fn server(more: &[&str]) -> RedisServer {
         "--repl-diskless-sync-delay",
         "0",
     ];
-    RedisServer::start_in_cluster(&[&own, more].concat()).await.expect("redis-server")
+    RedisServer::start_with(&[&own, more].concat()).await.expect("redis-server")
 }

@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io,
-    net::TcpListener,
+    path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -13,23 +13,19 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time;
 
+use crate::{SOON, ports::RedisPort, programs};
+
 /// A `redis-server` on a free loopback port, by default without persistence. It is killed when this is dropped.
 #[derive(Debug)]
 pub struct RedisServer {
     child: Child,
     directory: TempDir,
-    port: u16,
+    port: RedisPort,
     more: Vec<String>,
 }
 
 /// How often a starting server is probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How many ports are tried.
-const TRIES: usize = 50;
-/// The distance between the ports of a cluster's server and of its bus.
-pub const BUS_BEHIND: u16 = 10_000;
-/// How long a server may take to start.
-const START_MAX: Duration = Duration::from_secs(20);
 
 impl RedisServer {
     /// Starts a server and waits until it answers.
@@ -39,49 +35,27 @@ impl RedisServer {
 
     /// Starts a server with further arguments, and waits until it answers.
     pub async fn start_with(more: &[&str]) -> io::Result<Self> {
-        Self::start_where(|_| true, more).await
-    }
-
-    /// Starts a server for a cluster: the port of its bus, 10,000 above its own in all versions, must be free too.
-    pub async fn start_in_cluster(more: &[&str]) -> io::Result<Self> {
-        let has_bus = |port: u16| {
-            let bus = port.checked_add(BUS_BEHIND);
-            bus.is_some_and(|bus| TcpListener::bind(("127.0.0.1", bus)).is_ok())
-        };
-        let own = ["--cluster-enabled", "yes"];
-        Self::start_where(has_bus, &[&own, more].concat()).await
-    }
-
-    /// Starts a server on a port that fits.
-    async fn start_where(fits: impl Fn(u16) -> bool, more: &[&str]) -> io::Result<Self> {
         let more: Vec<_> = more.iter().map(ToString::to_string).collect();
-        // Another process may take the port between the probe and the start: then try another one.
-        let mut last = io::Error::other("no port");
-        for _ in 0..TRIES {
-            let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-            if !fits(port) {
-                continue;
-            }
-            let directory = tempfile::tempdir()?;
-            let child = spawn(port, &directory, &more)?;
-            let more = more.clone();
-            let mut server = Self { child, directory, port, more };
-            match server.wait_until_up().await {
-                Ok(()) => return Ok(server),
-                Err(error) => last = error,
-            }
-        }
-        Err(last)
+        let (port, directory) = (RedisPort::claim(), tempfile::tempdir()?);
+        let child = spawn(port.number, &directory, &more)?;
+        let mut server = Self { child, directory, port, more };
+        server.wait_until_up().await?;
+        Ok(server)
     }
 
     /// Its URL, with database 0.
     pub fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}/0", self.port)
+        format!("redis://127.0.0.1:{}/0", self.port())
     }
 
     /// Its port.
     pub const fn port(&self) -> u16 {
-        self.port
+        self.port.number
+    }
+
+    /// The folder of its dumps.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Kills it by SIGKILL.
@@ -92,8 +66,27 @@ impl RedisServer {
 
     /// Restarts it on the same port, with its data on disk, after [`kill`](Self::kill).
     pub async fn restart(&mut self) -> io::Result<()> {
-        self.child = spawn(self.port, &self.directory, &self.more)?;
+        self.child = spawn(self.port(), &self.directory, &self.more)?;
         self.wait_until_up().await
+    }
+
+    /// Kills it by SIGKILL, and restarts it with its data on disk. By default it has none.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    pub async fn kill_and_restart(&mut self) {
+        self.kill().expect("a child can be killed");
+        self.restart().await.expect("redis-server starts again");
+    }
+
+    /// Removes all keys (`FLUSHALL`).
+    ///
+    /// # Panics
+    ///
+    /// If it does not answer.
+    pub async fn wipe(&self) {
+        self.command::<()>(&["FLUSHALL"]).await.expect("a running Redis can be wiped");
     }
 
     /// Pauses it in the middle of its work (SIGSTOP).
@@ -129,7 +122,7 @@ impl RedisServer {
     }
 
     async fn wait_until_up(&mut self) -> io::Result<()> {
-        let answered = time::timeout(START_MAX, async {
+        let answered = time::timeout(SOON, async {
             loop {
                 if let Some(status) = self.child.try_wait()? {
                     return Err(io::Error::other(format!("redis-server ended: {status}")));
@@ -148,7 +141,7 @@ impl RedisServer {
 
 fn spawn(port: u16, directory: &TempDir, more: &[String]) -> io::Result<Child> {
     let log = File::create(directory.path().join("redis.log"))?;
-    Command::new("redis-server")
+    Command::new(programs::find("redis-server"))
         .args([
             "--port",
             &port.to_string(),
@@ -165,9 +158,6 @@ fn spawn(port: u16, directory: &TempDir, more: &[String]) -> io::Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .map_err(|e| {
-            io::Error::new(e.kind(), format!("redis-server: {e}; ./scripts/test installs it"))
-        })
 }
 
 impl Drop for RedisServer {

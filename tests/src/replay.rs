@@ -11,7 +11,7 @@ use tidegate_sim::{
     scenario::Scenario,
 };
 
-use crate::open_loop::{Flow, TimedAnswer};
+use crate::load::{Flow, TimedAnswer};
 
 /// By how much the cluster time of a node may differ from the clock of this machine.
 const CLOCK_ERROR: Micros = Micros::from_millis(10);
@@ -164,7 +164,15 @@ mod tests {
     fn an_admission_is_over_unless_its_answer_was_slow_enough() {
         let over = |algorithm, took_ms| {
             let sent = ClusterTime(1_000_500_000);
-            let quick = TimedAnswer { node: 0, sent, answered: sent, allowed: true };
+            let quick = TimedAnswer {
+                node: 0,
+                sent,
+                answered: sent,
+                allowed: true,
+                degraded: false,
+                label: 0,
+                delay: Micros(0),
+            };
             let mut answers = [quick; 11];
             answers[0].answered = sent + Micros::from_millis(took_ms);
             GlobalPolicy::new(algorithm, "strict", 10, 1).over_admissions(&answers).len()

@@ -2,18 +2,19 @@
 
 use std::{
     fs,
-    net::TcpListener,
     process::{Child, Command, Stdio},
 };
 
 use redis::FromRedisValue;
 use tempfile::TempDir;
 
+use crate::{ports::RedisPort, programs};
+
 /// A `redis-server --sentinel` on loopback that monitors one primary. It is killed when this is dropped.
 #[derive(Debug)]
 pub struct Sentinel {
     child: Child,
-    port: u16,
+    port: RedisPort,
     _home: TempDir,
 }
 
@@ -25,28 +26,28 @@ impl Sentinel {
     /// If it cannot be started.
     pub fn of(primary: u16) -> Self {
         let home = tempfile::tempdir().expect("a folder");
-        let port =
-            TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("one").port();
+        let port = RedisPort::claim();
         let file = home.path().join("sentinel.conf");
         let text = format!(
-            "port {port}\nbind 127.0.0.1\ndir {}\nsentinel monitor main 127.0.0.1 {primary} 1\n\
+            "port {}\nbind 127.0.0.1\ndir {}\nsentinel monitor main 127.0.0.1 {primary} 1\n\
              sentinel down-after-milliseconds main 1500\nsentinel failover-timeout main 2000\n",
+            port.number,
             home.path().display()
         );
         fs::write(&file, text).expect("a file");
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(programs::find("redis-server"));
         command.arg(&file).arg("--sentinel").stdout(Stdio::null());
         Self { child: command.spawn().expect("a sentinel"), port, _home: home }
     }
 
     /// Its port.
     pub const fn port(&self) -> u16 {
-        self.port
+        self.port.number
     }
 
     /// The URL of the store that it monitors.
     pub fn url(&self) -> String {
-        format!("redis-sentinel://127.0.0.1:{}/main/0", self.port)
+        format!("redis-sentinel://127.0.0.1:{}/main/0", self.port())
     }
 
     /// Sends it a command.
@@ -56,7 +57,7 @@ impl Sentinel {
     /// The error of the sentinel or the network.
     pub async fn command<T: FromRedisValue>(&self, words: &[&str]) -> Result<T, String> {
         let text = |error: redis::RedisError| error.to_string();
-        let client = redis::Client::open(("127.0.0.1", self.port)).map_err(text)?;
+        let client = redis::Client::open(("127.0.0.1", self.port())).map_err(text)?;
         let mut connection = client.get_multiplexed_async_connection().await.map_err(text)?;
         let mut command = redis::cmd("SENTINEL");
         command.arg(words).query_async(&mut connection).await.map_err(text)

@@ -14,16 +14,19 @@ use tempfile::TempDir;
 use tidegate_node::certs;
 use time::OffsetDateTime;
 
-use crate::{binary, child::Process, node::NodeClient, ports::Ports};
+use crate::{SOON, binary, child::Process, node::NodeClient, ports::Ports};
 
-/// How long a node may take to start or to stop.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// Lines of `[store]` for tests that are not about latency. On a busy machine, Redis misses the default of 30 ms.
+pub const LONG_TIMEOUT: &str = "timeout = \"5s\"\nbreaker.p95 = \"off\"";
 
-/// The settings of a Redis store with a timeout of 2 s, for tests that are not about latency.
-///
-/// On a busy machine, answers take longer than the default of 30 ms.
+/// The lines of `[store]` for the Redis at this URL, with further settings.
+pub fn redis_store(url: &str, settings: &str) -> String {
+    format!("kind = \"redis\"\nurl = \"{url}\"\n{settings}")
+}
+
+/// The lines of `[store]` for the Redis at this URL, with [`LONG_TIMEOUT`].
 pub fn store_with_long_timeout(url: &str) -> String {
-    format!("kind = \"redis\"\nurl = \"{url}\"\ntimeout = \"2s\"\nbreaker.p95 = \"off\"")
+    redis_store(url, LONG_TIMEOUT)
 }
 
 /// A directory with a certificate authority, a secret and policies, and ports for nodes.
@@ -197,34 +200,38 @@ secret_file = "secret"
 
     /// Starts a node with this configuration, without waiting. Fault injection is enabled.
     pub fn serve(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(binary::tidegate(), place, config, &["serve", "--enable-faults"], None)
+        self.start(place, config, &["serve", "--enable-faults"], None)
     }
 
-    /// Starts a node with another version of `tidegate`.
-    pub fn serve_by(&self, executable: &Path, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(executable, place, config, &["serve"], None)
+    /// Starts a node whose distances to other regions are in the file `wan`. Fault injection is enabled.
+    pub fn serve_in_wan(&self, place: &TestNodeSpec, config: &str, wan: &Path) -> TestNode {
+        self.start(
+            place,
+            config,
+            &["serve", "--enable-faults", "--wan", &wan.to_string_lossy()],
+            None,
+        )
     }
 
     /// Starts a node with this configuration and without fault injection, as in production.
     pub fn serve_plain(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(binary::tidegate(), place, config, &["serve"], None)
+        self.start(place, config, &["serve"], None)
     }
 
     /// Starts `tidegate webhook` with this configuration, without waiting.
     pub fn serve_webhooks(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(binary::tidegate(), place, config, &["webhook"], None)
+        self.start(place, config, &["webhook"], None)
     }
 
     /// Starts a node that logs everything.
     pub fn serve_traced(&self, place: &TestNodeSpec, config: &str) -> TestNode {
         // The libraries that parse input from outside log errors only, unless they are named.
         let all = "trace,h2=trace,quinn_proto=trace,rustls=trace";
-        self.start(binary::tidegate(), place, config, &["serve", "--enable-faults"], Some(all))
+        self.start(place, config, &["serve", "--enable-faults"], Some(all))
     }
 
     fn start(
         &self,
-        executable: &Path,
         place: &TestNodeSpec,
         config: &str,
         command: &[&str],
@@ -233,9 +240,8 @@ secret_file = "secret"
         let file = self.write(&format!("{}-{}.toml", place.region, place.node), config);
         let mut arguments: Vec<_> = command.iter().map(OsString::from).collect();
         arguments.extend(["--config".into(), file.into()]);
-        let log = self.home().join(format!("{}-{}.log", place.region, place.node));
-        let process =
-            Process::start_logging(&place.node, executable, &arguments, &log, self.home(), filter);
+        let log = self.log_of(place);
+        let process = Process::start_logging(&place.node, &arguments, &log, self.home(), filter);
         let at = |port: u16| format!("127.0.0.1:{port}");
         let (http, admin, cluster) = (at(place.http), at(place.admin), at(place.cluster));
         TestNode {
@@ -244,10 +250,15 @@ secret_file = "secret"
         }
     }
 
+    /// The log file of a node. Each run appends to it.
+    pub fn log_of(&self, place: &TestNodeSpec) -> PathBuf {
+        self.home().join(format!("{}-{}.log", place.region, place.node))
+    }
+
     /// Starts a node with this configuration, and waits until it is ready.
     pub async fn serve_ready(&self, place: &TestNodeSpec, config: &str) -> TestNode {
         let served = self.serve(place, config);
-        served.node.ready(TIMEOUT).await;
+        served.node.ready(SOON).await;
         served
     }
 
@@ -262,7 +273,7 @@ secret_file = "secret"
 impl TestNode {
     /// Waits until it ends by itself.
     pub async fn ended(&mut self) -> ExitStatus {
-        self.process.wait_for_exit(TIMEOUT).await
+        self.process.wait_for_exit(SOON).await
     }
 
     /// Stops it by SIGTERM, and checks its exit code.

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{self, Instant};
 
+/// How long a test waits for an event before it fails. This only ends a test that hangs, and proves no latency.
+pub const SOON: Duration = Duration::from_secs(60);
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -1,21 +1,19 @@
 //! Limits by every algorithm, on real nodes. A client that waits for `retry_after` passes. Many nodes and clients on
 //! one Redis are admitted exactly up to the limit.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use hyper::Method;
 use serde_json::{Value, json};
+use tidegate_core::time::Micros;
 use tidegate_tests::{
-    child,
-    dev::ClusterBuilder,
+    SOON,
+    cluster::ClusterBuilder,
     ensure, eventually,
-    node::NodeClient,
+    load::{CheckLoad, Flow, LoadResults, TimedAnswer},
     site::{Site, TestNode},
 };
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 const ALGORITHMS: [&str; 5] =
     ["fixed-window", "sliding-window", "sliding-log", "token-bucket", "leaky-bucket"];
@@ -31,7 +29,7 @@ const ROUTES: [&str; 7] = [
 ];
 const QUANTITY: u64 = 40;
 /// The quantity of a day, small enough for a test to use it up.
-const OF_CALENDAR: u64 = 10 * QUANTITY;
+const OF_CALENDAR: u64 = 2 * QUANTITY;
 const WINDOW: Duration = Duration::from_secs(2);
 
 /// A policy for each route.
@@ -108,7 +106,7 @@ async fn a_late_refund_from_a_log_leaves_newer_use() {
     let caller = json!({ "api_key": "k", "route": "/sliding-log" });
     let request = json!({ "attributes": caller, "cost": QUANTITY, "ttl_ms": 60_000 });
     let reserved = post("/v1/reserve", request).await;
-    eventually(2 * WINDOW, "the reservation has left the log", async || {
+    eventually(SOON, "the reservation has left the log", async || {
         ensure(served.node.check(&attributes, QUANTITY).await.allowed, || "it counts".into())
     })
     .await;
@@ -131,7 +129,7 @@ async fn a_bucket_reports_its_level_and_refills() {
     let usage = served.node.usage(&attributes).await.expect("there is one");
     assert_eq!(usage["algorithm"], "token-bucket");
     // Twenty a second are refilled.
-    eventually(Duration::from_secs(2), "it is full again", async || {
+    eventually(SOON, "it is full again", async || {
         let usage = served.node.usage(&attributes).await?;
         ensure(usage["remaining"] == 5 && usage["used"] == 0, || format!("{usage}"))
     })
@@ -169,165 +167,88 @@ async fn a_shaper_delays_each_request_behind_the_earlier_ones() {
     );
 }
 
-/// An admission, as its client observed it.
-#[derive(Debug, Clone, Copy)]
-struct TimedAdmission {
-    sent: Instant,
-    answered: Instant,
-    label: u64,
-    /// The delay in the answer, before the client goes on.
-    delay: Duration,
-}
-
-/// The results of one route's requests.
-#[derive(Debug, Default)]
-struct RouteResults {
-    admitted: Vec<TimedAdmission>,
-    /// Requests without an answer: they may be charged or not.
-    lost: u64,
-    /// When the first was sent, and the last.
-    period: Option<(Instant, Instant)>,
-}
-
-const CLIENTS: usize = 64;
-/// The rounding of delays to milliseconds, at both ends of a period.
-const ROUNDED: Duration = Duration::from_millis(2);
-const LOAD: Duration = Duration::from_secs(12);
-
-/// Sends requests of one route to all nodes in turn. All clients together send three times what the limit allows.
-async fn send_requests(nodes: Vec<NodeClient>, name: &'static str, client: usize) -> RouteResults {
-    let attributes = route(name);
-    let attributes = attributes.each_ref().map(|(name, value)| (*name, &**value));
-    let clients = CLIENTS.div_ceil(ROUTES.len()) as u32;
-    let pause = WINDOW * clients / (3 * QUANTITY as u32);
-    let mut results = RouteResults::default();
-    let until = Instant::now() + LOAD;
-    for node in nodes.iter().cycle().skip(client) {
-        let sent = Instant::now();
-        if sent >= until {
-            break;
-        }
-        let first = results.period.map_or(sent, |(first, _)| first);
-        results.period = Some((first, sent));
-        match node.try_check(&attributes).await {
-            Ok(check) if check.allowed => {
-                let label = check.limits[0].label;
-                let delay = Duration::from_millis(check.delay_ms.unwrap_or_default());
-                results.admitted.push(TimedAdmission {
-                    sent,
-                    answered: Instant::now(),
-                    label,
-                    delay,
-                });
-            }
-            Ok(_) => {}
-            Err(_) => results.lost += 1,
-        }
-        sleep(pause.saturating_sub(sent.elapsed())).await;
-    }
-    results
-}
-
-impl RouteResults {
-    fn add(&mut self, mut more: Self) {
-        self.admitted.append(&mut more.admitted);
-        self.lost += more.lost;
-        self.period = match (self.period, more.period) {
-            (Some(a), Some(b)) => Some((a.0.min(b.0), a.1.max(b.1))),
-            (a, b) => a.or(b),
+/// The most admissions that certainly went on within any period of a length: sent and answered in it, both with the
+/// delay of the answer.
+fn most_within(answers: &[TimedAnswer], length: Micros) -> u64 {
+    let admitted = || answers.iter().filter(|one| one.allowed);
+    let within = |start| {
+        let inside = |one: &&TimedAnswer| {
+            one.sent + one.delay >= start && one.answered + one.delay <= start + length
         };
-    }
-
-    /// The most requests that certainly went on within any period of a length: sent and answered in it, both with the
-    /// delay of the answer.
-    fn most_within(&self, length: Duration) -> usize {
-        let starts = self.admitted.iter().map(|one| one.sent + one.delay);
-        let within = |start: Instant| {
-            let inside = |one: &&TimedAdmission| {
-                one.sent + one.delay >= start && one.answered + one.delay <= start + length
-            };
-            self.admitted.iter().filter(inside).count()
-        };
-        starts.map(within).max().unwrap_or_default()
-    }
-
-    /// Admissions of each window, in order.
-    fn by_label(&self) -> Vec<u64> {
-        let mut labels = std::collections::BTreeMap::<u64, u64>::new();
-        self.admitted.iter().for_each(|one| *labels.entry(one.label).or_default() += 1);
-        labels.into_values().collect()
-    }
+        admitted().filter(inside).count() as u64
+    };
+    admitted().map(|one| within(one.sent + one.delay)).max().unwrap_or_default()
 }
 
+/// The admitted and the refused requests of each window.
+fn by_window(answers: &[TimedAnswer]) -> BTreeMap<u64, (u64, u64)> {
+    let mut windows = BTreeMap::<_, (u64, u64)>::new();
+    // A node that has just started may refuse without its store.
+    for answer in answers.iter().filter(|answer| !answer.degraded) {
+        let (admitted, refused) = windows.entry(answer.label).or_default();
+        *if answer.allowed { admitted } else { refused } += 1;
+    }
+    windows
+}
+
+/// Waits until each limit that renews has admitted its quantity once more.
+async fn wait_for_another_quantity(load: &CheckLoad) {
+    let routes = ROUTES.iter().filter(|name| **name != "calendar").map(|name| format!("/{name}"));
+    let wanted: Vec<_> = routes
+        .map(|route| (load.read(|results| results.admitted_of(&route, "k")) + QUANTITY, route))
+        .collect();
+    let is_reached = |results: &LoadResults| {
+        wanted.iter().all(|(sum, route)| results.admitted_of(route, "k") >= *sum)
+    };
+    load.wait_until("every limit admits more", is_reached).await;
+}
+
+/// The contract of stores proves how fast each algorithm refills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
-    let mut cluster =
-        ClusterBuilder::new(&["eu"], &policies("")).redis(4).with(&["--restart"]).start().await;
-    let nodes: Vec<NodeClient> = cluster.nodes().cloned().collect();
-    assert_eq!(nodes.len(), 4);
-    let mut clients = JoinSet::new();
-    for client in 0..CLIENTS {
-        let (nodes, name) = (nodes.clone(), ROUTES[client % ROUTES.len()]);
-        clients.spawn(async move { (name, send_requests(nodes, name, client).await) });
-    }
+    let mut cluster = ClusterBuilder::new(&["eu"], &policies("")).redis(4).start().await;
+    let per_second = 3.0 * QUANTITY as f64 / WINDOW.as_secs_f64();
+    let flows =
+        ROUTES.map(|name| Flow { route: format!("/{name}"), api_key: "k".into(), per_second });
+    let load = CheckLoad::open(cluster.nodes(), &flows, 1);
     for victim in ["eu-1", "eu-3"] {
-        sleep(LOAD / 4).await;
-        child::kill(cluster.ready_line(victim).pid);
-        while cluster.next_ready().await.node != victim {}
+        wait_for_another_quantity(&load).await;
+        cluster.kill_and_restart(victim).await;
     }
-    let mut all = std::collections::BTreeMap::<&str, RouteResults>::new();
-    while let Some(ended) = clients.join_next().await {
-        let (name, results) = ended.expect("no client panics");
-        all.entry(name).or_default().add(results);
-    }
-    for (name, results) in &all {
-        let count = results.admitted.len() as u64;
-        let (first, last) = results.period.expect("requests were sent");
-        let summary = format!("{name}: {count} admitted, {} lost", results.lost);
-        // A client whose node has died goes on to the next one.
-        assert!(count > 4 * QUANTITY, "{summary}");
-        match *name {
-            // No window exceeds its quantity. None with requests from beginning to end lacks more than was lost.
-            "fixed-window" | "sliding-window" => {
-                let sums = results.by_label();
-                let sums = &sums[1..sums.len() - 1];
-                assert!(sums.iter().all(|sum| *sum <= QUANTITY), "{summary}: {sums:?}");
-                let short: u64 = sums.iter().map(|sum| QUANTITY - sum).sum();
-                // The last units of a sliding window become free at its very end, when there may be no request.
-                let late = QUANTITY / 8 * sums.len() as u64;
-                let rounded = if *name == "fixed-window" { 0 } else { late };
-                assert!(short <= results.lost + rounded, "{summary}: {sums:?}");
-            }
-            // The day may end meanwhile.
-            "calendar" => {
-                let sums = results.by_label();
-                assert!(sums.iter().all(|sum| *sum <= OF_CALENDAR), "{summary}: {sums:?}");
-                assert!(count + results.lost >= OF_CALENDAR, "{summary}");
-            }
-            "sliding-log" => {
-                let most = results.most_within(WINDOW) as u64;
-                assert!(most <= QUANTITY, "{summary}: {most} within a window");
-                let windows = (last - first).as_secs_f64() / WINDOW.as_secs_f64();
-                let least = (windows.floor() * QUANTITY as f64) as u64;
-                assert!(count + results.lost + 2 * windows as u64 >= least, "{summary} of {least}");
-            }
-            "token-bucket" | "leaky-bucket" | "shaper" => {
-                let seconds = |length: Duration| length.as_secs_f64();
-                let most = |length: Duration| {
-                    (QUANTITY as f64 * (1.0 + seconds(length) / seconds(WINDOW))) as u64
-                };
-                // A shaper admits requests one after the other, except for the rounding of delays.
-                let evenly = |length: Duration| {
-                    1 + ((length + ROUNDED).as_nanos() / (WINDOW / QUANTITY as u32).as_nanos())
-                        as u64
-                };
-                for length in [WINDOW / 20, WINDOW / 4, WINDOW, 3 * WINDOW] {
-                    let found = results.most_within(length) as u64;
-                    let most = if *name == "shaper" { evenly(length) } else { most(length) };
-                    assert!(found <= most, "{summary}: {found} of {most} within {length:?}");
+    wait_for_another_quantity(&load).await;
+    wait_for_another_quantity(&load).await;
+    let results = load.stop().await;
+    assert_eq!(results.errors, 0, "{:?}", results.first_error);
+
+    let window = Micros(WINDOW.as_micros() as u64);
+    for (name, Flow { route, .. }) in ROUTES.into_iter().zip(&flows) {
+        let answers = &results.answers[route];
+        assert!(answers.iter().any(|answer| !answer.allowed), "{name} refuses nothing");
+        let clients = results.clients.iter().filter(|client| client.route == *route);
+        let ambiguous: u64 = clients.map(|client| client.ambiguous + client.degraded).sum();
+        match name {
+            "fixed-window" | "calendar" => {
+                let quantity = if name == "calendar" { OF_CALENDAR } else { QUANTITY };
+                for (admitted, refused) in by_window(answers).into_values() {
+                    // A window refuses only when it is full. A killed node may have charged without an answer.
+                    let least = if refused > 0 { quantity.saturating_sub(ambiguous) } else { 0 };
+                    assert!((least..=quantity).contains(&admitted), "{name}: {admitted}");
                 }
-                let least = most(last - first).saturating_sub(QUANTITY / 10);
-                assert!(count + results.lost >= least, "{summary} of {least}");
+            }
+            "sliding-window" => {
+                let windows = by_window(answers);
+                assert!(windows.values().all(|(admitted, _)| *admitted <= QUANTITY), "{windows:?}");
+            }
+            "sliding-log" => assert!(most_within(answers, window) <= QUANTITY),
+            "token-bucket" | "leaky-bucket" | "shaper" => {
+                for length in [window.0 / 20, window.0 / 4, window.0, 3 * window.0] {
+                    // A shaper has no burst. Its delays are rounded to milliseconds, at both ends of a period.
+                    let (burst, rounding) =
+                        if name == "shaper" { (1, 2_000) } else { (QUANTITY, 0) };
+                    let most = burst + QUANTITY * (length + rounding) / window.0;
+                    let found = most_within(answers, Micros(length));
+                    assert!(found <= most, "{name}: {found} of {most} within {length} µs");
+                }
             }
             other => panic!("write the bounds of {other} here"),
         }

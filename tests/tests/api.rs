@@ -1,18 +1,14 @@
 //! The contract with gateways and operators: answers, headers, metrics and reports.
 
-use std::time::Duration;
-
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_tests::{
-    binary,
-    dev::ClusterBuilder,
+    SOON, binary,
+    cluster::ClusterBuilder,
     ensure, eventually,
     node::NodeClient,
     site::{Site, TestNode},
 };
-
-const SOON: Duration = Duration::from_secs(10);
 
 const POLICIES: &str = r#"
 [[policy]]

@@ -1,19 +1,17 @@
 //! Peers that are not allowed to connect are refused and counted, and the cluster goes on.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use tidegate_tests::{
-    dev, ensure, eventually,
+    SOON, cluster, ensure, eventually,
     node::NodeClient,
     raw_client::{RawClient, closed, hello, introduce},
     site::{Site, TestNode},
 };
 use tokio::net::UdpSocket;
 
-const SOON: Duration = Duration::from_secs(10);
-const NEWS: Duration = Duration::from_secs(2);
 /// The first byte of a message, which is its kind.
 const FRAME: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -48,7 +46,7 @@ impl Pair {
         let (port, ca) = (eu.cluster, site.home().join("ca/ca.pem"));
         let us_config = site.config(&us, &[&eu]);
         let (eu, us) = (site.serve(&eu, &site.config(&eu, &[&us])), site.serve(&us, &us_config));
-        dev::wait_connected([&eu.node, &us.node], SOON).await;
+        cluster::wait_connected([&eu.node, &us.node]).await;
         Self { site, eu, us, port, ca }
     }
 
@@ -84,7 +82,7 @@ impl Pair {
         for (i, node) in self.nodes().into_iter().enumerate() {
             assert_eq!(node.spend(&[("api_key", "k")], 2 + i as u64).await, 2 + i as u64);
         }
-        dev::wait_for_usage(self.nodes(), &[("api_key", "k")], &[("eu", 2), ("us", 3)], NEWS).await;
+        cluster::wait_for_usage(self.nodes(), &[("api_key", "k")], &[("eu", 2), ("us", 3)]).await;
         for node in self.nodes() {
             assert_eq!(node.state_of("ap").await, Ok(Value::Null), "{}", node.name);
         }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tidegate_tests::{
-    binary, child, ensure, eventually,
+    SOON, binary, child, ensure, eventually,
     node::NodeClient,
     redis_server::RedisServer,
     sentinel::Sentinel,
@@ -18,7 +18,6 @@ use tidegate_tests::{
 };
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
-const SOON: Duration = Duration::from_secs(10);
 /// How soon a node must notice a changed setting of Redis. It checks them every 10 s.
 const LOOKED: Duration = Duration::from_secs(25);
 /// Bytes of a record's key after the prefix.
@@ -91,7 +90,7 @@ async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_i
     let first = start("eu-0").await;
     first.node.admits(&[], SOON).await;
     let second = start("eu-1").await;
-    let (open, shut_out) = eventually(3 * SOON, "one node is not ready", async || {
+    let (open, shut_out) = eventually(SOON, "one node is not ready", async || {
         // A node notices that it was removed when the store refuses it.
         for served in [&first, &second] {
             served.node.check(&[], 1).await;
@@ -330,7 +329,7 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
     const UNWANTED: &str = "the server has no password, and `store.url` has one";
     let site = Site::new(POLICIES);
     let (open, locked) = (RedisServer::start().await.unwrap(), RedisServer::start().await.unwrap());
-    let of_cluster = RedisServer::start_in_cluster(&[]).await.unwrap();
+    let of_cluster = RedisServer::start_with(&["--cluster-enabled", "yes"]).await.unwrap();
     of_cluster.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.unwrap();
     let sentinel = Sentinel::of(locked.port());
     eventually(SOON, "the sentinel has found the primary", async || {

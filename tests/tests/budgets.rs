@@ -1,24 +1,22 @@
 //! Use that is known only afterwards, on real nodes: reports, settlements, and limits that come with a request.
 
-use std::time::Duration;
-
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_core::store::COUNT_MAX;
 use tidegate_tests::{
-    binary,
-    dev::{ClusterBuilder, DevCluster},
+    SOON, binary,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     http::HttpResponse,
     node::NodeClient,
     ports::Ports,
+    programs,
     redis_cluster::RedisCluster,
     redis_server::RedisServer,
     replay::GlobalPolicy,
     site::{Site, TestNode, store_with_long_timeout},
 };
 
-const SOON: Duration = Duration::from_secs(30);
 const TOKEN: &str = "the-token-of-gateways";
 const POLICIES: &str = r#"
 [[policy]]
@@ -67,14 +65,12 @@ async fn serve(site: &Site, name: &str, store: &str) -> TestNode {
     site.serve_ready(&place, &site.config_alone(&place, store).replace("[listen]\n", &listen)).await
 }
 
-async fn cluster(policies: &str) -> DevCluster {
-    let site = Site::new("");
-    let token = site.write("token", TOKEN).display().to_string();
-    ClusterBuilder::new(&["eu", "us", "ap"], policies)
-        .redis(1)
-        .with(&["--token-file", &token])
-        .start()
-        .await
+async fn cluster(policies: &str) -> Cluster {
+    let mut cluster = ClusterBuilder::new(&["eu", "us", "ap"], policies).redis(1).prepare().await;
+    cluster.site().write("token", TOKEN);
+    cluster.configure(|_, config| config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n"));
+    cluster.start_all().await;
+    cluster
 }
 
 #[tokio::test]
@@ -334,6 +330,7 @@ fn the_example_keeps_its_promises() {
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/llm-gateway/story.py"))
         .args(["--short", "--base-port", &ports.base().to_string(), "--tidegate"])
         .arg(binary::tidegate())
+        .env("PATH", programs::path())
         .output()
         .expect("python3");
     assert!(

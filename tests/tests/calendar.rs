@@ -1,19 +1,19 @@
 //! Limits of days, weeks and months of a time zone, on real nodes. The expected windows are computed here in another
 //! way. One test has a day that ends where midnight does not exist.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 use tidegate_tests::{
-    dev::{wait_connected, wait_for_usage},
+    SOON,
+    cluster::ClusterBuilder,
     ensure, eventually,
     node::NodeClient,
-    site::Site,
+    site::{Site, redis_store},
     skewed_redis::SkewedRedis,
 };
 use time::{Date, Month, OffsetDateTime, Weekday};
 
-const SOON: Duration = Duration::from_secs(20);
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 const DAY: i64 = 86_400;
 
@@ -216,10 +216,8 @@ async fn day_at(node: &NodeClient) -> (u64, u64, u64) {
 
 #[tokio::test]
 async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
-    let site = Site::new(OVER_MIDNIGHT);
-    let (mut stores, mut nodes) = (Vec::new(), Vec::new());
-    let places = ["eu", "us"].map(|region| site.place(region, &format!("{region}-0")));
-    for _ in &places {
+    let mut stores = Vec::new();
+    for _ in 0..2 {
         stores.push(SkewedRedis::start().await.expect("redis-server"));
     }
     // Cluster time follows the stores' clocks. They must agree, or no rights are spent.
@@ -227,26 +225,14 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     for store in &stores {
         store.set_ahead(ahead).await;
     }
-    for (place, store) in places.iter().zip(&stores) {
-        let seeds: Vec<_> = places.iter().filter(|other| other.region != place.region).collect();
-        let store = format!(
-            "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"\nfence = \"2s\"",
-            store.url()
-        );
-        let config = site.config_with(place, &seeds, &store);
-        let regions = "[cluster.regions]\neu = 1\nus = 1\n";
-        nodes.push(site.serve(place, &format!("{config}{regions}")));
-    }
-    let of = |at: usize| &nodes[at].node;
-    for served in &nodes {
-        served.node.ready(SOON).await;
-    }
-    wait_connected(nodes.iter().map(|served| &served.node), SOON).await;
+    let store = |at: usize| redis_store(&stores[at].url(), "timeout = \"1s\"\nfence = \"2s\"");
+    let builder = ClusterBuilder::new(&["eu", "us"], OVER_MIDNIGHT);
+    let cluster = builder.store("eu", 1, &store(0)).store("us", 1, &store(1)).start().await;
+    let of = |at: usize| cluster.node(["eu-0", "us-0"][at]);
 
     // The last seconds of a day of 24 hours.
     assert_eq!(of(0).spend(&ABOUT, 5).await, 5);
-    wait_for_usage(nodes.iter().map(|served| &served.node), &ABOUT, &[("eu", 5), ("us", 0)], SOON)
-        .await;
+    cluster.wait_for_usage(&ABOUT, &[("eu", 5), ("us", 0)]).await;
     assert_eq!(of(1).spend(&ABOUT, 5).await, 5);
     let (label, window, left) = day_at(of(1)).await;
     assert_eq!((label, window), (LAST_DAY, 86_400_000));
@@ -261,7 +247,7 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
 
     // It begins with 1:00, and has 23 hours, for both.
     for node in [of(0), of(1)] {
-        eventually(3 * SOON, "the next day", async || {
+        eventually(2 * SOON, "the next day", async || {
             let (label, window, left) = day_at(node).await;
             ensure(label == LAST_DAY + 1, || format!("{label}"))?;
             assert_eq!(window, 82_800_000);

@@ -5,16 +5,15 @@ use std::{collections::BTreeSet, time::Duration};
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_tests::{
-    binary,
-    dev::wait_connected,
+    SOON, binary,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::NodeClient,
-    redis_server::RedisServer,
-    site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
+    site::Site,
 };
 use tokio::time::Instant;
 
-const SOON: Duration = Duration::from_secs(30);
+const NODES: [&str; 3] = ["eu-0", "us-0", "ap-0"];
 const CALLERS: usize = 400;
 
 fn policies(quantity: u64) -> String {
@@ -24,42 +23,25 @@ fn policies(quantity: u64) -> String {
 }
 
 /// Three regions with one node and one Redis each. The limit is 100 at first.
-struct World {
-    site: Site,
-    nodes: Vec<TestNode>,
-    configs: Vec<(TestNodeSpec, String)>,
-    _stores: Vec<RedisServer>,
-}
+struct World(Cluster);
 
 impl World {
     async fn start(canary: &str) -> Self {
-        let site = Site::new(&policies(100));
-        let places = ["eu", "us", "ap"].map(|region| site.place(region, &format!("{region}-0")));
-        let (mut nodes, mut configs, mut stores) = (Vec::new(), Vec::new(), Vec::new());
-        for place in &places {
-            let store = RedisServer::start().await.expect("Redis starts");
-            let config =
-                site.config_with(place, &places.each_ref(), &store_with_long_timeout(&store.url()));
-            let settings = format!("{{ source = 'file:policies.toml', canary = {{ {canary} }} }}");
-            let config = config.replace("\"policies.toml\"", &settings);
-            nodes.push(site.serve(place, &config));
-            configs.push((place.clone(), config));
-            stores.push(store);
-        }
-        for one in &nodes {
-            one.node.ready(SOON).await;
-        }
-        wait_connected(nodes.iter().map(|one| &one.node), SOON).await;
-        Self { site, nodes, configs, _stores: stores }
+        let mut cluster =
+            ClusterBuilder::new(&["eu", "us", "ap"], &policies(100)).redis(1).prepare().await;
+        let settings = format!("{{ source = 'file:policies.toml', canary = {{ {canary} }} }}");
+        cluster.configure(|_, config| config.replace("\"policies.toml\"", &settings));
+        cluster.start_all().await;
+        Self(cluster)
     }
 
     fn node(&self, turn: usize) -> &NodeClient {
-        &self.nodes[turn % self.nodes.len()].node
+        self.0.node(NODES[turn % NODES.len()])
     }
 
     /// Waits until all nodes have a canary in this state.
     async fn reaches(&self, state: &str) {
-        for turn in 0..self.nodes.len() {
+        for turn in 0..NODES.len() {
             eventually(SOON, state, async || {
                 let canary = canary(self.node(turn)).await;
                 ensure(canary["state"] == state, || canary.to_string())
@@ -101,7 +83,7 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
     for caller in 0..CALLERS {
         world.node(caller).check(&[("api_key", &caller.to_string())], 30).await;
     }
-    world.site.write("policies.toml", &policies(10));
+    world.0.write_policies(&policies(10));
     world.reaches("running").await;
     let in_canary = callers_with(world.node(0), 10).await;
     assert!((8..40).contains(&in_canary.len()), "{in_canary:?}");
@@ -139,15 +121,13 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
     assert!(text.contains("100 in 400d (global, eventual) → 10 in 400d"), "{text}");
 
     // The source still has the mistake, and a restart must not bring it back.
-    world.nodes[1].process.kill().await;
-    let (place, config) = &world.configs[1];
-    world.nodes[1] = world.site.serve_ready(place, config).await;
+    world.0.kill_and_restart(NODES[1]).await;
     for (turn, caller) in in_canary.iter().enumerate() {
         let check = world.node(turn).check(&[("api_key", &caller.to_string())], 1).await;
         assert!(check.allowed && check.quantity == Some(100), "{check:?}");
     }
     assert!(world.node(1).readyz().await.unwrap().1["reasons"].to_string().contains("rolled back"));
-    world.site.write("policies.toml", &policies(100));
+    world.0.write_policies(&policies(100));
     eventually(SOON, "the canary ends", async || {
         ensure(canary(world.node(1)).await.is_null(), String::new)
     })
@@ -164,7 +144,7 @@ async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
         (world.node(0), [("api_key", "exhausted")], [("api_key", "greedy")]);
     assert!(node.check(&exhausted, 100).await.allowed);
     assert!(world.command("start", 0).1.contains("no new policies"));
-    world.site.write("policies.toml", &policies(90));
+    world.0.write_policies(&policies(90));
     world.reaches("waiting").await;
     assert_eq!(node.usage(&greedy).await.unwrap()["quantity"], 100);
     assert_eq!(world.command("start", 1).0, Some(0));
@@ -197,10 +177,10 @@ async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
 #[tokio::test]
 async fn a_harmless_change_reaches_all_callers_by_itself() {
     let world = World::start("share = '20%', watch = '1s'").await;
-    world.site.write("policies.toml", &policies(200));
+    world.0.write_policies(&policies(200));
     world.reaches("promoted").await;
     assert_eq!(callers_with(world.node(2), 200).await.len(), CALLERS);
-    let log: String = world.nodes.iter().map(|one| one.process.log()).collect();
+    let log = world.0.logs();
     assert!(
         log.contains("hold for 20 % of callers") && log.contains("hold for 100 % of callers"),
         "{log}"

@@ -5,12 +5,11 @@ use std::{fs, path::Path, time::Duration};
 use tidegate_core::ids::NodeId;
 use tidegate_node::certs;
 use tidegate_tests::{
-    dev, ensure, eventually,
+    SOON, cluster, ensure, eventually,
     node::NodeClient,
     site::{Site, TestNodeSpec},
 };
 
-const SOON: Duration = Duration::from_secs(15);
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -78,9 +77,9 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     us_place.make_short_certificate(&authority, Duration::from_secs(8));
     let us = site.serve(&us_place, &site.config(&us_place, &[&eu_place]));
     let nodes = [&eu.node, &us.node];
-    dev::wait_connected(nodes, SOON).await;
+    cluster::wait_connected(nodes).await;
     assert_eq!(us.node.spend(&KEY, 2).await, 2);
-    dev::wait_for_usage(nodes, &KEY, &[("eu", 0), ("us", 2)], SOON).await;
+    cluster::wait_for_usage(nodes, &KEY, &[("eu", 0), ("us", 2)]).await;
 
     // The open connection is closed, and new ones are refused.
     shut_out(&eu.node, "us", 3.0).await;
@@ -91,8 +90,8 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
 
     renew(&authority, &us_place);
-    dev::wait_connected(nodes, SOON).await;
-    dev::wait_for_usage(nodes, &KEY, &[("eu", 3), ("us", 6)], SOON).await;
+    cluster::wait_connected(nodes).await;
+    cluster::wait_for_usage(nodes, &KEY, &[("eu", 3), ("us", 6)]).await;
     for served in [eu, us] {
         assert!(!served.process.log().contains("panicked"));
         served.stop().await;
@@ -118,9 +117,9 @@ async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
     let eu = site.serve(&eu_place, &config(&eu_place, &us_place));
     let us = site.serve(&us_place, &config(&us_place, &eu_place));
     let nodes = [&eu.node, &us.node];
-    dev::wait_connected(nodes, SOON).await;
+    cluster::wait_connected(nodes).await;
     assert_eq!(us.node.spend(&KEY, 2).await, 2);
-    dev::wait_for_usage(nodes, &KEY, &[("eu", 0), ("us", 2)], SOON).await;
+    cluster::wait_for_usage(nodes, &KEY, &[("eu", 0), ("us", 2)]).await;
 
     site.write("eu.pem", &new);
     reloads(&eu.node, "loaded", 1.0).await;
@@ -155,7 +154,7 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
     let eu = site.serve(&eu_place, &config(&eu_place, &us_place));
     let us = site.serve(&us_place, &config(&us_place, &eu_place));
     let nodes = [&eu.node, &us.node];
-    dev::wait_connected(nodes, SOON).await;
+    cluster::wait_connected(nodes).await;
     let boots = [eu.node.cluster().await.unwrap(), us.node.cluster().await.unwrap()];
     let expiry = "tidegate_certificate_expiry_timestamp_seconds";
     assert!(eu.node.metric(expiry).await.unwrap() > 1.7e9);
@@ -166,7 +165,7 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
         reloads(node, "rejected", 1.0).await;
         reports_reload(node, false).await;
     }
-    dev::wait_connected(nodes, SOON).await;
+    cluster::wait_connected(nodes).await;
 
     trust(&[&old_pem, &new_pem]);
     for node in nodes {
@@ -183,9 +182,9 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
     for node in nodes {
         reloads(node, "loaded", 3.0).await;
     }
-    dev::wait_connected(nodes, SOON).await;
+    cluster::wait_connected(nodes).await;
     assert_eq!(us.node.spend(&[("api_key", "k")], 4).await, 4);
-    dev::wait_for_usage(nodes, &[("api_key", "k")], &[("eu", 3), ("us", 4)], SOON).await;
+    cluster::wait_for_usage(nodes, &[("api_key", "k")], &[("eu", 3), ("us", 4)]).await;
 
     for (node, before) in nodes.into_iter().zip(boots) {
         let now = node.cluster().await.unwrap();

@@ -1,15 +1,15 @@
 //! The Rust client with real nodes: leases, clients that die with them, and reservations of the tower layer.
 
-use std::{convert::Infallible, time::Duration};
+use std::convert::Infallible;
 
 use hyper::{Request, Response};
 use tidegate_client::{
     ActualCost, Client, GlobalKeyExtractor, LeaseSettings, Outcome, RateLimitLayer,
 };
 use tidegate_tests::{
-    dev::{ClusterBuilder, DevCluster},
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
-    region::nodes_in,
 };
 use tokio::{runtime, task};
 use tower::{Layer as _, ServiceExt as _, service_fn};
@@ -33,10 +33,9 @@ match = { route = "/bucket" }
 key = []
 limit = [{ name = "quota", quantity = 100000, window = "24h", algorithm = "token-bucket" }]
 "#;
-const SOON: Duration = Duration::from_secs(30);
 
 /// Two regions that admit requests under the `strict` limit. One unit of it is used.
-async fn cluster() -> DevCluster {
+async fn cluster() -> Cluster {
     let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).start().await;
     eventually(SOON, "the strict limit is open", async || {
         let check = cluster.node("eu-0").try_check(&[("route", "/strict")]).await?;
@@ -46,8 +45,8 @@ async fn cluster() -> DevCluster {
     cluster
 }
 
-fn client(cluster: &DevCluster, leases: LeaseSettings) -> Client {
-    let url = format!("http://{}", nodes_in(cluster, "eu")[0].http);
+fn client(cluster: &Cluster, leases: LeaseSettings) -> Client {
+    let url = format!("http://{}", cluster.nodes_in("eu")[0].http);
     Client::builder().node(url).timeout(SOON).lease(leases).build().expect("good settings")
 }
 
@@ -65,7 +64,7 @@ async fn spend(client: &Client, route: &str, mut leased: u64) -> u64 {
     by_node
 }
 
-async fn until_used(cluster: &DevCluster, route: &str, expected: u64) {
+async fn until_used(cluster: &Cluster, route: &str, expected: u64) {
     for node in cluster.nodes() {
         eventually(SOON, "use is counted", async || {
             let used = node.used(&[("route", route)]).await?;

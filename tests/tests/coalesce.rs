@@ -1,23 +1,19 @@
 //! Request coalescing: concurrent checks over the same records share store calls, and each gets the same decision as
 //! alone.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use hyper::Method;
 use serde_json::json;
 use tidegate_tests::{
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     http::HttpClient,
-    node::NodeClient,
-    redis_server::RedisServer,
-    site::{Site, TestNode},
+    load::{CheckLoad, LoadResults},
 };
-use tokio::{
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::task::JoinSet;
 
-const SOON: Duration = Duration::from_secs(20);
 const CLIENTS: usize = 64;
 const POLICIES: &str = r#"
 [[policy]]
@@ -35,61 +31,30 @@ window = "399d"
 algorithm = "token-bucket"
 "#;
 
-struct SharedRegion {
-    redis: RedisServer,
-    served: Vec<TestNode>,
-    _site: Site,
+const WAITED: &str = "tidegate_joint_checks_total";
+
+/// One region on one Redis.
+async fn region(nodes: usize, policies: &str) -> Cluster {
+    ClusterBuilder::new(&["eu"], policies).redis(nodes).start().await
 }
 
-impl SharedRegion {
-    async fn start(nodes: usize) -> Self {
-        Self::start_with(nodes, POLICIES).await
+/// The sum of a metric over all nodes.
+async fn total(region: &Cluster, series: &str) -> f64 {
+    let mut sum = 0.0;
+    for node in region.nodes() {
+        sum += node.metric(series).await.expect("a number");
     }
-
-    async fn start_with(nodes: usize, policies: &str) -> Self {
-        let redis = RedisServer::start().await.expect("redis-server");
-        let site = Site::new(policies);
-        // Every check must reach the store, even if this machine is busy.
-        let store = format!(
-            "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\n[store.breaker]\np95 = \"off\"",
-            redis.url()
-        );
-        let places: Vec<_> = (0..nodes).map(|n| site.place("eu", &format!("eu-{n}"))).collect();
-        let mut served = Vec::new();
-        for place in &places {
-            let seeds: Vec<_> = places.iter().filter(|seed| seed.node != place.node).collect();
-            served.push(site.serve(place, &site.config_with(place, &seeds, &store)));
-        }
-        for node in served.iter().map(|served| &served.node) {
-            node.ready(SOON).await;
-        }
-        Self { redis, served, _site: site }
-    }
-
-    fn node(&self, at: usize) -> &NodeClient {
-        &self.served[at % self.served.len()].node
-    }
-
-    /// The number of checks that waited for others, and of store calls for checks.
-    async fn shared(&self) -> (f64, f64) {
-        let mut sums = (0.0, 0.0);
-        for TestNode { node, .. } in &self.served {
-            sums.0 += node.metric("tidegate_joint_checks_total").await.expect("a number");
-            let calls = "rate_limit_store_seconds_count{op=\"check\"}";
-            sums.1 += node.metric(calls).await.expect("a number");
-        }
-        sums
-    }
+    sum
 }
 
 /// 64 clients request three times a caller's quota from two nodes: exactly the quota is admitted, in far fewer calls
 /// than checks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_checks_of_one_caller_are_exact_and_share_calls() {
-    let region = SharedRegion::start(2).await;
+    let region = region(2, POLICIES).await;
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        let node = region.node(client).clone();
+        let node = region.nodes_in("eu")[client % 2].clone();
         clients.spawn(async move {
             let mut admitted = 0;
             for turn in 0..3_000 / CLIENTS {
@@ -106,97 +71,89 @@ async fn concurrent_checks_of_one_caller_are_exact_and_share_calls() {
     }
     let admitted: u64 = clients.join_all().await.into_iter().sum();
     assert_eq!(admitted, 1_000);
-    for usage in region.node(0).usages(&[("api_key", "k")]).await.expect("usages") {
+    for usage in region.node("eu-0").usages(&[("api_key", "k")]).await.expect("usages") {
         assert_eq!(usage["used"].as_u64(), Some(1_000), "{usage}");
     }
-    let (joint, calls) = region.shared().await;
+    let joint = total(&region, WAITED).await;
+    let calls = total(&region, r#"rate_limit_store_seconds_count{op="check"}"#).await;
     let checks = (3_000 / CLIENTS * CLIENTS) as f64;
     assert!(joint > checks / 2.0 && calls < checks / 2.0, "{joint} of {checks} in {calls} calls");
 }
 
 /// A sliding window of a second. When a window begins, the checks that wait with the old one are moved to it together,
-/// and share calls again. Nothing is shed, and no second and a half exceeds the limit.
+/// and share calls again. Nothing is shed, and no window exceeds the limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     let policies = "[[policy]]\nname = \"all\"\nkey = [\"api_key\"]\non_store_failure = \"closed\"\n\
-                    [[policy.limit]]\nname = \"quota\"\nquantity = 1000\nwindow = \"1s\"\n\
+                    [[policy.limit]]\nname = \"quota\"\nquantity = 500\nwindow = \"1s\"\n\
                     algorithm = \"sliding-window\"\n";
-    let region = SharedRegion::start_with(2, policies).await;
-    let until = tokio::time::Instant::now() + Duration::from_secs(4);
-    let mut clients = JoinSet::new();
-    for client in 0..200 {
-        let node = region.node(client).clone();
-        clients.spawn(async move {
-            let mut admitted = 0;
-            while tokio::time::Instant::now() < until {
-                // Some requests cost more than others.
-                let cost = 1 + client as u64 % 3;
-                let check = node.check(&[("api_key", "k")], cost).await;
-                assert!(!check.degraded, "{check:?}");
-                admitted += if check.allowed { cost } else { 0 };
-            }
-            admitted
-        });
+    let region = region(2, policies).await;
+    let load = CheckLoad::closed(region.nodes(), &[("/", "k"); CLIENTS]);
+    let window = |results: &LoadResults| {
+        results.answers.get("/").and_then(|all| all.last()).map_or(0, |last| last.label)
+    };
+    load.wait_for_answers(1).await;
+    load.wait_for_more("windows begin", 3, window).await;
+    let waited = region.node("eu-0").metric(WAITED).await.expect("a number");
+    region.node("eu-0").metric_reaches(WAITED, waited + 100.0).await;
+    let results = load.stop().await;
+    assert_eq!((results.degraded.0, results.errors), (0, 0), "{:?}", results.first_error);
+    let mut admitted = BTreeMap::<_, u64>::new();
+    for answer in &results.answers["/"] {
+        *admitted.entry(answer.label).or_default() += u64::from(answer.allowed);
     }
-    let admitted: u64 = clients.join_all().await.into_iter().sum();
-    // A window that begins without previous use may admit twice as much in its first second.
-    assert!((2_000..=6_000).contains(&admitted), "{admitted}");
-    let (joint, _) = region.shared().await;
-    assert!(joint > 500.0, "{joint} waited");
+    assert!(admitted.values().all(|sum| *sum <= 500), "{admitted:?}");
+    assert!(admitted.values().filter(|sum| **sum > 0).count() >= 2, "{admitted:?}");
 }
 
 /// Clients that disconnect while their checks wait: their admissions are counted all the same.
 #[tokio::test]
 async fn checks_of_clients_that_disconnect_are_counted() {
-    let region = SharedRegion::start(1).await;
-    let node = region.node(0).clone();
+    let region = region(1, POLICIES).await;
+    let node = region.node("eu-0").clone();
     let caller = [("api_key", "k")];
     assert!(node.check(&caller, 1).await.allowed);
-    region.redis.pause().expect("paused");
+    region.redis("eu").pause().expect("paused");
     let body = json!({ "attributes": { "api_key": "k" }, "cost": 1 }).to_string();
     let mut clients = JoinSet::new();
     for _ in 0..20 {
         let (url, body) = (format!("http://{}/v1/check", node.http), body.clone());
-        clients.spawn(async move {
-            let http = HttpClient::default();
-            let answer = http.request(Method::POST, &url, &[], body);
-            timeout(Duration::from_millis(300), answer).await.is_err()
-        });
+        clients.spawn(
+            async move { HttpClient::default().request(Method::POST, &url, &[], body).await },
+        );
     }
-    assert_eq!(clients.join_all().await, [true; 20], "no client got an answer");
-    region.redis.resume().expect("resumed");
+    // Two checks are at the store, and all others wait for them.
+    node.metric_reaches(WAITED, 18.0).await;
+    clients.shutdown().await;
+    region.redis("eu").resume().expect("resumed");
     eventually(SOON, "all are counted", async || {
         let usages = node.usages(&caller).await?;
         let used: Vec<_> = usages.iter().map(|usage| usage["used"].as_u64()).collect();
         ensure(used == [Some(21); 2], || format!("{used:?}"))
     })
     .await;
-    let (joint, _) = region.shared().await;
-    assert!(joint >= 10.0, "{joint} waited");
 }
 
 /// A store that fails while checks wait: each is answered by `on_store_failure`, and sent to the store again later.
 #[tokio::test]
 async fn checks_that_wait_for_a_failed_store_are_answered_without_it() {
-    let mut region = SharedRegion::start(1).await;
-    let node = region.node(0).clone();
+    let mut region = region(1, POLICIES).await;
+    let node = region.node("eu-0").clone();
     assert!(node.check(&[("api_key", "k")], 1).await.allowed);
-    region.redis.pause().expect("paused");
+    region.redis("eu").pause().expect("paused");
     let mut clients = JoinSet::new();
     for _ in 0..20 {
         let node = node.clone();
         clients.spawn(async move { node.try_check(&[("api_key", "k")]).await });
     }
-    sleep(Duration::from_millis(300)).await;
-    region.redis.kill().expect("killed");
+    node.metric_reaches(WAITED, 18.0).await;
+    region.redis_mut("eu").kill().expect("killed");
     for check in clients.join_all().await {
         let check = check.expect("answered");
         assert!(!check.allowed && check.degraded, "{check:?}");
         assert_eq!(check.reason.as_deref(), Some("store_unavailable"), "{check:?}");
     }
-    let (joint, _) = region.shared().await;
-    assert!(joint >= 10.0, "{joint} waited");
-    region.redis.restart().await.expect("restarted");
+    region.redis_mut("eu").restart().await.expect("restarted");
     eventually(SOON, "the store decides again", async || {
         let check = node.try_check(&[("api_key", "k")]).await?;
         ensure(check.allowed && !check.degraded, || format!("{check:?}"))

@@ -1,7 +1,5 @@
 //! A node that is stopped under load: its clients leave in time, and no request fails.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
@@ -11,13 +9,12 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tidegate_tests::{
-    ensure, eventually,
+    SOON, ensure, eventually,
     node::NodeClient,
     site::{Site, TestNode},
 };
 use tokio::{net::TcpStream, task::JoinSet, time};
 
-const SOON: Duration = Duration::from_secs(10);
 const CLIENTS: usize = 50;
 const POLICIES: &str = r#"
 [[policy]]

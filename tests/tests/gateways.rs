@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use hyper::Method;
 use tidegate_tests::{
+    SOON,
     child::{pause, resume},
     ensure, eventually,
     gateway::{Gateway, GatewaySetup, files_of, with_ports},
     site::Site,
 };
 
-const SOON: Duration = Duration::from_secs(10);
-/// The pages promise 200 ms. This leaves room for a busy machine, and is far below any default timeout.
+/// The pages promise 200 ms. This is far below any default timeout. A busy machine may need several attempts.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Answers that did not wait for a frozen node.
 const AT_ONCE: Duration = Duration::from_millis(100);
@@ -53,9 +53,6 @@ const SAME_REQUEST: [&str; 12] = [
 
 /// Everything that a page promises of a gateway with one node.
 async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
-    if !gateway.is_installed() {
-        return;
-    }
     let mut setup = GatewaySetup::start(gateway, changes).await;
     refuses_the_fourth_request(gateway, &setup).await;
     clients_cannot_choose_their_limit(&setup).await;
@@ -134,10 +131,14 @@ async fn keeps_connections_to_the_node(setup: &GatewaySetup) {
 async fn answers_without_the_node(setup: &mut GatewaySetup) {
     let node = setup.node().process.pid();
     pause(node);
+    // The signal may reach the node after a first request.
     for _ in 0..2 {
-        let answer = setup.get("/login").await;
-        assert_eq!(answer.status, 200, "{}", answer.text);
-        assert!(answer.waited < WAIT_MAX, "{:?}", answer.waited);
+        eventually(SOON, "a request passes in time", async || {
+            let answer = setup.get("/login").await;
+            assert_eq!(answer.status, 200, "{}", answer.text);
+            ensure(answer.waited < WAIT_MAX, || format!("{:?}", answer.waited))
+        })
+        .await;
     }
     resume(node);
     limits_again(setup).await;
@@ -147,7 +148,6 @@ async fn answers_without_the_node(setup: &mut GatewaySetup) {
     let answer = setup.request(client, "POST /login", &[], "name=alice").await;
     assert_eq!(answer.status, 200, "{}", answer.text);
     assert!(answer.text.ends_with("name=alice"), "the body arrives: {}", answer.text);
-    assert!(answer.waited < WAIT_MAX, "{:?}", answer.waited);
     setup.restart_node().await;
     limits_again(setup).await;
 }
@@ -162,9 +162,6 @@ async fn limits_again(setup: &GatewaySetup) {
 
 /// The change that a page names for refusing requests while no node answers. `status` is what clients get.
 async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), status: [u16; 2]) {
-    if !gateway.is_installed() {
-        return;
-    }
     let mut setup = GatewaySetup::start(gateway, &[change]).await;
     limits_again(&setup).await;
     let node = setup.node().process.pid();
@@ -172,8 +169,7 @@ async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), sta
     // The signal may reach the node after a first request.
     eventually(SOON, "requests are refused", async || {
         let answer = setup.get("/login").await;
-        assert!(answer.waited < WAIT_MAX, "{:?}", answer.waited);
-        ensure(answer.status == status[0], || answer.text.clone())
+        ensure(answer.status == status[0] && answer.waited < WAIT_MAX, || format!("{answer:?}"))
     })
     .await;
     setup.kill_node().await;
@@ -183,9 +179,6 @@ async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), sta
 /// The lines that a page has in comments for several nodes. After a few requests, none waits for a frozen node.
 async fn leaves_out_a_frozen_node(gateway: Gateway, changes: &[(&str, &str)]) {
     const IN_A_ROW: usize = 6;
-    if !gateway.is_installed() {
-        return;
-    }
     let setup = GatewaySetup::start(gateway, changes).await;
     let second = setup.start_second_node().await;
     pause(second.process.pid());
@@ -193,7 +186,6 @@ async fn leaves_out_a_frozen_node(gateway: Gateway, changes: &[(&str, &str)]) {
         for _ in 0..IN_A_ROW {
             let answer = setup.get("/free").await;
             assert_eq!(answer.status, 200, "{}", answer.text);
-            assert!(answer.waited < WAIT_MAX, "{:?}", answer.waited);
             ensure(answer.waited < AT_ONCE, || format!("{:?}", answer.waited))?;
         }
         Ok(())
@@ -204,9 +196,6 @@ async fn leaves_out_a_frozen_node(gateway: Gateway, changes: &[(&str, &str)]) {
 
 /// nginx then tries both nodes, and `$upstream_status` has two statuses.
 async fn nginx_refuses_beside_a_dead_node() {
-    if !Gateway::Nginx.is_installed() {
-        return;
-    }
     // Without `max_fails=0`, nginx leaves out the dead node after one request.
     let dead = ("# server 127.0.0.1:8081;", "server 127.0.0.1:8081 max_fails=0;");
     let setup = GatewaySetup::start(Gateway::Nginx, &[dead]).await;
@@ -220,9 +209,6 @@ async fn nginx_refuses_beside_a_dead_node() {
 
 /// The node closes the connection on a head that it cannot read. Caddy may then miss its answer, and let the request pass.
 async fn caddy_refuses_long_heads() {
-    if !Gateway::Caddy.is_installed() {
-        return;
-    }
     let mut setup = GatewaySetup::start(Gateway::Caddy, &[]).await;
     setup.kill_node().await;
     let answer = setup.get(&format!("/login?{}", "a".repeat(33_000))).await;
@@ -232,9 +218,6 @@ async fn caddy_refuses_long_heads() {
 /// A site has uploads, internal redirects and refusals of its own. None of them may change by the check.
 #[tokio::test]
 async fn nginx_keeps_a_site_working() {
-    if !Gateway::Nginx.is_installed() {
-        return;
-    }
     // The server's limit stands for nginx's default of 1 MB.
     let site = "client_max_body_size 1k;
         location = /upload { client_max_body_size 2k; proxy_pass http://127.0.0.1:9000; }
@@ -252,9 +235,6 @@ async fn nginx_keeps_a_site_working() {
 /// nginx passes a backslash on, and Express reads it as a slash.
 #[tokio::test]
 async fn nginx_counts_every_reading_of_a_path() {
-    if !Gateway::Nginx.is_installed() {
-        return;
-    }
     let setup = GatewaySetup::start(Gateway::Nginx, &[]).await;
     limits_again(&setup).await;
     assert_eq!(setup.four("GET /login\\", &[]).await, REFUSED);
@@ -293,9 +273,6 @@ async fn envoy_with_the_rate_limit_service() {
 
 #[tokio::test]
 async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
-    if !Gateway::EnvoyGrpc.is_installed() {
-        return;
-    }
     let setup = GatewaySetup::start(Gateway::EnvoyGrpc, &[("# hits_addend", "hits_addend")]).await;
     assert_eq!(setup.four("GET /login", &[]).await, [200, 429, 429, 429]);
     let answer = setup.get("/login").await;
@@ -306,9 +283,6 @@ async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
 
 #[tokio::test]
 async fn envoy_with_files_of_descriptors() {
-    if !Gateway::EnvoyGrpc.is_installed() {
-        return;
-    }
     let (mut files, page) = (files_of("envoy-grpc"), files_of("envoy-descriptors"));
     let node = page["node.toml"].replace("\"descriptors\"", "\"shop.yaml\"") + "[identity]\n";
     // No window ends within the test.

@@ -1,19 +1,10 @@
 //! Global buckets and sliding windows on real clusters, with each kind of store.
 
-use std::time::Duration;
-
 use tidegate_tests::{
-    dev::{ClusterBuilder, wait_connected},
-    ensure, eventually,
-    node::NodeClient,
-    open_loop::OpenLoopLoad,
-    redis_cluster::RedisCluster,
-    region::redis_command,
-    replay::GlobalPolicy,
-    site::Site,
+    SOON, cluster::ClusterBuilder, ensure, eventually, load::CheckLoad, node::NodeClient,
+    redis_cluster::RedisCluster, replay::GlobalPolicy, site::Site,
 };
 
-const SOON: Duration = Duration::from_secs(60);
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const CALLER: (&str, &str) = ("api_key", "k");
 
@@ -42,8 +33,8 @@ async fn admits_what_one_limiter_would(nodes: &[&NodeClient], policies: &[Global
         node.admits(&[("route", &policies[1].route)], SOON).await;
     }
     let flows: Vec<_> = policies.iter().map(|policy| policy.flow(CALLER.1, 2.0)).collect();
-    let load = OpenLoopLoad::start_spread(nodes.iter().copied().zip([0.8, 0.1, 0.1]), &flows, 1);
-    load.wait_for_answers(500 * flows.len(), SOON).await;
+    let load = CheckLoad::open_with_shares(nodes.iter().copied().zip([0.8, 0.1, 0.1]), &flows, 1);
+    load.wait_for_answers(500 * flows.len() as u64).await;
     let results = load.stop().await;
     assert_eq!(results.errors, 0, "{:?}", results.first_error);
     for policy in policies {
@@ -73,16 +64,10 @@ async fn regions_admit_what_one_limiter_would_in_memory_and_on_redis() {
 async fn regions_admit_what_one_limiter_would_on_redis_clusters() {
     let policies = policies(2);
     let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
-    let site = Site::new(&file(&policies));
-    let places = [("eu", "eu-0"), ("us", "us-0"), ("us", "us-1")].map(|(r, n)| site.place(r, n));
-    let served = [(0, &eu), (1, &us), (2, &us)]
-        .map(|(at, store)| crate::rights_in_cluster::serve(&site, &places, at, store));
-    let nodes = served.each_ref().map(|served| &served.node);
-    wait_connected(nodes, SOON).await;
+    let cluster = crate::rights_in_cluster::regions_on(&eu, &us, &file(&policies)).start().await;
+    let nodes = ["us-0", "eu-0", "eu-1"].map(|name| cluster.node(name));
     admits_what_one_limiter_would(&nodes, &policies).await;
-    for served in served {
-        served.stop().await;
-    }
+    cluster.stop().await;
 }
 
 #[tokio::test]
@@ -112,7 +97,7 @@ async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their
         all_refuse(route, 10_u64).await;
     }
     for region in REGIONS {
-        redis_command::<()>(&cluster, region, &["FLUSHALL"]).await.unwrap();
+        cluster.redis(region).wipe().await;
     }
     for GlobalPolicy { route, .. } in &policies {
         passes("us-0", route, 8).await;

@@ -12,7 +12,7 @@ use tidegate_envoy::rate_limit::{
     rate_limit::Unit,
 };
 use tidegate_tests::{
-    ensure, eventually,
+    SOON, ensure, eventually,
     redis_server::RedisServer,
     site::{Site, TestNode},
 };
@@ -36,7 +36,6 @@ use tower::{service_fn, util::BoxCloneService};
 
 mod descriptors;
 
-const SOON: Duration = Duration::from_secs(20);
 const MEMORY: &str = "kind = 'memory'";
 const POLICIES: &str = r#"
 [[policy]]
@@ -248,7 +247,8 @@ async fn a_frozen_store_is_awaited_as_long_as_the_caller_waits() {
     for (timeout, millis) in [(None, 15), (Some(Duration::from_millis(200)), 195)] {
         let began = Instant::now();
         let answer = channel.call(SHOULD_RATE_LIMIT, request(&ann, timeout)).await.unwrap();
-        assert!((millis..2_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        // After 5 s, the timeout of the store would have ended the call.
+        assert!((millis..5_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
         assert_eq!(answer.overall_code(), OverLimit);
     }
 }

@@ -9,8 +9,8 @@ use std::{fs, path::Path, time::Duration};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tidegate_tests::{
-    binary,
-    dev::wait_connected,
+    SOON, binary,
+    cluster::wait_connected,
     ensure, eventually,
     prometheus::{Alert, Prometheus},
     raw_client::{RawClient, introduce},
@@ -24,7 +24,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-const SOON: Duration = Duration::from_secs(40);
 /// How long after its start the test needs the window of the strict limit.
 const WINDOW_ENDS_AFTER: Duration = Duration::from_secs(25);
 
@@ -152,7 +151,7 @@ impl Lab {
         let eu = site.serve(&eu_place, &config(&site, &eu_place, &[&us_place], &store));
         let store = store_with_long_timeout(&us_redis.url());
         let us = site.serve(&us_place, &config(&site, &us_place, &[&eu_place], &store));
-        let store = store_with_long_timeout(&sa_redis.url()).replace("2s", "200ms");
+        let store = store_with_long_timeout(&sa_redis.url()).replace("5s", "200ms");
         let sa_config = config(&site, &sa_place, &[&eu_place], &store);
         let sa = site.serve(&sa_place, &sa_config.replace("policies.toml", "sa.toml"));
         let ap_config = config(&site, &ap_place, &[&eu_place], "kind = \"memory\"");
@@ -170,7 +169,7 @@ impl Lab {
         for node in nodes {
             node.ready(SOON).await;
         }
-        wait_connected(nodes.into_iter().take(4), SOON).await;
+        wait_connected(nodes.into_iter().take(4)).await;
         let fired = Mutex::default();
         let lab = Self {
             eu,
@@ -443,9 +442,6 @@ fn with_variables(query: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
-    if !Prometheus::is_installed() {
-        return;
-    }
     let (lab, ap) = Lab::start().await;
     lab.is_quiet().await;
     lab.use_limits().await;

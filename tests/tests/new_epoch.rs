@@ -1,11 +1,8 @@
 //! Running nodes restore the counts of a store that has lost them, without any check.
 
-use std::time::Duration;
-
 use redis::aio::MultiplexedConnection;
-use tidegate_tests::{ensure, eventually, redis_server::RedisServer, site::Site};
+use tidegate_tests::{SOON, ensure, eventually, redis_server::RedisServer, site::Site};
 
-const SOON: Duration = Duration::from_secs(20);
 const KEYS: u64 = 300;
 const POLICIES: &str = r#"
 [[policy]]

@@ -1,13 +1,12 @@
 //! Secrets and callers' identities never reach operators: not in logs at the most verbose level, metrics, the cluster's
 //! state, or error texts.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use hyper::Method;
 use serde_json::json;
-use tidegate_tests::{dev, redis_server::RedisServer, site::Site};
+use tidegate_tests::{SOON, cluster, redis_server::RedisServer, site::Site};
 
-const SOON: Duration = Duration::from_secs(20);
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -43,7 +42,7 @@ async fn no_secret_and_no_caller_shows_anywhere() {
     let store = "kind = \"redis\"\nurl_file = \"redis-url\"";
     let eu = site.serve_traced(&eu_place, &site.config_with(&eu_place, &[&us_place], store));
     let us = site.serve_traced(&us_place, &site.config(&us_place, &[&eu_place]));
-    dev::wait_connected([&eu.node, &us.node], SOON).await;
+    cluster::wait_connected([&eu.node, &us.node]).await;
     eu.node.ready(SOON).await;
 
     let mut output = String::new();

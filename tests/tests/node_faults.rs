@@ -4,19 +4,14 @@ use std::time::Duration;
 
 use serde_json::json;
 use tidegate_tests::{
-    child,
-    dev::{ClusterBuilder, wait_connected, wait_for_usage},
+    SOON, child,
+    cluster::{ClusterBuilder, wait_connected, wait_for_usage},
     ensure, eventually,
     node::NodeClient,
-    region::{nodes_in, wait_for_replication},
     site::{Site, TestNodeSpec},
 };
 use tokio::time::interval;
 
-/// How soon every node must have the exact sum after the last fault.
-const CONVERGENCE: Duration = Duration::from_secs(10);
-/// How long the loss of a connection may take to be noticed.
-const NOTICED: Duration = Duration::from_secs(10);
 /// How often, and how quickly, links flap: connections survive some of it, and not all.
 const FLAPS: usize = 12;
 const FLAP: Duration = Duration::from_millis(400);
@@ -37,7 +32,7 @@ const KEY: [(&str, &str); 1] = [("api_key", "k")];
 
 /// Waits until a node has lost the connection to a region.
 async fn wait_disconnected(node: &NodeClient, region: &str) {
-    eventually(NOTICED, "the silence is noticed", async || {
+    eventually(SOON, "the silence is noticed", async || {
         let state = node.state_of(region).await?;
         ensure(state != "connected", || format!("{} has {region} {state}", node.name))
     })
@@ -48,18 +43,17 @@ async fn wait_disconnected(node: &NodeClient, region: &str) {
 async fn a_paused_node_receives_the_counts_that_it_missed() {
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await;
     let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
-    cluster.wait_connected().await;
     assert_eq!((eu.spend(&KEY, 5).await, us.spend(&KEY, 3).await), (5, 3));
-    cluster.wait_for_usage(&KEY, &[("eu", 5), ("us", 3), ("ap", 0)], CONVERGENCE).await;
+    cluster.wait_for_usage(&KEY, &[("eu", 5), ("us", 3), ("ap", 0)]).await;
 
-    let stopped = cluster.ready_line("us-0").pid;
+    let stopped = cluster.process("us-0").pid();
     child::pause(stopped);
     wait_disconnected(eu, "us").await;
     wait_disconnected(ap, "us").await;
     assert_eq!((eu.spend(&KEY, 7).await, ap.spend(&KEY, 6).await), (7, 6));
     child::resume(stopped);
     assert_eq!(us.spend(&KEY, 4).await, 4);
-    cluster.wait_for_usage(&KEY, &[("eu", 12), ("us", 7), ("ap", 6)], CONVERGENCE).await;
+    cluster.wait_for_usage(&KEY, &[("eu", 12), ("us", 7), ("ap", 6)]).await;
     cluster.stop().await;
 }
 
@@ -67,7 +61,6 @@ async fn a_paused_node_receives_the_counts_that_it_missed() {
 async fn links_that_flap_lose_nothing() {
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await;
     let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
-    cluster.wait_connected().await;
     let (mut ticks, mut spent) = (interval(FLAP), 0);
     for flap in 0..FLAPS {
         ticks.tick().await;
@@ -82,64 +75,45 @@ async fn links_that_flap_lose_nothing() {
         spent += 3;
     }
     cluster.heal().await;
-    cluster.wait_for_usage(&KEY, &[("eu", spent), ("us", spent), ("ap", spent)], CONVERGENCE).await;
+    cluster.wait_for_usage(&KEY, &[("eu", spent), ("us", spent), ("ap", spent)]).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn a_region_whose_nodes_all_die_comes_back_with_its_counts() {
-    let mut cluster =
-        ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).with(&["--restart"]).start().await;
-    cluster.wait_connected().await;
+    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).start().await;
     {
-        let (eu, us) = (nodes_in(&cluster, "eu"), nodes_in(&cluster, "us"));
+        let (eu, us) = (cluster.nodes_in("eu"), cluster.nodes_in("us"));
         assert_eq!((eu[0].spend(&KEY, 5).await, us[0].spend(&KEY, 3).await), (5, 3));
         assert_eq!(us[1].spend(&KEY, 4).await, 4);
-        cluster.wait_for_usage(&KEY, &[("eu", 5), ("us", 7)], CONVERGENCE).await;
-        wait_for_replication(&us).await;
+        cluster.wait_for_usage(&KEY, &[("eu", 5), ("us", 7)]).await;
+        cluster.wait_for_replication("us").await;
     }
-    for name in ["us-0", "us-1"] {
-        child::kill(cluster.ready_line(name).pid);
-    }
+    cluster.kill_region("us").await;
     assert_eq!(cluster.node("eu-1").spend(&KEY, 8).await, 8);
-    for _ in 0..2 {
-        let line = cluster.next_ready().await;
-        assert_eq!((line.region.as_str(), line.restarts), ("us", 1));
-    }
-    cluster.wait_for_usage(&KEY, &[("eu", 13), ("us", 7)], CONVERGENCE).await;
+    cluster.start_regions(&["us"]).await;
+    cluster.wait_for_usage(&KEY, &[("eu", 13), ("us", 7)]).await;
     assert_eq!(cluster.node("us-1").spend(&KEY, 2).await, 2);
-    cluster.wait_for_usage(&KEY, &[("eu", 13), ("us", 9)], CONVERGENCE).await;
+    cluster.wait_for_usage(&KEY, &[("eu", 13), ("us", 9)]).await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn counts_of_a_dead_node_stay_on_the_others() {
-    let site = Site::new(POLICIES);
-    let places = ["eu", "us", "ap"].map(|region| site.place(region, &format!("{region}-0")));
-    let seeds: Vec<_> = places.iter().collect();
-    let mut served = Vec::new();
-    for place in &places {
-        served.push(site.serve(place, &site.config(place, &seeds)));
-    }
-    for served in &served {
-        served.node.ready(NOTICED).await;
-    }
-    assert_eq!(served[1].node.spend(&KEY, 9).await, 9);
-    let all = served.iter().map(|served| &served.node);
-    wait_for_usage(all, &KEY, &[("eu", 0), ("us", 9), ("ap", 0)], CONVERGENCE).await;
+    let mut cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await;
+    assert_eq!(cluster.node("us-0").spend(&KEY, 9).await, 9);
+    cluster.wait_for_usage(&KEY, &[("eu", 0), ("us", 9), ("ap", 0)]).await;
 
-    served.remove(1).process.kill().await;
-    let [eu, ap] = [&served[0].node, &served[1].node];
+    cluster.kill("us-0").await;
+    let [eu, ap] = ["eu-0", "ap-0"].map(|name| cluster.node(name));
     assert_eq!((eu.spend(&KEY, 7).await, ap.spend(&KEY, 6).await), (7, 6));
     wait_disconnected(eu, "us").await;
-    wait_for_usage([eu, ap], &KEY, &[("eu", 7), ("us", 9), ("ap", 6)], CONVERGENCE).await;
+    wait_for_usage([eu, ap], &KEY, &[("eu", 7), ("us", 9), ("ap", 6)]).await;
     // A missing peer makes no node unready.
     assert_eq!(eu.readyz().await.map(|(status, _)| status), Ok(200));
     // The dead node's use is not admitted again.
     assert_eq!(eu.spend(&KEY, 1_000).await, 1_000 - 7 - 9 - 6);
-    for served in served {
-        served.stop().await;
-    }
+    cluster.stop().await;
 }
 
 #[tokio::test]
@@ -148,15 +122,15 @@ async fn a_second_process_under_a_name_is_refused_until_the_first_is_gone() {
     let (eu_place, us_place) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
     let eu = site.serve(&eu_place, &site.config(&eu_place, &[&us_place]));
     let first = site.serve(&us_place, &site.config(&us_place, &[&eu_place]));
-    wait_connected([&eu.node, &first.node], NOTICED).await;
+    wait_connected([&eu.node, &first.node]).await;
     assert_eq!(first.node.spend(&KEY, 3).await, 3);
-    wait_for_usage([&eu.node, &first.node], &KEY, &[("eu", 0), ("us", 3)], CONVERGENCE).await;
+    wait_for_usage([&eu.node, &first.node], &KEY, &[("eu", 0), ("us", 3)]).await;
 
     // The same name and certificate, at another address.
     let (http, admin, cluster) = (site.port(), site.port(), site.port());
     let again = TestNodeSpec { http, admin, cluster, ..us_place };
     let second = site.serve(&again, &site.config(&again, &[&eu_place]));
-    eventually(NOTICED, "the second is refused, and reports that", async || {
+    eventually(SOON, "the second is refused, and reports that", async || {
         let series = r#"tidegate_peer_refused_total{reason="duplicate_name"}"#;
         let refused = eu.node.metric(series).await?;
         let (_, ready) = second.node.readyz().await?;
@@ -164,14 +138,14 @@ async fn a_second_process_under_a_name_is_refused_until_the_first_is_gone() {
         ensure(refused >= 1.0 && reasons.contains("us/us-0"), || format!("{refused} {reasons}"))
     })
     .await;
-    second.node.accepts(NOTICED).await;
+    second.node.accepts(SOON).await;
     // Other nodes receive the counts of the first process, and none of the second.
     let alone = second.node.spend(&KEY, 2).await;
     assert_eq!((alone, first.node.spend(&KEY, 4).await), (2, 4));
-    wait_for_usage([&eu.node, &first.node], &KEY, &[("eu", 0), ("us", 7)], CONVERGENCE).await;
+    wait_for_usage([&eu.node, &first.node], &KEY, &[("eu", 0), ("us", 7)]).await;
 
     first.stop().await;
-    eventually(NOTICED, "the second is accepted, and its admissions are counted", async || {
+    eventually(SOON, "the second is accepted, and its admissions are counted", async || {
         let usage = eu.node.usage(&KEY).await?;
         ensure(usage["regions"]["us"]["used"] == 9, || usage.to_string())
     })

@@ -1,14 +1,9 @@
 //! More load than a store can take: it is shed at once, with a clear answer, and counted.
 
-use std::time::Duration;
-
 use hyper::Method;
-use tidegate_tests::{
-    ensure, eventually, forwarder::Forwarder, redis_server::RedisServer, site::Site,
-};
-use tokio::{task::JoinSet, time::Instant};
+use tidegate_tests::{SOON, ensure, eventually, redis_server::RedisServer, site::Site};
+use tokio::task::JoinSet;
 
-const SOON: Duration = Duration::from_secs(10);
 const POLICIES: &str = r#"
 [[policy]]
 name = "degrade"
@@ -34,32 +29,30 @@ const DEGRADE: [(&str, &str); 2] = [("api_key", "k"), ("route", "/degrade")];
 
 #[tokio::test]
 async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
-    const FAR: Duration = Duration::from_millis(400);
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    let forwarder = Forwarder::start(redis.port()).await.unwrap();
     let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"2s\"\ncalls_max = 4\n[store.breaker]\np95 = \"off\"",
-        forwarder.url()
+        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\ncalls_max = 4\n[store.breaker]\np95 = \"off\"",
+        redis.url()
     );
     let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
     let node = &served.node;
     assert!(!node.check(&DEGRADE, 1).await.degraded);
-    forwarder.delay(FAR);
+    redis.pause().unwrap();
     let mut checks = JoinSet::new();
     // Each has a caller of its own: checks of one caller would be coalesced.
     for (n, route) in ["/degrade", "/closed"].into_iter().cycle().take(40).enumerate() {
         let node = node.clone();
         checks.spawn(async move {
-            let (key, sent) = (format!("k{n}"), Instant::now());
+            let key = format!("k{n}");
             let check = node.check(&[("api_key", &key), ("route", route)], 1).await;
-            (route, key, check, sent.elapsed())
+            (route, key, check)
         });
     }
     let (mut admitted, mut shed, mut waited) = (Vec::new(), 0, 0);
     while let Some(done) = checks.join_next().await {
-        let (route, key, check, took) = done.unwrap();
+        let (route, key, check) = done.unwrap();
         if check.allowed && route == "/degrade" {
             admitted.push(key);
         }
@@ -67,7 +60,10 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
             shed += 1;
             assert_eq!(check.reason.as_deref(), Some("overload"));
             assert_eq!(check.allowed, route == "/degrade", "by its policy");
-            assert!(took < FAR, "{took:?}");
+            // All are shed while Redis is frozen and the first four still wait.
+            if shed == 36 {
+                redis.resume().unwrap();
+            }
         } else {
             waited += 1;
         }
@@ -78,7 +74,6 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     assert_eq!(node.metric("tidegate_store_calls").await, Ok(0.0));
     assert_eq!(node.metric("tidegate_breaker_state").await, Ok(0.0), "it has not failed");
     assert!(served.process.log().contains("too many calls are waiting for the store"));
-    forwarder.delay(Duration::ZERO);
     eventually(SOON, "the admissions meanwhile are charged", async || {
         for key in &admitted {
             let used = node.used(&[("api_key", key), ("route", "/degrade")]).await?;
@@ -91,32 +86,30 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
 }
 
 #[tokio::test]
-async fn checks_are_answered_within_the_deadline_and_charged_once() {
-    const FAR: Duration = Duration::from_secs(1);
+async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    let forwarder = Forwarder::start(redis.port()).await.unwrap();
     // The breaker stays closed, so that all checks wait for the store.
     let store = format!(
         "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"200ms\"\n[store.breaker]\np95 = \"off\"\n\
          calls_min = 1000000\nin_a_row = 1000000",
-        forwarder.url()
+        redis.url()
     );
     let config = site.config_alone(&place, &store);
     let config = config.replace("deadline = \"10s\"", "deadline = \"300ms\"");
     let served = site.serve_ready(&place, &config).await;
     let node = &served.node;
-    assert!(!node.check(&DEGRADE, 1).await.degraded);
+    node.admits(&[("api_key", "other"), ("route", "/degrade")], SOON).await;
+    assert!(node.check(&DEGRADE, 1).await.allowed);
 
     // Two calls take longer than the deadline: checks of one caller wait for each other, and one with a key is sent
     // again.
-    forwarder.delay(FAR);
+    redis.pause().unwrap();
     let mut checks = JoinSet::new();
     for n in 0..20 {
         let node = node.clone();
         checks.spawn(async move {
-            let sent = Instant::now();
             if n == 0 {
                 let body = r#"{"attributes":{"api_key":"k","route":"/degrade"}}"#;
                 let key = [("idempotency-key", "order-1")];
@@ -126,13 +119,10 @@ async fn checks_are_answered_within_the_deadline_and_charged_once() {
                 let check = node.check(&DEGRADE, 1).await;
                 assert!(check.allowed && check.degraded, "{check:?}");
             }
-            sent.elapsed()
         });
     }
-    while let Some(took) = checks.join_next().await {
-        assert!(took.as_ref().unwrap() < &FAR, "{took:?}");
-    }
-    forwarder.delay(Duration::ZERO);
+    checks.join_all().await;
+    redis.resume().unwrap();
     eventually(SOON, "each check is charged once", async || {
         let used = node.used(&DEGRADE).await?;
         ensure(used == 21, || format!("{used} are used"))

@@ -1,20 +1,12 @@
 //! Plans of callers, on real clusters: tiers and overrides of a `strict` limit in three regions, a change of the plan,
 //! and a reset by an operator.
 
-use std::time::Duration;
-
 use hyper::Method;
 use tidegate_tests::{
-    binary,
-    dev::{ClusterBuilder, DevCluster},
+    SOON, binary,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
-    node::NodeClient,
 };
-
-/// How long transfers, replication and gossip may take.
-const SOON: Duration = Duration::from_secs(10);
-/// After this many refusals in a row, a node has no units left.
-const REFUSED: u64 = 40;
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -46,7 +38,7 @@ quantity.quota = "unlimited"
 
 type Attributes = [(&'static str, &'static str)];
 
-async fn cluster() -> DevCluster {
+async fn cluster() -> Cluster {
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await;
     for node in cluster.nodes() {
         eventually(SOON, &format!("{} spends", node.name), async || {
@@ -58,29 +50,19 @@ async fn cluster() -> DevCluster {
     cluster
 }
 
-/// Sends checks to all nodes in turn until each has refused many in a row. Returns the number of admissions.
-async fn spend(cluster: &DevCluster, caller: &Attributes) -> u64 {
-    let nodes: Vec<&NodeClient> = cluster.nodes().collect();
-    let (mut admitted, mut refused) = (0, 0);
-    while refused < REFUSED * nodes.len() as u64 {
-        for node in &nodes {
-            let one = node.spend(caller, 1).await;
-            admitted += one;
-            refused = if one == 1 { 0 } else { refused + 1 };
-        }
-    }
-    admitted
+/// Checks that all nodes together admit exactly this many more requests of a caller.
+async fn assert_left(cluster: &Cluster, caller: &Attributes, left: u64) {
+    assert_eq!(cluster.spend_all(caller, left).await, left, "{caller:?}");
 }
 
 #[tokio::test]
 async fn a_strict_limit_admits_exactly_the_quantity_of_each_plan() {
     let cluster = cluster().await;
-    assert_eq!(spend(&cluster, &[("tenant", "small")]).await, 120);
-    assert_eq!(spend(&cluster, &[("tenant", "big"), ("tier", "premium")]).await, 300);
-    assert_eq!(spend(&cluster, &[("tenant", "acme"), ("tier", "premium")]).await, 600);
+    assert_left(&cluster, &[("tenant", "small")], 120).await;
+    assert_left(&cluster, &[("tenant", "big"), ("tier", "premium")], 300).await;
+    assert_left(&cluster, &[("tenant", "acme"), ("tier", "premium")], 600).await;
 
-    let upgraded = spend(&cluster, &[("tenant", "small"), ("tier", "premium")]).await;
-    assert_eq!(upgraded, 180, "what was used before the upgrade counts");
+    assert_left(&cluster, &[("tenant", "small"), ("tier", "premium")], 180).await;
 
     let node = cluster.node("eu-0");
     let blocked = node.check(&[("tenant", "gone")], 1).await;
@@ -90,7 +72,7 @@ async fn a_strict_limit_admits_exactly_the_quantity_of_each_plan() {
 }
 
 /// Waits until a region has refunded all that it has counted of a caller.
-async fn has_refunded(cluster: &DevCluster, region: &str, caller: &Attributes) {
+async fn has_refunded(cluster: &Cluster, region: &str, caller: &Attributes) {
     eventually(SOON, &format!("{region} refunds what it has counted"), async || {
         let usage = cluster.node(&format!("{region}-0")).usage(caller).await?;
         let own = &usage["regions"][region];
@@ -103,7 +85,7 @@ async fn has_refunded(cluster: &DevCluster, region: &str, caller: &Attributes) {
 async fn an_operator_frees_a_caller_in_all_regions_also_after_a_cut() {
     let cluster = cluster().await;
     let caller = [("tenant", "small")];
-    assert_eq!(spend(&cluster, &caller).await, 120);
+    assert_left(&cluster, &caller, 120).await;
     cluster.cut_off("ap").await;
 
     let node = cluster.node("eu-0");
@@ -117,7 +99,7 @@ async fn an_operator_frees_a_caller_in_all_regions_also_after_a_cut() {
 
     cluster.heal().await;
     has_refunded(&cluster, "ap", &caller).await;
-    assert_eq!(spend(&cluster, &caller).await, 120, "the whole quantity once more");
+    assert_left(&cluster, &caller, 120).await;
     cluster.stop().await;
 }
 

@@ -3,19 +3,18 @@
 //! `CHECKS_PER_SECOND` sets the load. With `--no-capture`, the tests print how long each change took.
 #![expect(clippy::print_stdout, reason = "the times are for people who measure")]
 
-use std::{env, fs, time::Duration};
+use std::{env, fs};
 
 use rustix::process::Signal;
 use serde_json::Value;
 use tidegate_tests::{
-    binary, child, ensure, eventually,
+    SOON, binary, child, ensure, eventually,
     node::NodeClient,
     policy_servers::{EtcdServer, PostgresServer},
     site::{Site, TestNode, TestNodeSpec},
 };
 use tokio::{process::Command, sync::oneshot, time::Instant};
 
-const SOON: Duration = Duration::from_secs(30);
 const CALLER: [(&str, &str); 1] = [("api_key", "load")];
 /// All quantities are this much more than the tests say, so that the load is never refused.
 const ROOM: u64 = 1_000_000_000;

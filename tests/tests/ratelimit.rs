@@ -25,6 +25,7 @@ use tidegate_envoy::{
     },
 };
 use tidegate_tests::{
+    SOON,
     child::{self, Process},
     ensure, eventually,
     http::{HttpClient, HttpResponse},
@@ -43,7 +44,6 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-const SOON: Duration = Duration::from_secs(20);
 /// The variables of Istio's sample, with the test's paths and addresses.
 const ISTIO: &str =
     "LOG_LEVEL=debug REDIS_SOCKET_TYPE=tcp REDIS_URL={redis} USE_STATSD=false RUNTIME_ROOT=data

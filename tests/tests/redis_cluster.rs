@@ -1,30 +1,18 @@
 //! A region whose store is a Redis Cluster: exact under load, while slots move, and while servers die.
 
-use std::{
-    io::{self, Write},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
-
 use tidegate_tests::{
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
-    idempotency::{IdempotentRequests, send_with_keys},
+    load::{CheckLoad, IdempotentLoad, LoadResults},
     redis_cluster::RedisCluster,
     redis_server::RedisServer,
-    site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
-    store_faults::{self, Figures},
+    site::{Site, redis_store, store_with_long_timeout},
 };
-use tokio::time::Instant;
+use tokio::task::JoinSet;
 
-const SOON: Duration = Duration::from_secs(60);
-const QUANTITY: u64 = 60;
-const NODES: usize = 4;
-const CLIENTS: usize = 64;
-const KEYS: usize = 12;
-const LOAD: Duration = Duration::from_secs(8);
+const QUANTITY: u64 = 200;
+const CALLERS: usize = 12;
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -33,178 +21,72 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 60
+quantity = 200
 window = "400d"
 [[policy.limit]]
 name = "bucket"
-quantity = 60
+quantity = 200
 window = "300d"
 algorithm = "token-bucket"
 "#;
 
-fn print(figures: &Figures) {
-    writeln!(io::stdout(), "{}", figures.line()).expect("standard output takes a line");
+/// Starts four nodes of a region whose store is this Redis Cluster.
+async fn region_on(redis: &RedisCluster, policies: &str) -> Cluster {
+    let store = store_with_long_timeout(&redis.url());
+    let region = ClusterBuilder::new(&["eu"], policies).store("eu", 4, &store).start().await;
+    region.wait_for_stores().await;
+    region
 }
 
-/// Four nodes of a region whose store is a cluster.
-struct ClusterRegion {
-    served: Vec<TestNode>,
-    site: Site,
-    /// The address of each node, and its configuration.
-    places: Vec<(TestNodeSpec, String)>,
+fn keys() -> impl Iterator<Item = String> {
+    (0..CALLERS).map(|number| format!("key-{number}"))
 }
 
-impl ClusterRegion {
-    async fn start(cluster: &RedisCluster) -> Self {
-        Self::start_with(cluster, POLICIES).await
-    }
-
-    async fn start_with(cluster: &RedisCluster, policies: &str) -> Self {
-        let site = Site::new(policies);
-        let places: Vec<_> = (0..NODES).map(|n| site.place("eu", &format!("eu-{n}"))).collect();
-        // Every check must reach the store, even if this machine is busy.
-        let store = format!(
-            "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\n[store.breaker]\np95 = \"off\"",
-            cluster.url()
-        );
-        let configured = places.iter().map(|place| {
-            let seeds: Vec<_> = places.iter().filter(|seed| seed.node != place.node).collect();
-            (place.clone(), site.config_with(place, &seeds, &store))
-        });
-        let places: Vec<_> = configured.collect();
-        let served: Vec<_> =
-            places.iter().map(|(place, config)| site.serve(place, config)).collect();
-        for node in served.iter().map(|served| &served.node) {
-            node.ready(SOON).await;
-            eventually(SOON, "the store is whole", async || {
-                let (_, body) = node.readyz().await?;
-                ensure(body["store"] == "ok", || body.to_string())
-            })
-            .await;
-        }
-        Self { served, site, places }
-    }
-
-    /// Requests three times the quota of several callers, by 64 clients. Returns the admissions of each, and the number
-    /// of answers without the store.
-    async fn send_three_times_the_quota(&self) -> ([u64; KEYS], u64) {
-        let each = 3 * QUANTITY as usize * KEYS / CLIENTS;
-        let clients = (0..CLIENTS).map(|client| {
-            let node = self.served[client % NODES].node.clone();
-            tokio::spawn(async move {
-                let (mut admitted, mut degraded) = ([0; KEYS], 0);
-                for turn in 0..each {
-                    let at = (client / NODES + turn) % KEYS;
-                    let key = format!("key-{at}");
-                    let check = node.try_check(&[("api_key", &key)]).await.expect("answered");
-                    admitted[at] += u64::from(check.allowed);
-                    degraded += u64::from(check.degraded);
-                }
-                (admitted, degraded)
-            })
-        });
-        let (mut admitted, mut degraded) = ([0; KEYS], 0);
-        for client in clients.collect::<Vec<_>>() {
-            let (more, without) = client.await.expect("no panic");
-            admitted.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
-            degraded += without;
-        }
-        (admitted, degraded)
-    }
-
-    /// Sends checks by 64 clients until the store has refused each caller. `all` counts all admissions. Returns the
-    /// admissions of each caller.
-    async fn send_until_all_is_spent(&self, all: &Arc<AtomicU64>) -> [u64; KEYS] {
-        let clients = (0..CLIENTS).map(|client| {
-            let (node, all) = (self.served[client % NODES].node.clone(), Arc::clone(all));
-            tokio::spawn(async move {
-                let (mut admitted, mut left) = ([0; KEYS], (0..KEYS).collect::<Vec<_>>());
-                let mut turn = client / NODES;
-                while !left.is_empty() {
-                    turn = (turn + 1) % left.len();
-                    let at = left[turn];
-                    let key = format!("key-{at}");
-                    let check = node.try_check(&[("api_key", &key)]).await.expect("answered");
-                    admitted[at] += u64::from(check.allowed);
-                    all.fetch_add(u64::from(check.allowed), Ordering::Relaxed);
-                    if !check.allowed && !check.degraded {
-                        left.swap_remove(turn);
-                    }
-                }
-                admitted
-            })
-        });
-        let mut admitted = [0; KEYS];
-        for client in clients.collect::<Vec<_>>() {
-            let more = client.await.expect("no panic");
-            admitted.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
-        }
-        admitted
-    }
-
-    /// Kills and restarts a node.
-    async fn kill_and_restart(&mut self, at: usize) {
-        self.served[at].process.kill().await;
-        let (place, config) = &self.places[at];
-        self.served[at] = self.site.serve_ready(place, config).await;
-    }
-
-    async fn stop(self) {
-        for served in self.served {
-            served.stop().await;
-        }
-    }
+/// Starts a client for each node and caller.
+fn load(region: &Cluster) -> CheckLoad {
+    let keys: Vec<_> = keys().collect();
+    CheckLoad::closed(region.nodes(), &keys.iter().map(|key| ("/", &**key)).collect::<Vec<_>>())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn four_nodes_admit_exactly_the_limit() {
-    let cluster = RedisCluster::start(3, 0).await;
-    let region = ClusterRegion::start(&cluster).await;
-    assert_eq!(region.send_three_times_the_quota().await, ([QUANTITY; KEYS], 0));
-    // The records are on all servers.
-    for at in 0..3 {
-        assert!(!cluster.slots_of("tidegate", at).await.is_empty(), "server {at}");
-    }
-    region.stop().await;
+/// Stops the load when the store has refused every client.
+async fn stop_when_spent(load: CheckLoad) -> LoadResults {
+    // Without the store these policies admit nothing, so the other answers are the store's refusals.
+    let is_spent = |results: &LoadResults| {
+        results.clients.iter().all(|one| one.answers > one.admitted + one.degraded)
+    };
+    load.wait_until("the store refuses every client", is_spent).await;
+    let results = load.stop().await;
+    assert_eq!(results.errors + results.interrupted, 0, "{:?}", results.first_error);
+    results
 }
 
 /// All slots with records move round and round while their limits are spent. Every limit admits exactly its quantity,
 /// and every check is answered by the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
-    let cluster = RedisCluster::start(3, 0).await;
-    let region = ClusterRegion::start(&cluster).await;
-    let mut moves = 0;
-    let mut load = Box::pin(region.send_three_times_the_quota());
-    let (admitted, degraded) = loop {
-        let round = async {
-            for from in 0..3 {
-                for slot in cluster.slots_of("tidegate", from).await {
-                    cluster.move_slot(slot, from, (from + 1) % 3).await;
-                    moves += 1;
-                }
+    let redis = RedisCluster::start(3, 0).await;
+    let region = region_on(&redis, POLICIES).await;
+    let (load, mut moves) = (load(&region), 0);
+    let is_spent = || load.read(LoadResults::admitted) >= QUANTITY * CALLERS as u64;
+    eventually(SOON, "all is spent", async || {
+        for from in 0..3 {
+            for slot in redis.slots_of("tidegate", from).await {
+                redis.move_slot(slot, from, (from + 1) % 3).await;
+                moves += usize::from(!is_spent());
             }
-        };
-        tokio::pin!(round);
-        // A move that has begun is completed, whichever ends first.
-        let done = tokio::select! {
-            done = &mut load => Some(done),
-            () = &mut round => None,
-        };
-        if let Some(done) = done {
-            round.await;
-            break done;
         }
-    };
-    assert!(moves >= KEYS, "{moves} moves");
-    drop(load);
-    assert_eq!((admitted, degraded), ([QUANTITY; KEYS], 0), "{moves} moves");
+        ensure(is_spent(), || format!("{moves} moves"))
+    })
+    .await;
+    assert!(moves > 0, "all was spent before a slot had moved");
+    let results = stop_when_spent(load).await;
+    assert_eq!(results.degraded.0, 0);
     // Every move began a new epoch, in which the nodes restored their counts: that changed nothing.
-    cluster.agree().await;
-    for at in 0..KEYS {
-        let key = format!("key-{at}");
-        for served in &region.served {
-            let used = served.node.usages(&[("api_key", &key)]).await.expect("answered");
+    redis.agree().await;
+    for key in keys() {
+        assert_eq!(results.admitted_of("/", &key), QUANTITY, "{key}");
+        for node in region.nodes() {
+            let used = node.usages(&[("api_key", &key)]).await.expect("answered");
             assert_eq!(used[0]["used"].as_u64(), Some(QUANTITY), "{key}: {used:?}");
         }
     }
@@ -216,76 +98,22 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
 /// may lack one unit at the end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
-    let mut cluster = RedisCluster::start(3, 1).await;
-    let region = ClusterRegion::start(&cluster).await;
-    let all = Arc::<AtomicU64>::default();
-    let load = region.send_until_all_is_spent(&all);
-    let killed = async {
-        eventually(SOON, "a third is spent", async || {
-            let spent = all.load(Ordering::Relaxed);
-            ensure(spent >= QUANTITY * KEYS as u64 / 3, || format!("{spent}"))
-        })
-        .await;
-        cluster.server_mut(0).kill().expect("killed");
-        all.load(Ordering::Relaxed)
-    };
-    let (admitted, by_then) = tokio::join!(load, killed);
-    let sum: u64 = admitted.iter().sum();
-    assert!(by_then < sum, "{by_then} of {sum} were admitted before the kill");
-    assert!(admitted.iter().all(|admitted| *admitted <= QUANTITY), "{admitted:?}");
-    let all = QUANTITY * KEYS as u64;
-    assert!(sum + CLIENTS as u64 >= all, "{sum} of {all}: {admitted:?}");
+    let mut redis = RedisCluster::start(3, 1).await;
+    let region = region_on(&redis, POLICIES).await;
+    let load = load(&region);
+    load.wait_until("a tenth is spent", |results| {
+        results.admitted() >= QUANTITY * CALLERS as u64 / 10
+    })
+    .await;
+    redis.server_mut(0).kill().expect("killed");
+    let by_then = load.read(LoadResults::admitted);
+    let results = stop_when_spent(load).await;
+    assert!(by_then < results.admitted(), "all {by_then} were admitted before the kill");
+    for key in keys() {
+        let admitted = results.admitted_of("/", &key);
+        assert!((QUANTITY - 4..=QUANTITY).contains(&admitted), "{key}: {admitted}");
+    }
     region.stop().await;
-}
-
-/// Commands wait a moment for keys that are being moved. While a few slots move, at most one in a hundred checks misses
-/// its deadline and is answered without the store.
-#[tokio::test]
-async fn slots_that_move_under_load_admit_nothing_wrong() {
-    let figures = store_faults::slots_move().await;
-    print(&figures);
-    figures.assert_exact();
-    assert!(100 * figures.degraded <= figures.answers, "{figures:?}");
-}
-
-#[tokio::test]
-async fn a_primary_that_is_lost_is_replaced_by_its_replica() {
-    let figures = store_faults::primary_with_replica_lost().await;
-    print(&figures);
-    figures.assert_exact();
-    assert!(figures.degraded > 0);
-}
-
-#[tokio::test]
-async fn a_primary_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
-    let figures = store_faults::primary_paused_until_replaced().await;
-    print(&figures);
-    figures.assert_exact();
-    assert!(figures.degraded > 0);
-}
-
-#[tokio::test]
-async fn a_primary_that_comes_back_empty_is_healed() {
-    let figures = store_faults::primary_without_replica_restarted().await;
-    print(&figures);
-    figures.assert_exact();
-    assert!(figures.degraded > 0);
-}
-
-#[tokio::test]
-async fn slots_of_a_lost_primary_are_served_by_their_new_owner() {
-    let figures = store_faults::slots_of_a_lost_primary_reassigned().await;
-    print(&figures);
-    figures.assert_exact();
-    assert!(figures.degraded > 0);
-}
-
-#[tokio::test]
-async fn sentinels_replace_a_primary_that_is_lost() {
-    let figures = store_faults::sentinels_primary_lost().await;
-    print(&figures);
-    figures.assert_exact();
-    assert!(figures.degraded > 0);
 }
 
 /// Limits that a cluster cannot serve are refused by name, at the start and on reload.
@@ -358,68 +186,38 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
     served.stop().await;
 }
 
-/// Only calls to a server that hangs wait for a deadline, until its breaker opens. Those to other servers never do.
+/// Only calls to a server that hangs wait for a timeout, until its breaker opens. Those to other servers never do.
 #[tokio::test]
 async fn a_server_that_hangs_holds_up_no_other() {
-    const DEADLINE: Duration = Duration::from_millis(500);
-    let cluster = RedisCluster::start(3, 0).await;
-    let site = Site::new(&POLICIES.replace("quantity = 60", "quantity = 100000"));
-    let place = site.place("eu", "eu-0");
-    let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"{}ms\"\n[store.breaker]\np95 = \"off\"",
-        cluster.url(),
-        DEADLINE.as_millis()
-    );
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
-    eventually(SOON, "the store is whole", async || {
-        let (_, body) = served.node.readyz().await?;
-        ensure(body["store"] == "ok", || body.to_string())
-    })
-    .await;
-    let keys: Vec<_> = (0..30).map(|number| format!("key-{number}")).collect();
-    cluster.server(1).pause().expect("paused");
-    let mut of_it = Vec::new();
+    let redis = RedisCluster::start(3, 0).await;
+    let store = redis_store(&redis.url(), "timeout = \"2s\"\nbreaker.p95 = \"off\"");
+    let region = ClusterBuilder::new(&["eu"], POLICIES).store("eu", 1, &store).start().await;
+    region.wait_for_stores().await;
+    let node = region.node("eu-0");
+    let keys: Vec<_> = (0..60).map(|number| format!("key-{number}")).collect();
+    redis.server(1).pause().expect("paused");
+    let mut checks = JoinSet::new();
+    for key in keys.clone() {
+        let node = node.clone();
+        checks.spawn(async move { (node.check(&[("api_key", &key)], 1).await.degraded, key) });
+    }
+    // In the order of their answers: the store decides all that it can before the first call times out.
+    let answers = checks.join_all().await;
+    assert!(answers.is_sorted_by_key(|(degraded, _)| *degraded), "{answers:?}");
+    let hung = answers.iter().filter(|(degraded, _)| *degraded).count();
+    assert!((5..55).contains(&hung), "{answers:?}");
+
+    // Its breaker is open: its callers are answered without a call, and the others by their servers.
+    for (degraded, key) in &answers {
+        assert_eq!(node.check(&[("api_key", key)], 1).await.degraded, *degraded, "{key}");
+    }
+    let timeouts = node.metric(r#"tidegate_store_errors_total{kind="timeout"}"#).await.unwrap();
+    assert!(timeouts < 2.0 * hung as f64, "{timeouts} timeouts, {hung} callers");
+    redis.server(1).resume().expect("resumed");
     for key in &keys {
-        of_it.push(served.node.check(&[("api_key", key)], 1).await.degraded);
+        node.admits(&[("api_key", key)], SOON).await;
     }
-    let hung = of_it.iter().filter(|degraded| **degraded).count();
-    assert!((2..28).contains(&hung), "{of_it:?}");
-    // The store decides about the callers of the other servers at once, however many calls wait for this one.
-    for _ in 0..5 {
-        let checks = keys.iter().zip(&of_it).map(|(key, degraded)| {
-            let (node, key, degraded) = (served.node.clone(), key.clone(), *degraded);
-            tokio::spawn(async move {
-                let sent = Instant::now();
-                let check = node.check(&[("api_key", &key)], 1).await;
-                assert_eq!(check.degraded, degraded, "{key}: {check:?}");
-                (degraded, sent.elapsed())
-            })
-        });
-        for check in checks.collect::<Vec<_>>() {
-            let (degraded, took) = check.await.expect("no panic");
-            assert!(degraded || took < DEADLINE, "{took:?}");
-        }
-    }
-    // Its breaker is open: no call waits for it any more.
-    eventually(SOON, "its callers are answered at once", async || {
-        let (_, body) = served.node.readyz().await?;
-        let sent = Instant::now();
-        for (key, _) in keys.iter().zip(&of_it).filter(|(_, degraded)| **degraded) {
-            served.node.check(&[("api_key", key)], 1).await;
-        }
-        let each = sent.elapsed() / u32::try_from(hung).expect("a few");
-        ensure(each < DEADLINE / 4, || format!("{each:?} {body}"))
-    })
-    .await;
-    cluster.server(1).resume().expect("resumed");
-    for key in &keys {
-        eventually(SOON, "the store decides again", async || {
-            let check = served.node.try_check(&[("api_key", key)]).await?;
-            ensure(check.allowed && !check.degraded, || format!("{check:?}"))
-        })
-        .await;
-    }
-    served.stop().await;
+    region.stop().await;
 }
 
 /// Several policies that match one check count several callers, which may be on several servers.
@@ -458,23 +256,20 @@ async fn an_idempotency_key_of_several_callers_is_charged_once_to_each_while_nod
              [[policy.limit]]\nname = \"quota\"\nquantity = 1000000\nwindow = \"400d\"\n"
         )
     });
-    let mut region = ClusterRegion::start_with(&cluster, &policies.concat()).await;
+    let mut region = region_on(&cluster, &policies.concat()).await;
     let attributes = [("api_key", "a"), ("user", "b"), ("tenant", "c")];
     let body = serde_json::json!({ "attributes": std::collections::BTreeMap::from(attributes) });
-    let nodes: Vec<_> = region.served.iter().map(|served| served.node.clone()).collect();
-    let killing = async {
-        for victim in [1, 3] {
-            tokio::time::sleep(LOAD / 4).await;
-            region.kill_and_restart(victim).await;
-        }
-    };
-    let load = send_with_keys(&nodes, &body, Instant::now() + LOAD);
-    let (IdempotentRequests { keys, sent }, ()) = tokio::join!(load, killing);
-    assert!(keys > 300 && sent > keys + keys / 3, "{sent} requests, {keys} keys");
+    let load = IdempotentLoad::start(region.nodes(), &body);
+    for victim in ["eu-1", "eu-3"] {
+        load.wait_for_keys(100).await;
+        region.kill_and_restart(victim).await;
+    }
+    load.wait_for_keys(100).await;
+    let keys = load.stop().await;
     eventually(SOON, "unconfirmed holds have expired", async || {
-        let usages = nodes[0].usages_by_policy(&attributes).await?.concat();
+        let usages = region.node("eu-0").usages_by_policy(&attributes).await?.concat();
         let used: Vec<_> = usages.iter().map(|usage| usage["used"].as_u64()).collect();
-        ensure(used == [Some(keys); 3], || format!("{used:?} of {keys} keys, {sent} requests"))
+        ensure(used == [Some(keys); 3], || format!("{used:?} of {keys} keys"))
     })
     .await;
     region.stop().await;

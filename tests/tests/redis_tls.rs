@@ -1,16 +1,16 @@
 //! Redis over TLS. The node verifies the server's certificate, and the server may require one of the node.
 
-use std::{fs, net::TcpListener, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
 use tidegate_node::certs;
 use tidegate_tests::{
-    ensure, eventually,
+    SOON, ensure, eventually,
+    ports::RedisPort,
     redis_server::RedisServer,
-    site::{Site, TestNode},
+    site::{LONG_TIMEOUT, Site, TestNode},
 };
 
-const SOON: Duration = Duration::from_secs(10);
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -41,22 +41,21 @@ fn make(folder: &Path, name: &str) {
 }
 
 /// Starts a server that requires a certificate of the authority in the folder. Returns it and its port.
-async fn server(folder: &Path) -> (RedisServer, u16) {
+async fn server(folder: &Path) -> (RedisServer, RedisPort) {
     server_with(folder, &[]).await
 }
 
 /// Starts a server that requires a certificate of the authority in the folder, with further arguments.
-async fn server_with(folder: &Path, more: &[&str]) -> (RedisServer, u16) {
+async fn server_with(folder: &Path, more: &[&str]) -> (RedisServer, RedisPort) {
     for name in ["server", "node"] {
         make(folder, name);
     }
     let path = |name: &str| folder.join(name).display().to_string();
-    let free = || TcpListener::bind("127.0.0.1:0").and_then(|probe| probe.local_addr());
-    let port = free().expect("a port").port();
+    let port = RedisPort::claim();
     let (cert, key, ca) = (path("server.pem"), path("server.key"), path(certs::CA_CERT_FILE));
     let arguments = [
         "--tls-port",
-        &port.to_string(),
+        &port.number.to_string(),
         "--tls-cert-file",
         &cert,
         "--tls-key-file",
@@ -77,7 +76,7 @@ fn serve(site: &Site, name: &str, store: &str) -> TestNode {
     let place = site.place("eu", name);
     site.serve(
         &place,
-        &site.config_alone(&place, &format!("kind = \"redis\"\ntimeout = \"2s\"\n{store}")),
+        &site.config_alone(&place, &format!("kind = \"redis\"\n{LONG_TIMEOUT}\n{store}")),
     )
 }
 
@@ -85,7 +84,8 @@ fn serve(site: &Site, name: &str, store: &str) -> TestNode {
 async fn redis_over_tls_requires_certificates_of_both_sides() {
     let site = Site::new(POLICIES);
     let folder = site.authority("redis-ca");
-    let (redis, port) = server(&folder).await;
+    let (redis, tls) = server(&folder).await;
+    let port = tls.number;
     let of = |name: &str| folder.join(name).display().to_string();
     let (ca, cert, key) = (of(certs::CA_CERT_FILE), of("node.pem"), of("node.key"));
     let url = format!("url = \"rediss://127.0.0.1:{port}/0\"\n");
@@ -127,7 +127,8 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
 async fn a_url_with_the_wrong_scheme_for_tls_is_reported() {
     let site = Site::new(POLICIES);
     let folder = site.authority("redis-ca");
-    let (redis, port) = server(&folder).await;
+    let (redis, tls) = server(&folder).await;
+    let port = tls.number;
     let ca = format!("ca = \"{}\"\n", folder.join(certs::CA_CERT_FILE).display());
     let (plain, with_tls) = (format!("127.0.0.1:{}", redis.port()), format!("127.0.0.1:{port}"));
     let (needs_tls, has_none) =
@@ -173,11 +174,17 @@ async fn a_missing_or_invalid_certificate_stops_the_start() {
 async fn a_cluster_over_tls_requires_certificates_too() {
     let site = Site::new(POLICIES);
     let folder = site.authority("redis-ca");
-    let bus = TcpListener::bind("127.0.0.1:0").and_then(|probe| probe.local_addr());
-    let bus = bus.expect("a port").port().to_string();
-    let of_cluster = ["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-port", &bus];
-    let (redis, port) = server_with(&folder, &of_cluster).await;
+    let of_cluster = ["--cluster-enabled", "yes", "--tls-cluster", "yes"];
+    let (redis, tls) = server_with(&folder, &of_cluster).await;
+    let port = tls.number;
     redis.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.expect("it takes slots");
+    // A new primary refuses writes for its first two seconds.
+    eventually(SOON, "the cluster is up", async || {
+        let info: String =
+            redis.command(&["CLUSTER", "INFO"]).await.map_err(|error| error.to_string())?;
+        ensure(info.contains("cluster_state:ok"), || info)
+    })
+    .await;
     let of = |name: &str| folder.join(name).display().to_string();
     let (ca, cert, key) = (of(certs::CA_CERT_FILE), of("node.pem"), of("node.key"));
     let url = format!("url = \"rediss-cluster://127.0.0.1:{port}\"\n");

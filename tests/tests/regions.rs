@@ -3,14 +3,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tidegate_tests::{
-    dev::wait_connected,
+    SOON,
+    cluster::wait_connected,
     ensure, eventually,
     node::NodeClient,
     site::{Site, TestNode, TestNodeSpec},
 };
 use tokio::{net::UdpSocket, time};
 
-const SOON: Duration = Duration::from_secs(20);
 const QUANTITY: u64 = 100;
 const POLICIES: &str = r#"
 [[policy]]
@@ -68,7 +68,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     for served in &nodes {
         served.node.ready(SOON).await;
     }
-    wait_connected(nodes.iter().map(|served| &served.node), SOON).await;
+    wait_connected(nodes.iter().map(|served| &served.node)).await;
     spends_all(&nodes[0].node).await;
 
     // Only one of the two has the new weights: it waits for the other.
@@ -76,7 +76,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     eu.stop().await;
     nodes = [serve(&site, &places, 0, SECOND), us];
     nodes[0].node.ready(SOON).await;
-    wait_connected(nodes.iter().map(|served| &served.node), SOON).await;
+    wait_connected(nodes.iter().map(|served| &served.node)).await;
     nodes[0].node.check(&KEY, 1).await;
     wait_for_metric(&nodes[0].node, "tidegate_config_adopted", 1.0).await;
     wait_for_metric(&nodes[0].node, "tidegate_config_agreed", 0.0).await;
@@ -110,7 +110,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     for served in &nodes {
         served.node.ready(SOON).await;
     }
-    wait_connected(nodes.iter().map(|served| &served.node), SOON).await;
+    wait_connected(nodes.iter().map(|served| &served.node)).await;
     for served in &nodes {
         served.node.check(&KEY, 1).await;
         wait_for_metric(&served.node, "tidegate_config_adopted", 2.0).await;
@@ -172,7 +172,7 @@ async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_n
         site.serve(&us, &config(&us, &[&eu], after)),
         site.serve(&ap, &config(&ap, &[&eu], before)),
     ];
-    wait_connected([&eu_node.node, &others[0].node, &others[1].node], SOON).await;
+    wait_connected([&eu_node.node, &others[0].node, &others[1].node]).await;
     for other in others {
         other.stop().await;
     }

@@ -12,7 +12,7 @@ use tidegate_node::{
     server::{Options, Server},
 };
 use tidegate_tests::{
-    child, ensure, eventually,
+    SOON, child, ensure, eventually,
     http::HttpClient,
     node::{NodeClient, accepts},
     site::Site,
@@ -145,7 +145,6 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
 
 #[tokio::test]
 async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
-    const SOON: Duration = Duration::from_secs(10);
     let home = tempfile::tempdir().expect("a directory");
     let point_to = |name: &str| {
         let fresh = home.path().join("fresh");
@@ -216,7 +215,6 @@ async fn reports_differing(node: &NodeClient, others: &[(&str, &str)]) -> Result
 
 #[tokio::test]
 async fn nodes_with_other_policies_are_named_by_all_until_they_have_the_same() {
-    const SOON: Duration = Duration::from_secs(20);
     let site = Site::new(&policies(5, "global"));
     site.write("other.toml", &policies(6, "global"));
     // One that differs has a sibling and a node of another region.

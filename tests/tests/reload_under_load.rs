@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fs, os::unix::fs::symlink, path::Path, time::Du
 use serde_json::Value;
 use tidegate_tests::{
     binary, child,
-    dev::{ClusterBuilder, DevCluster},
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::{Attributes, NodeClient},
 };
@@ -63,7 +63,7 @@ enum Way {
 
 /// The policies of a cluster, behind the links of a ConfigMap.
 struct MountedPolicies<'a> {
-    cluster: &'a DevCluster,
+    cluster: &'a Cluster,
     home: &'a Path,
     version: usize,
 }
@@ -75,7 +75,7 @@ impl MountedPolicies<'_> {
             Way::Renamed => self.cluster.write_policies(text),
             Way::Signalled => {
                 fs::write(self.cluster.policies(), text).expect("writes");
-                child::hang_up(self.cluster.ready_line("eu-0").pid);
+                child::hang_up(self.cluster.process("eu-0").pid());
             }
             Way::Swapped => {
                 let name = format!("v{}", self.version);

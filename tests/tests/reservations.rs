@@ -4,7 +4,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -12,19 +12,16 @@ use std::{
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_tests::{
-    child,
-    dev::ClusterBuilder,
+    SOON,
+    cluster::ClusterBuilder,
     ensure, eventually,
     http::HttpResponse,
-    idempotency::{IdempotentRequests, send_with_keys},
-    node::NodeClient,
+    load::{Arrivals, Driver, IdempotentLoad},
+    node::{NodeClient, post_until_decided},
     site::{Site, store_with_long_timeout},
     skewed_redis::SkewedRedis,
 };
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep},
-};
+use tokio::time::sleep;
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -33,9 +30,9 @@ match = { route = "/tokens" }
 key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
-name = "hourly"
+name = "quota"
 quantity = 100000
-window = "1h"
+window = "400d"
 scope = "global"
 consistency = "plain"
 
@@ -47,12 +44,11 @@ on_store_failure = "closed"
 [[policy.limit]]
 name = "places"
 quantity = 10
-window = "2s"
+window = "1m"
 algorithm = "concurrency"
 "#;
 
 const TOKENS: [(&str, &str); 2] = [("api_key", "k"), ("route", "/tokens")];
-const SOON: Duration = Duration::from_secs(20);
 
 async fn post(
     node: &NodeClient,
@@ -96,20 +92,21 @@ async fn until_used(node: &NodeClient, used: u64) {
 #[tokio::test]
 async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).start().await;
-    cluster.wait_connected().await;
     let [first, second, far] = ["eu-0", "eu-1", "us-0"].map(|name| cluster.node(name));
 
-    let reserved = reserve(first, 100, 3_000).await;
+    let reserved = reserve(first, 100, 10_000).await;
     let sibling = reserve(second, 50, 60_000).await;
-    let forgotten = reserve(first, 1_000, 1_000).await;
-    until_used(far, 1_150).await;
+    until_used(far, 150).await;
     // The whole region has the result at once, whichever node settles.
     let settled = json!({ "settled": true, "charged": 30 });
     assert_eq!(settle(second, &reserved, 30).await, (200, settled.clone()));
     assert_eq!(settle(second, &sibling, 20).await.0, 200);
-    assert_eq!(first.used(&TOKENS).await.unwrap(), 1_050);
+    assert_eq!(first.used(&TOKENS).await.unwrap(), 50);
     // Settled again, by any node: the same answer as the first time.
     assert_eq!(settle(first, &reserved, 99).await, (200, settled.clone()));
+    // A reservation that is never settled expires.
+    let forgotten = reserve(first, 1_000, 1_000).await;
+    until_used(first, 50).await;
     // Other regions get a refund at once if the reserving node settles, else after its next query.
     until_used(far, 50).await;
     assert_eq!(first.used(&TOKENS).await.unwrap(), 50);
@@ -120,7 +117,7 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     let mut other = sibling.clone();
     other.replace_range(..2, "03");
     assert_eq!(settle(first, &other, 1).await.0, 404);
-    let reserved = reserve(first, 5, 1_000).await;
+    let reserved = reserve(first, 5, 60_000).await;
     let cancel = json!({ "reservation": reserved });
     let cancelled = post(second, "/v1/refund", &[], &cancel).await;
     assert_eq!((cancelled.status, cancelled.json()["charged"].as_u64()), (200, Some(0)));
@@ -187,95 +184,82 @@ async fn refunds_late_in_a_window_can_be_spent_again() {
     served.stop().await;
 }
 
-const CLIENTS: u64 = 64;
-const LOAD: Duration = Duration::from_secs(8);
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idempotency_key_is_charged_once_while_nodes_are_killed() {
-    let mut cluster =
-        ClusterBuilder::new(&["eu"], POLICIES).redis(4).with(&["--restart"]).start().await;
-    let nodes: Vec<NodeClient> = cluster.nodes().cloned().collect();
+    let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(4).start().await;
     let body = json!({ "attributes": { "api_key": "k", "route": "/tokens" } });
-    let killing = async {
-        for victim in ["eu-1", "eu-3"] {
-            sleep(LOAD / 4).await;
-            child::kill(cluster.ready_line(victim).pid);
-            while cluster.next_ready().await.node != victim {}
-        }
-    };
-    let load = send_with_keys(&nodes, &body, Instant::now() + LOAD);
-    let (IdempotentRequests { keys, sent }, ()) = tokio::join!(load, killing);
-    assert!(keys > 1_000 && sent > keys + keys / 3, "{sent} requests, {keys} keys");
-    assert_eq!(cluster.node("eu-0").used(&TOKENS).await.unwrap(), keys, "{sent} requests");
+    let load = IdempotentLoad::start(cluster.nodes(), &body);
+    for victim in ["eu-1", "eu-3"] {
+        load.wait_for_keys(200).await;
+        cluster.kill_and_restart(victim).await;
+    }
+    load.wait_for_keys(200).await;
+    let keys = load.stop().await;
+    assert_eq!(cluster.node("eu-0").used(&TOKENS).await, Ok(keys));
     cluster.stop().await;
 }
 
-/// Clients take places, keep them for 30 ms and release them. Some places are never released.
+/// The places of a concurrency limit, as its clients count them.
+#[derive(Debug, Default)]
+struct Places {
+    held: AtomicU64,
+    taken: AtomicU64,
+}
+
+/// Takes a place if one is free, keeps it for a moment, and releases it. The idempotency key makes retries safe.
+async fn hold_a_place(nodes: &[NodeClient], first: usize, key: &str, places: &Places) {
+    let request = reserving("/places", 1, 60_000);
+    let answer = post_until_decided(nodes, first, "/v1/reserve", key, &request).await;
+    if answer.status == 429 {
+        return;
+    }
+    assert!(places.held.fetch_add(1, SeqCst) < 10, "more than ten places are held");
+    places.taken.fetch_add(1, SeqCst);
+    sleep(Duration::from_millis(30)).await;
+    places.held.fetch_sub(1, SeqCst);
+    let release = json!({ "reservation": answer.json()["reservation"], "actual": 0 });
+    let released = post_until_decided(nodes, first + 1, "/v1/settle", key, &release).await;
+    assert_eq!(released.status, 200, "{}", released.text());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_concurrency_limit_is_kept_while_nodes_are_killed() {
-    let mut cluster =
-        ClusterBuilder::new(&["eu"], POLICIES).redis(4).with(&["--restart"]).start().await;
-    let nodes: Vec<NodeClient> = cluster.nodes().cloned().collect();
-    let (held, most, taken) =
-        (Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0)), Arc::new(AtomicU64::new(0)));
-    let until = Instant::now() + LOAD;
-    let mut clients = JoinSet::new();
-    for client in 0..CLIENTS {
-        let nodes = nodes.clone();
-        let (held, most, taken) = (held.clone(), most.clone(), taken.clone());
-        clients.spawn(async move {
-            let http = tidegate_tests::http::HttpClient::default();
-            let send = async |node: &NodeClient, path: &str, body: Value| {
-                let url = format!("http://{}{path}", node.http);
-                http.request(Method::POST, &url, &[], body.to_string()).await.ok()
-            };
-            let mut turn = client;
-            while Instant::now() < until {
-                turn += 1;
-                let node = &nodes[(turn % 4) as usize];
-                let answer = send(node, "/v1/reserve", reserving("/places", 1, 2_000)).await;
-                let answer = answer.filter(|answer| answer.status == 200);
-                let Some(answer) = answer else {
-                    sleep(Duration::from_millis(15)).await;
-                    continue;
-                };
-                // From the answer until the release, at the latest when it expires.
-                most.fetch_max(held.fetch_add(1, SeqCst) + 1, SeqCst);
-                let count = taken.fetch_add(1, SeqCst);
-                sleep(Duration::from_millis(30)).await;
-                held.fetch_sub(1, SeqCst);
-                if count % 50 == 49 {
-                    // This one is never released, and expires by itself.
-                    continue;
-                }
-                let reservation = answer.json()["reservation"].clone();
-                let body = json!({ "reservation": reservation, "actual": 0 });
-                for node in nodes.iter().cycle().skip(turn as usize).take(20) {
-                    match send(node, "/v1/settle", body.clone()).await {
-                        Some(answer) if answer.status == 200 || answer.status == 404 => break,
-                        _ => sleep(Duration::from_millis(20)).await,
-                    }
-                }
-            }
+    let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(4).start().await;
+    let nodes: Arc<[NodeClient]> = cluster.nodes().cloned().collect();
+    let (places, mut driver) = (Arc::<Places>::default(), Driver::default());
+    for client in 0..32 {
+        let (nodes, places) = (Arc::clone(&nodes), Arc::clone(&places));
+        driver.add(Arrivals::Every(Duration::from_millis(15)), move |tick| {
+            let (nodes, places) = (Arc::clone(&nodes), Arc::clone(&places));
+            let key = format!("{client}-{}", tick.number);
+            async move { hold_a_place(&nodes, client + tick.number, &key, &places).await }
         });
     }
+    let more_are_taken = async || {
+        let wanted = places.taken.load(SeqCst) + 100;
+        eventually(SOON, "more places are taken", async || {
+            ensure(places.taken.load(SeqCst) >= wanted, || format!("{places:?}"))
+        })
+        .await;
+    };
     for victim in ["eu-1", "eu-3"] {
-        sleep(LOAD / 4).await;
-        child::kill(cluster.ready_line(victim).pid);
-        while cluster.next_ready().await.node != victim {}
+        more_are_taken().await;
+        cluster.kill_and_restart(victim).await;
     }
-    while let Some(ended) = clients.join_next().await {
-        ended.expect("no client panics");
+    more_are_taken().await;
+    driver.stop().await;
+
+    // No kill has lost a place: exactly ten are free. The last one is never released, and expires.
+    let take = async |ttl_ms| {
+        post(&nodes[0], "/v1/reserve", &[], &reserving("/places", 1, ttl_ms)).await.status
+    };
+    for ttl_ms in [60_000; 9].into_iter().chain([1_000]) {
+        assert_eq!(take(ttl_ms).await, 200);
     }
-    let (most, taken) = (most.load(SeqCst), taken.load(SeqCst));
-    assert_eq!(most, 10, "{taken} were taken");
-    assert!(taken > 500, "{taken} were taken");
-    // All expire: those that were never released, and those of requests that died with their node.
-    eventually(SOON, "all places are free", async || {
-        let attributes = [("api_key", "k"), ("route", "/places")];
-        let usage = cluster.node("eu-0").usage(&attributes).await?;
-        ensure(usage["used"] == 0 && usage["remaining"] == 10, || usage.to_string())
+    eventually(SOON, "a place expires", async || {
+        ensure(take(60_000).await == 200, || "none".into())
     })
     .await;
+    assert_eq!(take(60_000).await, 429);
     cluster.stop().await;
 }

@@ -1,18 +1,17 @@
 //! `strict` limits in regions whose stores are Redis Clusters, with callers on several servers. No window exceeds its
 //! quantity while slots move and a server comes back empty. Afterwards the whole quantity is admitted again.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use tidegate_tests::{
-    dev::wait_connected,
+    SOON,
+    cluster::ClusterBuilder,
     ensure, eventually,
-    open_loop::{Flow, LoadResults, OpenLoopLoad},
+    load::{CheckLoad, Flow, LoadResults},
     redis_cluster::RedisCluster,
-    site::{Site, TestNode, TestNodeSpec},
+    site::store_with_long_timeout,
 };
 
-/// How long the test waits for each event, on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
 const QUANTITY: u64 = 20;
 const CALLERS: u64 = 3;
 /// The second limit is closed for a minute and a half where a store has lost it, unless other nodes restore it. The
@@ -45,21 +44,11 @@ scope = "global"
 consistency = "strict"
 "#;
 
-pub(crate) fn serve(
-    site: &Site,
-    places: &[TestNodeSpec; 3],
-    at: usize,
-    cluster: &RedisCluster,
-) -> TestNode {
-    let seeds: Vec<_> = places.iter().filter(|other| other.node != places[at].node).collect();
-    // Every check must reach the store, even if this machine is busy.
-    let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"2s\"\n[store.breaker]\np95 = \"off\"",
-        cluster.url()
-    );
-    let config = site.config_with(&places[at], &seeds, &store);
-    let regions = "regions = { eu = 1, us = 1 }";
-    site.serve(&places[at], &format!("{config}{regions}\n"))
+/// Two nodes in `eu` and one in `us`, each region on its Redis Cluster.
+pub(crate) fn regions_on(eu: &RedisCluster, us: &RedisCluster, policies: &str) -> ClusterBuilder {
+    ClusterBuilder::new(&["eu", "us"], policies)
+        .store("eu", 2, &store_with_long_timeout(&eu.url()))
+        .store("us", 1, &store_with_long_timeout(&us.url()))
 }
 
 /// The admissions of all callers together, by window of a second.
@@ -72,10 +61,10 @@ fn seconds(results: &LoadResults) -> BTreeMap<u64, u64> {
 }
 
 /// Waits until three windows that begin from now on have admitted nearly their whole quantity.
-async fn until_normal(load: &OpenLoopLoad, after: &str) {
-    let before = seconds(&load.results()).last_key_value().map_or(0, |(label, _)| *label);
+async fn until_normal(load: &CheckLoad, after: &str) {
+    let before = load.read(seconds).last_key_value().map_or(0, |(label, _)| *label);
     eventually(SOON, &format!("all is admitted after {after}"), async || {
-        let seconds = seconds(&load.results());
+        let seconds = load.read(seconds);
         let since: Vec<_> = seconds.range(before + 1..).map(|(_, admitted)| *admitted).collect();
         let full =
             since.iter().filter(|admitted| **admitted >= CALLERS * QUANTITY * 9 / 10).count();
@@ -87,19 +76,14 @@ async fn until_normal(load: &OpenLoopLoad, after: &str) {
 #[tokio::test]
 async fn a_node_that_joins_its_region_admits_as_soon_as_it_is_ready() {
     let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
-    let site = Site::new(POLICIES);
-    let places = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.place(r, n));
-    let running = [serve(&site, &places, 0, &eu), serve(&site, &places, 2, &us)];
+    let mut cluster = regions_on(&eu, &us, POLICIES).prepare().await;
+    cluster.spawn("eu-0");
+    cluster.start_regions(&["us"]).await;
     let caller = [("api_key", "k"), ("route", "/")];
-    eventually(SOON, "the region is open", async || {
-        let check = running[0].node.try_check(&caller).await?;
-        ensure(check.allowed, || format!("{check:?}"))
-    })
-    .await;
+    cluster.node("eu-0").admits(&caller, SOON).await;
 
-    let joining = serve(&site, &places, 1, &eu);
-    joining.node.ready(SOON).await;
-    let first = joining.node.check(&caller, 1).await;
+    cluster.start_regions(&["eu"]).await;
+    let first = cluster.node("eu-1").check(&caller, 1).await;
     assert!(first.allowed, "{first:?}");
 }
 
@@ -107,14 +91,7 @@ async fn a_node_that_joins_its_region_admits_as_soon_as_it_is_ready() {
 async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
     let mut eu = RedisCluster::start(3, 0).await;
     let us = RedisCluster::start(3, 0).await;
-    let site = Site::new(POLICIES);
-    let places = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.place(r, n));
-    let nodes = [&eu, &eu, &us];
-    let nodes = [0, 1, 2].map(|at| serve(&site, &places, at, nodes[at]));
-    for served in &nodes {
-        served.node.ready(SOON).await;
-    }
-    wait_connected(nodes.iter().map(|served| &served.node), SOON).await;
+    let cluster = regions_on(&eu, &us, POLICIES).start().await;
     let flows: Vec<_> = (0..CALLERS)
         .map(|caller| Flow {
             route: "/".into(),
@@ -122,7 +99,7 @@ async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
             per_second: 3.0 * QUANTITY as f64,
         })
         .collect();
-    let load = OpenLoopLoad::start(nodes.iter().map(|served| &served.node), &flows, 1);
+    let load = CheckLoad::open(cluster.nodes(), &flows, 1);
     until_normal(&load, "the start").await;
 
     let mut moved = 0;
@@ -139,8 +116,7 @@ async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
     until_normal(&load, "slots have moved").await;
 
     for at in 0..3 {
-        eu.server_mut(at).kill().expect("killed");
-        eu.server_mut(at).restart().await.expect("restarted");
+        eu.server_mut(at).kill_and_restart().await;
         eu.agree().await;
     }
     until_normal(&load, "servers came back empty").await;
@@ -148,12 +124,8 @@ async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
     for caller in 0..10 {
         let key = format!("new-{caller}");
         let attributes = [("api_key", &*key), ("route", &*key)];
-        for served in &nodes {
-            eventually(SOON, "a new caller is admitted", async || {
-                let check = served.node.try_check(&attributes).await?;
-                ensure(check.allowed && !check.degraded, || format!("{key}: {check:?}"))
-            })
-            .await;
+        for node in cluster.nodes() {
+            node.admits(&attributes, SOON).await;
         }
     }
 
@@ -162,7 +134,5 @@ async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
     assert!(over.is_empty(), "of {} windows {over:?}", results.windows.len());
     assert_eq!(results.degraded.1, 0, "nothing is admitted without the store");
     assert_eq!(results.errors, 0, "{:?}", results.first_error);
-    for served in nodes {
-        served.stop().await;
-    }
+    cluster.stop().await;
 }

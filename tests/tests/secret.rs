@@ -8,14 +8,12 @@ use tidegate_node::{
     server::{Options, Server},
 };
 use tidegate_tests::{
-    dev::wait_connected,
+    SOON,
+    cluster::wait_connected,
     ensure, eventually,
     redis_server::RedisServer,
     site::{Site, TestNode},
 };
-
-/// How long two regions may take to find each other, or a mismatch to end.
-const SOON: Duration = Duration::from_secs(30);
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -56,7 +54,7 @@ async fn regions_with_different_secrets_are_reported_until_they_have_the_same() 
 
     other.stop().await;
     let us = site.serve_ready(&us, &right).await;
-    wait_connected([&eu.node, &us.node], SOON).await;
+    wait_connected([&eu.node, &us.node]).await;
     reports(&eu, metric, 1.0, 0, ["us/us-0", ""]).await;
     let log = eu.process.log();
     for line in ["have a different secret from this node", "have the same secret again"] {
@@ -83,7 +81,7 @@ async fn regions_that_share_a_store_are_reported_until_each_has_its_own_namespac
 
     other.stop().await;
     let us = site.serve_ready(&us, &apart).await;
-    wait_connected([&eu.node, &us.node], SOON).await;
+    wait_connected([&eu.node, &us.node]).await;
     reports(&eu, metric, 0.0, 0, ["us/us-0", ""]).await;
     eu.stop().await;
     us.stop().await;

@@ -1,12 +1,11 @@
 //! Redis Sentinel: when the primary dies and a replica is promoted, nodes follow.
 
-use std::{net::TcpListener, time::Duration};
+use std::net::TcpListener;
 
 use tidegate_tests::{
-    ensure, eventually, redis_server::RedisServer, sentinel::Sentinel, site::Site,
+    SOON, ensure, eventually, redis_server::RedisServer, sentinel::Sentinel, site::Site,
 };
 
-const SOON: Duration = Duration::from_secs(30);
 const QUANTITY: u64 = 20;
 const POLICIES: &str = r#"
 [[policy]]

@@ -1,19 +1,15 @@
 //! Split brain: one node of a region goes on using a Redis that was replaced, while its sibling uses the new one.
 //! Neither server has the other's counts, and yet no window of a `strict` limit exceeds its quantity.
 
-use std::time::Duration;
-
 use tidegate_tests::{
-    dev::wait_connected,
+    SOON,
+    cluster::ClusterBuilder,
     ensure, eventually,
     forwarder::Forwarder,
-    open_loop::{Flow, OpenLoopLoad},
+    load::{CheckLoad, Flow, Sum},
     redis_server::RedisServer,
-    site::{Site, TestNode, TestNodeSpec},
+    site::redis_store,
 };
-
-/// How long the test waits for each event, on a busy machine.
-const SOON: Duration = Duration::from_secs(30);
 
 const QUANTITY: u64 = 60;
 const POLICIES: &str = r#"
@@ -30,44 +26,36 @@ consistency = "strict"
 /// How often the Redis is replaced.
 const TIMES: usize = 2;
 /// How long a replaced server may stay in use. Here it does for a little more than two windows.
-const FENCE: &str = "fence = \"3s\"";
+const SETTINGS: &str = "fence = \"3s\"\ntimeout = \"1s\"\nbreaker.p95 = \"off\"";
 
-fn serve(site: &Site, places: &[TestNodeSpec; 3], at: usize, store: &str) -> TestNode {
-    let seeds: Vec<_> = places.iter().filter(|other| other.node != places[at].node).collect();
-    let config = site.config_with(&places[at], &seeds, store);
-    site.serve(&places[at], &format!("{config}regions = {{ eu = 1, us = 1 }}\n"))
+/// Waits until a window that begins from now on has admitted its whole quantity.
+async fn wait_for_a_whole_window(load: &CheckLoad) {
+    let before = load.read(|results| results.windows.len());
+    let is_whole = |sum: &Sum| sum.admitted >= QUANTITY;
+    load.wait_until("a window admits all", |results| {
+        results.windows.values().skip(before).any(is_whole)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
     let mut current = RedisServer::start().await.unwrap();
-    let site = Site::new(POLICIES);
-    let places = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.place(r, n));
     let (slow, prompt) = (
         Forwarder::start(current.port()).await.unwrap(),
         Forwarder::start(current.port()).await.unwrap(),
     );
-    let nodes = [
-        serve(&site, &places, 0, &format!("kind = \"redis\"\nurl = \"{}\"\n{FENCE}", slow.url())),
-        serve(&site, &places, 1, &format!("kind = \"redis\"\nurl = \"{}\"\n{FENCE}", prompt.url())),
-        serve(&site, &places, 2, "kind = \"memory\""),
-    ];
-    for served in &nodes {
-        served.node.ready(SOON).await;
-    }
-    wait_connected(nodes.iter().map(|served| &served.node), SOON).await;
+    let builder = ClusterBuilder::new(&["eu", "us"], POLICIES);
+    let mut cluster = builder.store("eu", 2, &redis_store(&slow.url(), SETTINGS)).prepare().await;
+    cluster.configure(|node, config| match &*node.node {
+        "eu-1" => config.replace(&slow.url(), &prompt.url()),
+        _ => config.into(),
+    });
+    cluster.start_all().await;
 
     let flow = Flow { route: "/".into(), api_key: "k".into(), per_second: 3.0 * QUANTITY as f64 };
-    let load = OpenLoopLoad::start(nodes.iter().map(|served| &served.node), &[flow], 1);
-    let more_windows = async |more: usize| {
-        let before = load.windows();
-        eventually(SOON, "requests reach more windows", async || {
-            let windows = load.windows();
-            ensure(windows >= before + more, || format!("{windows} after {before}"))
-        })
-        .await;
-    };
-    more_windows(3).await;
+    let load = CheckLoad::open(cluster.nodes(), &[flow], 1);
+    wait_for_a_whole_window(&load).await;
     for _ in 0..TIMES {
         let next = RedisServer::start().await.unwrap();
         prompt.forward_to(next.port());
@@ -77,9 +65,9 @@ async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
         })
         .await;
         // A whole window goes by in which both servers are in use.
-        more_windows(2).await;
+        load.wait_for_windows(2).await;
         slow.forward_to(next.port());
-        more_windows(5).await;
+        wait_for_a_whole_window(&load).await;
         current = next;
     }
     drop(current);
@@ -87,10 +75,5 @@ async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
     let over = results.over(0);
     assert!(over.is_empty(), "of {} windows {over:?}", results.windows.len());
     assert_eq!((results.errors, results.interrupted), (0, 0), "{:?}", results.first_error);
-    let all: u64 = results.windows.values().map(|window| window.admitted).sum();
-    let whole = results.windows.values().filter(|window| window.admitted == QUANTITY).count();
-    assert!(whole >= 3, "all was admitted in {whole} of {} windows, {all}", results.windows.len());
-    for served in nodes {
-        served.stop().await;
-    }
+    cluster.stop().await;
 }

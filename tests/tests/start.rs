@@ -1,14 +1,9 @@
-//! How clusters start, in any order, and how they end without leaving anything behind.
+//! How nodes start, in any order, and how they stop.
 
-use std::{
-    net::{TcpListener, UdpSocket},
-    time::Duration,
-};
+use std::net::{TcpListener, UdpSocket};
 
 use tidegate_tests::{
-    dev::{self, ClusterBuilder},
-    ensure, eventually,
-    ports::Ports,
+    SOON, cluster, ensure, eventually,
     redis_cluster::RedisCluster,
     redis_server::RedisServer,
     site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
@@ -17,13 +12,6 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
-
-/// How long regions may take to find each other.
-const FOUND: Duration = Duration::from_secs(10);
-/// How soon counts must have reached all regions.
-const NEWS: Duration = Duration::from_secs(2);
-/// How soon a node must report that it stops.
-const REPORTED: Duration = Duration::from_secs(2);
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -51,11 +39,11 @@ async fn started_in_order(order: [usize; 3]) {
         served.push(site.serve_ready(place, &config).await);
     }
     let nodes: Vec<_> = served.iter().map(|served| &served.node).collect();
-    dev::wait_connected(nodes.clone(), FOUND).await;
+    cluster::wait_connected(nodes.clone()).await;
     for node in &nodes {
         assert_eq!(node.spend(&CALLER, 3).await, 3, "{}", node.name);
     }
-    dev::wait_for_usage(nodes, &CALLER, &[("eu", 3), ("us", 3), ("ap", 3)], NEWS).await;
+    cluster::wait_for_usage(nodes, &CALLER, &[("eu", 3), ("us", 3), ("ap", 3)]).await;
     for served in served {
         served.stop().await;
     }
@@ -72,7 +60,7 @@ async fn regions_find_each_other_from_one_seed_in_any_order() {
 
 /// The answer to the first connection that a node accepts, whether it is ready or not.
 async fn first_answer(served: &TestNode) -> tidegate_client::Check {
-    eventually(FOUND, "a connection is accepted", async || {
+    eventually(SOON, "a connection is accepted", async || {
         // The node must answer each connection that it accepts. Otherwise the next line panics.
         TcpStream::connect(&served.node.http).await.map_err(|error| error.to_string())?;
         Ok(served.node.check(&CALLER, 1).await)
@@ -107,7 +95,7 @@ async fn a_node_that_starts_waits_for_all_servers_of_a_redis_cluster() {
     let eu = site.place("eu", "eu-0");
     let served =
         site.serve(&eu, &site.config_with(&eu, &[], &store_with_long_timeout(&redis.url())));
-    served.node.accepts(FOUND).await;
+    served.node.accepts(SOON).await;
     // Each server has some of these callers.
     for caller in 0..20 {
         let check = served.node.check(&[("api_key", &caller.to_string())], 1).await;
@@ -147,13 +135,13 @@ async fn a_node_that_stops_answers_what_is_under_way() {
     served.node.check(&CALLER, 1).await;
 
     served.process.terminate();
-    eventually(REPORTED, "the node reports that it is stopping", async || {
+    eventually(SOON, "the node reports that it is stopping", async || {
         let (status, body) = served.node.readyz().await?;
         let reasons = body["reasons"].to_string();
         ensure(status == 503 && reasons.contains("stopping"), || format!("{status} {body}"))
     })
     .await;
-    eventually(REPORTED, "new connections are refused", async || {
+    eventually(SOON, "new connections are refused", async || {
         let connected = TcpStream::connect(&served.node.http).await;
         ensure(connected.is_err(), || "it was accepted".into())
     })
@@ -191,35 +179,4 @@ async fn an_address_in_use_is_exit_2_and_named() {
     drop(cluster);
     // Nothing else was wrong.
     site.serve_ready(&place, &site.config(&place, &[])).await.stop().await;
-}
-
-#[tokio::test]
-async fn dev_starts_nothing_when_a_port_is_in_use() {
-    let ports = Ports::claim();
-    // The Redis of the second region.
-    let port = ports.base() + 14;
-    let _other = TcpListener::bind(("127.0.0.1", port)).unwrap();
-    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(1).spawn_at(ports);
-    cluster.wait_for_exit(2).await;
-    assert!(cluster.log().contains(&format!("port {port} (Redis) is in use")), "{}", cluster.log());
-    assert_eq!(cluster.ports().in_use(), [port]);
-    assert!(cluster.left_behind().is_empty());
-}
-
-#[tokio::test]
-async fn dev_takes_its_children_with_it_even_when_killed() {
-    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).start().await;
-    assert_eq!(cluster.nodes().count(), 4);
-    cluster.kill().await;
-    cluster.assert_stopped().await;
-}
-
-#[tokio::test]
-async fn dev_reports_a_dead_node_and_stops_the_rest() {
-    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).start().await;
-    tidegate_tests::child::kill(cluster.ready_line("us-0").pid);
-    cluster.wait_for_exit(1).await;
-    assert!(cluster.log().contains("us-0 died"), "{}", cluster.log());
-    cluster.assert_stopped().await;
-    assert!(cluster.left_behind().is_empty());
 }

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use tidegate_tests::{
-    dev::{wait_connected, wait_for_usage},
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::NodeClient,
-    site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
+    site::{Site, store_with_long_timeout},
     skewed_redis::SkewedRedis,
 };
 use tokio::time::{MissedTickBehavior, interval};
 
-const SOON: Duration = Duration::from_secs(20);
-const CONVERGENCE: Duration = Duration::from_secs(10);
 const QUANTITY: u64 = 60;
 /// More than a window: a node that followed such a step would begin another one.
 const STEP: i64 = 400;
@@ -39,19 +38,15 @@ const APART: [i64; 3] = [9, 0, -9];
 
 /// Three regions with a node and a Redis each, early in a window.
 struct World {
-    nodes: Vec<TestNode>,
+    cluster: Cluster,
     stores: Vec<SkewedRedis>,
-    places: Vec<TestNodeSpec>,
     /// How many seconds the correct time is ahead of the machine's.
     right: i64,
-    /// The last field, so that its files exist while the nodes' logs are shown.
-    site: Site,
 }
 
 impl World {
     /// Starts the nodes, with stores that are this number of seconds ahead.
     async fn start(ahead: [i64; 3]) -> Self {
-        let site = Site::new(POLICIES);
         let mut stores = Vec::new();
         for _ in REGIONS {
             stores.push(SkewedRedis::start().await.expect("a Redis starts"));
@@ -62,15 +57,11 @@ impl World {
         for (store, ahead) in stores.iter().zip(ahead) {
             store.set_ahead(right + ahead).await;
         }
-        let places: Vec<_> = REGIONS.map(|r| site.place(r, &format!("{r}-0"))).into();
-        let mut world = Self { nodes: Vec::new(), stores, places, right, site };
-        for region in 0..REGIONS.len() {
-            world.nodes.push(world.serve(region));
+        let mut builder = ClusterBuilder::new(&REGIONS, POLICIES);
+        for (region, store) in REGIONS.into_iter().zip(&stores) {
+            builder = builder.store(region, 1, &store_with_long_timeout(&store.url()));
         }
-        for served in &world.nodes {
-            served.node.ready(SOON).await;
-        }
-        wait_connected(world.nodes.iter().map(|served| &served.node), SOON).await;
+        let world = Self { cluster: builder.start().await, stores, right };
         // A node that has not received the others' clocks yet follows its own store's alone.
         for (region, ahead) in ahead.into_iter().enumerate() {
             world.is_off(region, ahead).await;
@@ -78,15 +69,8 @@ impl World {
         world
     }
 
-    fn serve(&self, region: usize) -> TestNode {
-        let seeds: Vec<_> = self.places.iter().filter(|p| p.region != REGIONS[region]).collect();
-        let store = store_with_long_timeout(&self.stores[region].url());
-        let config = self.site.config_with(&self.places[region], &seeds, &store);
-        self.site.serve(&self.places[region], &config)
-    }
-
     fn node(&self, region: usize) -> &NodeClient {
-        &self.nodes[region].node
+        self.cluster.nodes_in(REGIONS[region])[0]
     }
 
     async fn set(&self, region: usize, ahead: i64) {
@@ -105,8 +89,7 @@ impl World {
     /// Waits until every node has this use by region.
     async fn agree(&self, used: [u64; 3]) {
         let by_region: Vec<_> = REGIONS.into_iter().zip(used).collect();
-        let nodes = self.nodes.iter().map(|served| &served.node);
-        wait_for_usage(nodes, &KEY, &by_region, CONVERGENCE).await;
+        self.cluster.wait_for_usage(&KEY, &by_region).await;
     }
 
     /// Waits until a node reports that its store's clock is off by about this number of seconds.
@@ -124,18 +107,15 @@ impl World {
     /// Checks that exactly the rest of the quantity is left, and stops the nodes.
     async fn spend_the_rest(self, spent: u64, label: u64) {
         self.spend(1, QUANTITY - spent, label).await;
-        for served in &self.nodes {
-            eventually(CONVERGENCE, "every node counts the whole quantity", async || {
-                let used = served.node.used(&KEY).await?;
-                ensure(used == QUANTITY, || format!("{} reports {used}", served.node.name))
+        for node in self.cluster.nodes() {
+            eventually(SOON, "every node counts the whole quantity", async || {
+                let used = node.used(&KEY).await?;
+                ensure(used == QUANTITY, || format!("{} reports {used}", node.name))
             })
             .await;
-            assert!(!served.node.check(&KEY, 1).await.allowed, "{}", served.node.name);
+            assert!(!node.check(&KEY, 1).await.allowed, "{}", node.name);
         }
-        for served in self.nodes {
-            assert!(!served.process.log().contains("panicked"));
-            served.stop().await;
-        }
+        self.cluster.stop().await;
     }
 }
 
@@ -176,12 +156,8 @@ async fn a_store_that_is_minutes_ahead_does_not_move_cluster_time() {
     world.agree([5, 5, 0]).await;
 
     // A node of another region restarts, and has not received the clocks yet.
-    let stopped = world.nodes.remove(2);
-    stopped.stop().await;
-    let again = world.serve(2);
-    world.nodes.push(again);
-    world.node(2).ready(SOON).await;
-    wait_connected(world.nodes.iter().map(|served| &served.node), SOON).await;
+    world.cluster.restart("ap-0").await;
+    world.cluster.wait_connected().await;
     world.spend(2, 5, label).await;
     world.agree([5, 5, 5]).await;
     world.spend_the_rest(15, label).await;

@@ -21,17 +21,16 @@ use ring::hmac;
 use serde_json::Value;
 use tidegate_node::clock::unix_time;
 use tidegate_tests::{
-    ensure, eventually,
+    SOON, ensure, eventually,
     http::HttpClient,
     redis_server::RedisServer,
-    site::{Site, TestNode, TestNodeSpec, store_with_long_timeout},
+    site::{Site, TestNode, TestNodeSpec, redis_store},
 };
 use tokio::{
     net::TcpListener,
     time::{Instant, sleep},
 };
 
-const SOON: Duration = Duration::from_secs(30);
 /// Each sender has the name of its way to sign.
 const SENDERS: [&str; 3] = ["standard", "github", "stripe"];
 const WAITING: &str = "tidegate:webhook:github:waiting";
@@ -142,7 +141,7 @@ impl World {
             axum::serve(listener, Router::new().fallback(receive).with_state(receiver.clone()))
                 .into_future(),
         );
-        let store = store_with_long_timeout(&redis.url());
+        let store = redis_store(&redis.url(), "timeout = '2s'\nbreaker.p95 = 'off'");
         (Self { site, store, receiver, receiver_port, client: HttpClient::default() }, redis)
     }
 
@@ -247,7 +246,7 @@ async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
     });
     let faults = async {
         let has_posted = async |count| {
-            eventually(10 * SOON, "the senders go on", async || {
+            eventually(3 * SOON, "the senders go on", async || {
                 ensure(posted.load(Relaxed) >= count, String::new)
             })
             .await;
@@ -262,7 +261,7 @@ async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
     tokio::join!(join_all(senders), faults);
 
     let expected = all / SENDERS.len() * SENDERS.len();
-    let times = eventually(6 * SOON, "all are delivered", async || {
+    let times = eventually(2 * SOON, "all are delivered", async || {
         let mut times = HashMap::<_, usize>::new();
         world
             .receiver

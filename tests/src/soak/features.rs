@@ -5,10 +5,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::{
-        Arc, LazyLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -26,15 +23,13 @@ use ring::hmac;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tidegate_envoy::rate_limit::{Descriptor, Entry, RateLimitRequest, SHOULD_RATE_LIMIT};
-use tokio::{
-    task::JoinSet,
-    time::{self, MissedTickBehavior},
-};
+use tokio::time;
 
 use super::routes::SLOWDOWN;
 use crate::{
-    dev::{DevCluster, ReadyLine},
     http::{HttpClient, HttpResponse},
+    load::{Arrivals, Driver},
+    node::NodeClient,
     replay::GlobalPolicy,
 };
 
@@ -138,23 +133,27 @@ pub(super) type FeatureLedger = BTreeMap<Feature, FeatureAnswers>;
 #[derive(Debug)]
 pub(super) struct FeatureLoad {
     ledger: Arc<parking_lot::Mutex<FeatureLedger>>,
-    stop: Arc<AtomicBool>,
-    clients: JoinSet<()>,
+    driver: Driver,
 }
 
 impl FeatureLoad {
-    /// Starts sending to all nodes of the cluster.
-    pub(super) fn start(cluster: &DevCluster, seed: u64) -> Self {
-        let mut load =
-            Self { ledger: Arc::default(), stop: Arc::default(), clients: JoinSet::new() };
-        for (node, index) in cluster.nodes().zip(0..) {
-            let client = FeatureClient {
-                node: cluster.ready_line(&node.name).clone(),
-                http: HttpClient::default(),
-                grpc: Client::builder(TokioExecutor::new()).http2_only(true).build_http(),
-                random: StdRng::seed_from_u64(seed ^ index << 16),
-            };
-            load.clients.spawn(client.run(Arc::clone(&load.ledger), Arc::clone(&load.stop)));
+    /// Starts sending to these nodes, each given with its address for gRPC.
+    pub(super) fn start(nodes: impl IntoIterator<Item = (NodeClient, String)>, seed: u64) -> Self {
+        let mut load = Self { ledger: Arc::default(), driver: Driver::default() };
+        for ((node, grpc_address), index) in nodes.into_iter().zip(0..) {
+            let grpc = Client::builder(TokioExecutor::new()).http2_only(true).build_http();
+            let (http, ledger) = (HttpClient::default(), Arc::clone(&load.ledger));
+            let mut random = StdRng::seed_from_u64(seed ^ index << 16);
+            load.driver.add(Arrivals::Every(PAUSE), move |tick| {
+                let client = FeatureClient {
+                    node: node.clone(),
+                    http: http.clone(),
+                    grpc: grpc.clone(),
+                    grpc_address: grpc_address.clone(),
+                    random: StdRng::from_rng(&mut random),
+                };
+                client.run(Feature::ALL[tick.number % Feature::ALL.len()], Arc::clone(&ledger))
+            });
         }
         load
     }
@@ -165,8 +164,7 @@ impl FeatureLoad {
     ///
     /// If a client panicked.
     pub(super) async fn stop(self) -> FeatureLedger {
-        self.stop.store(true, Ordering::Relaxed);
-        self.clients.join_all().await;
+        self.driver.stop().await;
         std::mem::take(&mut self.ledger.lock())
     }
 }
@@ -189,31 +187,25 @@ impl From<io::Error> for UseError {
 }
 
 struct FeatureClient {
-    node: ReadyLine,
+    node: NodeClient,
     http: HttpClient,
     grpc: Client<HttpConnector, Full<Bytes>>,
+    grpc_address: String,
     random: StdRng,
 }
 
 impl FeatureClient {
-    async fn run(mut self, ledger: Arc<parking_lot::Mutex<FeatureLedger>>, stop: Arc<AtomicBool>) {
-        let mut turn = time::interval(PAUSE);
-        turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for feature in Feature::ALL.into_iter().cycle() {
-            turn.tick().await;
-            if stop.load(Ordering::Relaxed) {
-                return;
-            }
-            let result = self.use_once(feature).await;
-            let mut ledger = ledger.lock();
-            let answers = ledger.entry(feature).or_default();
-            match result {
-                Ok(()) => answers.answered += 1,
-                Err(UseError::NoAnswer) => answers.unanswered += 1,
-                Err(UseError::Wrong(why)) => {
-                    answers.wrong += 1;
-                    answers.first_wrong.get_or_insert(format!("{}: {why}", self.node.node));
-                }
+    /// Uses a feature once, and records the result.
+    async fn run(mut self, feature: Feature, ledger: Arc<parking_lot::Mutex<FeatureLedger>>) {
+        let result = self.use_once(feature).await;
+        let mut ledger = ledger.lock();
+        let answers = ledger.entry(feature).or_default();
+        match result {
+            Ok(()) => answers.answered += 1,
+            Err(UseError::NoAnswer) => answers.unanswered += 1,
+            Err(UseError::Wrong(why)) => {
+                answers.wrong += 1;
+                answers.first_wrong.get_or_insert(format!("{}: {why}", self.node.name));
             }
         }
     }
@@ -280,7 +272,7 @@ impl FeatureClient {
         let length = u32::try_from(message.len()).expect("a short message");
         // A message of gRPC begins with a flag for compression, and its length.
         let frame = [&[0][..], &length.to_be_bytes(), &message].concat();
-        let request = Request::post(format!("http://{}{SHOULD_RATE_LIMIT}", self.node.grpc))
+        let request = Request::post(format!("http://{}{SHOULD_RATE_LIMIT}", self.grpc_address))
             .header("content-type", "application/grpc")
             .body(Full::from(frame))
             .expect("a valid request");

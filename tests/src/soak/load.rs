@@ -1,25 +1,18 @@
 //! The clients of a soak: one for every node and route, which sends one request after the other.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use tokio::{
-    sync::{RwLock, RwLockWriteGuard},
-    task::JoinSet,
-    time::{self, MissedTickBehavior},
-};
+use tokio::sync::{RwLock, RwLockWriteGuard};
 
 use super::{
     ledger::{AccountHolder, ClientLedger},
     routes::Route,
 };
-use crate::node::NodeClient;
+use crate::{
+    load::{Arrivals, Driver},
+    node::{NodeClient, direct_client},
+};
 
 /// How long a request may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,8 +32,7 @@ pub(super) struct TargetNode {
 pub(super) struct SoakLoad {
     pub(super) targets: Arc<Vec<TargetNode>>,
     pub(super) ledger: Arc<ClientLedger>,
-    stop: Arc<AtomicBool>,
-    clients: JoinSet<()>,
+    driver: Driver,
 }
 
 impl SoakLoad {
@@ -50,21 +42,37 @@ impl SoakLoad {
             .into_iter()
             .map(|(node, region)| TargetNode { node, region, quiet: RwLock::default() })
             .collect();
-        let mut load = Self {
-            targets: Arc::new(targets),
-            ledger: Arc::default(),
-            stop: Arc::default(),
-            clients: JoinSet::new(),
-        };
+        let mut load =
+            Self { targets: Arc::new(targets), ledger: Arc::default(), driver: Driver::default() };
         for index in 0..load.targets.len() {
             for route in Route::ALL {
-                let random = StdRng::seed_from_u64(seed ^ (index as u64) << 8 ^ route as u64);
-                let (targets, ledger) = (Arc::clone(&load.targets), Arc::clone(&load.ledger));
-                let stop = Arc::clone(&load.stop);
-                load.clients.spawn(send_requests(targets, index, route, ledger, stop, random));
+                load.add(
+                    index,
+                    route,
+                    StdRng::seed_from_u64(seed ^ (index as u64) << 8 ^ route as u64),
+                );
             }
         }
         load
+    }
+
+    /// Starts the client of one route for the target with this index.
+    fn add(&mut self, index: usize, route: Route, mut random: StdRng) {
+        let (targets, ledger) = (Arc::clone(&self.targets), Arc::clone(&self.ledger));
+        let client = direct_client(&targets[index].node.http, TIMEOUT);
+        self.driver.add(Arrivals::Every(route.pause()), move |_| {
+            let (targets, ledger, client) =
+                (Arc::clone(&targets), Arc::clone(&ledger), client.clone());
+            let caller = random.random_range(0..route.callers());
+            async move {
+                let TargetNode { node, region, quiet } = &targets[index];
+                let _under_way =
+                    if route.is_quiet_at_kills() { Some(quiet.read().await) } else { None };
+                let name = format!("c{caller}");
+                let answer = client.check(&[("api_key", &name), ("route", route.path())], 1).await;
+                ledger.note(&node.name, AccountHolder { route, caller, region: *region }, &answer);
+            }
+        });
     }
 
     /// Pauses the routes that are paused for kills, on one node, until the guard is dropped.
@@ -81,10 +89,7 @@ impl SoakLoad {
     ///
     /// If a client panicked.
     pub(super) async fn stop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        while let Some(ended) = self.clients.join_next().await {
-            ended.expect("no client panics");
-        }
+        std::mem::take(&mut self.driver).stop().await;
     }
 }
 
@@ -96,32 +101,10 @@ pub(super) async fn fill_recent_checks(node: &NodeClient) {
     const REFUSALS: u32 = 24_000;
     /// More than the limit of the route admits.
     const COST: u64 = 3;
-    let (client, route) = (crate::node::direct_client(&node.http, TIMEOUT), Route::Churn);
+    let (client, route) = (direct_client(&node.http, TIMEOUT), Route::Churn);
     for turn in 0..REFUSALS {
         let name = format!("c{}", turn % route.callers());
         let answer = client.check(&[("api_key", &name), ("route", route.path())], COST).await;
         assert!(answer.as_ref().is_ok_and(|answer| !answer.allowed), "{answer:?}");
-    }
-}
-
-async fn send_requests(
-    targets: Arc<Vec<TargetNode>>,
-    index: usize,
-    route: Route,
-    ledger: Arc<ClientLedger>,
-    stop: Arc<AtomicBool>,
-    mut random: StdRng,
-) {
-    let TargetNode { node, region, quiet } = &targets[index];
-    let client = crate::node::direct_client(&node.http, TIMEOUT);
-    let mut turn = time::interval(route.pause());
-    turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while !stop.load(Ordering::Relaxed) {
-        turn.tick().await;
-        let caller = random.random_range(0..route.callers());
-        let _under_way = if route.is_quiet_at_kills() { Some(quiet.read().await) } else { None };
-        let name = format!("c{caller}");
-        let answer = client.check(&[("api_key", &name), ("route", route.path())], 1).await;
-        ledger.note(&node.name, AccountHolder { route, caller, region: *region }, &answer);
     }
 }

@@ -10,7 +10,7 @@
 //! freed the memory for unreachable peers.
 //!
 //! Two limits get more requests than they allow, and the admissions of each window are added up from the answers
-//! (`open_loop`). No window of `strict` may exceed its quantity. The over-admission that nodes measured for `eventual`
+//! (`strict`). No window of `strict` may exceed its quantity. The over-admission that nodes measured for `eventual`
 //! must match the answers. The admissions of a `strict` bucket and sliding window are replayed in one central meter.
 //!
 //! Further clients use every interface, on every algorithm in every consistency (`features`). Policies come from a
@@ -43,10 +43,10 @@ use self::{
     webhooks::{DeliveryLedger, WebhookLoad},
 };
 use crate::{
-    dev::{ClusterBuilder, DevCluster},
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
+    load::CheckLoad,
     node::NodeClient,
-    open_loop::OpenLoopLoad,
 };
 
 mod features;
@@ -62,6 +62,8 @@ mod verdict;
 mod webhooks;
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+/// Lines of `[store]`. Most stalls of a Redis are longer than this timeout.
+const REDIS_SETTINGS: &str = "timeout = \"500ms\"";
 /// How soon everything must run and be connected after the last fault.
 const RECOVERY: Duration = Duration::from_secs(30);
 /// A soak of this length can show a trend in memory. It begins with a warm-up.
@@ -154,11 +156,12 @@ impl Soak {
     ///
     /// If the cluster does not start or recover in time. The logs of all processes are then shown.
     pub async fn run(self) -> SoakReport {
-        let dev = ClusterBuilder::new(&REGIONS, &routes::policies(0)).redis(2);
-        let mut cluster = dev.with(&["--restart", "--wan", "typical"]).start().await;
+        let mut cluster = cluster(&routes::policies(0)).prepare().await;
         let sources = PolicySources::start(&routes::policies(0)).await;
-        sources.connect(&mut cluster).await;
-        let webhooks = WebhookLoad::start(&cluster.ready_line("eu-0").store).await;
+        sources.configure(&mut cluster);
+        let grpc = listen_for_grpc(&mut cluster);
+        cluster.start_all().await;
+        let webhooks = WebhookLoad::start(&cluster.redis("eu").url()).await;
         let nodes: Vec<(NodeClient, usize)> = cluster
             .nodes()
             .map(|node| (node.clone(), REGIONS.iter().position(|r| *r == node.region).unwrap_or(0)))
@@ -177,14 +180,14 @@ impl Soak {
                 load::fill_recent_checks(node).await;
             }
         }
-        let pids = |node: &NodeClient| (node.clone(), cluster.ready_line(&node.name).pid);
+        let pids = |node: &NodeClient| (node.clone(), cluster.process(&node.name).pid());
         let webhook_node = (webhooks.running.node.clone(), webhooks.running.process.pid());
         let watch = MemoryWatch::new(cluster.nodes().map(pids).chain([webhook_node]));
         let node_clients: Vec<_> = nodes.iter().map(|(node, _)| node.clone()).collect();
         let mut load = SoakLoad::start(nodes.clone(), self.seed);
         let flows: Vec<_> = routes::flows().into_iter().chain(routes::meter_flows()).collect();
-        let windows = OpenLoopLoad::start(&node_clients, &flows, self.seed);
-        let features = FeatureLoad::start(&cluster, self.seed);
+        let windows = CheckLoad::open(&node_clients, &flows, self.seed);
+        let features = FeatureLoad::start(node_clients.iter().cloned().zip(grpc), self.seed);
 
         let begun = Instant::now();
         let end = begun + self.duration;
@@ -266,6 +269,23 @@ impl Soak {
     }
 }
 
+/// The cluster of a soak: three regions on different continents, each with two nodes and a Redis.
+fn cluster(policies: &str) -> ClusterBuilder {
+    ClusterBuilder::new(&REGIONS, policies).redis(2).redis_settings(REDIS_SETTINGS).far_apart()
+}
+
+/// Gives each node an address for gRPC. Returns these addresses, in the order of the nodes' names.
+fn listen_for_grpc(cluster: &mut Cluster) -> Vec<String> {
+    let ports = (0..2 * REGIONS.len()).map(|_| cluster.site().port());
+    let addresses: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+    let mut next = addresses.iter();
+    cluster.configure(|_, config| {
+        let address = next.next().expect("there is one for each node");
+        config.replace("[listen]\n", &format!("[listen]\ngrpc = {address:?}\n"))
+    });
+    addresses
+}
+
 /// Continues the load until nodes have freed everything else. Returns how long that took, and the answers meanwhile.
 async fn quiet_phase(
     nodes: Vec<(NodeClient, usize)>,
@@ -295,7 +315,7 @@ fn panics_in(log: &str) -> u64 {
 
 impl SoakReport {
     /// Reads metrics and logs.
-    async fn measured(&mut self, cluster: &DevCluster) {
+    async fn measured(&mut self, cluster: &Cluster) {
         for node in cluster.nodes() {
             let metrics = eventually(RECOVERY, "metrics", async || node.metrics().await).await;
             let series = |family: &'static str| {
@@ -317,9 +337,7 @@ impl SoakReport {
                 }
             }
         }
-        for (_, text) in cluster.logs() {
-            self.panics += panics_in(&text);
-        }
+        self.panics += panics_in(&cluster.logs());
     }
 
     /// Records the failed conditions.

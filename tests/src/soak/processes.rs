@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::Path,
     time::Duration,
 };
 
@@ -16,13 +15,7 @@ use super::{
     ledger::UNREPLICATED_MAX, load::SoakLoad, memory::MemoryWatch, network::pause, routes,
     sources::PolicySources,
 };
-use crate::{
-    child,
-    dev::DevCluster,
-    ensure, eventually,
-    node::NodeClient,
-    region::{nodes_in, redis_command, redis_pid, wait_for_replication},
-};
+use crate::{cluster::Cluster, ensure, eventually, node::NodeClient};
 
 /// How long a process may take to restart, and to reach its store.
 const RETURN: Duration = Duration::from_secs(30);
@@ -35,7 +28,7 @@ const STALL: (u64, u64) = (100, 3_000);
 
 /// Injects faults into processes.
 pub(super) struct ProcessFaults<'a> {
-    pub(super) cluster: &'a mut DevCluster,
+    pub(super) cluster: &'a mut Cluster,
     pub(super) load: &'a SoakLoad,
     pub(super) sources: &'a PolicySources,
     pub(super) watch: &'a MemoryWatch,
@@ -73,7 +66,7 @@ impl ProcessFaults<'_> {
                     "Redis stalled"
                 }
                 8..10 => {
-                    wipe_the_redis(self.cluster, region).await;
+                    self.cluster.redis(region).wipe().await;
                     "Redis wiped"
                 }
                 10 => {
@@ -91,7 +84,7 @@ impl ProcessFaults<'_> {
     }
 
     async fn kill_a_node(&mut self, region: &str, random: &mut StdRng) {
-        let nodes = nodes_in(self.cluster, region);
+        let nodes = self.cluster.nodes_in(region);
         let candidates: Vec<_> =
             nodes.iter().filter(|node| !self.spared.contains(&node.name)).collect();
         let Some(node) = candidates.get(random.random_range(0..candidates.len().max(1))) else {
@@ -106,20 +99,15 @@ impl ProcessFaults<'_> {
         let quiet = self.load.quiet(&name).await;
         // Frames alone do not prove it: on a busy machine, several that were built earlier can still be under way.
         sleep(UNREPLICATED_MAX).await;
-        wait_for_replication(&nodes).await;
-        let before = self.cluster.ready_line(&name).clone();
+        self.cluster.wait_for_replication(region).await;
         self.load.ledger.before_kill(&name);
-        child::kill(before.pid);
+        self.cluster.kill(&name).await;
         self.load.ledger.after_kill(&name);
-        let after = self.cluster.next_ready().await;
-        assert_eq!(
-            (after.node, after.restarts),
-            (before.node, before.restarts + 1),
-            "only a killed node restarts"
-        );
+        self.cluster.spawn(&name);
+        self.cluster.node(&name).ready(RETURN).await;
         self.watch.restarted(&name);
         // The sibling's counts of the dead node must have arrived before the sibling may die.
-        wait_for_replication(&nodes_in(self.cluster, region)).await;
+        self.cluster.wait_for_replication(region).await;
         drop(quiet);
     }
 
@@ -176,64 +164,27 @@ impl ProcessFaults<'_> {
 }
 
 /// Kills the Redis of a region, and waits until it is back and used.
-pub(super) async fn kill_the_redis(cluster: &DevCluster, region: &str) {
-    let what = format!("the Redis of {region} runs");
-    let before = eventually(RETURN, &what, async || redis_pid(cluster, region).await).await;
-    child::kill(before);
-    eventually(RETURN, &format!("the Redis of {region} is back"), async || {
-        let now = redis_pid(cluster, region).await?;
-        ensure(now != before, || "it is the same".into())
-    })
-    .await;
-    all_ready(cluster, region).await;
+pub(super) async fn kill_the_redis(cluster: &mut Cluster, region: &str) {
+    cluster.redis_mut(region).kill_and_restart().await;
+    cluster.wait_ready().await;
 }
 
 /// Restores an earlier state of a region's Redis, with another replication ID. To its nodes that is a failover to a
 /// replica that was behind.
-pub(super) async fn roll_the_redis_back(cluster: &DevCluster, region: &str, random: &mut StdRng) {
-    redis_command::<()>(cluster, region, &["SAVE"])
-        .await
-        .expect("a Redis that runs can write a dump");
+pub(super) async fn roll_the_redis_back(cluster: &mut Cluster, region: &str, random: &mut StdRng) {
+    cluster.redis(region).command::<()>(&["SAVE"]).await.expect("a running Redis can write a dump");
     sleep(Duration::from_millis(random.random_range(BEHIND.0..BEHIND.1))).await;
     kill_the_redis(cluster, region).await;
-    let settings = redis_command::<Vec<String>>(cluster, region, &["CONFIG", "GET", "dir"]).await;
-    let folder = settings.expect("it has a folder for its dump").swap_remove(1);
     // Otherwise it would return to this state whenever it is killed.
-    fs::remove_file(Path::new(&folder).join("dump.rdb")).expect("there is a dump");
+    fs::remove_file(cluster.redis(region).directory().join("dump.rdb")).expect("there is a dump");
 }
 
 /// Pauses the Redis of a region for a while.
-pub(super) async fn stall_the_redis(cluster: &DevCluster, region: &str, random: &mut StdRng) {
-    let pid = redis_pid(cluster, region).await.expect("the Redis runs");
-    child::pause(pid);
+pub(super) async fn stall_the_redis(cluster: &Cluster, region: &str, random: &mut StdRng) {
+    cluster.redis(region).pause().expect("the Redis runs");
     sleep(Duration::from_millis(random.random_range(STALL.0..STALL.1))).await;
-    child::resume(pid);
-    all_ready(cluster, region).await;
-}
-
-/// Wipes the Redis of a region.
-pub(super) async fn wipe_the_redis(cluster: &DevCluster, region: &str) {
-    let wiped = redis_command::<()>(cluster, region, &["FLUSHALL"]).await;
-    wiped.expect("a Redis that runs can be wiped");
-}
-
-/// Waits until a region can decide again.
-pub(super) async fn all_ready(cluster: &DevCluster, region: &str) {
-    for node in nodes_in(cluster, region) {
-        node.ready(RETURN).await;
-    }
-}
-
-/// Kills a node by SIGKILL, and waits until it has restarted.
-pub(super) async fn kill_and_await(cluster: &mut DevCluster, name: &str) {
-    let before = cluster.ready_line(name).clone();
-    child::kill(before.pid);
-    let after = cluster.next_ready().await;
-    assert_eq!(
-        (after.node, after.restarts),
-        (before.node, before.restarts + 1),
-        "only a killed node restarts"
-    );
+    cluster.redis(region).resume().expect("the Redis runs");
+    cluster.wait_ready().await;
 }
 
 /// The value of a series, 0 if it is absent.

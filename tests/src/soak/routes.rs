@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::features;
-use crate::{open_loop::Flow, replay::GlobalPolicy};
+use crate::{load::Flow, replay::GlobalPolicy};
 
 /// One kind of request, with a policy of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

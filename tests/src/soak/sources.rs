@@ -1,10 +1,8 @@
 //! The nodes of a soak get the same policies from a file, from etcd and with PostgreSQL, and release them by canary.
 
-use std::fs;
-
-use super::{features, processes::kill_and_await};
+use super::features;
 use crate::{
-    dev::DevCluster,
+    cluster::Cluster,
     policy_servers::{EtcdServer, PostgresServer},
     ports::Ports,
 };
@@ -32,33 +30,23 @@ impl PolicySources {
         Self { etcd, postgres, _ports: ports }
     }
 
-    /// Restarts every node with the source of its region, with a canary, and with keys for tokens.
-    pub(super) async fn connect(&self, cluster: &mut DevCluster) {
+    /// Gives every node the source of its region, a canary, and keys for tokens.
+    pub(super) fn configure(&self, cluster: &mut Cluster) {
         let file = cluster.policies();
-        let names: Vec<_> = cluster.nodes().map(|node| node.name.clone()).collect();
-        for name in names {
-            let node = cluster.ready_line(&name);
+        cluster.site().write("token.secret", features::TOKEN_SECRET);
+        cluster.configure(|node, config| {
             let source = match &*node.region {
                 "us" => self.etcd.settings(),
                 "ap" => format!("{}, base = {file:?}", self.postgres.settings()),
                 _ => format!("source = 'file:{}'", file.display()),
             };
-            let config = fs::read_to_string(&node.config).expect("`dev` has written it");
-            let (before, after) = config
-                .split_once(&format!("policies = {file:?}"))
-                .expect("`dev` names the policy file");
             let tokens = "[identity.jwt]\nkeys = 'token.secret'\nalgorithms = ['HS256']\n";
-            let config = format!("{before}policies = {{ {source}, {CANARY} }}{after}{tokens}");
-            fs::write(&node.config, config).expect("a file can be written");
-            fs::write(node.config.with_file_name("token.secret"), features::TOKEN_SECRET)
-                .expect("a file can be written");
-            kill_and_await(cluster, &name).await;
-        }
-        cluster.wait_connected().await;
+            config.replace("\"policies.toml\"", &format!("{{ {source}, {CANARY} }}")) + tokens
+        });
     }
 
     /// Replaces the policies in all sources.
-    pub(super) async fn write(&self, cluster: &DevCluster, policies: &str) {
+    pub(super) async fn write(&self, cluster: &Cluster, policies: &str) {
         cluster.write_policies(policies);
         self.etcd.put(ETCD_KEY, policies).await;
     }

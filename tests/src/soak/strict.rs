@@ -15,13 +15,12 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::{RECOVERY, REGIONS, network, processes};
+use super::{RECOVERY, REGIONS, network, panics_in, processes};
 use crate::{
-    dev::{ClusterBuilder, DevCluster},
+    cluster::Cluster,
     ensure, eventually,
+    load::{CheckLoad, LoadResults},
     node::NodeClient,
-    open_loop::{LoadResults, OpenLoopLoad},
-    region::nodes_in,
     replay::GlobalPolicy,
 };
 
@@ -128,11 +127,10 @@ impl StrictSoak {
             (WINDOWS.map(|seconds| policy(("fixed-window", seconds))), METERS.map(policy));
         let all = || windows.iter().chain(&meters);
         let file: String = all().map(|policy| &*policy.text).collect();
-        let dev = ClusterBuilder::new(&REGIONS, &file).redis(2);
-        let mut cluster = dev.with(&["--restart", "--wan", "typical"]).start().await;
+        let mut cluster = super::cluster(&file).start().await;
         let nodes: Vec<NodeClient> = cluster.nodes().cloned().collect();
         let flows: Vec<_> = all().map(|policy| policy.flow("k", MULTIPLE)).collect();
-        let load = OpenLoopLoad::start(&nodes, &flows, self.seed);
+        let load = CheckLoad::open(&nodes, &flows, self.seed);
 
         let begun = Instant::now();
         let end = begun + self.duration;
@@ -172,7 +170,7 @@ impl StrictSoak {
             first_error: results.first_error,
             recovery_ms: recovery.as_millis(),
             broken_invariants: 0,
-            panics: 0,
+            panics: panics_in(&cluster.logs()),
         };
         for node in cluster.nodes() {
             let metrics = eventually(RECOVERY, "metrics", async || node.metrics().await).await;
@@ -182,9 +180,6 @@ impl StrictSoak {
                 value.parse::<f64>().ok()
             });
             report.broken_invariants += broken.sum::<f64>() as u64;
-        }
-        for (_, text) in cluster.logs() {
-            report.panics += text.lines().filter(|line| line.contains("panicked")).count() as u64;
         }
         report.judge();
         cluster.stop().await;
@@ -239,7 +234,7 @@ pub(super) fn limits(results: &LoadResults) -> BTreeMap<String, LimitSummary> {
 
 /// Injects faults of processes until `end`, and returns how often each kind. Afterwards everything runs again.
 async fn inject_faults(
-    cluster: &mut DevCluster,
+    cluster: &mut Cluster,
     end: Instant,
     mut random: StdRng,
 ) -> BTreeMap<&'static str, u64> {
@@ -250,11 +245,11 @@ async fn inject_faults(
             return done;
         }
         let region = REGIONS[random.random_range(0..REGIONS.len())];
-        let names: BTreeSet<_> = nodes_in(cluster, region).iter().map(|n| n.name.clone()).collect();
+        let names: BTreeSet<_> = cluster.nodes_in(region).iter().map(|n| n.name.clone()).collect();
         let name = names.iter().nth(random.random_range(0..names.len())).expect("two nodes");
         let kind = match random.random_range(0..14) {
             0..3 => {
-                processes::kill_and_await(cluster, name).await;
+                cluster.kill_and_restart(name).await;
                 "node killed"
             }
             3..5 => {
@@ -262,19 +257,19 @@ async fn inject_faults(
                 "Redis killed"
             }
             5..8 => {
-                processes::wipe_the_redis(cluster, region).await;
+                cluster.redis(region).wipe().await;
                 "Redis wiped"
             }
             8 => {
-                processes::wipe_the_redis(cluster, region).await;
-                processes::kill_and_await(cluster, name).await;
+                cluster.redis(region).wipe().await;
+                cluster.kill_and_restart(name).await;
                 "Redis wiped and node killed"
             }
             9 => {
                 for name in &names {
-                    processes::kill_and_await(cluster, name).await;
+                    cluster.kill_and_restart(name).await;
                 }
-                processes::wipe_the_redis(cluster, region).await;
+                cluster.redis(region).wipe().await;
                 "both nodes killed and Redis wiped"
             }
             10..12 => {
@@ -286,7 +281,7 @@ async fn inject_faults(
                 "Redis stalled"
             }
         };
-        processes::all_ready(cluster, region).await;
+        cluster.wait_ready().await;
         *done.entry(kind).or_default() += 1;
     }
 }

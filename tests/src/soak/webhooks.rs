@@ -9,17 +9,14 @@ use hyper::Method;
 use parking_lot::Mutex;
 use ring::hmac;
 use serde::Serialize;
-use tokio::{
-    net::TcpListener,
-    task::JoinSet,
-    time::{self, MissedTickBehavior},
-};
+use tokio::{net::TcpListener, task::JoinSet};
 
-use super::{RECOVERY, routes::SLOWDOWN};
+use super::{RECOVERY, REDIS_SETTINGS, routes::SLOWDOWN};
 use crate::{
     ensure, eventually,
     http::HttpClient,
-    site::{Site, TestNode, store_with_long_timeout},
+    load::{Arrivals, Driver},
+    site::{Site, TestNode, redis_store},
 };
 
 const SECRET: &str = "the secret of the sender";
@@ -69,8 +66,8 @@ type SharedLedger = Arc<Mutex<DeliveryLedger>>;
 pub(super) struct WebhookLoad {
     pub(super) running: TestNode,
     ledger: SharedLedger,
-    /// The sender and the receiver. They end when this is dropped.
-    _tasks: JoinSet<()>,
+    _sender: Driver,
+    _receiver: JoinSet<()>,
     _site: Site,
 }
 
@@ -86,7 +83,7 @@ impl WebhookLoad {
         let site = Site::new(POLICIES);
         site.write("secrets", SECRET);
         let (place, port) = (site.place("eu", "webhooks"), site.port());
-        let store = format!("{}\nnamespace = 'webhooks'", store_with_long_timeout(redis_url));
+        let store = format!("{}\nnamespace = 'webhooks'", redis_store(redis_url, REDIS_SETTINGS));
         let config = format!(
             "{}[webhook]\nlisten = '127.0.0.1:{port}'\n[webhook.sender.soak]\nsignature = 'github'\n\
              secrets_file = 'secrets'\ndeliver_to = 'http://{receiver}/'\n",
@@ -94,8 +91,13 @@ impl WebhookLoad {
         );
         let running = site.serve_webhooks(&place, &config);
         running.node.ready(RECOVERY).await;
-        tasks.spawn(send(format!("http://127.0.0.1:{port}/webhooks/soak"), Arc::clone(&ledger)));
-        Self { running, ledger, _tasks: tasks, _site: site }
+        let (url, client) =
+            (format!("http://127.0.0.1:{port}/webhooks/soak"), HttpClient::default());
+        let (mut sender, of_sender) = (Driver::default(), Arc::clone(&ledger));
+        sender.add(Arrivals::Every(PAUSE), move |tick| {
+            send(client.clone(), url.clone(), tick.number as u64 + 1, Arc::clone(&of_sender))
+        });
+        Self { running, ledger, _sender: sender, _receiver: tasks, _site: site }
     }
 
     /// Waits until a delivery arrives that is sent from now on. Returns the ledger.
@@ -109,33 +111,27 @@ impl WebhookLoad {
     }
 }
 
-/// Sends deliveries one after the other, as GitHub signs them. The body of each is its number.
-async fn send(url: String, ledger: SharedLedger) {
-    let (client, key) =
-        (HttpClient::default(), hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()));
-    let mut turn = time::interval(PAUSE);
-    turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for number in 1_u64.. {
-        turn.tick().await;
-        let body = number.to_string();
-        let digest = hmac::sign(&key, body.as_bytes());
-        let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let signature = format!("sha256={digits}");
-        let headers = [("x-github-delivery", &*body), ("x-hub-signature-256", &signature)];
-        let answer = client.request(Method::POST, &url, &headers, body.clone()).await;
-        let mut ledger = ledger.lock();
-        ledger.last_sent = number;
-        match answer.map(|answer| answer.status) {
-            Ok(202) => {
-                ledger.queued += 1;
-                // The delivery may be faster than this answer.
-                if number > ledger.last_arrived {
-                    ledger.waiting.insert(number);
-                }
+/// Sends one delivery, as GitHub signs it. Its body is its number.
+async fn send(client: HttpClient, url: String, number: u64, ledger: SharedLedger) {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
+    let body = number.to_string();
+    let digest = hmac::sign(&key, body.as_bytes());
+    let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let signature = format!("sha256={digits}");
+    let headers = [("x-github-delivery", &*body), ("x-hub-signature-256", &signature)];
+    let answer = client.request(Method::POST, &url, &headers, body.clone()).await;
+    let mut ledger = ledger.lock();
+    ledger.last_sent = number;
+    match answer.map(|answer| answer.status) {
+        Ok(202) => {
+            ledger.queued += 1;
+            // The delivery may be faster than this answer.
+            if number > ledger.last_arrived {
+                ledger.waiting.insert(number);
             }
-            Ok(503) => ledger.unavailable += 1,
-            _ => ledger.wrong += 1,
         }
+        Ok(503) => ledger.unavailable += 1,
+        _ => ledger.wrong += 1,
     }
 }
 

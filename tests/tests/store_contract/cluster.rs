@@ -459,7 +459,8 @@ async fn a_command_that_may_have_been_carried_out_is_not_sent_again() {
     let port = listener.local_addr().expect("one").port();
     let announced = port.to_string();
     let announces = ["--cluster-announce-ip", "127.0.0.1", "--cluster-announce-port", &announced];
-    let redis = RedisServer::start_in_cluster(&announces).await;
+    let redis =
+        RedisServer::start_with(&[&["--cluster-enabled", "yes"][..], &announces].concat()).await;
     let redis = redis.expect("redis-server");
     let slots: Vec<_> = (0..16_384).map(|slot| slot.to_string()).collect();
     let words = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));

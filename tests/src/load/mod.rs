@@ -1,0 +1,127 @@
+//! The load driver of tests, soak and measurements.
+//!
+//! [`Driver`] repeats any request, with the given [`Arrivals`]. [`CheckLoad`] uses it for plain checks, and adds up their answers.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use tokio::{
+    task::JoinSet,
+    time::{self, Instant, MissedTickBehavior},
+};
+
+pub use self::{
+    checks::{
+        CallerWindow, CheckLoad, ClientStats, Flow, LoadResults, Sum, TimedAnswer, WindowAccuracy,
+    },
+    idempotency::IdempotentLoad,
+};
+
+mod checks;
+mod idempotency;
+
+/// How many requests of an open-loop client may be under way. Further ones are counted, and not sent.
+const UNDER_WAY_MAX: usize = 512;
+
+/// When a client sends its requests.
+#[derive(Debug, Clone, Copy)]
+pub enum Arrivals {
+    /// Closed loop: one request at a time, and at most one in each such period.
+    Every(Duration),
+    /// Open loop: requests are a Poisson process, and do not wait for answers. A slow node gets as many as a fast one.
+    Poisson {
+        /// The mean number of requests per second.
+        per_second: f64,
+        /// The seed of the pauses.
+        seed: u64,
+    },
+}
+
+/// One request of a client.
+#[derive(Debug, Clone, Copy)]
+pub struct Tick {
+    /// Its number, from 0.
+    pub number: usize,
+    /// When it should be sent.
+    pub due: Instant,
+}
+
+/// Clients that send requests until they are stopped or dropped.
+#[derive(Debug, Default)]
+pub struct Driver {
+    stop: Arc<AtomicBool>,
+    /// Each returns the number of requests that it has not sent.
+    clients: JoinSet<u64>,
+}
+
+impl Driver {
+    /// Starts a client, which calls `request` at each of its ticks.
+    pub fn add<F>(&mut self, arrivals: Arrivals, request: impl FnMut(Tick) -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let stop = Arc::clone(&self.stop);
+        match arrivals {
+            Arrivals::Every(period) => self.clients.spawn(closed_loop(period, request, stop)),
+            Arrivals::Poisson { per_second, seed } => {
+                self.clients.spawn(open_loop(per_second, seed, request, stop))
+            }
+        };
+    }
+
+    /// Stops all clients, and waits for their last requests. Returns the number of requests that were not sent.
+    ///
+    /// # Panics
+    ///
+    /// If a request has panicked.
+    pub async fn stop(self) -> u64 {
+        self.stop.store(true, Ordering::Relaxed);
+        self.clients.join_all().await.into_iter().sum()
+    }
+}
+
+async fn closed_loop<F: Future<Output = ()>>(
+    period: Duration,
+    mut request: impl FnMut(Tick) -> F,
+    stop: Arc<AtomicBool>,
+) -> u64 {
+    let mut ticks = time::interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for number in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        let due = ticks.tick().await;
+        request(Tick { number, due }).await;
+    }
+    0
+}
+
+async fn open_loop<F: Future<Output = ()> + Send + 'static>(
+    per_second: f64,
+    seed: u64,
+    mut request: impl FnMut(Tick) -> F,
+    stop: Arc<AtomicBool>,
+) -> u64 {
+    let (mut random, mut under_way) = (StdRng::seed_from_u64(seed), JoinSet::new());
+    let (mut due, mut unsent) = (Instant::now(), 0);
+    for number in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        // Exponentially distributed. The random number is below 1, so the logarithm is finite.
+        let pause = -(1.0 - random.random_range(0.0..1.0_f64)).ln() / per_second;
+        due += Duration::from_secs_f64(pause);
+        time::sleep_until(due).await;
+        while let Some(ended) = under_way.try_join_next() {
+            ended.expect("no request panics");
+        }
+        if under_way.len() < UNDER_WAY_MAX {
+            under_way.spawn(request(Tick { number, due }));
+        } else {
+            unsent += 1;
+        }
+    }
+    under_way.join_all().await;
+    unsent
+}

@@ -1,0 +1,123 @@
+//! A check waits for a frozen Redis exactly until `store.timeout` or `listen.deadline`, whichever is shorter.
+//!
+//! The Redis is real, and the time is virtual. So the speed of the machine does not matter.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use rand::{SeedableRng as _, rngs::StdRng};
+use tidegate_core::{
+    engine::{Engine, EngineSettings},
+    ids::{Boot, NodeId, Secret, Session},
+    policy::PolicySet,
+    store_guard::CallAdmissionSettings,
+    time::Micros,
+};
+use tidegate_node::{
+    clock::SystemClock,
+    service::{CheckRequest, Limiter, LimiterSettings, RateLimiter as _},
+    store::{RedisSettings, RedisUrl, Store},
+    telemetry::Metrics,
+};
+use tidegate_tests::{SOON, ensure, eventually, redis_server::RedisServer};
+use tokio::time::{self, Instant};
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "api"
+key = ["api_key"]
+limit = [{ name = "quota", quantity = 1_000_000, window = "400d", scope = "region" }]
+"#;
+
+/// How long the last of these checks waits for a Redis that has frozen. Each is given by its idempotency key.
+async fn wait_for_frozen_redis(
+    timeout_ms: u64,
+    deadline_ms: u64,
+    keys: &[Option<&str>],
+) -> Duration {
+    let redis = RedisServer::start().await.expect("redis-server starts");
+    let clock = SystemClock::start();
+    let settings = RedisSettings {
+        url: RedisUrl::parse(&redis.url()).expect("a URL"),
+        tls: None,
+        namespace: "tidegate".into(),
+        calls: CallAdmissionSettings {
+            timeout: Micros::from_millis(timeout_ms),
+            ..Default::default()
+        },
+    };
+    let store = Arc::new(Store::on_redis(settings, clock));
+    let connecting = tokio::spawn({
+        let store = Arc::clone(&store);
+        async move { store.maintain().await }
+    });
+    let session = Session { id: NodeId::new("eu", "eu-0").expect("a name"), boot: Boot(1) };
+    let random = Box::new(StdRng::seed_from_u64(1));
+    let engine =
+        Engine::new(EngineSettings::new(session), clock.now(), clock.cluster_guess(), random);
+    let settings = LimiterSettings {
+        secret: Secret([1; 16]),
+        remember: Micros::from_secs(60),
+        deadline: Duration::from_millis(deadline_ms),
+    };
+    let limiter = Limiter::new(
+        Arc::new(engine.expect("sound settings")),
+        store,
+        Arc::new(PolicySet::parse(POLICIES).expect("valid policies")),
+        settings,
+        Arc::new(Metrics::new()),
+        clock,
+    );
+    limiter.start();
+    let check = async |idempotency_key| {
+        let request = CheckRequest { idempotency_key, ..CheckRequest::new(&[("api_key", "k")], 1) };
+        limiter.check(request).await.expect("a decision")
+    };
+    eventually(SOON, "the store decides", async || {
+        let decision = check(None).await;
+        ensure(!decision.degraded, || format!("{decision:?}"))
+    })
+    .await;
+
+    connecting.abort();
+    redis.pause().expect("it runs");
+    time::pause();
+    // The signal may reach Redis after a first call.
+    loop {
+        let sent = Instant::now();
+        if join_all(keys.iter().map(|key| check(*key)))
+            .await
+            .iter()
+            .all(|decision| decision.degraded)
+        {
+            return sent.elapsed();
+        }
+    }
+}
+
+/// Timers of tokio round up to a millisecond.
+fn assert_100_ms(waited: Duration) {
+    assert!((100..=101).contains(&waited.as_millis()), "{waited:?}");
+}
+
+#[tokio::test]
+async fn a_check_waits_until_the_timeout_of_the_store() {
+    assert_100_ms(wait_for_frozen_redis(100, 1_000, &[None]).await);
+}
+
+#[tokio::test]
+async fn a_check_waits_until_its_deadline() {
+    assert_100_ms(wait_for_frozen_redis(1_000, 100, &[None]).await);
+}
+
+/// Two calls take longer than the deadline: checks of one caller wait for each other.
+#[tokio::test]
+async fn coalesced_checks_wait_no_longer() {
+    assert_100_ms(wait_for_frozen_redis(80, 100, &[None; 10]).await);
+}
+
+/// A check with an idempotency key is sent again after a timeout.
+#[tokio::test]
+async fn a_check_that_is_sent_again_waits_no_longer() {
+    assert_100_ms(wait_for_frozen_redis(80, 100, &[Some("order-1")]).await);
+}

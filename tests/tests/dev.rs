@@ -1,0 +1,156 @@
+//! `tidegate dev` starts a local cluster, restarts its processes on request, and leaves nothing behind.
+
+use std::{collections::BTreeMap, ffi::OsString, fs, net::TcpListener, path::PathBuf};
+
+use serde::Deserialize;
+use tempfile::TempDir;
+use tidegate_tests::{
+    SOON,
+    child::{self, Process},
+    cluster::wait_connected,
+    ensure, eventually,
+    node::NodeClient,
+    ports::Ports,
+};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader, Lines},
+    process::ChildStdout,
+    time::timeout,
+};
+
+const POLICIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../config/quickstart.toml");
+const TWO_NODES_ON_REDIS: &str = "--store redis --nodes-per-region 2";
+
+/// The ready line of a node: every field of the contract, and no other.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReadyLine {
+    region: String,
+    node: String,
+    http: String,
+    grpc: String,
+    admin: String,
+    cluster: String,
+    pid: i32,
+    store: String,
+    config: PathBuf,
+    restarts: u64,
+}
+
+/// A process of `tidegate dev` with the regions `eu` and `us`.
+struct Dev {
+    process: Process,
+    lines: Lines<BufReader<ChildStdout>>,
+    /// The latest ready line of each node.
+    nodes: BTreeMap<String, ReadyLine>,
+    ports: Ports,
+    /// Its folder for temporary files.
+    scratch: TempDir,
+}
+
+impl Dev {
+    fn spawn(ports: Ports, options: &str) -> Self {
+        let line = format!("dev --regions eu,us --base-port {} {options} --policies", ports.base());
+        let arguments: Vec<_> =
+            line.split_whitespace().chain([POLICIES]).map(OsString::from).collect();
+        let [scratch, logs] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let mut process =
+            Process::start("dev", &arguments, &logs.path().join("log"), scratch.path());
+        let lines = BufReader::new(process.stdout()).lines();
+        Self { process, lines, nodes: BTreeMap::new(), ports, scratch }
+    }
+
+    /// Starts it, and waits for this number of ready lines.
+    async fn start(options: &str, nodes: usize) -> Self {
+        let mut dev = Self::spawn(Ports::claim(), options);
+        for _ in 0..nodes {
+            dev.next_ready().await;
+        }
+        assert_eq!(dev.nodes.len(), nodes);
+        dev
+    }
+
+    async fn next_line(&mut self) -> Option<String> {
+        timeout(SOON, self.lines.next_line()).await.expect("it prints or ends").expect("it is text")
+    }
+
+    async fn next_ready(&mut self) -> ReadyLine {
+        let line = self.next_line().await.expect("a node becomes ready");
+        let ready: ReadyLine =
+            serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"));
+        self.nodes.insert(ready.node.clone(), ready.clone());
+        ready
+    }
+
+    /// Checks that it ends with this exit code, and leaves no process, port or file. `taken` are ports of the test.
+    async fn assert_ends(&mut self, code: i32, taken: &[u16]) {
+        assert_eq!(self.next_line().await, None);
+        assert_eq!(self.process.wait_for_exit(SOON).await.code(), Some(code));
+        self.assert_no_children(taken).await;
+        assert_eq!(fs::read_dir(self.scratch.path()).expect("a folder").count(), 0);
+    }
+
+    async fn assert_no_children(&self, taken: &[u16]) {
+        eventually(SOON, "no child is left running", async || {
+            let alive: Vec<_> = self.nodes.values().filter(|node| child::runs(node.pid)).collect();
+            let ports = self.ports.in_use();
+            ensure(alive.is_empty() && ports == taken, || format!("{alive:?}, ports {ports:?}"))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn its_regions_share_a_limit_and_dead_processes_are_restarted() {
+    let mut dev = Dev::start(&format!("{TWO_NODES_ON_REDIS} --wan typical --restart"), 4).await;
+    let redis = redis::Client::open(&*dev.nodes["eu-0"].store).unwrap();
+    let mut connection = redis.get_multiplexed_async_connection().await.unwrap();
+    let info: redis::InfoDict = redis::cmd("INFO").query_async(&mut connection).await.unwrap();
+    child::kill(info.get("process_id").unwrap());
+    let before = dev.nodes["us-1"].clone();
+    child::kill(before.pid);
+    let after = dev.next_ready().await;
+    assert_ne!(after.pid, before.pid);
+    assert_eq!(after, ReadyLine { pid: after.pid, restarts: 1, ..before });
+
+    let client =
+        |it: &ReadyLine| NodeClient::new(&it.region, &it.node, &it.http, &it.admin, &it.cluster);
+    let nodes: Vec<_> = dev.nodes.values().map(client).collect();
+    wait_connected(&nodes).await;
+    // The window of a minute may end meanwhile, so each attempt has a check of its own.
+    eventually(SOON, "us counts a check of eu", async || {
+        let check = nodes[0].check(&[("api_key", "k")], 1).await;
+        ensure(!check.degraded, || "the Redis of eu is not back".into())?;
+        let usage = nodes[3].usage(&[("api_key", "k")]).await?;
+        ensure(usage["regions"]["eu"]["used"].as_u64() > Some(0), || usage.to_string())
+    })
+    .await;
+    dev.process.terminate();
+    dev.assert_ends(0, &[]).await;
+}
+
+#[tokio::test]
+async fn it_starts_nothing_when_a_port_is_in_use() {
+    let ports = Ports::claim();
+    // The Redis of the second region.
+    let port = ports.base() + 14;
+    let _other = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let mut dev = Dev::spawn(ports, "--store redis");
+    dev.assert_ends(2, &[port]).await;
+    assert!(dev.process.log().contains(&format!("port {port} (Redis) is in use")));
+}
+
+#[tokio::test]
+async fn its_children_end_even_when_it_is_killed() {
+    let mut dev = Dev::start(TWO_NODES_ON_REDIS, 4).await;
+    dev.process.kill().await;
+    dev.assert_no_children(&[]).await;
+}
+
+#[tokio::test]
+async fn it_reports_a_dead_node_and_stops_the_rest() {
+    let mut dev = Dev::start("", 2).await;
+    child::kill(dev.nodes["us-0"].pid);
+    dev.assert_ends(1, &[]).await;
+    assert!(dev.process.log().contains("us-0 died"));
+}
