@@ -4,10 +4,6 @@
 
 tools="$target/tools"
 export PATH="$tools/bin:$PATH:/usr/sbin"
-# Unpacked programs have absolute paths, so they do not survive a move of the checkout.
-if [[ -e "$tools/home" && "$(<"$tools/home")" != "$tools" ]]; then
-    rm -rf "$tools"
-fi
 # These caches would be in the home directory.
 export PIP_CACHE_DIR="$tools/cache/pip" npm_config_cache="$tools/cache/npm" XDG_CACHE_HOME="$tools/cache"
 export PIP_DISABLE_PIP_VERSION_CHECK=1 npm_config_update_notifier=false PYTHONDONTWRITEBYTECODE=1
@@ -15,9 +11,14 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 npm_config_update_notifier=false PYTHONDO
 # have TOOL…: succeeds if all tools are there or could be unpacked. Otherwise $missing says what to install.
 have() {
     local tool
-    mkdir -p "$tools/bin" && echo "$tools" >"$tools/home"
+    # Unpacked programs have absolute paths, so they are unpacked again after a move of the checkout.
+    if [[ -e "$tools/home" && "$(<"$tools/home")" != "$tools" ]]; then
+        rm -rf "${tools:?}/bin" "$tools"/*/installed
+    fi
+    { mkdir -p "$tools/bin" && echo "$tools" >"$tools/home"; } 2>/dev/null || die "cannot write to $tools"
     for tool in "$@"; do
-        provide "$tool" >>"$tools/log" 2>&1 || return 1
+        # What `provide` writes to descriptor 3 is for the user.
+        provide "$tool" 3>&2 >>"$tools/log" 2>&1 || return 1
     done
 }
 
@@ -123,6 +124,7 @@ from_debian() {
     local folder="$tools/$1" packages="$2" archive program path libraries=""
     shift 2
     found apt-get dpkg-deb || return 1
+    note "unpacking $1 into $folder; the log is $tools/log" 2>&3
     [[ -n "${apt_is_updated:-}" ]] || private_apt update || return 1
     apt_is_updated=1
     rm -rf "$folder" "$tools"/apt/archives/*.deb
