@@ -125,6 +125,12 @@ async fn checks_of_clients_that_disconnect_are_counted() {
     // Two checks are at the store, and all others wait for them.
     node.metric_reaches(WAITED, 18.0).await;
     clients.shutdown().await;
+    // Redis answers only after the node has seen the clients go. The first check's connection stays.
+    eventually(SOON, "the connections are closed", async || {
+        let open = node.metric(r#"tidegate_http_connections{listener="http"}"#).await?;
+        ensure(open <= 1.0, || format!("{open} are open"))
+    })
+    .await;
     region.redis("eu").resume().expect("resumed");
     eventually(SOON, "all are counted", async || {
         let usages = node.usages(&caller).await?;
