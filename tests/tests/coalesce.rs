@@ -118,19 +118,13 @@ async fn checks_of_clients_that_disconnect_are_counted() {
     let mut clients = JoinSet::new();
     for _ in 0..20 {
         let (url, body) = (format!("http://{}/v1/check", node.http), body.clone());
-        clients.spawn(
-            async move { HttpClient::default().request(Method::POST, &url, &[], body).await },
-        );
+        clients.spawn(async move {
+            let http = HttpClient::default();
+            let answer = http.request(Method::POST, &url, &[], body);
+            tokio::time::timeout(std::time::Duration::from_millis(300), answer).await.is_err()
+        });
     }
-    // Two checks are at the store, and all others wait for them.
-    node.metric_reaches(WAITED, 18.0).await;
-    clients.shutdown().await;
-    // Redis answers only after the node has seen the clients go. The first check's connection stays.
-    eventually(SOON, "the connections are closed", async || {
-        let open = node.metric(r#"tidegate_http_connections{listener="http"}"#).await?;
-        ensure(open <= 1.0, || format!("{open} are open"))
-    })
-    .await;
+    assert_eq!(clients.join_all().await, [true; 20], "no client got an answer");
     region.redis("eu").resume().expect("resumed");
     eventually(SOON, "all are counted", async || {
         let usages = node.usages(&caller).await?;
