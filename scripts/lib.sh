@@ -62,11 +62,11 @@ cluster_tests() {
     run_tests --test=cluster -- "$@"
 }
 
-# Runs tests by nextest, if it is installed. Many tests mostly wait, so four run side by side.
+# Runs tests by nextest, if it is installed. Tests wait a lot, so several run side by side.
 # It selects the whole workspace: a single package has other features, and would compile everything again.
 run_tests() {
     if found cargo-nextest; then
-        cargo nextest run --locked --workspace --test-threads 4 "$@"
+        cargo nextest run --locked --workspace "$@"
     else
         RUST_TEST_THREADS=4 cargo test --locked --workspace --no-fail-fast "$@"
     fi

@@ -12,10 +12,10 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 npm_config_update_notifier=false PYTHONDO
 have() {
     local tool
     # Unpacked programs have absolute paths, so they are unpacked again after a move of the checkout.
-    if [[ -e "$tools/home" && "$(<"$tools/home")" != "$tools" ]]; then
+    if [[ "$(cat "$tools/home" 2>/dev/null)" != "$tools" ]]; then
         rm -rf "${tools:?}/bin" "$tools"/*/installed
+        { mkdir -p "$tools/bin" && echo "$tools" >"$tools/home"; } 2>/dev/null || die "cannot write to $tools"
     fi
-    { mkdir -p "$tools/bin" && echo "$tools" >"$tools/home"; } 2>/dev/null || die "cannot write to $tools"
     for tool in "$@"; do
         # What `provide` writes to descriptor 3 is for the user.
         provide "$tool" 3>&2 >>"$tools/log" 2>&1 || return 1

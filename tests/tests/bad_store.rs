@@ -14,7 +14,7 @@ use tidegate_tests::{
     node::NodeClient,
     redis_server::RedisServer,
     sentinel::Sentinel,
-    site::{Site, TestNode},
+    site::{Site, TestNode, redis_store, store_with_long_timeout},
 };
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
@@ -122,7 +122,7 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"", redis.url());
+    let store = store_with_long_timeout(&redis.url());
     let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
     redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
     eventually(SOON, "the reason is shown", async || {
@@ -167,7 +167,7 @@ async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears()
     let place = site.place("eu", "eu-0");
     let mut redis = RedisServer::start().await.unwrap();
     redis.kill().unwrap();
-    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"", redis.url());
+    let store = store_with_long_timeout(&redis.url());
     let served = site.serve(&place, &site.config_with(&place, &[], &store));
     let node = &served.node;
     eventually(SOON, "the node reports why it is not ready", async || {
@@ -212,7 +212,7 @@ async fn redis_errors_about_a_record_are_logged_and_hidden_from_callers() {
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"", redis.url());
+    let store = store_with_long_timeout(&redis.url());
     let served = site.serve_ready(&place, &site.config_with(&place, &[], &store)).await;
     let node = &served.node;
     assert_eq!(node.spend(&[("api_key", "k"), ("route", "/closed")], 1).await, 1);
@@ -259,7 +259,7 @@ consistency = "strict"
     };
     // No other server needs time to notice a replacement: the fence is as short as possible.
     let url = redis.url();
-    let store = format!("kind = \"redis\"\nurl = \"{url}\"\ntimeout = \"1s\"\nfence = \"1s\"");
+    let store = redis_store(&url, "timeout = '1s'\nfence = '1s'\nbreaker.p95 = 'off'");
     let config = site.config_with(&place, &[], &store);
     let config = config.replace("[cluster]\n", "[cluster]\nregions = { eu = 1 }\n");
     set_policy("allkeys-lru").await;

@@ -225,7 +225,9 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     for store in &stores {
         store.set_ahead(ahead).await;
     }
-    let store = |at: usize| redis_store(&stores[at].url(), "timeout = \"1s\"\nfence = \"2s\"");
+    let store = |at: usize| {
+        redis_store(&stores[at].url(), "timeout = '1s'\nfence = '2s'\nbreaker.p95 = 'off'")
+    };
     let builder = ClusterBuilder::new(&["eu", "us"], OVER_MIDNIGHT);
     let cluster = builder.store("eu", 1, &store(0)).store("us", 1, &store(1)).start().await;
     let of = |at: usize| cluster.node(["eu-0", "us-0"][at]);

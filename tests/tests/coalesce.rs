@@ -9,10 +9,9 @@ use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
-    http::HttpClient,
     load::{CheckLoad, LoadResults},
 };
-use tokio::task::JoinSet;
+use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet};
 
 const CLIENTS: usize = 64;
 const POLICIES: &str = r#"
@@ -115,16 +114,16 @@ async fn checks_of_clients_that_disconnect_are_counted() {
     assert!(node.check(&caller, 1).await.allowed);
     region.redis("eu").pause().expect("paused");
     let body = json!({ "attributes": { "api_key": "k" }, "cost": 1 }).to_string();
-    let mut clients = JoinSet::new();
+    let request = format!(
+        "POST /v1/check HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
     for _ in 0..20 {
-        let (url, body) = (format!("http://{}/v1/check", node.http), body.clone());
-        clients.spawn(async move {
-            let http = HttpClient::default();
-            let answer = http.request(Method::POST, &url, &[], body);
-            tokio::time::timeout(std::time::Duration::from_millis(300), answer).await.is_err()
-        });
+        let mut client = TcpStream::connect(&node.http).await.expect("connected");
+        client.write_all(request.as_bytes()).await.expect("sent");
     }
-    assert_eq!(clients.join_all().await, [true; 20], "no client got an answer");
+    // This connection is accepted after the others, and its answer needs no store.
+    assert_eq!(node.request(Method::GET, "/nothing", &[], "").await.status, 404);
     region.redis("eu").resume().expect("resumed");
     eventually(SOON, "all are counted", async || {
         let usages = node.usages(&caller).await?;

@@ -1,7 +1,11 @@
 //! Running nodes restore the counts of a store that has lost them, without any check.
 
 use redis::aio::MultiplexedConnection;
-use tidegate_tests::{SOON, ensure, eventually, redis_server::RedisServer, site::Site};
+use tidegate_tests::{
+    SOON, ensure, eventually,
+    redis_server::RedisServer,
+    site::{Site, store_with_long_timeout},
+};
 
 const KEYS: u64 = 300;
 const POLICIES: &str = r#"
@@ -31,7 +35,7 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
     let redis = RedisServer::start().await.unwrap();
     let mut connection = redis.connection().await.unwrap();
     // Without seeds, the first node never sends anything to the second.
-    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"", redis.url());
+    let store = store_with_long_timeout(&redis.url());
     let served = site.serve_ready(&one, &site.config_with(&one, &[], &store)).await;
     for n in 0..KEYS {
         let caller = [("api_key", format!("key-{n}"))];
@@ -90,7 +94,7 @@ async fn a_user_without_permissions_keeps_the_node_unready_and_they_are_named() 
     user.arg("SETUSER").arg("gate").arg(&["on", ">word", "~tidegate:*", "+evalsha", "+get"]);
     user.query_async::<()>(&mut connection).await.unwrap();
     let url = redis.url().replace("redis://", "redis://gate:word@");
-    let store = format!("kind = \"redis\"\nurl = \"{url}\"");
+    let store = store_with_long_timeout(&url);
     let served = site.serve(&place, &site.config_alone(&place, &store));
     let missing =
         "+script|load, +time, +info, +scan, +pttl on keys ~tidegate:*, +set on keys ~tidegate:*";

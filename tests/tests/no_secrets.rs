@@ -5,7 +5,11 @@ use std::fs;
 
 use hyper::Method;
 use serde_json::json;
-use tidegate_tests::{SOON, cluster, redis_server::RedisServer, site::Site};
+use tidegate_tests::{
+    SOON, cluster,
+    redis_server::RedisServer,
+    site::{LONG_TIMEOUT, Site},
+};
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -39,7 +43,7 @@ async fn no_secret_and_no_caller_shows_anywhere() {
     site.write("secret", CLUSTER_SECRET);
     let (eu_place, us_place) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
     site.write("redis-url", &format!("redis://:{PASSWORD}@127.0.0.1:{}/0\n", redis.port()));
-    let store = "kind = \"redis\"\nurl_file = \"redis-url\"";
+    let store = &format!("kind = 'redis'\nurl_file = 'redis-url'\n{LONG_TIMEOUT}");
     let eu = site.serve_traced(&eu_place, &site.config_with(&eu_place, &[&us_place], store));
     let us = site.serve_traced(&us_place, &site.config(&us_place, &[&eu_place]));
     cluster::wait_connected([&eu.node, &us.node]).await;

@@ -126,8 +126,7 @@ async fn limits_under_rights_are_refused_where_regions_have_changed() {
     );
     let site = Site::new(&strict);
     let place = site.place("eu", "eu-0");
-    // A busy machine may not answer within the default timeout, and then these limits are closed.
-    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"", cluster.url());
+    let store = store_with_long_timeout(&cluster.url());
     let regions = "regions = { eu = 1 }\nregions_before = { eu = 1, us = 1 }\nconfig_epoch = 1\n";
     let config = site.config_with(&place, &[], &store) + regions;
     let (code, log) = site.refused(&place, &config).await;
@@ -152,7 +151,7 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
     let mut cluster = RedisCluster::start(3, 0).await;
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-0");
-    let store = format!("kind = \"redis\"\nurl = \"{}\"\ntimeout = \"1s\"", cluster.url());
+    let store = store_with_long_timeout(&cluster.url());
     let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
     eventually(SOON, "the store is whole", async || {
         let (_, body) = served.node.readyz().await?;

@@ -3,7 +3,10 @@
 use std::net::TcpListener;
 
 use tidegate_tests::{
-    SOON, ensure, eventually, redis_server::RedisServer, sentinel::Sentinel, site::Site,
+    SOON, ensure, eventually,
+    redis_server::RedisServer,
+    sentinel::Sentinel,
+    site::{Site, store_with_long_timeout},
 };
 
 const QUANTITY: u64 = 20;
@@ -49,7 +52,7 @@ async fn nodes_follow_a_primary_and_count_on_where_they_were() {
         TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("one").port();
     // The first sentinel does not run.
     let url = format!("redis-sentinel://127.0.0.1:{unused},127.0.0.1:{}/main/0", sentinel.port());
-    let store = format!("kind = \"redis\"\nurl = \"{url}\"");
+    let store = store_with_long_timeout(&url);
     let place = site.place("eu", "eu-0");
     let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
     assert_eq!(served.node.spend(&KEY, 7).await, 7);
@@ -87,7 +90,7 @@ async fn nodes_leave_a_primary_that_has_become_a_replica() {
     let site = Site::new(POLICIES);
     let url = format!("redis-sentinel://127.0.0.1:{}/main", sentinel.port());
     let place = site.place("eu", "eu-0");
-    let config = site.config_alone(&place, &format!("kind = \"redis\"\nurl = \"{url}\""));
+    let config = site.config_alone(&place, &store_with_long_timeout(&url));
     let served = site.serve_ready(&place, &config).await;
     assert_eq!(served.node.spend(&KEY, 7).await, 7);
     eventually(SOON, "a failover is begun", async || {

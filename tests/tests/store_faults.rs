@@ -1,4 +1,4 @@
-//! Faults of a region's store under load: of one Redis, of a Redis Cluster, and of a primary that sentinels watch.
+//! A region's store fails under load. The store is one Redis, a Redis Cluster, or a primary with sentinels.
 //!
 //! After each fault, a spent quota has admitted nothing, every check was decided, and each admission is charged once.
 //! Each test prints a line of JSON with its figures.

@@ -1,6 +1,6 @@
 //! Random worlds: whatever fails among links, nodes, stores and clocks, no checker finds a violation.
 //!
-//! Each test has fifty of them. Only `scripts/test --full` runs the tests whose names begin with `more_`.
+//! Each test has fifty of them. Only `scripts/test --release` runs the tests whose names begin with `more_`.
 
 use std::path::Path;
 

@@ -139,10 +139,15 @@ async fn delay_is_felt() {
     until(|| faults.delayed_bytes() > 0).await;
     assert_eq!(us.next_frame().await, "late");
     assert!(start.elapsed() >= delay, "{:?}", start.elapsed());
-    let start = Instant::now();
-    us.send(&eu, "soon").await;
-    assert_eq!(eu.next_frame().await, "soon");
-    assert!(start.elapsed() < delay, "the other way is free: {:?}", start.elapsed());
+    // The other way has no delay. A busy machine may add one to some frames.
+    let mut fastest = Duration::MAX;
+    for _ in 0..5 {
+        let start = Instant::now();
+        us.send(&eu, "soon").await;
+        assert_eq!(eu.next_frame().await, "soon");
+        fastest = fastest.min(start.elapsed());
+    }
+    assert!(fastest < delay, "{fastest:?}");
     faults.clear();
     until(|| faults.delayed_bytes() == 0).await;
 }
