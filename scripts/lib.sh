@@ -3,7 +3,8 @@
 
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
 cd "$root" || exit 2
-target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
+target="${CARGO_TARGET_DIR:-target}"
+[[ "$target" == /* ]] || target="$root/$target"
 # shellcheck source=scripts/tools.sh
 source "$root/scripts/tools.sh"
 

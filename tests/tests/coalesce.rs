@@ -9,6 +9,7 @@ use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
+    http::HttpClient,
     load::{CheckLoad, LoadResults},
 };
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet};
@@ -123,7 +124,8 @@ async fn checks_of_clients_that_disconnect_are_counted() {
         client.write_all(request.as_bytes()).await.expect("sent");
     }
     // This connection is accepted after the others, and its answer needs no store.
-    assert_eq!(node.request(Method::GET, "/nothing", &[], "").await.status, 404);
+    let (later, url) = (HttpClient::default(), format!("http://{}/nothing", node.http));
+    assert_eq!(later.request(Method::GET, &url, &[], "").await.expect("answered").status, 404);
     region.redis("eu").resume().expect("resumed");
     eventually(SOON, "all are counted", async || {
         let usages = node.usages(&caller).await?;

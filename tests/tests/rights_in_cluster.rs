@@ -1,10 +1,7 @@
 //! `strict` limits in regions whose stores are Redis Clusters, with callers on several servers. No window exceeds its
 //! quantity while slots move and a server comes back empty. Afterwards the whole quantity is admitted again.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use tidegate_tests::{
     SOON,
@@ -14,6 +11,7 @@ use tidegate_tests::{
     redis_cluster::RedisCluster,
     site::store_with_long_timeout,
 };
+use tokio::time::Instant;
 
 const QUANTITY: u64 = 20;
 const CALLERS: u64 = 3;

@@ -105,14 +105,17 @@ fn node_toml(node: &NodeLayout, store: &DevStore, home: &Path, shared: &Shared<'
         DevStore::OwnRedis(_) => {
             put("kind = \"redis\"");
             put(&format!("url = \"{}\"", store.name()));
-            put(&format!("timeout = \"{STORE_TIMEOUT}\""));
         }
         DevStore::GivenRedis { url, namespace } => {
             put("kind = \"redis\"");
             put(&format!("url = {}", quoted(Path::new(url))));
             put(&format!("namespace = \"{namespace}\""));
-            put(&format!("timeout = \"{STORE_TIMEOUT}\""));
         }
+    }
+    if !matches!(store, DevStore::Memory) {
+        put(&format!("timeout = \"{STORE_TIMEOUT}\""));
+        // On a shared machine, a slow answer says nothing about the store.
+        put("breaker.p95 = \"off\"");
     }
     put("\n[cluster]");
     put(&format!("listen = \"{}\"", node.cluster));
