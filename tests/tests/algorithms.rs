@@ -44,7 +44,7 @@ fn policies(more: &str) -> String {
         format!(
             "[[policy]]\nname = \"{route}\"\nmatch = {{ route = \"/{route}\" }}\nkey = [\"api_key\"]\n\
              on_store_failure = \"closed\"\n[[policy.limit]]\nname = \"limit\"\nquantity = {quantity}\n\
-             window = \"{window}\"\nalgorithm = \"{algorithm}\"\n{more}"
+             window = \"{window}\"\nscope = 'region'\nalgorithm = \"{algorithm}\"\n{more}"
         )
     };
     ROUTES.map(policy).concat()

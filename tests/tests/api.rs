@@ -19,6 +19,7 @@ key = ["api_key", "user", "ip"]
 name = "burst"
 quantity = 10
 window = "300d"
+scope = "region"
 [[policy.limit]]
 name = "long"
 quantity = 40
@@ -34,6 +35,7 @@ key = ["tenant"]
 name = "small"
 quantity = 3
 window = "400d"
+scope = "region"
 
 [[policy]]
 name = "trial"
@@ -44,6 +46,7 @@ shadow = true
 name = "tiny"
 quantity = 1
 window = "400d"
+scope = "region"
 "#;
 
 /// The fields of an answer to a check: exactly these.

@@ -32,6 +32,7 @@ on_store_failure = "degrade"
 name = "quota"
 quantity = 5
 window = "400d"
+scope = "region"
 
 [[policy]]
 name = "open"
@@ -42,6 +43,7 @@ on_store_failure = "open"
 name = "quota"
 quantity = 5
 window = "400d"
+scope = "region"
 
 [[policy]]
 name = "closed"
@@ -52,6 +54,7 @@ on_store_failure = "closed"
 name = "quota"
 quantity = 5
 window = "400d"
+scope = "region"
 "#;
 
 /// Sends 8 checks for one unit, and returns how many were admitted without the store.

@@ -30,7 +30,7 @@ override = [{ match = { api_key = "blocked" }, quantity = { budget = 0 } }]
 name = "team"
 match = { team = "*" }
 key = ["team"]
-limit = [{ name = "shared", quantity = 5000, window = "400d", algorithm = "token-bucket" }]
+limit = [{ name = "shared", quantity = 5000, window = "400d", scope = "region", algorithm = "token-bucket" }]
 "#;
 
 async fn post(node: &NodeClient, path: &str, body: Value) -> HttpResponse {

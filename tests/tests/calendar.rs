@@ -25,21 +25,25 @@ key = ["api_key"]
 name = "day"
 quantity = 100
 window = "day"
+scope = "region"
 time_zone = "Europe/Zurich"
 [[policy.limit]]
 name = "week"
 quantity = 200
 window = "week"
+scope = "region"
 time_zone = "Asia/Kathmandu"
 [[policy.limit]]
 name = "month"
 quantity = 300
 window = "month"
+scope = "region"
 time_zone = "Europe/Zurich"
 [[policy.limit]]
 name = "universal"
 quantity = 400
 window = "month"
+scope = "region"
 "#;
 
 /// The expected window: its number, and its start and end in seconds since 1970.

@@ -191,7 +191,7 @@ async fn a_harmless_change_reaches_all_callers_by_itself() {
 async fn a_bucket_with_a_tenth_of_the_rate_is_rolled_back() {
     let bucket = |quantity| {
         let limit = format!(
-            "{{ name = 'l', quantity = {quantity}, window = '1s', algorithm = 'token-bucket', burst = 5 }}"
+            "{{ name = 'l', quantity = {quantity}, window = '1s', scope = 'region', algorithm = 'token-bucket', burst = 5 }}"
         );
         format!("[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{limit}]\n")
     };

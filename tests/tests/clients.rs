@@ -31,7 +31,7 @@ limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global"
 name = "bucket"
 match = { route = "/bucket" }
 key = []
-limit = [{ name = "quota", quantity = 100000, window = "24h", algorithm = "token-bucket" }]
+limit = [{ name = "quota", quantity = 100000, window = "24h", scope = "region", algorithm = "token-bucket" }]
 "#;
 
 /// Two regions that admit requests under the `strict` limit. One unit of it is used.

@@ -24,10 +24,12 @@ on_store_failure = "closed"
 name = "quota"
 quantity = 1000
 window = "400d"
+scope = "region"
 [[policy.limit]]
 name = "bucket"
 quantity = 1000
 window = "399d"
+scope = "region"
 algorithm = "token-bucket"
 "#;
 

@@ -1,8 +1,15 @@
 //! Global buckets and sliding windows on real clusters, with each kind of store.
 
 use tidegate_tests::{
-    SOON, cluster::ClusterBuilder, ensure, eventually, load::CheckLoad, node::NodeClient,
-    redis_cluster::RedisCluster, replay::GlobalPolicy, site::Site,
+    SOON,
+    cluster::ClusterBuilder,
+    ensure, eventually,
+    load::CheckLoad,
+    node::NodeClient,
+    redis_cluster::RedisCluster,
+    redis_server::RedisServer,
+    replay::GlobalPolicy,
+    site::{Site, store_with_long_timeout},
 };
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
@@ -14,7 +21,6 @@ fn policies(seconds: u64) -> Vec<GlobalPolicy> {
         ("token-bucket", "eventual"),
         ("token-bucket", "strict"),
         ("leaky-bucket", "plain"),
-        ("sliding-window", "plain"),
         ("sliding-window", "eventual"),
         ("sliding-window", "strict"),
     ];
@@ -118,11 +124,29 @@ async fn a_node_without_a_cluster_admits_exactly_the_limit() {
     served.stop().await;
 }
 
+/// A sliding window without `scope` and `consistency`, on nodes without `cluster.regions`, on a Redis that may evict.
 #[tokio::test]
-async fn an_eventual_sliding_window_says_why_it_needs_the_list_of_regions() {
-    let site = Site::new(&GlobalPolicy::new("sliding-window", "eventual", 1_000, 1).text);
-    let place = site.place("eu", "eu-0");
-    let (code, log) = site.refused(&place, &site.config(&place, &[])).await;
-    assert_eq!(code, Some(2), "{log}");
-    assert!(log.contains("cluster.regions") && log.contains("is bounded at 5%"), "{log}");
+async fn a_default_sliding_window_admits_a_burst_counts_all_regions_and_outlives_its_store() {
+    let site = Site::new(
+        "[[policy]]\nname = 'p'\nkey = ['api_key']\n\
+         limit = [{ name = 'l', quantity = 60, window = '400d', algorithm = 'sliding-window' }]",
+    );
+    let evicting = RedisServer::start_with(&["--maxmemory-policy", "volatile-lru"]).await;
+    let mut redis = evicting.expect("redis-server");
+    let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let config = site.config_with(&eu, &[&us], &store_with_long_timeout(&redis.url()));
+    let us = site.serve(&us, &site.config(&us, &[&eu]));
+    let eu = site.serve_ready(&eu, &config).await;
+    us.node.ready(SOON).await;
+
+    assert_eq!(eu.node.spend(&[CALLER], 70).await, 60);
+    eventually(SOON, "the other region counts them", async || {
+        let usage = us.node.usage(&[CALLER]).await?;
+        ensure(usage["remaining"] == 0 && usage["consistency"] == "eventual", || usage.to_string())
+    })
+    .await;
+
+    redis.kill().expect("killed");
+    let check = eu.node.check(&[("api_key", "another")], 1).await;
+    assert!(check.allowed && check.degraded, "{check:?}");
 }

@@ -40,6 +40,7 @@ key = ["api_key"]
 name = "hourly"
 quantity = 10
 window = "1h"
+scope = "region"
 
 [[policy]]
 name = "burst"

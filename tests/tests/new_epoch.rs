@@ -16,6 +16,7 @@ key = ["api_key"]
 name = "regional"
 quantity = 60
 window = "400d"
+scope = "region"
 [[policy.limit]]
 name = "quota"
 quantity = 60

@@ -23,10 +23,12 @@ on_store_failure = "closed"
 name = "quota"
 quantity = 200
 window = "400d"
+scope = "region"
 [[policy.limit]]
 name = "bucket"
 quantity = 200
 window = "300d"
+scope = "region"
 algorithm = "token-bucket"
 "#;
 
@@ -120,10 +122,7 @@ async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
 #[tokio::test]
 async fn limits_under_rights_are_refused_where_regions_have_changed() {
     let cluster = RedisCluster::start(1, 0).await;
-    let strict = POLICIES.replace(
-        "window = \"400d\"",
-        "window = \"400d\"\nscope = \"global\"\nconsistency = \"strict\"",
-    );
+    let strict = POLICIES.replacen("scope = \"region\"", "consistency = \"strict\"", 1);
     let site = Site::new(&strict);
     let place = site.place("eu", "eu-0");
     let store = store_with_long_timeout(&cluster.url());

@@ -146,7 +146,7 @@ async fn refunds_late_in_a_window_can_be_spent_again() {
         format!(
             "[[policy]]\nname = \"{algorithm}\"\nmatch = {{ route = \"/{algorithm}\" }}\n\
              key = [\"api_key\"]\n[[policy.limit]]\nname = \"limit\"\nquantity = 10\n\
-             window = \"1m\"\nalgorithm = \"{algorithm}\"\n"
+             window = \"1m\"\nscope = 'region'\nalgorithm = \"{algorithm}\"\n"
         )
     };
     let algorithms = ["token-bucket", "leaky-bucket", "sliding-log", "sliding-window"];

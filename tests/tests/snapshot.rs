@@ -19,6 +19,7 @@ key = ["api_key"]
 name = "quota"
 quantity = 60
 window = "400d"
+scope = "region"
 "#;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 

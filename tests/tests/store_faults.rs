@@ -30,14 +30,14 @@ name = "wide"
 match = { route = "/wide" }
 key = ["api_key"]
 on_store_failure = "degrade"
-limit = [{ name = "quota", quantity = 100_000_000, window = "400d" }]
+limit = [{ name = "quota", quantity = 100_000_000, window = "400d", scope = "region" }]
 
 [[policy]]
 name = "spent"
 match = { route = "/spent" }
 key = ["api_key"]
 on_store_failure = "degrade"
-limit = [{ name = "quota", quantity = 20, window = "400d" }]
+limit = [{ name = "quota", quantity = 20, window = "400d", scope = "region" }]
 "#;
 /// The callers of each policy on a Redis Cluster: the first server has some of them.
 const CALLERS: [&str; 5] = ["k0", "k1", "k2", "k3", "k4"];

@@ -234,7 +234,7 @@ impl Subjects {
                         window: limit.term(),
                         meters: MeterSpec::of(limit).into_iter().collect(),
                         region,
-                        consistency: limit.consistency,
+                        consistency: limit.decided_as(),
                         enforced: !policy.shadow,
                         on_store_failure: policy.on_store_failure,
                     };

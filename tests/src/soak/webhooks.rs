@@ -27,7 +27,7 @@ const POLICIES: &str = r#"
 name = "webhooks"
 match = { webhook = "*" }
 key = []
-limit = [{ name = "receiver", algorithm = "token-bucket", quantity = 100, window = "1s" }]
+limit = [{ name = "receiver", algorithm = "token-bucket", quantity = 100, window = "1s", scope = "region" }]
 "#;
 
 /// The results of the deliveries.

@@ -441,7 +441,7 @@ impl PlannedLimit {
 
     /// Whether its demand is tracked, if there is enough of it.
     pub(crate) fn has_forecast(&self) -> bool {
-        self.limit().scope == Scope::Global && self.limit().consistency != Consistency::Plain
+        self.limit().scope == Scope::Global && self.limit().decided_as() != Consistency::Plain
     }
 
     /// Whether it is a limit under rights.

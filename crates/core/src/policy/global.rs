@@ -6,7 +6,7 @@ use alloc::{
     sync::Arc,
 };
 
-use super::{Algorithm, Consistency, Limit, Policy, PolicySet};
+use super::{Algorithm, Limit, Policy, PolicySet};
 use crate::{
     algorithm::Renewal,
     amount::COUNT_MAX,
@@ -22,7 +22,7 @@ const TERM_MAX: Micros = Micros::from_secs(300);
 /// The mechanism of a global bucket or sliding window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum GlobalMeter {
-    /// A `plain` sliding window: the store's window, less the weighted counts of other regions.
+    /// A `plain` or `eventual` sliding window: the store's window, less the weighted counts of other regions.
     WeightedCounts,
     /// A `plain` or `eventual` bucket: each node has a copy of the whole bucket.
     Mirror,
@@ -97,16 +97,6 @@ impl Limit {
     /// How long use of one term still counts in the next, with the quantity of any tier or override.
     pub(crate) fn carry_time(&self) -> Micros {
         self.renewal().map_or(Micros::ZERO, |rule| rule.period().max(self.window.usual_length()))
-    }
-
-    /// Its consistency for error messages. The policy file may not have the word `bounded` at all.
-    pub fn consistency_in_words(&self) -> &'static str {
-        match (self.algorithm, self.consistency) {
-            (Algorithm::SlidingWindow, Consistency::EVENTUAL_SLIDING) => {
-                "bounded (an eventual sliding-window is bounded at 5%; a plain one is not)"
-            }
-            (_, consistency) => consistency.as_str(),
-        }
     }
 
     /// Returns what is wrong if its rights cannot renew.

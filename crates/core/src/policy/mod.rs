@@ -161,9 +161,6 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// What `eventual` means for a sliding window: `bounded` at 5 %.
-    pub const EVENTUAL_SLIDING: Self = Self::Bounded { overdraft_per_million: 50_000 };
-
     /// The word for it in policy files and answers.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -286,6 +283,15 @@ impl Limit {
             Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
                 Some(Rule::Bucket(window, bucket))
             }
+        }
+    }
+
+    /// The consistency by which it is decided. An `eventual` sliding window is decided like a `plain` one: with
+    /// forecasts, all regions would claim the same room as it becomes free.
+    pub const fn decided_as(&self) -> Consistency {
+        match (self.algorithm, self.consistency) {
+            (Algorithm::SlidingWindow, Consistency::Eventual) => Consistency::Plain,
+            (_, consistency) => consistency,
         }
     }
 

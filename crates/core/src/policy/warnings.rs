@@ -7,8 +7,7 @@ use alloc::{
 };
 
 use super::{
-    Algorithm, Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText,
-    suggest::nearest,
+    Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText, suggest::nearest,
 };
 use crate::time::Micros;
 
@@ -59,11 +58,10 @@ impl PolicySet {
 fn global_warnings(limit: &Limit, clock_error: Micros) -> impl Iterator<Item = String> {
     let consistency = limit.consistency.as_str();
     let size = if limit.bucket().is_some() { "burst" } else { "quantity" };
-    let gentler = if limit.algorithm == Algorithm::SlidingWindow { "plain" } else { "eventual" };
     let is_small = limit.has_rights() && limit.capacity() < RIGHTS_QUANTITY;
     let is_short = limit.has_rights() && limit.term().usual_length() < clock_error.times(10);
     let small = is_small.then(|| format!(
-        "{consistency} with a {size} below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; {gentler} refuses less, but may exceed the limit"
+        "{consistency} with a {size} below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; eventual refuses less, but may exceed the limit"
     ));
     let short = is_short.then(|| format!(
         "{consistency} with a window below ten times cluster.clock_error: regions may count the same moment in different windows"

@@ -34,7 +34,7 @@ pub(crate) fn adapt(
         limits.map(move |limit| (&**policy, limit))
     });
     let refuse = |(policy, limit): (&Policy, &Limit)| {
-        let (name, consistency) = (&policy.name, limit.consistency_in_words());
+        let (name, consistency) = (&policy.name, limit.consistency.as_str());
         let obstacle = rights_obstacle(config)?;
         Some(format!(
             "{source}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",

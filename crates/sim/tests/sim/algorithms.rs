@@ -10,7 +10,7 @@ const METERS: [&str; 2] = ["token-bucket", "sliding-window"];
 #[track_caller]
 fn simulate(algorithm: &str, consistency: &str, rest: &str) -> RunReport {
     let scope = match consistency {
-        "region" => String::new(),
+        "region" => "scope = 'region'".into(),
         "bounded" => "scope = 'global'\nconsistency = 'bounded'\noverdraft = '5%'".into(),
         _ => format!("scope = 'global'\nconsistency = '{consistency}'"),
     };

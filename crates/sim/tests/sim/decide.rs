@@ -52,7 +52,7 @@ key = ["user"]
 on_store_failure = "open"
 limit = [
     { name = "month", quantity = 1_000, window = "month", scope = "global" },
-    { name = "here", quantity = 1, window = "1m" },
+    { name = "here", quantity = 1, window = "1m", scope = "region" },
 ]
 tier.gold.quantity = { month = 1_000_000, here = 2 }
 tier.silver.quantity = { here = 3 }
@@ -195,7 +195,11 @@ fn expectations_change_the_advice_and_say_why() {
 fn there_is_no_advice_without_a_choice() {
     for (from, to, expected) in [
         (r#"["eu", "us"]"#, r#"["eu"]"#, "name two regions or more"),
-        ("scope = \"global\"\nconsistency = \"strict\"", "", "api/second is regional"),
+        (
+            "scope = \"global\"\nconsistency = \"strict\"",
+            "scope = 'region'",
+            "api/second is regional",
+        ),
         ("warm_up = 2", "expect = { over_worst = '1' }", "no percentage"),
     ] {
         let (code, said) = simulate("no-advice", &SECOND.replace(from, to), "advise s.toml");

@@ -38,6 +38,7 @@ key = ["api_key"]
 name = "minute"
 quantity = 40
 window = "1m"
+scope = "region"
 
 [[policy]]
 name = "strict"

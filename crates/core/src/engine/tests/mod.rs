@@ -48,6 +48,7 @@ consistency = "plain"
 name = "burst"
 quantity = 50
 window = "1m"
+scope = "region"
 "#;
 
 pub(super) const SECRET: Secret = Secret([3; 16]);

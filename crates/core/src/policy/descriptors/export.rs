@@ -166,7 +166,7 @@ fn policy_text(
     };
     let mut text = format!(
         "[[policy]]\nname = \"{name}\"\nmatch = {{ {} }}\nkey = {key}\n{shadow}\
-         limit = [{{ name = \"{limit}\", quantity = {}, window = \"{window}\" }}]\n",
+         limit = [{{ name = \"{limit}\", quantity = {}, window = \"{window}\", scope = \"region\" }}]\n",
         matches.join(", "),
         rate.quantity.max(1),
     );

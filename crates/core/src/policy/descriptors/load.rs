@@ -16,7 +16,7 @@ use super::{
 use crate::{
     ids::{CallerHasher, Secret},
     policy::{
-        ATTRIBUTES_MAX, Draft, Limit, OnStoreFailure, Policy, PolicyError,
+        ATTRIBUTES_MAX, Draft, Limit, OnStoreFailure, Policy, PolicyError, Scope,
         error::{ErrorCollector, QuotedText},
         fields::{Field, Fields},
         load,
@@ -102,7 +102,9 @@ impl DomainSettings {
 
     fn from_fields(fields: &Fields<'_>) -> Option<Self> {
         fields.allow(&["scope", "consistency", "overdraft", "on_store_failure"]);
-        let (scope, on_store_failure) = (load::scope(fields), load::on_store_failure(fields));
+        // envoyproxy/ratelimit counts in its own Redis alone, and its files were written for that.
+        let scope = load::scope(fields, Scope::Region);
+        let on_store_failure = load::on_store_failure(fields);
         let consistency = load::consistency(fields, scope)?;
         if consistency.has_rights() && on_store_failure? == OnStoreFailure::Open {
             return fields.get("on_store_failure")?.refuse(format_args!(

@@ -251,17 +251,15 @@ fn limit<'a>(
         .and_then(|field| field.whole(1, QUANTITY_MAX));
     let window = window::of(fields);
     let algorithm = algorithm(fields, quantity, window);
-    let scope = scope(fields);
+    // With a `consistency`, a global limit was meant. The error then says why there can be none.
+    let is_regional =
+        algorithm.and_then(why_not_global).is_some() && fields.get("consistency").is_none();
+    let scope = scope(fields, if is_regional { Scope::Region } else { Scope::Global });
     let consistency = consistency(fields, scope);
     let (name, window, algorithm, scope) = (name?, window?, algorithm?, scope?);
     if scope == Scope::Global {
         check_global(fields, algorithm)?;
     }
-    let consistency = consistency.map(|consistency| match (algorithm, consistency) {
-        // With forecasts alone, all regions claim the same room as it becomes free.
-        (Algorithm::SlidingWindow, Consistency::Eventual) => Consistency::EVENTUAL_SLIDING,
-        _ => consistency,
-    });
     let has_rights = consistency.is_some_and(Consistency::has_rights);
     let id =
         limit_id([policy?, name, algorithm.as_str(), &window.shape(), scope.as_str()], has_rights);
@@ -289,7 +287,14 @@ pub(super) fn limit_id(names: [&str; 5], has_rights: bool) -> LimitId {
 
 /// Refuses what only one store can do.
 fn check_global(fields: &Fields<'_>, algorithm: Algorithm) -> Option<()> {
-    let (field, why) = match algorithm {
+    let Some((field, why)) = why_not_global(algorithm) else { return Some(()) };
+    let joint = if algorithm == Algorithm::Concurrency { "and" } else { "or" };
+    fields.get(field)?.refuse(format_args!("{why}, {joint} write scope = \"region\""))
+}
+
+/// The field that keeps a limit with this algorithm from being global, and the reason with its remedy.
+fn why_not_global(algorithm: Algorithm) -> Option<(&'static str, &'static str)> {
+    Some(match algorithm {
         Algorithm::SlidingLog => (
             "algorithm",
             "a sliding-log cannot be global, since regions would have to exchange every request: write algorithm = \"sliding-window\"",
@@ -305,10 +310,8 @@ fn check_global(fields: &Fields<'_>, algorithm: Algorithm) -> Option<()> {
         Algorithm::FixedWindow
         | Algorithm::SlidingWindow
         | Algorithm::TokenBucket(_)
-        | Algorithm::LeakyBucket(_) => return Some(()),
-    };
-    let joint = if algorithm == Algorithm::Concurrency { "and" } else { "or" };
-    fields.get(field)?.refuse(format_args!("{why}, {joint} write scope = \"region\""))
+        | Algorithm::LeakyBucket(_) => return None,
+    })
 }
 
 /// A limit's algorithm; fixed windows by default.
@@ -367,9 +370,9 @@ fn algorithm(
     }
 }
 
-/// Where counts add up; in each region by default.
-pub(super) fn scope(fields: &Fields<'_>) -> Option<Scope> {
-    fields.get("scope").map_or(Some(Scope::Region), |field| {
+/// Where counts add up.
+pub(super) fn scope(fields: &Fields<'_>, default: Scope) -> Option<Scope> {
+    fields.get("scope").map_or(Some(default), |field| {
         field.choice(&[Scope::Region, Scope::Global].map(|scope| (scope.as_str(), scope)))
     })
 }
@@ -432,7 +435,7 @@ pub fn parse_percent(text: &str) -> Result<u32, String> {
 fn check_rights(limits: &[Limit], policy: &Fields<'_>, on_store_failure: OnStoreFailure) {
     let spent = limits.iter().find(|limit| limit.has_rights());
     if let Some(limit) = spent.filter(|_| on_store_failure == OnStoreFailure::Open) {
-        let (name, consistency) = (&limit.name, limit.consistency_in_words());
+        let (name, consistency) = (&limit.name, limit.consistency.as_str());
         let message = format_args!(
             "must not be \"open\": limit \"{name}\" is {consistency}, and could be exceeded without the store; write \"closed\""
         );

@@ -92,7 +92,7 @@ fn what_is_left_out_has_its_default() {
     assert_eq!(policy.on_store_failure, OnStoreFailure::Degrade);
     assert!(!policy.shadow && policy.matches.is_empty() && policy.key.is_empty());
     let limit = &policy.limits[0];
-    assert_eq!((limit.algorithm, limit.scope), (Algorithm::FixedWindow, Scope::Region));
+    assert_eq!((limit.algorithm, limit.scope), (Algorithm::FixedWindow, Scope::Global));
     assert_eq!(limit.window.length(), Some(Micros::from_millis(250)));
 }
 
@@ -335,14 +335,35 @@ fn what_is_not_built_yet_is_refused_by_name() {
 }
 
 #[test]
-fn a_global_limit_says_what_it_promises_and_a_regional_one_does_not() {
-    let text = "[[policy]]\nname = \"p\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1s\"\nscope = \"global\"\n";
-    let set = PolicySet::parse(text).expect("the default is eventual");
-    assert_eq!(set.policies[0].limits[0].consistency, Consistency::Eventual);
-    let mistake = of_limit("window = \"1s\"\nconsistency = \"plain\"");
+fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
+    let (global, regional) =
+        ((Scope::Global, Consistency::Eventual), (Scope::Region, Consistency::Plain));
+    for (lines, expected) in [
+        ("", global),
+        ("algorithm = 'sliding-window'", global),
+        ("algorithm = 'token-bucket'", global),
+        ("algorithm = 'leaky-bucket'", global),
+        ("algorithm = 'leaky-bucket'\nshaper = true", regional),
+        ("algorithm = 'sliding-log'", regional),
+        ("algorithm = 'concurrency'", regional),
+    ] {
+        let policy = "[[policy]]\nname = 'p'\nkey = []\non_store_failure = 'open'";
+        let text =
+            format!("{policy}\n[[policy.limit]]\nname = 'l'\nquantity = 1\nwindow = '1s'\n{lines}");
+        let set = PolicySet::parse(&text).expect("valid");
+        let limit = &set.policies[0].limits[0];
+        assert_eq!((limit.scope, limit.consistency), expected, "{lines}");
+    }
+}
+
+#[test]
+fn only_a_global_limit_has_a_consistency() {
+    let mistake = of_limit("window = '1s'\nconsistency = 'plain'\nscope = 'region'");
     assert!(
         mistake.starts_with("8: policy \"p\", limit \"l\", field \"consistency\": is for global")
     );
+    let mistake = of_limit("window = '1s'\nconsistency = 'plain'\nalgorithm = 'sliding-log'");
+    assert!(mistake.contains("a sliding-log cannot be global"), "{mistake}");
 }
 
 #[test]
