@@ -3,7 +3,10 @@
 use std::{fs, path::Path};
 
 use axum::http::{HeaderMap, HeaderValue};
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::{
+    Engine as _, alphabet,
+    engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD as BASE64},
+};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde::Deserialize;
 use sha2::Sha256;
@@ -16,6 +19,13 @@ const CLOCK_DIFFERENCE_MAX: u64 = 300;
 const SECRETS_MAX: usize = 8;
 /// The longest id of a delivery, in bytes.
 const ID_BYTES_MAX: usize = 255;
+/// The headers of Standard Webhooks with the id, the time and the signatures.
+const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];
+/// The names that Svix and its customers use for `STANDARD_HEADERS`.
+const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
+/// Decodes a secret whose padding is cut off. It ignores unused bits, as the libraries of senders do.
+const SECRET_BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
 
 /// The secrets of one sender. Each of them is valid.
 pub(super) struct SenderKeys {
@@ -43,9 +53,9 @@ impl SenderKeys {
     fn parse(scheme: SignatureScheme, text: &str) -> Result<Self, String> {
         let key = |secret: &str| {
             let bytes = match scheme {
-                SignatureScheme::Standard => {
-                    BASE64.decode(secret.trim_start_matches("whsec_")).ok()
-                }
+                SignatureScheme::Standard => SECRET_BASE64
+                    .decode(secret.trim_start_matches("whsec_").trim_end_matches('='))
+                    .ok(),
                 SignatureScheme::GitHub | SignatureScheme::Stripe => Some(secret.into()),
             };
             let bytes = bytes
@@ -88,7 +98,7 @@ impl SenderKeys {
             );
         }
         let id = match self.scheme {
-            SignatureScheme::Standard => header(headers, "webhook-id")?.to_owned(),
+            SignatureScheme::Standard => header(headers, standard_names(headers)[0])?.to_owned(),
             SignatureScheme::GitHub => header(headers, "x-github-delivery")?.to_owned(),
             SignatureScheme::Stripe => {
                 stripe_id(body).ok_or("the body is no JSON object with an `id`")?
@@ -108,9 +118,13 @@ impl SenderKeys {
         };
         Ok(match self.scheme {
             SignatureScheme::Standard => {
-                let (id, time) =
-                    (header(headers, "webhook-id")?, header(headers, "webhook-timestamp")?);
-                let entries = header(headers, "webhook-signature")?.split(' ');
+                let [id_name, time_name, signature_name] = standard_names(headers);
+                let (id, time) = (header(headers, id_name)?, header(headers, time_name)?);
+                // The signed text is `id.time.body`. With dots in the id, a part of an old body could pass as the time.
+                if id.contains('.') {
+                    return Err(format!("the header {id_name} must not contain a dot"));
+                }
+                let entries = header(headers, signature_name)?.split(' ');
                 let signatures =
                     entries.filter_map(|entry| BASE64.decode(entry.strip_prefix("v1,")?).ok());
                 SignatureClaim {
@@ -155,20 +169,35 @@ impl SenderKeys {
                 .map(|mac| write(&mac.finalize().into_bytes()))
                 .collect::<Vec<_>>()
         };
-        let (name, value) = match self.scheme {
-            SignatureScheme::GitHub => return,
+        let value = |text: &str| HeaderValue::from_str(text).expect("it is ASCII");
+        match self.scheme {
+            SignatureScheme::GitHub => {}
             SignatureScheme::Standard => {
-                headers.insert("webhook-timestamp", now.into());
                 let entries =
                     signatures(format!("{id}.{now}."), |mac| format!("v1,{}", BASE64.encode(mac)));
-                ("webhook-signature", entries.join(" "))
+                // The receiver may read either set, so neither may keep a value that was not verified.
+                for [id_name, time_name, signature_name] in [STANDARD_HEADERS, SVIX_HEADERS] {
+                    headers.insert(id_name, value(id));
+                    headers.insert(time_name, now.into());
+                    headers.insert(signature_name, value(&entries.join(" ")));
+                }
             }
             SignatureScheme::Stripe => {
                 let entries = signatures(format!("{now}."), |mac| format!("v1={}", to_hex(mac)));
-                ("stripe-signature", format!("t={now},{}", entries.join(",")))
+                headers
+                    .insert("stripe-signature", value(&format!("t={now},{}", entries.join(","))));
             }
-        };
-        headers.insert(name, HeaderValue::try_from(value).expect("it is ASCII"));
+        }
+    }
+}
+
+/// The names under which a delivery has the headers of Standard Webhooks.
+fn standard_names(headers: &HeaderMap) -> [&'static str; 3] {
+    let has_all = |names: [&str; 3]| names.iter().all(|name| headers.contains_key(*name));
+    if has_all(SVIX_HEADERS) && !has_all(STANDARD_HEADERS) {
+        SVIX_HEADERS
+    } else {
+        STANDARD_HEADERS
     }
 }
 
@@ -269,6 +298,50 @@ mod tests {
             }
             both.sign(&mut headers, id, body, TIME + 9_000);
             assert_eq!(own.verify(&headers, body, TIME + 9_000).as_deref(), Ok(id));
+        }
+    }
+
+    fn standard_headers(names: [&'static str; 3], values: [&str; 3]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in names.into_iter().zip(values) {
+            headers.insert(name, value.parse().unwrap());
+        }
+        headers
+    }
+
+    #[test]
+    fn the_headers_of_svix_are_verified_and_signed_anew() {
+        let Example { scheme, secret, headers, body, id } = EXAMPLES[0];
+        let (keys, body) = (SenderKeys::parse(scheme, secret).unwrap(), body.as_bytes());
+        let mut headers = standard_headers(SVIX_HEADERS, [id, headers[1].1, headers[2].1]);
+        headers.insert("webhook-id", HeaderValue::from_static("unsigned"));
+        assert_eq!(keys.verify(&headers, body, TIME).as_deref(), Ok(id));
+
+        keys.sign(&mut headers, id, body, TIME + 9_000);
+        assert_eq!(headers["webhook-id"], id);
+        headers.remove("webhook-signature");
+        assert_eq!(keys.verify(&headers, body, TIME + 9_000).as_deref(), Ok(id));
+    }
+
+    #[test]
+    fn an_id_with_dots_cannot_shift_what_was_signed() {
+        let keys = SenderKeys::parse(SignatureScheme::Standard, "b3RoZXI=").unwrap();
+        let mut original = HeaderMap::new();
+        keys.sign(&mut original, "m1", b"start.9000.rest", 5);
+        let signature = original["webhook-signature"].to_str().unwrap();
+        for names in [STANDARD_HEADERS, SVIX_HEADERS] {
+            let shifted = standard_headers(names, ["m1.5.start", "9000", signature]);
+            assert!(keys.verify(&shifted, b"rest", 9_000).unwrap_err().contains("a dot"));
+        }
+    }
+
+    #[test]
+    fn padding_and_unused_bits_do_not_change_a_secret() {
+        let parse = |text: &str| SenderKeys::parse(SignatureScheme::Standard, text).unwrap();
+        let mut headers = HeaderMap::new();
+        parse("whsec_b3RoZXI=").sign(&mut headers, "m1", b"{}", TIME);
+        for text in ["whsec_b3RoZXI", "b3RoZXI", "whsec_b3RoZXI==", "whsec_b3RoZXJ"] {
+            assert_eq!(parse(text).verify(&headers, b"{}", TIME).as_deref(), Ok("m1"), "{text}");
         }
     }
 
