@@ -171,7 +171,19 @@ impl World {
     async fn post(&self, port: u16, sender: &str, number: usize, secret: &str) -> u16 {
         let id = format!("{sender}-{number}");
         let body = format!(r#"{{"id":"{id}","text":"{}"}}"#, "é".repeat(number % 500));
-        let headers = signed(sender, secret, &id, &body, unix_time().as_secs() - 200);
+        self.post_body(port, sender, &id, body, secret).await
+    }
+
+    /// Posts a delivery with this id and this body, and returns the status; 0 if there is no answer.
+    async fn post_body(
+        &self,
+        port: u16,
+        sender: &str,
+        id: &str,
+        body: String,
+        secret: &str,
+    ) -> u16 {
+        let headers = signed(sender, secret, id, &body, unix_time().as_secs() - 200);
         let mut headers: Vec<_> =
             headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
         headers.push(("cookie", "of the gateway"));
@@ -372,6 +384,23 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
     })
     .await;
     assert_eq!(node.has_queue(0, 0).await["bytes"], 0);
+}
+
+#[tokio::test]
+async fn only_the_same_id_with_the_same_body_is_a_repeat() {
+    let (world, _redis) = World::new("policy = []").await;
+    let node = world.start("one", "").await;
+    for (id, body, status) in [
+        ("github-1", "a", 202),
+        ("github-1", "b", 202),
+        ("github-1", "a", 200),
+        ("github-1", "b", 200),
+        ("github-2", "a", 202),
+    ] {
+        let answer = world.post_body(node.place.cluster, "github", id, body.into(), SECRET).await;
+        assert_eq!(answer, status, "{id} {body}");
+    }
+    world.has_taken(&[1, 1, 2]).await;
 }
 
 #[tokio::test]

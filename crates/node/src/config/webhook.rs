@@ -24,7 +24,7 @@ pub struct WebhookConfig {
     pub drops_oldest: bool,
     /// How long a delivery may wait before it fails.
     pub age_max: Duration,
-    /// How long the id of a delivery is remembered.
+    /// How long a delivery is remembered.
     pub remember: Duration,
     /// How long the receiver may take to answer.
     pub timeout: Duration,

@@ -1,7 +1,7 @@
 -- The queue of one sender of webhooks. ARGV[1] names the operation. All times are milliseconds by this server's clock.
 --
--- `waiting` and `failed` are streams whose entries have the fields id, headers and body, in this order.
--- `ids` is a sorted set of the ids that were taken, by time. `reasons` lists why the newest deliveries have failed.
+-- `waiting` and `failed` are streams whose entries have the fields id, headers, body and fingerprint, in this order.
+-- `ids` has the fingerprints that were taken, sorted by time. `reasons` lists why the newest deliveries have failed.
 -- `state` has the bytes of both streams, and the lease and the attempts of the first waiting delivery.
 local waiting, failed, ids, state, reasons = unpack(KEYS)
 
@@ -53,7 +53,7 @@ end
 -- Deletes the first entry of a stream without delivering it. Its sender may post it again.
 local function drop(stream, entry)
   remove(stream, entry)
-  redis.call('ZREM', ids, entry[2][2])
+  redis.call('ZREM', ids, entry[2][8])
 end
 
 local function fail(entry, reason)
@@ -66,8 +66,8 @@ end
 local operations = {}
 
 -- Takes a delivery once. Returns the result, and how many older deliveries were dropped for it.
-function operations.add(id, headers, body, remember, ids_max, queue_max, bytes_max, drops_oldest)
-  local taken_at = redis.call('ZSCORE', ids, id)
+function operations.add(id, headers, body, fingerprint, remember, ids_max, queue_max, bytes_max, drops_oldest)
+  local taken_at = redis.call('ZSCORE', ids, fingerprint)
   if taken_at and now - taken_at < tonumber(remember) then
     return { 'repeated', 0 }
   end
@@ -90,8 +90,8 @@ function operations.add(id, headers, body, remember, ids_max, queue_max, bytes_m
     dropped = dropped + 1
   end
   -- A server without memory refuses a script's first write only. So the id is never taken without its delivery.
-  append(waiting, { 'id', id, 'headers', headers, 'body', body })
-  redis.call('ZADD', ids, now, id)
+  append(waiting, { 'id', id, 'headers', headers, 'body', body, 'fingerprint', fingerprint })
+  redis.call('ZADD', ids, now, fingerprint)
   local expired = redis.call('ZCOUNT', ids, '-inf', now - remember)
   local excess = math.min(BATCH, math.max(expired, redis.call('ZCARD', ids) - ids_max))
   if excess > 0 then

@@ -7,6 +7,7 @@ use std::{
 
 use redis::{FromRedisValue, Script, ToRedisArgs};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use tidegate_core::store_guard::StoreFailure;
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     store::{SideConnection, Store, StoreError},
 };
 
-/// The most ids of one sender that are remembered. Each takes about 150 bytes in Redis.
+/// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
 const IDS_MAX: u64 = 1_000_000;
 /// The script's keys, after the prefix of the sender.
 const KEYS: [&str; 5] = ["waiting", "failed", "ids", "state", "reasons"];
@@ -38,12 +39,21 @@ pub(super) struct Delivery {
     pub(super) body: Vec<u8>,
 }
 
+impl Delivery {
+    /// A hash that only a true repeat shares. GitHub sends different bodies under one id.
+    fn fingerprint(&self) -> Vec<u8> {
+        // No id contains a line break.
+        let hash = Sha256::new().chain_update(&self.id).chain_update("\n").chain_update(&self.body);
+        hash.finalize().to_vec()
+    }
+}
+
 /// What has become of a verified delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     /// It is in the queue.
     Queued,
-    /// It was taken before.
+    /// It was taken before, with the same id and the same body.
     Repeated,
     /// The queue has no room.
     Full,
@@ -172,8 +182,9 @@ impl WebhookQueues {
     ) -> Result<(Admission, u64), StoreError> {
         let Delivery { id, headers, body } = delivery;
         let bounds = [millis(config.remember), IDS_MAX, config.queue_max, config.queue_bytes_max];
-        let (result, dropped): (String, _) =
-            self.run(sender, ("add", id, headers, body, &bounds, config.drops_oldest)).await?;
+        let fingerprint = delivery.fingerprint();
+        let arguments = ("add", id, headers, body, &fingerprint, &bounds, config.drops_oldest);
+        let (result, dropped): (String, _) = self.run(sender, arguments).await?;
         let admission = match result.as_str() {
             "queued" => Admission::Queued,
             "repeated" => Admission::Repeated,
