@@ -84,6 +84,8 @@ struct Receiver {
     /// The status for ids that end with a text, instead of 200.
     refuses: Mutex<Option<(&'static str, StatusCode)>>,
     attempts: AtomicUsize,
+    /// It answers no attempt until this many have begun.
+    answers_from: AtomicUsize,
 }
 
 async fn receive(
@@ -92,6 +94,9 @@ async fn receive(
     body: String,
 ) -> StatusCode {
     receiver.attempts.fetch_add(1, Relaxed);
+    while receiver.attempts.load(Relaxed) < receiver.answers_from.load(Relaxed) {
+        sleep(Duration::from_millis(10)).await;
+    }
     let id = headers["tidegate-delivery"].to_str().expect("ASCII");
     let (sender, now) = (id.split('-').next().unwrap_or_default(), unix_time().as_secs());
     let is_signed_at = |time| {
@@ -145,8 +150,13 @@ impl World {
         (Self { site, store, receiver, receiver_port, client: HttpClient::default() }, redis)
     }
 
-    /// Starts a node with these further settings in `[webhook]`. Its port for peers is that of the listener.
+    /// Starts a node whose senders are ordered.
     async fn start(&self, name: &str, settings: &str) -> WebhookNode {
+        self.start_with_order(name, settings, true).await
+    }
+
+    /// Starts a node with these further settings in `[webhook]`. Its port for peers is that of the listener.
+    async fn start_with_order(&self, name: &str, settings: &str, ordered: bool) -> WebhookNode {
         let place = self.site.place("eu", name);
         let mut config = self
             .site
@@ -159,7 +169,7 @@ impl World {
         for sender in SENDERS {
             let url = format!("http://127.0.0.1:{}/", self.receiver_port);
             config += &format!(
-                "sender.{sender} = {{ signature = '{sender}', secrets_file = 'secrets', deliver_to = '{url}' }}\n"
+                "sender.{sender} = {{ signature = '{sender}', secrets_file = 'secrets', deliver_to = '{url}', ordered = {ordered} }}\n"
             );
         }
         let running = self.site.serve_webhooks(&place, &config);
@@ -375,7 +385,7 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
     assert!(
         node.running.node.readyz().await.unwrap().1["reasons"].to_string().contains("github/retry")
     );
-    *world.receiver.refuses.lock() = Some(("-3", StatusCode::INTERNAL_SERVER_ERROR));
+    *world.receiver.refuses.lock() = Some(("-3", StatusCode::UNPROCESSABLE_ENTITY));
     assert_eq!(node.command("retry").await, 1);
     post(3).await;
     world.has_taken(&[0, 2, 1]).await;
@@ -384,6 +394,60 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
     })
     .await;
     assert_eq!(node.has_queue(0, 0).await["bytes"], 0);
+}
+
+#[tokio::test]
+async fn deliveries_run_side_by_side_and_each_arrives_once() {
+    let (world, _redis) = World::new("policy = []").await;
+    let node = world.start_with_order("one", "timeout = '10m'", false).await;
+    world.receiver.answers_from.store(10, Relaxed);
+    for number in 0..40 {
+        assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
+    }
+    eventually(SOON, "all are delivered", async || {
+        let taken = world.receiver.taken.lock().len();
+        ensure(taken >= 40, || taken.to_string())
+    })
+    .await;
+    node.has_queue(0, 0).await;
+    assert_eq!(world.receiver.attempts.load(Relaxed), 40);
+}
+
+#[tokio::test]
+async fn an_outage_fails_no_delivery_and_a_bad_delivery_fails_alone() {
+    for ordered in [false, true] {
+        let (world, _redis) = World::new("policy = []").await;
+        let node = world.start_with_order("one", "attempts_max = 2", ordered).await;
+        let posted = AtomicUsize::new(0);
+        let post_next = async || {
+            let number = posted.fetch_add(1, Relaxed);
+            assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
+        };
+        for status in [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::GATEWAY_TIMEOUT] {
+            *world.receiver.refuses.lock() = Some(("", status));
+            let before = world.receiver.attempts.load(Relaxed);
+            post_next().await;
+            post_next().await;
+            eventually(SOON, "it keeps trying", async || {
+                ensure(world.receiver.attempts.load(Relaxed) > before + 12, String::new)
+            })
+            .await;
+        }
+        assert_eq!(node.command("discard").await, 0);
+
+        // The receiver is back, and only the first delivery crashes it.
+        *world.receiver.refuses.lock() = Some(("-0", StatusCode::BAD_GATEWAY));
+        eventually(SOON, "the bad one has failed", async || {
+            post_next().await;
+            ensure(node.command("discard").await == 1, String::new)
+        })
+        .await;
+        eventually(SOON, "all others are delivered", async || {
+            let taken = world.receiver.taken.lock().len();
+            ensure(taken + 1 == posted.load(Relaxed), || format!("{taken}, ordered: {ordered}"))
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

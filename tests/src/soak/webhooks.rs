@@ -86,7 +86,7 @@ impl WebhookLoad {
         let store = format!("{}\nnamespace = 'webhooks'", redis_store(redis_url, REDIS_SETTINGS));
         let config = format!(
             "{}[webhook]\nlisten = '127.0.0.1:{port}'\n[webhook.sender.soak]\nsignature = 'github'\n\
-             secrets_file = 'secrets'\ndeliver_to = 'http://{receiver}/'\n",
+             ordered = true\nsecrets_file = 'secrets'\ndeliver_to = 'http://{receiver}/'\n",
             site.config_alone(&place, &store)
         );
         let running = site.serve_webhooks(&place, &config);

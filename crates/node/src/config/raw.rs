@@ -58,6 +58,7 @@ pub(super) struct SenderTable {
     pub(super) signature: SpannedText,
     pub(super) secrets_file: SpannedText,
     pub(super) deliver_to: SpannedText,
+    pub(super) ordered: Option<bool>,
 }
 
 /// `policies = "PATH"`, or `[policies]`.

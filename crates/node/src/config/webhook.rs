@@ -47,6 +47,8 @@ pub struct SenderConfig {
     pub secrets_file: PathBuf,
     /// The receiver of its deliveries.
     pub deliver_to: Uri,
+    /// Whether its deliveries go one at a time, in the order of their arrival.
+    pub ordered: bool,
 }
 
 /// How a sender signs its deliveries. All use HMAC-SHA256.

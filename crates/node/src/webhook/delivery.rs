@@ -1,16 +1,17 @@
-//! Passes the deliveries of one sender on to their receiver: one at a time, in order, at the rate that policies allow.
+//! Passes the deliveries of one sender on to their receiver: side by side or in order, at the rate that policies allow.
 
 use std::{error::Error, time::Duration};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header::RETRY_AFTER};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::connect::capture_connection;
 use tokio::{
-    sync::watch,
+    sync::{Mutex, watch},
     time::{self, Instant},
 };
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::{
     Sender, Webhooks,
@@ -24,17 +25,57 @@ const POLL: Duration = Duration::from_millis(500);
 const LEASE_MARGIN: Duration = Duration::from_secs(2);
 /// The longest wait for a policy. It may be changed meanwhile.
 const LIMITED_MAX: Duration = Duration::from_secs(5);
+/// The most attempts of one sender that a node makes at the same time.
+const WORKERS_MAX: usize = 16;
+/// The longest rest of a worker after an attempt without success.
+const REST_MAX: Duration = Duration::from_secs(1);
 /// How much of an answer is read, so that its connection can be used again.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 impl Webhooks {
     /// Delivers until `stopping` is true. An attempt that has begun is finished.
-    pub(super) async fn deliver_all(&self, sender: &Sender, mut stopping: watch::Receiver<bool>) {
+    pub(super) async fn deliver_all(&self, sender: &Sender, stopping: watch::Receiver<bool>) {
+        let count = if sender.config.ordered { 1 } else { WORKERS_MAX };
+        let (turn, mut workers) = (Mutex::new(()), Vec::new());
+        for _ in 0..count {
+            workers.push(self.work(sender, &turn, stopping.clone()));
+        }
+        join_all(workers).await;
+    }
+
+    /// Makes one attempt after another, until `stopping` is true.
+    async fn work(&self, sender: &Sender, turn: &Mutex<()>, mut stopping: watch::Receiver<bool>) {
+        loop {
+            // Only one idle worker polls Redis and checks the policies.
+            let guard = turn.lock().await;
+            let Some(leased) = self.next_delivery(sender, &mut stopping).await else { return };
+            drop(guard);
+            let end = self.attempt(sender, &leased).await;
+            self.finish(sender, &leased, &end, &stopping).await;
+            if end.result != AttemptResult::Delivered && !sender.config.ordered {
+                // The polling worker has not seen when this delivery is due again.
+                sender.arrived.notify_one();
+                // Without a rest, a long queue would flood a receiver that fails fast.
+                time::sleep(self.config.backoff.min(REST_MAX)).await;
+            }
+        }
+    }
+
+    /// Waits for a delivery that is due, and that the policies admit. Returns `None` once `stopping` is true.
+    async fn next_delivery(
+        &self,
+        sender: &Sender,
+        stopping: &mut watch::Receiver<bool>,
+    ) -> Option<LeasedDelivery> {
         while !*stopping.borrow() {
-            let pause = self.deliver_first(sender, &stopping).await.unwrap_or_else(|error| {
-                self.note_store_error(sender, &error);
-                POLL
-            });
+            let pause = match self.claim(sender, stopping).await {
+                Ok(QueueHead { leased: Some(leased), .. }) => return Some(leased),
+                Ok(QueueHead { wait, .. }) => wait,
+                Err(error) => {
+                    self.note_store_error(sender, &error);
+                    POLL
+                }
+            };
             if !pause.is_zero() {
                 tokio::select! {
                     () = time::sleep(pause.min(POLL)) => {}
@@ -43,20 +84,21 @@ impl Webhooks {
                 }
             }
         }
+        None
     }
 
-    /// Makes one attempt, if one is due. Returns the time until the next.
-    async fn deliver_first(
+    /// Leases the next delivery, and charges it to the policies. If they have no room, it ends the lease again.
+    async fn claim(
         &self,
         sender: &Sender,
         stopping: &watch::Receiver<bool>,
-    ) -> Result<Duration, StoreError> {
+    ) -> Result<QueueHead, StoreError> {
         let name = &sender.config.name;
         let lease = self.check_max + self.config.timeout + LEASE_MARGIN;
         // Redis may answer late, and the attempt must end within the lease all the same.
         let last_moment = Instant::now() + lease - LEASE_MARGIN / 2;
-        let QueueHead { leased, wait, expired } =
-            self.queues.claim(name, lease, self.config.age_max).await?;
+        let head = self.queues.claim(&sender.config, lease, self.config.age_max).await?;
+        let expired = head.expired;
         if expired > 0 {
             sender.count("expired", expired);
             warn!(
@@ -64,45 +106,64 @@ impl Webhooks {
                 expired, "deliveries have waited longer than `webhook.age_max`, and have failed"
             );
         }
-        let Some(leased) = leased else { return Ok(wait) };
-        let end = self.attempt(sender, &leased, last_moment).await;
-        sender.count(end.result.as_str(), 1);
-        log_attempt(name, &leased, &end);
-        // Without its result in Redis, the delivery would be made again.
-        while let Err(error) = self.queues.finish(name, &leased.position, &end).await {
-            if *stopping.borrow() {
-                return Err(error);
-            }
-            self.note_store_error(sender, &error);
-            time::sleep(POLL).await;
+        let Some(leased) = &head.leased else { return Ok(head) };
+        let decision = self.limiter.check_delivery(name).await;
+        if decision.allowed && Instant::now() + self.config.timeout <= last_moment {
+            return Ok(head);
         }
-        Ok(end.pause)
+        let wait = decision.binding.and_then(|place| decision.limits[place].retry_after);
+        let wait = wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), LIMITED_MAX);
+        let end = AttemptEnd {
+            result: AttemptResult::Limited,
+            reason: String::new(),
+            pause: wait,
+            queue_pause: wait,
+        };
+        self.finish(sender, leased, &end, stopping).await;
+        Ok(QueueHead { leased: None, wait, expired })
     }
 
-    async fn attempt(
+    /// Sends a delivery, and computes the pauses after it.
+    async fn attempt(&self, sender: &Sender, leased: &LeasedDelivery) -> AttemptEnd {
+        let (result, reason, asked) = self.send(sender, leased).await;
+        let config = &self.config;
+        let backoff = config.backoff.saturating_mul(2_u32.saturating_pow(leased.attempts));
+        let pause = backoff.max(asked).min(config.backoff_max);
+        // Only a receiver that is unavailable speaks for all deliveries.
+        let queue_pause =
+            if result == AttemptResult::Unavailable { asked.min(pause) } else { Duration::ZERO };
+        AttemptEnd { result, reason, pause, queue_pause }
+    }
+
+    /// Stores, counts and logs the result of an attempt.
+    async fn finish(
         &self,
         sender: &Sender,
         leased: &LeasedDelivery,
-        last_moment: Instant,
-    ) -> AttemptEnd {
-        let decision = self.limiter.check_delivery(&sender.config.name).await;
-        if !decision.allowed || Instant::now() + self.config.timeout > last_moment {
-            let wait = decision.binding.and_then(|place| decision.limits[place].retry_after);
-            let pause =
-                wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), LIMITED_MAX);
-            return AttemptEnd { result: AttemptResult::Limited, reason: String::new(), pause };
-        }
-        let (result, reason, asked) = self.send(sender, leased).await;
-        let config = &self.config;
-        match result {
-            AttemptResult::Delivered => AttemptEnd { result, reason, pause: Duration::ZERO },
-            AttemptResult::Rejected if leased.rejections + 1 >= config.attempts_max => {
-                AttemptEnd { result: AttemptResult::Failed, reason, pause: Duration::ZERO }
+        end: &AttemptEnd,
+        stopping: &watch::Receiver<bool>,
+    ) {
+        let attempts_max = self.config.attempts_max;
+        // Without its result in Redis, the delivery would be made again.
+        let has_failed = loop {
+            match self.queues.finish(&sender.config, &leased.position, end, attempts_max).await {
+                Ok(has_failed) => break has_failed,
+                Err(error) => self.note_store_error(sender, &error),
             }
-            _ => {
-                let backoff = config.backoff.saturating_mul(2_u32.saturating_pow(leased.attempts));
-                AttemptEnd { result, reason, pause: backoff.max(asked).min(config.backoff_max) }
+            if *stopping.borrow() {
+                break false;
             }
+            time::sleep(POLL).await;
+        };
+        let result = if has_failed { AttemptResult::Failed } else { end.result };
+        sender.count(result.as_str(), 1);
+        let (name, id, reason) = (&sender.config.name, &leased.delivery.id, &end.reason);
+        if has_failed {
+            warn!(sender = name, id, "a delivery has failed, and is kept: {reason}");
+        } else if !matches!(result, AttemptResult::Delivered | AttemptResult::Limited)
+            && let Some(times) = sender.retries.take_count(self.clock.now())
+        {
+            warn!(sender = name, id, times, "a delivery will be tried again: {reason}");
         }
     }
 
@@ -128,47 +189,32 @@ impl Webhooks {
                     no_pause,
                 );
             }
-            // The delivery itself may be the cause, and must not block the others for ever.
-            Ok(Err(error)) => return (AttemptResult::Rejected, root_cause(&error), no_pause),
+            // The delivery itself may be the cause.
+            Ok(Err(error)) => return (AttemptResult::Error, root_cause(&error), no_pause),
             Err(_) => {
-                return (
-                    AttemptResult::Rejected,
-                    format!("no answer within {timeout:?}"),
-                    no_pause,
-                );
+                return (AttemptResult::Error, format!("no answer within {timeout:?}"), no_pause);
             }
         };
         let (head, body) = response.into_parts();
         let _read = time::timeout_at(end, Limited::new(body, ANSWER_BYTES_MAX).collect()).await;
-        let result = match head.status {
-            status if status.is_success() => AttemptResult::Delivered,
-            StatusCode::TOO_MANY_REQUESTS
-            | StatusCode::BAD_GATEWAY
-            | StatusCode::SERVICE_UNAVAILABLE => AttemptResult::Unavailable,
-            _ => AttemptResult::Rejected,
-        };
         let asked =
             head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         (
-            result,
+            result_of(head.status),
             format!("the receiver has answered {}", head.status),
             Duration::from_secs(asked.unwrap_or(0)),
         )
     }
 }
 
-/// Logs when a delivery begins to wait for its receiver, and how that ends.
-fn log_attempt(sender: &str, leased: &LeasedDelivery, end: &AttemptEnd) {
-    let (id, attempts, reason) = (&leased.delivery.id, leased.attempts, &end.reason);
-    match end.result {
-        AttemptResult::Failed => warn!(sender, id, "a delivery has failed, and is kept: {reason}"),
-        AttemptResult::Unavailable | AttemptResult::Rejected if attempts == 0 => {
-            warn!(sender, id, "a delivery will be tried again: {reason}");
-        }
-        AttemptResult::Delivered if attempts > 0 => {
-            info!(sender, id, attempts, "the receiver has taken it now");
-        }
-        _ => {}
+/// What the receiver's status says about an attempt.
+fn result_of(status: StatusCode) -> AttemptResult {
+    match status.as_u16() {
+        200..=299 => AttemptResult::Delivered,
+        429 | 503 => AttemptResult::Unavailable,
+        // Some proxies answer 404 while the receiver behind them is down.
+        404 | 408 | 500..=599 => AttemptResult::Error,
+        _ => AttemptResult::Rejected,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Webhooks: takes every valid delivery once, and passes it on at the rate that its receiver can bear.
 //!
 //! A sender repeats what is refused, so a 429 would make a storm worse. Here each delivery goes into a queue in Redis
-//! before it is answered. One node at a time delivers the first of a queue, at least once.
+//! before it is answered. A node leases it from there, and delivers it at least once.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -79,6 +79,7 @@ pub struct Sender {
     /// The last error of Redis, and its time.
     store_error: Mutex<Option<(MonoTime, String)>>,
     invalid: LogThrottle,
+    retries: LogThrottle,
 }
 
 /// Why a delivery was not taken.
@@ -106,6 +107,7 @@ impl Sender {
             keys_error: Mutex::default(),
             store_error: Mutex::default(),
             invalid: LogThrottle::default(),
+            retries: LogThrottle::default(),
         })
     }
 

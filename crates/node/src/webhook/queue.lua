@@ -2,11 +2,16 @@
 --
 -- `waiting` and `failed` are streams whose entries have the fields id, headers, body and fingerprint, in this order.
 -- `ids` has the fingerprints that were taken, sorted by time. `reasons` lists why the newest deliveries have failed.
--- `state` has the bytes of both streams, and the lease and the attempts of the first waiting delivery.
-local waiting, failed, ids, state, reasons = unpack(KEYS)
+-- `due` has the position of each waiting delivery, sorted by the time of its next attempt or by the end of its lease.
+-- `progress` has a JSON record for each position that was leased: its last owner, its attempts and its rejections.
+-- `state` has these fields:
+--   bytes    the size of both streams
+--   error    why the last attempt has failed. It is absent after a success
+--   until    no attempt begins before this time
+--   owner    in an ordered queue, the node that has leased the whole queue up to `until`
+--   suspect  in an ordered queue, the position of a first delivery that keeps failing. The next attempt is a probe with another
+local waiting, failed, ids, state, reasons, due, progress = unpack(KEYS)
 
--- All nodes are one consumer. Its pending entry is the first in the queue, and the lease says which node has it.
-local GROUP, CONSUMER = 'tidegate', 'first'
 local REASONS_MAX = 10
 -- One call moves this many entries at most, and ends after this many bytes, so that no check waits long.
 local BATCH, BATCH_BYTES = 20, 1048576
@@ -24,27 +29,56 @@ local function first(stream)
   return redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
 end
 
+local function find(position)
+  return redis.call('XRANGE', waiting, position, position)[1]
+end
+
+local function arrival(position)
+  return tonumber(string.match(position, '%d+'))
+end
+
 local function age(position)
-  return math.max(0, now - string.match(position, '%d+'))
+  return math.max(0, now - arrival(position))
+end
+
+-- A server without memory allows this write, and then all others. Otherwise a full queue could never be emptied.
+local function allow_writes()
+  redis.call('HDEL', state, 'none')
+end
+
+local function read_record(position)
+  local json = redis.call('HGET', progress, position)
+  return json and cjson.decode(json) or { attempts = 0, rejections = 0 }
+end
+
+local function write_record(position, record)
+  redis.call('HSET', progress, position, cjson.encode(record))
+end
+
+local function forget(position)
+  redis.call('ZREM', due, position)
+  redis.call('HDEL', progress, position)
+  if redis.call('HGET', state, 'suspect') == position then
+    redis.call('HDEL', state, 'suspect')
+  end
 end
 
 local function append(stream, fields)
-  if stream == waiting and redis.call('EXISTS', waiting) == 0 then
-    redis.call('XGROUP', 'CREATE', waiting, GROUP, '0', 'MKSTREAM')
+  local position = redis.call('XADD', stream, '*', unpack(fields))
+  if stream == waiting then
+    redis.call('ZADD', due, now, position)
   end
-  redis.call('XADD', stream, '*', unpack(fields))
   redis.call('HINCRBY', state, 'bytes', #fields[4] + #fields[6])
 end
 
--- Removes the first entry of a stream.
+-- Removes an entry of a stream.
 local function remove(stream, entry)
   redis.call('XDEL', stream, entry[1])
   local bytes = #entry[2][4] + #entry[2][6]
   redis.call('HINCRBY', state, 'bytes', -bytes)
   removed_bytes = removed_bytes + bytes
   if stream == waiting then
-    redis.call('XACK', waiting, GROUP, entry[1])
-    redis.call('HDEL', state, 'attempts', 'rejections', 'error')
+    forget(entry[1])
   elseif redis.call('XLEN', failed) == 0 then
     redis.call('DEL', reasons)
   end
@@ -100,60 +134,125 @@ function operations.add(id, headers, body, fingerprint, remember, ids_max, queue
   return { 'queued', dropped }
 end
 
--- Leases the first delivery to a node. Returns how long to wait, how many deliveries were too old, and the delivery.
-function operations.claim(node, lease, age_max)
-  if redis.call('XLEN', waiting) == 0 then
-    return { lease, 0, false }
+-- Returns the position for the next attempt, and the time until it is due. No position means the first delivery.
+local function choose(is_ordered)
+  local soonest = redis.call('ZRANGE', due, 0, 1, 'WITHSCORES')
+  if not is_ordered then
+    return soonest[1], tonumber(soonest[2] or now) - now
   end
+  local suspect = redis.call('HGET', state, 'suspect')
+  if not suspect then
+    return nil, 0
+  end
+  return soonest[1] == suspect and soonest[3] or soonest[1], 0
+end
+
+-- Leases a delivery to a node. Returns how long to wait, how many deliveries were too old, and the delivery.
+function operations.claim(node, lease, age_max, ordered)
   local owner, left = redis.call('HGET', state, 'owner'), number('until') - now
   if left > 0 and owner ~= node then
     return { left, 0, false }
   end
-  for expired = 0, BATCH - 1 do
-    local function read(from)
-      local streams = redis.call('XREADGROUP', 'GROUP', GROUP, CONSUMER, 'COUNT', 1, 'STREAMS', waiting, from)
-      return streams and streams[1][2][1]
+  allow_writes()
+  local expired = 0
+  for _ = 1, BATCH do
+    if redis.call('XLEN', waiting) == 0 then
+      redis.call('DEL', due, progress)
+      redis.call('HDEL', state, 'error', 'suspect')
+      return { lease, expired, false }
     end
-    local entry = read('0') or read('>')
-    if not entry or removed_bytes >= BATCH_BYTES then
-      return { entry and 0 or lease, expired, false }
+    local position, wait = choose(ordered == '1')
+    if wait > 0 or removed_bytes >= BATCH_BYTES then
+      return { math.max(0, wait), expired, false }
     end
-    if not entry[2] then
+    local entry = position and find(position) or not position and first(waiting)
+    if not entry then
       -- An operator has deleted it by hand.
-      redis.call('XACK', waiting, GROUP, entry[1])
-      redis.call('HDEL', state, 'attempts', 'rejections', 'error')
-      return { 0, expired, false }
+      forget(position)
+    elseif age(entry[1]) > tonumber(age_max) then
+      fail(entry, 'it has waited longer than webhook.age_max')
+      expired = expired + 1
+    else
+      if ordered == '1' then
+        redis.call('HSET', state, 'owner', node, 'until', now + lease)
+      else
+        redis.call('ZADD', due, now + lease, entry[1])
+      end
+      local record, fields = read_record(entry[1]), entry[2]
+      record.owner = node
+      write_record(entry[1], record)
+      return { 0, expired, { entry[1], fields[2], fields[4], fields[6], record.attempts } }
     end
-    if age(entry[1]) <= tonumber(age_max) then
-      redis.call('HSET', state, 'owner', node, 'until', now + lease)
-      local fields = entry[2]
-      return { 0, expired, { entry[1], fields[2], fields[4], fields[6], number('attempts'), number('rejections') } }
-    end
-    fail(entry, 'it has waited longer than webhook.age_max')
   end
-  return { 0, BATCH, false }
+  return { 0, expired, false }
 end
 
--- Ends a node's lease with the result of its attempt. The next attempt is after `pause`. It may be repeated.
-function operations.finish(node, position, result, reason, pause)
-  -- A server without memory allows this write, and then all others. Otherwise a full queue could never be emptied.
-  redis.call('HDEL', state, 'none')
-  local entry, is_owner = first(waiting), redis.call('HGET', state, 'owner') == node
-  if entry and entry[1] == position then
-    if result == 'delivered' then
-      remove(waiting, entry)
-    elseif is_owner and result == 'failed' then
+local function note_success(entry)
+  remove(waiting, entry)
+  local suspect = redis.call('HGET', state, 'suspect')
+  if suspect then
+    -- The probe has shown that the receiver works. The suspect gets one last attempt, in case an outage has just ended.
+    local record = read_record(suspect)
+    record.overtaken = true
+    write_record(suspect, record)
+  end
+  redis.call('HDEL', state, 'error', 'suspect')
+end
+
+-- Counts an attempt without success. Returns whether the delivery has failed for good.
+local function note_failure(entry, record, result, reason, attempts_max)
+  -- An outage and a bad delivery cause the same errors. The delivery is at fault only if it has failed before, and the
+  -- receiver has taken another one just now.
+  local is_at_fault = result == 'rejected'
+    or (result == 'error' and record.attempts > 0 and redis.call('HEXISTS', state, 'error') == 0)
+  redis.call('HSET', state, 'error', reason)
+  record.owner, record.attempts = nil, record.attempts + 1
+  if is_at_fault then
+    record.rejections = record.rejections + 1
+    if record.overtaken or record.rejections >= attempts_max then
       fail(entry, reason)
-    elseif is_owner and result ~= 'limited' then
-      redis.call('HINCRBY', state, 'attempts', 1)
-      redis.call('HINCRBY', state, 'rejections', result == 'rejected' and 1 or 0)
-      redis.call('HSET', state, 'error', reason)
+      return true
     end
   end
-  if is_owner then
-    redis.call('HSET', state, 'owner', '', 'until', now + pause)
+  write_record(entry[1], record)
+  return false
+end
+
+-- Ends a node's lease with the result of its attempt. The next attempt of this delivery is after `pause`, and that of
+-- any other after `queue_pause`. Returns 1 if the delivery has failed for good. It may be repeated.
+function operations.finish(node, position, result, reason, pause, queue_pause, attempts_max, ordered)
+  allow_writes()
+  local record, resume, has_failed = read_record(position), now + queue_pause, false
+  local is_owner, entry = record.owner == node, result ~= 'limited' and find(position)
+  if is_owner and result == 'limited' then
+    -- Nothing was sent, so it stays ahead of later deliveries.
+    redis.call('ZADD', due, arrival(position), position)
+  elseif entry and result == 'delivered' then
+    note_success(entry)
+  elseif entry and is_owner then
+    local suspect = redis.call('HGET', state, 'suspect')
+    local is_probe = ordered == '1' and suspect and suspect ~= position
+    redis.call('HDEL', state, 'suspect')
+    -- The next probe takes another delivery, since this one may be bad too.
+    redis.call('ZADD', due, is_probe and now or now + pause, position)
+    has_failed = note_failure(entry, record, result, reason, tonumber(attempts_max))
+    if is_probe then
+      resume = math.max(resume, tonumber(redis.call('ZSCORE', due, suspect) or 0))
+    elseif ordered == '1' and not has_failed then
+      if result == 'error' and record.attempts >= tonumber(attempts_max) and redis.call('XLEN', waiting) > 1 then
+        -- The probe follows without a pause. So an outage rarely ends between the two, which would break the order.
+        redis.call('HSET', state, 'suspect', position)
+      else
+        resume = math.max(resume, now + pause)
+      end
+    end
   end
-  return 0
+  if redis.call('HGET', state, 'owner') == node then
+    redis.call('HSET', state, 'owner', '', 'until', resume)
+  elseif ordered ~= '1' and resume > math.max(now, number('until')) then
+    redis.call('HSET', state, 'until', resume)
+  end
+  return has_failed and 1 or 0
 end
 
 -- Puts failed deliveries at the end of the queue again, or discards them. Returns how many.
@@ -174,13 +273,12 @@ function operations.release_failed(most, retries)
 end
 
 function operations.status()
-  -- The first entry is the pending one. This finds its time without a copy of its body.
-  local oldest = redis.call('XLEN', waiting) > 0 and redis.call('XPENDING', waiting, GROUP)[2]
+  local oldest = first(waiting)
   return {
     redis.call('XLEN', waiting),
     redis.call('XLEN', failed),
     number('bytes'),
-    oldest and age(oldest) or 0,
+    oldest and age(oldest[1]) or 0,
     redis.call('HGET', state, 'error'),
     redis.call('LRANGE', reasons, 0, -1),
     string.find(redis.call('INFO', 'persistence'), 'aof_enabled:1', 1, true) and 1 or 0,

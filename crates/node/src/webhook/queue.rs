@@ -11,14 +11,14 @@ use sha2::{Digest as _, Sha256};
 use tidegate_core::store_guard::StoreFailure;
 
 use crate::{
-    config::{WEBHOOK_BYTES_MAX, WebhookConfig},
+    config::{SenderConfig, WEBHOOK_BYTES_MAX, WebhookConfig},
     store::{SideConnection, Store, StoreError},
 };
 
 /// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
 const IDS_MAX: u64 = 1_000_000;
 /// The script's keys, after the prefix of the sender.
-const KEYS: [&str; 5] = ["waiting", "failed", "ids", "state", "reasons"];
+const KEYS: [&str; 7] = ["waiting", "failed", "ids", "state", "reasons", "due", "progress"];
 
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("queue.lua")));
 
@@ -59,18 +59,16 @@ pub enum Admission {
     Full,
 }
 
-/// The first delivery of a queue, which this node has leased.
+/// A delivery that this node has leased.
 pub(super) struct LeasedDelivery {
     /// Its id in the stream.
     pub(super) position: String,
     pub(super) delivery: Delivery,
     /// How many attempts have failed.
     pub(super) attempts: u32,
-    /// How many of these the receiver has rejected.
-    pub(super) rejections: u64,
 }
 
-/// The answer to a request for the first delivery.
+/// The answer to a request for the next delivery.
 pub(super) struct QueueHead {
     pub(super) leased: Option<LeasedDelivery>,
     /// Without a lease: when there may be one.
@@ -88,15 +86,23 @@ pub(super) enum AttemptResult {
     Limited,
     /// The receiver takes no delivery at the moment.
     Unavailable,
-    /// The receiver has not taken this delivery.
+    /// The receiver has failed. The cause may be an outage, or this delivery.
+    Error,
+    /// The receiver has refused this delivery.
     Rejected,
-    /// It has done so for the last time.
+    /// The last rejection of a delivery. The script decides that.
     Failed,
 }
 
 impl AttemptResult {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Delivered, Self::Limited, Self::Unavailable, Self::Rejected, Self::Failed];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Delivered,
+        Self::Limited,
+        Self::Unavailable,
+        Self::Error,
+        Self::Rejected,
+        Self::Failed,
+    ];
 
     /// Its name in the script and in metrics.
     pub(super) const fn as_str(self) -> &'static str {
@@ -104,6 +110,7 @@ impl AttemptResult {
             Self::Delivered => "delivered",
             Self::Limited => "limited",
             Self::Unavailable => "unavailable",
+            Self::Error => "error",
             Self::Rejected => "rejected",
             Self::Failed => "failed",
         }
@@ -114,7 +121,10 @@ impl AttemptResult {
 pub(super) struct AttemptEnd {
     pub(super) result: AttemptResult,
     pub(super) reason: String,
+    /// The pause of this delivery.
     pub(super) pause: Duration,
+    /// The pause of all deliveries of its sender.
+    pub(super) queue_pause: Duration,
 }
 
 /// The queue of one sender, as all nodes share it.
@@ -128,7 +138,7 @@ pub struct QueueStatus {
     pub bytes: u64,
     /// How long the first delivery has waited.
     pub oldest_ms: u64,
-    /// Why its last attempt has failed.
+    /// Why the last attempt has failed, if it has.
     pub error: Option<String>,
     /// The 10 newest failures.
     pub failures: Vec<FailedDelivery>,
@@ -193,37 +203,36 @@ impl WebhookQueues {
         Ok((admission, dropped))
     }
 
-    /// Leases the first delivery, unless another node has it, or its next attempt is not due.
+    /// Leases the next delivery, if one is due.
     pub(super) async fn claim(
         &self,
-        sender: &str,
+        sender: &SenderConfig,
         lease: Duration,
         age_max: Duration,
     ) -> Result<QueueHead, StoreError> {
-        let (wait, expired, entry): (_, _, Option<_>) =
-            self.run(sender, ("claim", &self.node, millis(lease), millis(age_max))).await?;
-        let leased =
-            entry.map(|(position, id, headers, body, attempts, rejections)| LeasedDelivery {
-                position,
-                delivery: Delivery { id, headers, body },
-                attempts,
-                rejections,
-            });
+        let arguments = ("claim", &self.node, millis(lease), millis(age_max), sender.ordered);
+        let (wait, expired, entry): (_, _, Option<_>) = self.run(&sender.name, arguments).await?;
+        let leased = entry.map(|(position, id, headers, body, attempts)| LeasedDelivery {
+            position,
+            delivery: Delivery { id, headers, body },
+            attempts,
+        });
         Ok(QueueHead { leased, wait: Duration::from_millis(wait), expired })
     }
 
-    /// Ends the lease on the delivery at `position`. It is safe to repeat.
+    /// Ends the lease on the delivery at `position`, and returns whether it has failed for good. It is safe to repeat.
     pub(super) async fn finish(
         &self,
-        sender: &str,
+        sender: &SenderConfig,
         position: &str,
         end: &AttemptEnd,
-    ) -> Result<(), StoreError> {
-        self.run(
-            sender,
-            ("finish", &self.node, position, end.result.as_str(), &end.reason, millis(end.pause)),
-        )
-        .await
+        attempts_max: u64,
+    ) -> Result<bool, StoreError> {
+        let (result, numbers) =
+            (end.result.as_str(), [millis(end.pause), millis(end.queue_pause), attempts_max]);
+        let arguments =
+            ("finish", &self.node, position, result, &end.reason, &numbers, sender.ordered);
+        self.run(&sender.name, arguments).await
     }
 
     /// Queues the failed deliveries again, or discards them. Returns how many.

@@ -109,6 +109,7 @@ impl Resolver<'_> {
             scheme: scheme?,
             secrets_file: secrets_file?,
             deliver_to: deliver_to?,
+            ordered: raw.ordered.unwrap_or(false),
         })
     }
 }
