@@ -292,6 +292,10 @@ impl<'s> TreeReader<'s, '_> {
                     &place,
                     format_args!("has no effect here: it belongs {home}"),
                 ),
+                // envoyproxy/ratelimit accepts it with any content, and copies it into its answers.
+                None if &**name == "metadata" => {
+                    self.warnings.add(*at, &place, "has no effect: answers have no metadata");
+                }
                 None => {
                     fields.notes.add(
                         *at,

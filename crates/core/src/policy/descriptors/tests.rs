@@ -95,6 +95,17 @@ shop.misplaced: unit=DAY requests_per_unit=0, shadow_mode: false
 }
 
 #[test]
+fn metadata_is_ignored_with_a_warning() {
+    let file = |more: &str| {
+        format!("domain: shop\ndescriptors: [{{key: k, {more}rate_limit: {{unlimited: true}}}}]")
+    };
+    let trees = load(&file("metadata: {team: payments, tags: [1, {a: b}]}, "));
+    assert_eq!(trees.dump(), load(&file("")).dump());
+    let [warning] = trees.warnings() else { panic!("{:?}", trees.warnings()) };
+    assert!(warning.contains(r#"field "metadata": has no effect"#), "{warning}");
+}
+
+#[test]
 fn files_of_one_domain_are_merged_on_request() {
     let file = |key: &str| {
         format!("domain: shop\ndescriptors: [{{key: {key}, rate_limit: {{unlimited: true}}}}]")
