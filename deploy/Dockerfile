@@ -2,6 +2,7 @@
 # It has no shell, and runs as a user without rights on a read-only file system.
 #
 #   docker build -f deploy/Dockerfile -t tidegate .
+#   docker build -f deploy/Dockerfile -t tidegate-ratelimit --target ratelimit .
 
 # Name a digest to repeat a build. The base needs Rust, Python 3 and Debian's libraries.
 ARG BASE=rust:1-bookworm
@@ -15,7 +16,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && deploy/image/rootfs target/dist/tidegate /rootfs \
     && scripts/parts licenses >/rootfs/usr/share/doc/tidegate/THIRD-PARTY-LICENSES.txt
 
-FROM scratch
+FROM scratch AS runtime
 ARG TIDEGATE_COMMIT=""
 LABEL org.opencontainers.image.title="Tidegate" \
       org.opencontainers.image.description="A rate limiter for APIs that run in several regions" \
@@ -30,3 +31,11 @@ EXPOSE 8080 9090 7946/udp 8081 6070
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/tidegate"]
 CMD ["serve", "--config", "/etc/tidegate/node.toml"]
+
+# In place of envoyproxy/ratelimit, for deployments that name no command.
+FROM runtime AS ratelimit
+ENTRYPOINT ["/bin/ratelimit"]
+CMD []
+
+# The last stage is the default.
+FROM runtime

@@ -20,9 +20,9 @@ def build(directory):
 
 
 def instruction(name):
-    """The argument of an instruction in the last stage of the Dockerfile."""
-    last_stage = (DEPLOY / "Dockerfile").read_text().split("FROM scratch")[1]
-    return re.search(rf"^{name} (.*)$", last_stage, re.MULTILINE)[1]
+    """The argument of an instruction in the Dockerfile's stage `runtime`."""
+    stage = (DEPLOY / "Dockerfile").read_text().split("FROM scratch")[1].split("\nFROM ")[0]
+    return re.search(rf"^{name} (.*)$", stage, re.MULTILINE)[1]
 
 
 USER = instruction("USER")

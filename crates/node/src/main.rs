@@ -66,8 +66,9 @@ enum Command {
 
 /// Runs the command, and returns the exit code of the process.
 fn main() -> ExitCode {
-    let ended = if cli::ratelimit::is_its_name() {
-        cli::ratelimit::run()
+    let command_line: Vec<_> = std::env::args_os().collect();
+    let ended = if let Some(ignored) = cli::ratelimit::ignored_arguments(&command_line) {
+        cli::ratelimit::run(ignored)
     } else {
         match Arguments::try_parse() {
             Ok(arguments) => run(arguments.command),

@@ -1,6 +1,6 @@
-//! The program under the name `ratelimit`: it has no arguments, and reads the environment of envoyproxy/ratelimit.
+//! The program under the name `ratelimit`: it ignores its arguments, and reads the environment of envoyproxy/ratelimit.
 
-use std::{env, path::Path};
+use std::{ffi::OsString, path::Path};
 
 use tidegate_node::{
     config::ratelimit::{RatelimitSettings, RatelimitTraces},
@@ -19,18 +19,17 @@ use super::{
     open_files,
 };
 
-/// Whether the program was started under the name `ratelimit`.
-pub(crate) fn is_its_name() -> bool {
-    env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("ratelimit"))
+/// The number of arguments to ignore, if this command line starts `ratelimit`.
+///
+/// The name may be the first argument too: Docker appends the command `/bin/ratelimit` to an image's entry point.
+pub(crate) fn ignored_arguments(command_line: &[OsString]) -> Option<usize> {
+    let is_its_name = |word: &OsString| Path::new(word).ends_with("ratelimit");
+    let last_name = command_line.iter().take(2).rposition(is_its_name)?;
+    Some(command_line.len() - last_name - 1)
 }
 
 /// Runs a node or a front until it has stopped.
-pub(crate) fn run() -> Result<Exit, CliError> {
-    if env::args_os().len() > 1 {
-        return Err(CliError::usage(
-            "`ratelimit` has no arguments: set environment variables, or run `tidegate`",
-        ));
-    }
+pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     let RatelimitSettings {
         mut node,
         process,
@@ -45,6 +44,10 @@ pub(crate) fn run() -> Result<Exit, CliError> {
     let filter = format!("{log_filter},{}=warn", module_path!());
     let format = if logs_json { LogFormat::Json } else { LogFormat::Text };
     telemetry::init_logs_with(format, &filter).map_err(CliError::usage)?;
+    if ignored_arguments > 0 {
+        // An argument may be a password, so the log has only their number.
+        warn!(ignored_arguments, "arguments have no effect: set environment variables instead");
+    }
     for warning in warnings {
         warn!("{warning}");
     }
@@ -93,4 +96,24 @@ fn stop_signal() -> Result<impl Future<Output = ()>, CliError> {
 fn trace_settings(RatelimitTraces { ratio, attributes }: RatelimitTraces) -> Option<TraceSettings> {
     let settings = TraceSettings::turned_on(ratio, attributes);
     settings.inspect_err(|error| warn!("traces are off: {error}")).ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_is_that_of_the_program_or_its_first_argument() {
+        for (line, expected) in [
+            ("/bin/ratelimit", Some(0)),
+            ("ratelimit --old=1 serve", Some(2)),
+            ("tidegate /bin/ratelimit", Some(0)),
+            ("/bin/ratelimit /usr/local/bin/ratelimit -v", Some(1)),
+            ("tidegate", None),
+            ("tidegate serve --config ratelimit", None),
+        ] {
+            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
+            assert_eq!(ignored_arguments(&words), expected, "{line}");
+        }
+    }
 }
