@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _},
     path::{self, PathBuf},
     str::FromStr,
     time::Duration,
@@ -12,15 +12,32 @@ use std::{
 /// The variables of the process. A method that finds a mistake records it, and acts as if the variable were not set.
 pub(super) struct Environment {
     values: BTreeMap<String, String>,
+    /// The variables that are set and empty.
+    empty: BTreeMap<String, String>,
     /// The address that `0.0.0.0` stands for.
     any_address: IpAddr,
     pub(super) mistakes: Vec<String>,
+    /// One line for each value that is ignored or changed.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Environment {
-    pub(super) fn new(mut values: BTreeMap<String, String>, any_address: IpAddr) -> Self {
-        values.retain(|_, value| !value.is_empty());
-        Self { values, any_address, mistakes: Vec::new() }
+    pub(super) fn new(all: BTreeMap<String, String>, any_address: IpAddr) -> Self {
+        let (empty, values) = all.into_iter().partition(|(_, value)| value.is_empty());
+        Self { values, empty, any_address, mistakes: Vec::new(), warnings: Vec::new() }
+    }
+
+    pub(super) fn is_empty(&self, name: &str) -> bool {
+        self.empty.contains_key(name)
+    }
+
+    /// Turns the mistakes that `read` finds into warnings. It is for values with which envoyproxy/ratelimit starts.
+    pub(super) fn tolerate<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.mistakes.len();
+        let value = read(self);
+        let found = self.mistakes.split_off(before);
+        self.warnings.extend(found.iter().map(|mistake| format!("{mistake}; it is ignored")));
+        value
     }
 
     /// All variables that are set and not empty.
@@ -68,9 +85,15 @@ impl Environment {
         self.parsed(name, &words.join(" or "), find)
     }
 
+    /// A number, kept within 0 to 1.
     pub(super) fn ratio(&mut self, name: &str) -> Option<f64> {
-        let parse = |text: &str| text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-        self.parsed(name, "a number from 0 to 1", parse)
+        let parse = |text: &str| f64::from_str(text).ok().filter(|ratio| !ratio.is_nan());
+        let found = self.parsed(name, "a number from 0 to 1", parse)?;
+        let ratio = found.clamp(0.0, 1.0);
+        if !(0.0..=1.0).contains(&found) {
+            self.warnings.push(format!("{name}: expected 0 to 1, so {found} counts as {ratio}"));
+        }
+        Some(ratio)
     }
 
     pub(super) fn duration(&mut self, name: &str) -> Option<Duration> {
@@ -94,19 +117,21 @@ impl Environment {
     /// An address to listen on, from one variable for the host and one for the port.
     pub(super) fn address(&mut self, host: &str, port: &str, default_port: u16) -> SocketAddr {
         let any = self.any_address;
-        let ip = self.parsed(host, "an IP address", |text| parse_ip(text, any));
-        let port = self.parsed(port, "a port", |text| text.parse().ok());
+        let ip = self.parsed(host, "an IP address or a known name", |text| parse_ip(text, any));
+        let port = self.parsed(port, "a port", parse_port);
         SocketAddr::new(ip.unwrap_or(any), port.unwrap_or(default_port))
     }
 
-    /// An address to listen on, from one variable such as `:9090`.
-    pub(super) fn joined_address(&mut self, name: &str, default_port: u16) -> SocketAddr {
+    /// An address to listen on, from one variable such as `:9090`. `None` if the variable is wrong.
+    pub(super) fn joined_address(&mut self, name: &str, default_port: u16) -> Option<SocketAddr> {
         let any = self.any_address;
-        let address = self.parsed(name, "an address such as :9090 or 127.0.0.1:9090", |text| {
+        if self.text(name).is_none() {
+            return Some(SocketAddr::new(any, default_port));
+        }
+        self.parsed(name, "an address such as :9090 or 127.0.0.1:9090", |text| {
             let (host, port) = text.rsplit_once(':')?;
             Some(SocketAddr::new(parse_ip(host, any)?, port.parse().ok()?))
-        });
-        address.unwrap_or(SocketAddr::new(any, default_port))
+        })
     }
 }
 
@@ -123,12 +148,30 @@ fn parse_ip(text: &str, any: IpAddr) -> Option<IpAddr> {
     match text {
         "" | "0.0.0.0" => Some(any),
         "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
-        _ => text.trim_matches(['[', ']']).parse().ok(),
+        _ => {
+            let found = (text.trim_matches(['[', ']']), 0_u16).to_socket_addrs().ok()?;
+            // Go prefers IPv4 too.
+            found.map(|address| address.ip()).min_by_key(IpAddr::is_ipv6)
+        }
     }
 }
 
-/// Reads a duration as Go writes it: numbers with units, such as `1h30m` or `0.5s`.
+/// Reads a port as Go reads an integer, such as `8080`, `8_080` or `0x1f90`.
+fn parse_port(text: &str) -> Option<u16> {
+    let text = text.trim_start_matches('+').replace('_', "").to_ascii_lowercase();
+    let (digits, radix) = match text.split_at_checked(2) {
+        Some(("0x", digits)) => (digits, 16),
+        Some(("0o", digits)) => (digits, 8),
+        Some(("0b", digits)) => (digits, 2),
+        _ => (text.as_str(), if text.starts_with('0') { 8 } else { 10 }),
+    };
+    u16::from_str_radix(digits, radix).ok()
+}
+
+/// Reads a duration as Go writes it: numbers with units, such as `1h30m` or `0.5s`. A negative one is 0.
 fn parse_duration(text: &str) -> Option<Duration> {
+    let is_negative = text.starts_with('-');
+    let text = text.strip_prefix(['+', '-']).unwrap_or(text);
     let is_digit = |c: char| c.is_ascii_digit() || c == '.';
     let (mut rest, mut seconds) = (if text == "0" { "" } else { text }, 0.0);
     while !rest.is_empty() {
@@ -139,12 +182,12 @@ fn parse_duration(text: &str) -> Option<Duration> {
             "m" => 60.0,
             "s" => 1.0,
             "ms" => 1e-3,
-            "us" | "\u{b5}s" => 1e-6,
+            "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
             "ns" => 1e-9,
             _ => return None,
         };
         seconds += f64::from_str(number).ok()? * unit;
         rest = tail;
     }
-    Duration::try_from_secs_f64(seconds).ok()
+    Duration::try_from_secs_f64(if is_negative { 0.0 } else { seconds }).ok()
 }

@@ -145,8 +145,10 @@ impl RatelimitSettings {
             warnings.push(message.into());
         }
         let log_filter = log_filter(environment);
-        let logs_json = environment.word("LOG_FORMAT", &["text", "json"]) == Some("json");
+        let log_format = environment.tolerate(|it| it.word("LOG_FORMAT", &["text", "json"]));
+        let logs_json = log_format == Some("json");
         let traces = traces(environment, &mut warnings);
+        warnings.append(&mut environment.warnings);
         match node {
             Some(node) if environment.mistakes.is_empty() => {
                 Ok(Self { node, process, front, log_filter, logs_json, traces, warnings, names })
@@ -169,12 +171,13 @@ fn process(environment: &mut Environment) -> RatelimitConfig {
         let path = environment.parsed("PROMETHEUS_PATH", "a path such as /metrics", |path| {
             path.starts_with('/').then(|| path.to_owned())
         });
-        (environment.joined_address("PROMETHEUS_ADDR", 9090), path.unwrap_or("/metrics".into()))
+        let address = environment.tolerate(|it| it.joined_address("PROMETHEUS_ADDR", 9090));
+        address.map(|address| (address, path.unwrap_or("/metrics".into())))
     });
     RatelimitConfig {
         http: environment.address("HOST", "PORT", 8080),
         debug: environment.address("DEBUG_HOST", "DEBUG_PORT", 6070),
-        metrics,
+        metrics: metrics.flatten(),
         needs_descriptors: environment.is_on("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"),
         needs_store: environment.is_on("REDIS_HEALTH_CHECK_ACTIVE_CONNECTION"),
         xds: xds(environment),
@@ -196,7 +199,9 @@ fn descriptors(
     } else if envoy.folder.is_none() || is_folder_set {
         let root = environment.text_or("RUNTIME_ROOT", "/srv/runtime_data/current");
         let middle = environment.text_or("RUNTIME_SUBDIRECTORY", "");
-        let last = environment.text_or("RUNTIME_APPDIRECTORY", "config");
+        // An empty value is how envoyproxy/ratelimit is told to read the subdirectory itself.
+        let default = if environment.is_empty("RUNTIME_APPDIRECTORY") { "" } else { "config" };
+        let last = environment.text_or("RUNTIME_APPDIRECTORY", default);
         let parts = [&*root, middle.trim_start_matches('/'), last.trim_start_matches('/')];
         envoy.folder = Some(parts.iter().collect());
         names.add("envoy.descriptors", "RUNTIME_ROOT/RUNTIME_SUBDIRECTORY/RUNTIME_APPDIRECTORY");
@@ -220,7 +225,8 @@ fn descriptors(
     if let Some(is_on) = environment.flag("LIMIT_RESPONSE_HEADERS_ENABLED") {
         let mut header = |name, default: &str| {
             let parse = |text: &str| HeaderName::try_from(text).is_ok().then(|| text.to_owned());
-            environment.parsed(name, "the name of a header", parse).unwrap_or(default.into())
+            let found = environment.tolerate(|it| it.parsed(name, "the name of a header", parse));
+            found.unwrap_or(default.into())
         };
         envoy.headers = is_on.then(|| {
             [
@@ -235,9 +241,7 @@ fn descriptors(
 fn xds(environment: &mut Environment) -> Option<XdsConfig> {
     let is_optional = environment.is_on("FORCE_START_WITHOUT_INITIAL_CONFIG");
     environment.word("CONFIG_TYPE", &["FILE", "GRPC_XDS_SOTW"]).filter(|kind| *kind != "FILE")?;
-    let server = environment.parsed("CONFIG_GRPC_XDS_SERVER_URL", "host:port", |text| {
-        host_and_port(text.strip_prefix("dns:///").unwrap_or(text))
-    });
+    let server = environment.parsed("CONFIG_GRPC_XDS_SERVER_URL", "host:port", grpc_target);
     let files = [
         "CONFIG_GRPC_XDS_SERVER_TLS_CACERT",
         "CONFIG_GRPC_XDS_CLIENT_TLS_CERT",
@@ -266,6 +270,21 @@ fn front(environment: &mut Environment) -> Option<FrontConfig> {
     }
     let tls = has_tls.then(|| client_tls(environment, files, "TIDEGATE_FRONT_TLS_SAN"));
     Some(FrontConfig { nodes: nodes.unwrap_or_default(), tls })
+}
+
+/// Reads a server as gRPC names it: the scheme, the host and the port are each optional.
+fn grpc_target(text: &str) -> Option<Authority> {
+    let mut schemes = ["dns:///", "passthrough:///"].into_iter();
+    let server = with_host(schemes.find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text));
+    let has_port = server.contains(':') && !server.ends_with(']');
+    host_and_port(&if has_port { server } else { format!("{server}:443") })
+}
+
+/// Completes an address such as `:6379`. In Go, it means this machine.
+fn with_host(address: &str) -> String {
+    // A login may begin with a colon too.
+    let lacks_host = address.starts_with(':') && !address.contains('@');
+    format!("{}{address}", if lacks_host { "localhost" } else { "" })
 }
 
 fn host_and_port(text: &str) -> Option<Authority> {

@@ -184,7 +184,8 @@ impl Overlay<'_> {
         }
         if let Some(timeout) = self.environment.duration("REDIS_TIMEOUT") {
             // 0 means no bound there.
-            let timeout = if timeout.is_zero() { TIMEOUT_MAX } else { timeout.min(TIMEOUT_MAX) };
+            let timeout = if timeout.is_zero() { TIMEOUT_MAX } else { timeout };
+            let timeout = timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX);
             store.timeout = self.set("store.timeout", "REDIS_TIMEOUT", millis(timeout));
             let deadline = written(millis(DEADLINE_MIN.max(2 * timeout)));
             raw.listen.deadline = raw.listen.deadline.take().or(deadline);
@@ -212,14 +213,14 @@ impl Overlay<'_> {
     fn redis_url(&mut self) -> Option<(String, bool)> {
         const NAME: &str = "REDIS_URL";
         let environment = &mut *self.environment;
-        environment.word("REDIS_SOCKET_TYPE", &["tcp", "tcp4", "tcp6", "unix"]);
+        environment.tolerate(|it| it.word("REDIS_SOCKET_TYPE", &["tcp", "tcp4", "tcp6", "unix"]));
         let Some(servers) = environment.text(NAME).filter(|url| !url.starts_with('/')) else {
             let message = "expected host:port, such as redis:6379; Unix sockets are not supported";
             return environment.refuse(NAME, message);
         };
         let has_tls = environment.is_on("REDIS_TLS") || servers.starts_with("rediss://");
         let servers = servers.split_once("://").map_or(&*servers, |(_, rest)| rest);
-        let servers = servers.replace(", ", ",");
+        let servers = super::with_host(servers).replace(", ", ",");
         let (kind, servers) = match environment
             .word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"])
         {

@@ -88,7 +88,7 @@ fn a_mistake_names_its_variable_and_no_password() {
         ("BACKEND_TYPE=memcache", "BACKEND_TYPE"),
         ("PORT=http", "PORT"),
         ("SHADOW_MODE=yes", "SHADOW_MODE"),
-        ("NEAR_LIMIT_RATIO=80", "NEAR_LIMIT_RATIO"),
+        ("NEAR_LIMIT_RATIO=80%", "NEAR_LIMIT_RATIO"),
         ("GRPC_MAX_CONNECTION_AGE=5", "GRPC_MAX_CONNECTION_AGE"),
         ("GRPC_SERVER_USE_TLS=true", "GRPC_SERVER_USE_TLS"),
         ("GRPC_SERVER_USE_TLS=true GRPC_CLIENT_TLS_SAN=envoy", "GRPC_CLIENT_TLS_CACERT"),
@@ -109,4 +109,47 @@ fn a_variable_without_effect_is_named_unless_it_is_off() {
     let names: Vec<_> = warnings.iter().map(|line| line.split(' ').next().unwrap()).collect();
     assert_eq!(names, ["REDIS_PERSECOND_AUTH", "REDIS_POOL_SIZE"]);
     assert!(!warnings.concat().contains("hidden"));
+}
+
+#[test]
+fn values_are_read_in_the_spellings_of_go() {
+    let variables = "REDIS_URL=r:1 PORT=0x1F90 DEBUG_PORT=+6_071 DEBUG_HOST=[::1] GRPC_PORT=017 \
+                     GRPC_MAX_CONNECTION_AGE=+1m RUNTIME_ROOT=/data RUNTIME_APPDIRECTORY=";
+    let RatelimitSettings { node, process, .. } = read(variables).unwrap();
+    assert_eq!(
+        [process.http, process.debug, node.listen.grpc.unwrap()].map(|address| address.to_string()),
+        ["0.0.0.0:8080", "[::1]:6071", "0.0.0.0:15"]
+    );
+    assert_eq!(node.listen.grpc_connection_age, Duration::from_secs(60));
+    assert_eq!(node.envoy.folder.unwrap(), Path::new("/data"));
+    assert_eq!(Ok(redis("REDIS_URL=:6379").url), RedisUrl::parse("redis://localhost:6379"));
+    assert_eq!(Ok(redis("REDIS_URL=redis://:p@r:1").url), RedisUrl::parse("redis://:p@r:1"));
+    for (text, millis) in [("500us", 1), ("-1s", 5_000)] {
+        let timeout = redis(&format!("REDIS_URL=r:1 REDIS_TIMEOUT={text}")).timeout;
+        assert_eq!(timeout, Duration::from_millis(millis), "{text}");
+    }
+    for (target, expected) in [
+        ("dns:///xds:1", "xds:1"),
+        ("passthrough:///xds", "xds:443"),
+        (":1", "localhost:1"),
+        ("[::1]", "[::1]:443"),
+    ] {
+        assert_eq!(grpc_target(target).unwrap().as_str(), expected);
+    }
+}
+
+#[test]
+fn a_wrong_value_that_envoyproxy_ratelimit_starts_with_is_a_warning() {
+    for variable in [
+        "LOG_FORMAT=console",
+        "REDIS_SOCKET_TYPE=inet",
+        "NEAR_LIMIT_RATIO=80",
+        "PROMETHEUS_ADDR=9090",
+        "LIMIT_RESET_HEADER=a:b",
+    ] {
+        let usual = "REDIS_URL=r:1 USE_PROMETHEUS=true LIMIT_RESPONSE_HEADERS_ENABLED=true";
+        let warnings = read(&format!("{usual} {variable}")).unwrap().warnings;
+        let name = variable.split('=').next().unwrap();
+        assert!(matches!(&warnings[..], [line] if line.starts_with(name)), "{warnings:?}");
+    }
 }
