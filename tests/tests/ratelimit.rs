@@ -334,6 +334,27 @@ async fn replicas_with_the_environment_of_istio_share_their_counts() {
 }
 
 #[tokio::test]
+async fn a_replica_is_unhealthy_until_redis_has_accepted_it() {
+    let world = World::new(1).await;
+    let replica = world.start("replica", &format!("{ISTIO} REDIS_AUTH=ann:secret"));
+    eventually(SOON, "it answers without Redis", async || {
+        let answer = send(Method::POST, replica.http, "/json", "{}".into()).await?;
+        ensure(answer.status == 400, || answer.text())
+    })
+    .await;
+    assert_eq!(get(replica.http, "/healthcheck").await.status, 500);
+    eventually(SOON, "the log names the variable", async || {
+        let log = replica.process.log();
+        ensure(log.contains("`REDIS_URL`") && !log.contains("store.url"), || log)
+    })
+    .await;
+
+    let user = ["ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all"];
+    world.redis.command::<()>(&user).await.unwrap();
+    replica.has_health(200).await;
+}
+
+#[tokio::test]
 async fn a_start_that_fails_names_the_variable() {
     let world = World::new(1).await;
     let taken = world.xds.local_addr().unwrap().port();

@@ -1,9 +1,14 @@
 //! The program under the name `ratelimit`: it ignores its arguments, and reads the environment of envoyproxy/ratelimit.
 
-use std::{ffi::OsString, path::Path};
+use std::{
+    ffi::OsString,
+    io::{self, Write},
+    path::Path,
+    sync::Arc,
+};
 
 use tidegate_node::{
-    config::ratelimit::{RatelimitSettings, RatelimitTraces},
+    config::ratelimit::{RatelimitSettings, RatelimitTraces, VariableNames},
     server::{self, Options},
     telemetry::{self, LogFormat, TraceSettings},
 };
@@ -43,7 +48,9 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     // No LOG_LEVEL hides the warnings of this module.
     let filter = format!("{log_filter},{}=warn", module_path!());
     let format = if logs_json { LogFormat::Json } else { LogFormat::Text };
-    telemetry::init_logs_with(format, &filter).map_err(CliError::usage)?;
+    let names = Arc::new(names);
+    let log = TranslatedLog(Arc::clone(&names));
+    telemetry::init_logs_with(format, &filter, move || log.clone()).map_err(CliError::usage)?;
     if ignored_arguments > 0 {
         // An argument may be a password, so the log has only their number.
         warn!(ignored_arguments, "arguments have no effect: set environment variables instead");
@@ -78,6 +85,21 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
         }
     };
     served.map(|()| Exit::Done).map_err(|error| error.reworded(|text| names.translate(text)))
+}
+
+/// Standard error, with variables in place of the node's settings: this operator has never written `store.url`.
+#[derive(Clone)]
+struct TranslatedLog(Arc<VariableNames>);
+
+impl Write for TranslatedLog {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(self.0.translate(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
 }
 
 /// Completes at SIGTERM or SIGINT.

@@ -1,6 +1,10 @@
 //! What a node adds when it is started as `ratelimit`: the ports of envoyproxy/ratelimit, and the xDS client.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
@@ -116,6 +120,7 @@ impl RatelimitParts {
             view: Arc::clone(view),
             deadline: config.listen.deadline,
             process,
+            store_warning: Once::new(),
         });
         ports.serve(&backend, &view.listeners, servers, stopped);
         if let Some(xds) = xds {
@@ -150,6 +155,24 @@ struct NodeBackend {
     view: Arc<View>,
     deadline: Duration,
     process: RatelimitConfig,
+    store_warning: Once,
+}
+
+impl NodeBackend {
+    /// Whether the store has ever run a step for this process. Until then each replica would admit the whole limit, so
+    /// a rollout with a wrong password must not go on.
+    fn has_used_store(&self) -> bool {
+        let (store, limiter) = (&self.view.store, &self.view.limiter);
+        let has_answered = !store.epochs().is_empty();
+        if !has_answered && store.last_error().is_some() {
+            self.store_warning.call_once(|| {
+                tracing::warn!(
+                    "this process is unhealthy until Redis has accepted it: check REDIS_URL, REDIS_TYPE, REDIS_AUTH and REDIS_TLS"
+                );
+            });
+        }
+        has_answered && limiter.has_started()
+    }
 }
 
 #[async_trait]
@@ -170,7 +193,8 @@ impl RatelimitBackend for NodeBackend {
 
     fn is_healthy(&self) -> bool {
         let Self { view, process, .. } = self;
-        let lacks_store = process.needs_store && !view.store.is_reachable();
+        let lacks_store =
+            !self.has_used_store() || (process.needs_store && !view.store.is_reachable());
         let lacks_descriptors =
             process.needs_descriptors && view.limiter.policies().descriptors.is_empty();
         view.accepts_checks() && !lacks_store && !lacks_descriptors

@@ -48,15 +48,19 @@ pub enum BadLogFilter {
 
 /// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`info` if unset).
 pub fn init_logs(format: LogFormat) -> Result<(), BadLogFilter> {
-    init_logs_with(format, FILTER_DEFAULT)
+    init_logs_with(format, FILTER_DEFAULT, io::stderr)
 }
 
-/// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`default` if unset).
-pub fn init_logs_with(format: LogFormat, default: &str) -> Result<(), BadLogFilter> {
+/// Starts logging for the whole process, in this format, with the filter in `RUST_LOG` (`default` if unset). Events
+/// are written to `to`.
+pub fn init_logs_with<W>(format: LogFormat, default: &str, to: W) -> Result<(), BadLogFilter>
+where
+    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
+{
     let filter = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| default.to_owned());
     tracing_subscriber::registry()
         .with(parse_filter(filter)?)
-        .with(lines(format, io::stderr))
+        .with(lines(format, to))
         .try_init()
         .map_err(|_| BadLogFilter::Already)
 }

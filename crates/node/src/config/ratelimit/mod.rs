@@ -105,7 +105,7 @@ impl VariableNames {
         self.0.get(setting).copied()
     }
 
-    /// Replaces the settings in an error by their variables.
+    /// Replaces the settings in a message by their variables.
     pub fn translate(&self, error: &str) -> String {
         let ends_word = |c: char| !c.is_ascii_alphanumeric() && c != '.' && c != '_';
         let translate = |piece: &str| {

@@ -170,6 +170,9 @@ impl Overlay<'_> {
             ] {
                 if let Some(path) = self.environment.path(name).filter(|_| has_tls) {
                     *file = self.set(setting, name, path.to_string_lossy());
+                } else if file.is_none() {
+                    // A message may advise to set it.
+                    self.names.add(setting, name);
                 }
             }
         }
@@ -218,13 +221,15 @@ impl Overlay<'_> {
             let message = "expected host:port, such as redis:6379; Unix sockets are not supported";
             return environment.refuse(NAME, message);
         };
-        let has_tls = environment.is_on("REDIS_TLS") || servers.starts_with("rediss://");
-        let servers = servers.split_once("://").map_or(&*servers, |(_, rest)| rest);
+        // The store's messages advise schemes such as rediss-cluster://, so these work here too.
+        let (scheme, servers) = servers.split_once("://").unwrap_or(("", &servers));
+        let has_tls = environment.is_on("REDIS_TLS") || scheme.starts_with("rediss");
         let servers = super::with_host(servers).replace(", ", ",");
         let (kind, servers) = match environment
             .word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"])
         {
             Some("CLUSTER") => ("-cluster", servers),
+            _ if scheme.ends_with("-cluster") => ("-cluster", servers),
             Some("SENTINEL") => match servers.split_once(',') {
                 _ if has_tls => {
                     let message = "TLS with sentinels is not supported: connect to the primary, with REDIS_TYPE=SINGLE";

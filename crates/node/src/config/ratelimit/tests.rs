@@ -42,6 +42,7 @@ fn the_variables_for_redis_become_a_url() {
     for (variables, url) in [
         ("REDIS_URL=r:1 REDIS_AUTH=p/@#", "redis://:p%2F%40%23@r:1"),
         ("REDIS_URL=redis://r:1/2 REDIS_AUTH=u:p:q REDIS_TLS=1", "rediss://u:p%3Aq@r:1/2"),
+        ("REDIS_URL=rediss-cluster://a:1,b:2", "rediss-cluster://a:1,b:2"),
         ("REDIS_URL=main,a:1,b:2 REDIS_TYPE=sentinel", "redis-sentinel://a:1,b:2/main"),
         ("REDIS_URL=a:1,b:2 REDIS_TYPE=CLUSTER REDIS_TLS=True", "rediss-cluster://a:1,b:2"),
     ] {
