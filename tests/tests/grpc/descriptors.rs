@@ -121,7 +121,14 @@ async fn settings_choose_what_is_counted_refused_and_shown() {
     let call = |cost| [descriptor("tokens", "ann", Some(cost)), descriptor("user", "ann", None)];
     let answer = channel.check(&call(101)).await.unwrap();
     assert_eq!((answer.overall_code(), answer.statuses[0].code()), (Passes, OverLimit));
-    let headers = channel.check(&call(1)).await.unwrap().response_headers_to_add;
+    let answer = channel.check(&call(0)).await.unwrap();
+    assert_eq!(
+        answer.statuses[0].code(),
+        OverLimit,
+        "the cost counts on the limit that it exceeds"
+    );
+    let passing = [descriptor("tokens", "bob", Some(1)), descriptor("user", "ann", None)];
+    let headers = channel.check(&passing).await.unwrap().response_headers_to_add;
     let headers: Vec<_> = headers.iter().map(|header| (&*header.key, &*header.value)).collect();
     assert_eq!((&headers[..2], headers[2].0), (&[("L", &b"10"[..]), ("R", b"8")][..], "T"));
 

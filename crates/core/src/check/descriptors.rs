@@ -187,8 +187,8 @@ impl<'a> DescriptorCall<'a> {
         &self.charges
     }
 
-    /// The answer, from the check's decision. `is_reported`: what the check has not charged is counted too.
-    pub fn answer(&self, decision: &Decision, is_reported: bool) -> DescriptorAnswer {
+    /// The answer, from the check's decision. `count_refused` is that of [`uncharged_limits`].
+    pub fn answer(&self, decision: &Decision, count_refused: bool) -> DescriptorAnswer {
         let (mut is_over, mut all_quotas_are_over) = (false, None);
         let mut statuses = Vec::with_capacity(self.targets.len());
         for target in &self.targets {
@@ -196,7 +196,7 @@ impl<'a> DescriptorCall<'a> {
                 DescriptorTarget::Nothing => DescriptorStatus::NoLimit,
                 DescriptorTarget::Unlimited => DescriptorStatus::Unlimited,
                 DescriptorTarget::Limit(target) => {
-                    let state = target.state(decision, is_reported);
+                    let state = target.state(decision, count_refused);
                     let refuses = state.is_over && !state.is_shadow;
                     if target.rule.is_some_and(|rule| rule.is_quota) {
                         all_quotas_are_over = Some(all_quotas_are_over.unwrap_or(true) && refuses);
@@ -220,11 +220,11 @@ impl<'a> DescriptorCall<'a> {
 }
 
 impl LimitTarget<'_> {
-    fn state(&self, decision: &Decision, is_reported: bool) -> DescriptorUse {
+    fn state(&self, decision: &Decision, count_refused: bool) -> DescriptorUse {
         let verdict = &decision.limits[self.charge];
         let is_charged = decision.allowed && verdict.allowed;
         let reported =
-            if is_reported && needs_report(decision, verdict) { verdict.cost } else { 0 };
+            if needs_report(decision, verdict, count_refused) { verdict.cost } else { 0 };
         let is_over = !verdict.allowed && !self.is_refund;
         DescriptorUse {
             name: self.rule.map(|rule| rule.name.clone()).unwrap_or_default(),
@@ -240,9 +240,15 @@ impl LimitTarget<'_> {
 }
 
 /// The costs that a check of [`DescriptorCall::charges`] has not charged, and that a report must count.
-pub fn uncharged_limits(charges: &[MatchedLimit], decision: &Decision) -> Vec<MatchedLimit> {
+///
+/// Without `count_refused`, these are only the costs that exceed their own limit.
+pub fn uncharged_limits(
+    charges: &[MatchedLimit],
+    decision: &Decision,
+    count_refused: bool,
+) -> Vec<MatchedLimit> {
     let each = charges.iter().zip(&decision.limits);
-    each.filter(|(_, verdict)| needs_report(decision, verdict))
+    each.filter(|(_, verdict)| needs_report(decision, verdict, count_refused))
         .map(|(limit, _)| limit.clone())
         .collect()
 }
@@ -251,10 +257,13 @@ pub fn uncharged_limits(charges: &[MatchedLimit], decision: &Decision) -> Vec<Ma
 ///
 /// Two kinds of single hits are left out, so that a flood of refused requests costs little. One is a hit on a limit
 /// that is used up anyway. The other is a hit while the store is unavailable, which would fill the queue of reports.
-fn needs_report(decision: &Decision, verdict: &LimitVerdict) -> bool {
+fn needs_report(decision: &Decision, verdict: &LimitVerdict, count_refused: bool) -> bool {
     let is_charged = decision.allowed && verdict.allowed;
     let is_left_out = verdict.cost == 1 && (!verdict.allowed || decision.degraded);
-    !is_charged && verdict.cost > 0 && !is_left_out
+    // A cost that is sent afterwards is spent already. If its own limit dropped it, that budget would never be used up.
+    let exceeds =
+        !verdict.allowed && verdict.used.saturating_add(verdict.cost) > verdict.limit().quantity;
+    !is_charged && verdict.cost > 0 && !is_left_out && (count_refused || exceeds)
 }
 
 /// Adds a limit, and returns its place. Costs for one key add up, and the strictest of their limits decides.

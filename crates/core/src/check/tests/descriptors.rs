@@ -193,6 +193,14 @@ impl CheckHarness {
 
     /// Carries a call out in the order of a node.
     fn call(&mut self, descriptors: &[CallDescriptor<'_>]) -> (bool, Vec<VisibleStatus>) {
+        self.call_with(descriptors, true)
+    }
+
+    fn call_with(
+        &mut self,
+        descriptors: &[CallDescriptor<'_>],
+        count_refused: bool,
+    ) -> (bool, Vec<VisibleStatus>) {
         let (policies, now) = (self.policies.clone(), MonoTime(0));
         let call = DescriptorCall::new(&policies.descriptors.domains()[0], &SECRET, descriptors)
             .expect("valid");
@@ -213,7 +221,7 @@ impl CheckHarness {
                 }
                 _ => plan::decision(true, Vec::new(), None),
             };
-        for limit in uncharged_limits(call.charges(), &decision) {
+        for limit in uncharged_limits(call.charges(), &decision, count_refused) {
             let mut step =
                 self.engine.report_matched(now, core::slice::from_ref(&limit), limit.cost);
             while let UpdateStep::Send(command, ticket) = step {
@@ -224,7 +232,7 @@ impl CheckHarness {
                 );
             }
         }
-        let answer = call.answer(&decision, true);
+        let answer = call.answer(&decision, count_refused);
         let visible = answer.statuses.into_iter().map(|status| match status {
             DescriptorStatus::NoLimit => None,
             DescriptorStatus::Unlimited => Some((None, false, 0)),
@@ -258,6 +266,31 @@ fn ten_thousand_random_trees_decide_as_the_reference_does() {
         }
     }
     assert!(refused > 10_000 && limited > 50_000, "{refused} refused, {limited} limited");
+}
+
+/// A descriptor with one entry.
+fn hit(key: &'static str, cost: u64) -> CallDescriptor<'static> {
+    CallDescriptor { entries: [(key, &b"ann"[..])].into(), cost, ..CallDescriptor::default() }
+}
+
+/// Whether a call is refused, and for each descriptor whether it is over its limit, and what is left.
+fn outcome((is_over, statuses): (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
+    (is_over, statuses.into_iter().flatten().map(|(_, is_over, left)| (is_over, left)).collect())
+}
+
+#[test]
+fn a_refused_cost_always_counts_on_the_limit_that_it_exceeds() {
+    let mut harness = CheckHarness::with_tree(
+        "[{key: tokens, rate_limit: &ten {unit: hour, requests_per_unit: 10}}, {key: user, rate_limit: *ten}]",
+    );
+    for (cost, is_over, expected) in [
+        (7, false, [(false, 3), (false, 8)]),
+        (7, true, [(true, 0), (false, 8)]),
+        (0, true, [(true, 0), (false, 8)]),
+    ] {
+        let answer = harness.call_with(&[hit("tokens", cost), hit("user", 2)], false);
+        assert_eq!(outcome(answer), (is_over, expected.to_vec()), "a cost of {cost}");
+    }
 }
 
 #[test]

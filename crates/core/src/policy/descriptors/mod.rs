@@ -27,7 +27,7 @@ pub type DescriptorEntry<'a> = (&'a str, &'a [u8]);
 pub struct DescriptorSettings {
     /// Whether several files may have the same domain.
     pub merge_domains: bool,
-    /// Whether the costs of a refused call are counted.
+    /// Whether all costs of a refused call are counted. Otherwise only those that exceed their own limit are.
     pub count_refused: bool,
     /// Whether every call passes, whatever its statuses are.
     pub shadow: bool,

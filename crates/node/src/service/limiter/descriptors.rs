@@ -47,18 +47,19 @@ impl Limiter {
             let _late = timeout(deadline / 2, refund).await;
         }
         let (charges, time_left) = (call.charges(), time_left());
-        let decision = if !settings.count_refused {
-            self.check_matched(charges, time_left, span.as_ref()).await
-        } else if charges.iter().all(|limit| limit.cost <= 1) {
-            self.check_and_report(charges, time_left, span).await
+        let count_refused = settings.count_refused;
+        let decision = if charges.iter().all(|limit| limit.cost <= 1) {
+            self.check_and_report(charges, count_refused, time_left, span).await
         } else {
             // Envoy cancels a call that is slow. A large cost must be counted all the same, so it gets a task.
             let (limiter, charges) = (self.clone(), charges.to_vec());
-            let task = async move { limiter.check_and_report(&charges, time_left, span).await };
+            let task = async move {
+                limiter.check_and_report(&charges, count_refused, time_left, span).await
+            };
             tokio::spawn(task).await.expect("a check catches the panics of its store call")
         };
 
-        let mut answer = call.answer(&decision, settings.count_refused);
+        let mut answer = call.answer(&decision, count_refused);
         answer.is_over &= !settings.shadow;
         inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
         inner.metrics.envoy.observe(domain.name(), &call, &answer);
@@ -94,12 +95,13 @@ impl Limiter {
     async fn check_and_report(
         &self,
         charges: &[MatchedLimit],
+        count_refused: bool,
         deadline: Duration,
         span: Option<TraceSpan>,
     ) -> Decision {
         let started = self.0.clock.now();
         let decision = self.check_matched(charges, deadline, span.as_ref()).await;
-        let uncharged = uncharged_limits(charges, &decision);
+        let uncharged = uncharged_limits(charges, &decision, count_refused);
         if !uncharged.is_empty() {
             let limiter = self.clone();
             let report = tokio::spawn(async move { limiter.report_uncharged(uncharged).await });
