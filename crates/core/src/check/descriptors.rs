@@ -60,6 +60,8 @@ struct LimitTarget<'a> {
     /// `None` if the descriptor has brought the limit.
     rule: Option<&'a DescriptorRule>,
     cost: u64,
+    /// The costs of the call's earlier descriptors on the same counter.
+    cost_before: u64,
     is_refund: bool,
     labels: [DescriptorEntry<'a>; 2],
 }
@@ -146,7 +148,15 @@ impl<'a> DescriptorCall<'a> {
                         None => (domain.caller(secret, &descriptor.entries), [0, 1].map(key_at)),
                     };
                     let CallDescriptor { cost, is_refund, .. } = *descriptor;
-                    let target = LimitTarget { charge: 0, rate, rule, cost, is_refund, labels };
+                    let target = LimitTarget {
+                        charge: 0,
+                        rate,
+                        rule,
+                        cost,
+                        cost_before: 0,
+                        is_refund,
+                        labels,
+                    };
                     DescriptorTarget::Limit(
                         call.add(domain, caller, target).ok_or(OverrideError { index })?,
                     )
@@ -164,9 +174,7 @@ impl<'a> DescriptorCall<'a> {
         caller: Caller,
         mut target: LimitTarget<'a>,
     ) -> Option<LimitTarget<'a>> {
-        let refuses =
-            !target.is_refund && target.rule.is_none_or(|rule| !rule.is_shadow && !rule.is_quota);
-        let policy = domain.policy_for(target.rate, refuses)?;
+        let policy = domain.policy_for(target.rate, target.may_refuse())?;
         if target.is_refund && target.cost > 0 {
             // The store would take the largest count for a reset.
             let cost = core::mem::take(&mut target.cost).min(COUNT_MAX - 1);
@@ -174,6 +182,7 @@ impl<'a> DescriptorCall<'a> {
         }
         target.charge =
             merge(&mut self.charges, MatchedLimit { policy, caller, cost: target.cost });
+        target.cost_before = self.charges[target.charge].cost.saturating_sub(target.cost);
         Some(target)
     }
 
@@ -190,13 +199,21 @@ impl<'a> DescriptorCall<'a> {
     /// The answer, from the check's decision. `count_refused` is that of [`uncharged_limits`].
     pub fn answer(&self, decision: &Decision, count_refused: bool) -> DescriptorAnswer {
         let (mut is_over, mut all_quotas_are_over) = (false, None);
+        // For each charge: whether the counts show which of its descriptors has exceeded it.
+        let mut is_explained = alloc::vec![false; self.charges.len()];
+        for target in &self.targets {
+            if let DescriptorTarget::Limit(target) = target {
+                let decides = target.may_refuse() || self.charges[target.charge].policy.shadow;
+                is_explained[target.charge] |= decides && target.exceeds(decision);
+            }
+        }
         let mut statuses = Vec::with_capacity(self.targets.len());
         for target in &self.targets {
             statuses.push(match target {
                 DescriptorTarget::Nothing => DescriptorStatus::NoLimit,
                 DescriptorTarget::Unlimited => DescriptorStatus::Unlimited,
                 DescriptorTarget::Limit(target) => {
-                    let state = target.state(decision, count_refused);
+                    let state = target.state(decision, count_refused, is_explained[target.charge]);
                     let refuses = state.is_over && !state.is_shadow;
                     if target.rule.is_some_and(|rule| rule.is_quota) {
                         all_quotas_are_over = Some(all_quotas_are_over.unwrap_or(true) && refuses);
@@ -220,20 +237,47 @@ impl<'a> DescriptorCall<'a> {
 }
 
 impl LimitTarget<'_> {
-    fn state(&self, decision: &Decision, count_refused: bool) -> DescriptorUse {
+    /// Whether it alone can refuse a call.
+    fn may_refuse(&self) -> bool {
+        !self.is_refund && self.rule.is_none_or(|rule| !rule.is_shadow && !rule.is_quota)
+    }
+
+    /// Units that were used before its cost. Descriptors that share a counter add their costs in the call's order.
+    fn used_before(&self, decision: &Decision) -> u64 {
         let verdict = &decision.limits[self.charge];
-        let is_charged = decision.allowed && verdict.allowed;
-        let reported =
-            if needs_report(decision, verdict, count_refused) { verdict.cost } else { 0 };
-        let is_over = !verdict.allowed && !self.is_refund;
+        let charged = if decision.allowed && verdict.allowed { verdict.cost } else { 0 };
+        verdict.used.saturating_sub(charged).saturating_add(self.cost_before)
+    }
+
+    /// Whether the counts have no room for its cost.
+    fn exceeds(&self, decision: &Decision) -> bool {
+        let needed = self.used_before(decision).saturating_add(self.cost.max(1));
+        !self.is_refund && needed > u64::from(self.rate.quantity)
+    }
+
+    fn state(&self, decision: &Decision, count_refused: bool, is_explained: bool) -> DescriptorUse {
+        let verdict = &decision.limits[self.charge];
+        // Rights, a forecast or a failed store may refuse what the counts have room for. Then all descriptors of the
+        // counter are over, so that no call passes which the check has refused.
+        let is_over =
+            !verdict.allowed && !self.is_refund && (!is_explained || self.exceeds(decision));
+        let cost_so_far = self.cost_before.saturating_add(self.cost);
+        let used_after = if decision.allowed && verdict.allowed {
+            verdict.used.saturating_sub(verdict.cost.saturating_sub(cost_so_far))
+        } else if needs_report(decision, verdict, count_refused) {
+            verdict.used.saturating_add(cost_so_far)
+        } else {
+            verdict.used
+        };
+        let left = u64::from(self.rate.quantity).saturating_sub(used_after);
         DescriptorUse {
             name: self.rule.map(|rule| rule.name.clone()).unwrap_or_default(),
             rate: self.rate,
             is_over,
             is_shadow: self.rule.is_some_and(|rule| rule.is_shadow),
             cost: self.cost,
-            used_before: verdict.used.saturating_sub(if is_charged { verdict.cost } else { 0 }),
-            remaining: if is_over { 0 } else { verdict.remaining.saturating_sub(reported) },
+            used_before: self.used_before(decision),
+            remaining: if is_over { 0 } else { left },
             reset_after: verdict.reset_after,
         }
     }

@@ -303,11 +303,24 @@ fn descriptors_that_share_a_counter_add_their_costs() {
         cost: 1,
         ..CallDescriptor::default()
     });
-    let remaining = |(is_over, statuses): (bool, Vec<VisibleStatus>)| {
-        (is_over, statuses[1].map(|status| status.2))
-    };
-    assert_eq!(
-        [(); 3].map(|()| remaining(harness.call(&call))),
-        [(false, Some(3)), (false, Some(1)), (true, Some(0))]
-    );
+    for (is_over, expected) in [
+        (false, [(false, 4), (false, 3)]),
+        (false, [(false, 2), (false, 1)]),
+        (true, [(false, 0), (true, 0)]),
+        (true, [(true, 0), (true, 0)]),
+    ] {
+        assert_eq!(outcome(harness.call(&call)), (is_over, expected.to_vec()));
+    }
+}
+
+#[test]
+fn each_descriptor_of_a_shared_counter_has_its_own_quantity() {
+    let mut harness =
+        CheckHarness::with_tree("[{key: user, rate_limit: {unit: hour, requests_per_unit: 3}}]");
+    let own = Rate { unit: TimeUnit::Hour, multiplier: 1, quantity: 10 };
+    let call = [CallDescriptor { limit: Some(own), ..hit("user", 1) }, hit("user", 1)];
+    for (is_over, expected) in [(false, [(false, 9), (false, 1)]), (true, [(false, 7), (true, 0)])]
+    {
+        assert_eq!(outcome(harness.call(&call)), (is_over, expected.to_vec()));
+    }
 }
