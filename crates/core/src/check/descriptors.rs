@@ -97,6 +97,8 @@ pub struct DescriptorUse {
     pub is_over: bool,
     /// Whether the descriptor passes all the same.
     pub is_shadow: bool,
+    /// Whether it refuses the call only if all other quotas of the call are used up too.
+    pub is_quota: bool,
     /// The descriptor's cost; 0 for a refund.
     pub cost: u64,
     /// Units that the window had used before that cost.
@@ -215,7 +217,7 @@ impl<'a> DescriptorCall<'a> {
                 DescriptorTarget::Limit(target) => {
                     let state = target.state(decision, count_refused, is_explained[target.charge]);
                     let refuses = state.is_over && !state.is_shadow;
-                    if target.rule.is_some_and(|rule| rule.is_quota) {
+                    if state.is_quota {
                         all_quotas_are_over = Some(all_quotas_are_over.unwrap_or(true) && refuses);
                     } else {
                         is_over |= refuses;
@@ -275,6 +277,7 @@ impl LimitTarget<'_> {
             rate: self.rate,
             is_over,
             is_shadow: self.rule.is_some_and(|rule| rule.is_shadow),
+            is_quota: self.rule.is_some_and(|rule| rule.is_quota),
             cost: self.cost,
             used_before: self.used_before(decision),
             remaining: if is_over { 0 } else { left },

@@ -50,13 +50,8 @@ pub(super) fn to_message(
     answer: DescriptorAnswer,
     headers: Option<&[String; 3]>,
 ) -> RateLimitResponse {
-    let limited = answer.statuses.iter().filter_map(|status| match status {
-        DescriptorStatus::Limited(state) => Some(state),
-        DescriptorStatus::NoLimit | DescriptorStatus::Unlimited => None,
-    });
-    let tightest =
-        headers.and_then(|_| limited.min_by_key(|state| (state.remaining, !refuses(state))));
-    let headers = headers.zip(tightest).into_iter().flat_map(|(names, state)| {
+    let shown = headers.and_then(|_| limit_for_headers(&answer.statuses));
+    let headers = headers.zip(shown).into_iter().flat_map(|(names, state)| {
         let numbers =
             [state.rate.quantity.into(), state.remaining, state.reset_after.as_secs_ceil()];
         names
@@ -69,6 +64,17 @@ pub(super) fn to_message(
         response_headers_to_add: headers.collect(),
         statuses: answer.statuses.into_iter().map(status_of).collect(),
     }
+}
+
+/// The limit that the headers show, as in envoyproxy/ratelimit: the last that refuses the call by itself, or else the
+/// first with the fewest units left.
+fn limit_for_headers(statuses: &[DescriptorStatus]) -> Option<&DescriptorUse> {
+    let limited = statuses.iter().filter_map(|status| match status {
+        DescriptorStatus::Limited(state) => Some(state),
+        DescriptorStatus::NoLimit | DescriptorStatus::Unlimited => None,
+    });
+    let refusing = limited.clone().rfind(|state| refuses(state) && !state.is_quota);
+    refusing.or_else(|| limited.min_by_key(|state| state.remaining))
 }
 
 const fn refuses(state: &DescriptorUse) -> bool {
@@ -120,4 +126,37 @@ pub(super) fn whole_seconds(time: Micros) -> prost_types::Duration {
 
 pub(super) fn code(passes: bool) -> i32 {
     if passes { Code::Ok.into() } else { Code::OverLimit.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_show_the_last_refusal_or_the_first_of_the_tightest_limits() {
+        // The quantity tells the limits apart.
+        let limit = |quantity, remaining, is_over, is_quota| {
+            DescriptorStatus::Limited(DescriptorUse {
+                name: "".into(),
+                rate: Rate { unit: TimeUnit::Hour, multiplier: 1, quantity },
+                is_over,
+                is_shadow: false,
+                is_quota,
+                cost: 1,
+                used_before: 0,
+                remaining,
+                reset_after: Micros::ZERO,
+            })
+        };
+        let passes = |quantity, remaining| limit(quantity, remaining, false, false);
+        let over = |quantity| limit(quantity, 0, true, false);
+        for (statuses, expected) in [
+            ([over(1), over(2), passes(3, 0)], 2),
+            ([passes(7, 5), passes(8, 4), passes(9, 4)], 8),
+            ([passes(1, 0), over(2), limit(3, 0, true, true)], 2),
+        ] {
+            let shown = limit_for_headers(&statuses).map(|state| state.rate.quantity);
+            assert_eq!(shown, Some(expected), "{statuses:?}");
+        }
+    }
 }

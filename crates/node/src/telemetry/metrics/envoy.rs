@@ -306,6 +306,7 @@ mod tests {
                 rate,
                 is_over,
                 is_shadow: true,
+                is_quota: false,
                 cost,
                 used_before,
                 remaining: 0,
