@@ -98,7 +98,7 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
             ),
             (
                 r#"ratelimit_service_rate_limit_shadow_mode{domain="shop",key1="trial",key2=""}"#,
-                2.0,
+                1.0,
             ),
             (
                 r#"ratelimit_service_rate_limit_within_limit{domain="shop",key1="tokens",key2=""}"#,
@@ -116,7 +116,7 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
 async fn settings_choose_what_is_counted_refused_and_shown() {
     let site = site_with(SHOP);
     let settings = "count_refused = false\nshadow = true\nheaders = { limit = 'L', remaining = 'R', reset = 'T' }";
-    let (_node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}{settings}")).await;
+    let (node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}{settings}")).await;
     let channel = Channel::to(port).await;
     let call = |cost| [descriptor("tokens", "ann", Some(cost)), descriptor("user", "ann", None)];
     let answer = channel.check(&call(101)).await.unwrap();
@@ -131,6 +131,7 @@ async fn settings_choose_what_is_counted_refused_and_shown() {
     let headers = channel.check(&passing).await.unwrap().response_headers_to_add;
     let headers: Vec<_> = headers.iter().map(|header| (&*header.key, &*header.value)).collect();
     assert_eq!((&headers[..2], headers[2].0), (&[("L", &b"10"[..]), ("R", b"8")][..], "T"));
+    assert_eq!(node.node.metric("ratelimit_service_global_shadow_mode").await, Ok(2.0));
 
     let mut unknown = request(&call(1_000), None);
     unknown.get_mut().domain = "other".into();

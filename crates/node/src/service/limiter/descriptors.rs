@@ -60,7 +60,10 @@ impl Limiter {
         };
 
         let mut answer = call.answer(&decision, count_refused);
-        answer.is_over &= !settings.shadow;
+        if answer.is_over && settings.shadow {
+            answer.is_over = false;
+            inner.metrics.envoy.count_shadowed_call();
+        }
         inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
         inner.metrics.envoy.observe(domain.name(), &call, &answer);
         Ok(Some(answer))

@@ -37,7 +37,7 @@ const KINDS: [(&str, &str); 5] = [
     ("within_limit", "Costs that their limit had room for"),
     ("near_limit", "Costs between envoy.near_limit_ratio and the limit"),
     ("over_limit", "Costs beyond the limit"),
-    ("shadow_mode", "Costs that passed only because their limit is in shadow mode"),
+    ("shadow_mode", "Costs beyond a limit in shadow mode"),
 ];
 
 type HitCounts = [AtomicU64; KINDS.len()];
@@ -50,6 +50,7 @@ pub struct EnvoyMetrics {
     series: RwLock<HashMap<Box<[u8]>, HitCounts>>,
     calls: AtomicU64,
     errors: AtomicU64,
+    shadowed_calls: AtomicU64,
     lost_reports: AtomicU64,
     lost_refunds: AtomicU64,
     loads: AtomicU64,
@@ -74,6 +75,7 @@ impl EnvoyMetrics {
             series: RwLock::default(),
             calls: AtomicU64::default(),
             errors: AtomicU64::default(),
+            shadowed_calls: AtomicU64::default(),
             lost_reports: AtomicU64::default(),
             lost_refunds: AtomicU64::default(),
             loads: AtomicU64::default(),
@@ -96,6 +98,11 @@ impl EnvoyMetrics {
             self.errors.fetch_add(1, Relaxed);
         }
         self.seconds.observe(elapsed.as_secs_f64());
+    }
+
+    /// Counts a call that passes only because of `envoy.shadow`.
+    pub fn count_shadowed_call(&self) {
+        self.shadowed_calls.fetch_add(1, Relaxed);
     }
 
     /// Counts reports of refused costs that the node had no room for.
@@ -202,6 +209,12 @@ impl EnvoyMetrics {
                 &self.rejected_loads,
             ),
             (
+                "ratelimit_service_global_shadow_mode",
+                "",
+                "Calls that passed only because of envoy.shadow",
+                &self.shadowed_calls,
+            ),
+            (
                 "tidegate_envoy_lost_reports_total",
                 "",
                 "Costs of refused calls that could not be counted",
@@ -227,6 +240,7 @@ impl EnvoyMetrics {
             ("ratelimit.service.call.should_rate_limit.service_error", &self.errors),
             ("ratelimit.service.config_load_error", &self.rejected_loads),
             ("ratelimit.service.config_load_success", &self.loads),
+            ("ratelimit.service.global_shadow_mode", &self.shadowed_calls),
             ("ratelimit_server.ShouldRateLimit.total_requests", &self.calls),
         ] {
             let _ = writeln!(text, "{name}: {}", counter.load(Relaxed));
@@ -278,7 +292,7 @@ fn hits_of(state: &DescriptorUse, near_limit_per_million: u64) -> [u64; KINDS.le
     let near_from = limit * near_limit_per_million / 1_000_000;
     let near = (used_after - over).saturating_sub(near_from.max(used_before));
     let (within, shadow) =
-        if is_over { (0, if state.is_shadow { cost } else { 0 }) } else { (cost, 0) };
+        if is_over { (0, if state.is_shadow { over } else { 0 }) } else { (cost, 0) };
     [cost, within, near, over, shadow]
 }
 
@@ -296,7 +310,7 @@ mod tests {
         for (used_before, cost, is_over, expected) in [
             (0, 8, false, [8, 8, 0, 0, 0]),
             (7, 3, false, [3, 3, 2, 0, 0]),
-            (7, 5, true, [5, 0, 2, 2, 5]),
+            (7, 5, true, [5, 0, 2, 2, 2]),
             (10, 1, true, [1, 0, 0, 1, 1]),
             (3, 1, true, [1, 0, 0, 1, 1]),
         ] {
