@@ -321,9 +321,15 @@ async fn replicas_with_the_environment_of_istio_share_their_counts() {
     assert_eq!(send(Method::POST, one.http, "/json", "{".into()).await.unwrap().status, 400);
     shows(one.debug, "/rlconfig", 200, "edge.user").await;
     shows(one.debug, "/stats", 200, "edge.user.over_limit: 1").await;
-    for (port, path) in [(one.http, "/check"), (one.http, "/v1/usage"), (one.debug, "/v1/cluster")]
+    for path in ["/check", "/v1/usage"] {
+        assert_eq!(get(one.http, path).await.status, 404, "{path}");
+    }
+    shows(one.debug, "/v1/cluster", 200, "/rlconfig: ").await;
+    let call = r#"{"domain":"other","descriptors":[{}]}"#;
+    for (port, path, body) in
+        [(one.http, "/json", call), (one.http, "/healthcheck", ""), (one.debug, "/stats", "")]
     {
-        assert_eq!(get(port, path).await.status, 404, "{path}");
+        assert_eq!(send(Method::PUT, port, path, body.into()).await.unwrap().status, 200, "{path}");
     }
     assert!(!one.process.log().contains("WARN"), "{}", one.process.log());
     assert!(apart.process.log().contains("REDIS_POOL_SIZE is not supported"));

@@ -51,13 +51,22 @@ struct JsonLimit {
 fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(from: D) -> Result<Option<T>, D::Error> {
     let number = match Value::deserialize(from)? {
         Value::Null => return Ok(None),
-        Value::String(text) => text.parse().ok(),
-        other => other.as_u64(),
+        Value::String(text) => whole_number(&text),
+        other => whole_number(&other.to_string()),
     };
     let number = number.and_then(|number| T::try_from(number).ok());
     number
         .map(Some)
         .ok_or_else(|| D::Error::custom("expected a whole number within the field's range"))
+}
+
+/// Reads `100`, `100.0` or `1e2`. Some encoders of JSON have only floating-point numbers.
+fn whole_number(text: &str) -> Option<u64> {
+    text.parse().ok().or_else(|| {
+        let number: f64 = text.parse().ok()?;
+        let is_whole = number.fract() == 0.0 && (0.0..u64::MAX as f64).contains(&number);
+        is_whole.then_some(number as u64)
+    })
 }
 
 /// Reads a unit by its name or its number.
@@ -146,6 +155,10 @@ mod tests {
         );
         assert_eq!(one, other);
         assert_eq!(one.unwrap().descriptors[0].hits_addend, Some(0));
+        for (number, expected) in [("100.0", Some(100)), ("\"1e2\"", Some(100)), ("1.5", None)] {
+            let found = read(&format!("{{\"hitsAddend\":{number}}}"));
+            assert_eq!(found.map(|request| request.hits_addend), expected, "{number}");
+        }
         for wrong in ["", r#"{"cost":1}"#, r#"{"hitsAddend":-1}"#, r#"{"hitsAddend":4294967296}"#] {
             assert_eq!(read(wrong), None, "{wrong}");
         }

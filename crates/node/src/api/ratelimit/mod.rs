@@ -1,4 +1,6 @@
 //! The HTTP endpoints of envoyproxy/ratelimit, for the process that is started under that name.
+//!
+//! As there, each endpoint accepts every method.
 
 use std::sync::Arc;
 
@@ -9,7 +11,7 @@ use axum::{
     extract::State,
     http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE},
     response::{IntoResponse as _, Response},
-    routing::{get, post},
+    routing::any,
 };
 use tidegate_envoy::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
 use tonic::Status;
@@ -19,7 +21,7 @@ use super::{
     listener::{
         HttpService,
         body::{self, MESSAGE_BYTES_MAX},
-        method_not_allowed, not_found, response,
+        not_found, response,
     },
 };
 
@@ -54,17 +56,17 @@ type Backend = Arc<dyn RatelimitBackend>;
 
 /// The endpoints on `PORT`.
 pub(crate) fn http(backend: Backend) -> HttpService {
-    let router = Router::new().route("/healthcheck", get(healthcheck)).route("/json", post(decide));
-    service(router, backend)
+    let router = Router::new().route("/healthcheck", any(healthcheck)).route("/json", any(decide));
+    HttpService::new(router.fallback(not_found).with_state(backend))
 }
 
-/// The endpoints on `DEBUG_PORT`. They change nothing.
+/// The endpoints on `DEBUG_PORT`. They change nothing. Every other path lists them, so a probe may use any.
 pub(crate) fn debug(backend: Backend) -> HttpService {
     let router = Router::new()
-        .route("/", get(async || "/rlconfig: the descriptors in force\n/stats: their counters\n"))
-        .route("/rlconfig", get(async |State(it): State<Backend>| it.descriptors()))
-        .route("/stats", get(async |State(it): State<Backend>| it.stats()));
-    service(router, backend)
+        .route("/rlconfig", any(async |State(it): State<Backend>| it.descriptors()))
+        .route("/stats", any(async |State(it): State<Backend>| it.stats()))
+        .fallback(async || "/rlconfig: the descriptors in force\n/stats: their counters\n");
+    HttpService::new(router.with_state(backend))
 }
 
 /// The metrics on `PROMETHEUS_ADDR`, at this path.
@@ -76,12 +78,7 @@ pub(crate) fn metrics(backend: Backend, path: String) -> HttpService {
         }
         ([(CONTENT_TYPE, METRICS_TYPE)], backend.metrics()).into_response()
     };
-    HttpService::new(Router::new().fallback(get(metrics)))
-}
-
-fn service(router: Router<Backend>, backend: Backend) -> HttpService {
-    let router = router.fallback(not_found).method_not_allowed_fallback(method_not_allowed);
-    HttpService::new(router.with_state(backend))
+    HttpService::new(Router::new().fallback(any(metrics)))
 }
 
 async fn healthcheck(State(backend): State<Backend>) -> (StatusCode, &'static str) {
