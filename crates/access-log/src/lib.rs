@@ -19,7 +19,10 @@ use serde_json::{Map, Value};
 
 use pattern::LinePattern;
 
+pub use tally::LineTally;
+
 mod pattern;
+mod tally;
 
 /// The format `combined`, which is the default of nginx.
 const NGINX: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;

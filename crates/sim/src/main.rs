@@ -19,7 +19,7 @@ use tidegate_sim::{
     explore::explore,
     page::Page,
     run,
-    scenario::{AdviceInput, Variants},
+    scenario::{AdviceInput, RequestSource, Scenario, Variants},
     source::ScenarioSource,
     swarm::FaultKind,
     targets::{self, MissedTarget},
@@ -204,6 +204,16 @@ fn command_line(command: &str, scenario: &Path, seed: u64) -> String {
     format!("tidegate-sim {command} {} --seed {seed}", quoted(&scenario.display().to_string()))
 }
 
+/// Reports the lines of access logs that could not be read.
+fn warn_of_skipped_lines(scenario: &Scenario) {
+    for load in &scenario.loads {
+        let RequestSource::Recorded(recording) = &load.requests else { continue };
+        for warning in &recording.warnings {
+            print_error(&format!("tidegate-sim: warning: {warning}\n"));
+        }
+    }
+}
+
 fn simulate(arguments: &Run) -> Result<u8, String> {
     let source = arguments.faults.source(&arguments.scenario)?;
     let seed = arguments.seed.unwrap_or(source.seed());
@@ -213,6 +223,7 @@ fn simulate(arguments: &Run) -> Result<u8, String> {
         write(path, &source.drawn(seed).ok_or(nothing)?.text)?;
     }
     let mut scenario = source.scenario(seed).map_err(|error| error.to_string())?.into_owned();
+    warn_of_skipped_lines(&scenario);
     scenario.has_timeline = arguments.out.has_charts();
     let report = run(&scenario, seed)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
@@ -224,6 +235,7 @@ fn simulate(arguments: &Run) -> Result<u8, String> {
 
 fn compare_variants(arguments: &Compare) -> Result<u8, String> {
     let mut variants = Variants::load(&arguments.scenario).map_err(|error| error.to_string())?;
+    warn_of_skipped_lines(&variants.all[0].scenario);
     for variant in &mut variants.all {
         variant.scenario.has_timeline = arguments.out.has_charts();
     }
@@ -239,6 +251,7 @@ fn compare_variants(arguments: &Compare) -> Result<u8, String> {
 
 fn give_advice(arguments: &Compare) -> Result<u8, String> {
     let input = AdviceInput::load(&arguments.scenario).map_err(|error| error.to_string())?;
+    warn_of_skipped_lines(&input.scenario);
     let seed = arguments.seed.unwrap_or(input.scenario.seed);
     let advice = advise(&input, seed, threads(arguments.jobs), show_progress("all runs".into()))
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
@@ -292,7 +305,8 @@ impl Out {
 fn explore_seeds(arguments: &Explore) -> Result<u8, String> {
     let source = arguments.faults.source(&arguments.scenario)?;
     // Any error in one seed's scenario is a mistake, not a violation.
-    source.scenario(arguments.seeds.start).map_err(|error| error.to_string())?;
+    let first = source.scenario(arguments.seeds.start).map_err(|error| error.to_string())?;
+    warn_of_skipped_lines(&first);
     let jobs = threads(arguments.jobs);
     let replay = |seed| command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
     let total = arguments.seeds.end - arguments.seeds.start;

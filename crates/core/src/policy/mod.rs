@@ -26,7 +26,7 @@ pub use load::{
     parse_percent,
 };
 pub use nesting::{DEPTH_MAX, too_deep};
-pub use network::{IpNetwork, IpNetworkError};
+pub use network::{IpNetwork, IpNetworkError, counted_address, parse_address};
 pub use overrides::{Override, Overrides};
 pub use quantities::{Adjustment, Adjustments, Tier};
 pub use request::{RequestLimit, RequestLimitError};

@@ -1,7 +1,11 @@
 //! IP networks in CIDR notation, such as `10.0.0.0/8` or `::1/128`.
 
 use alloc::{format, string::String};
-use core::{fmt, net::IpAddr, str::FromStr};
+use core::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
 
 /// `64:ff9b::/96`, behind which NAT64 writes an IPv4 address (RFC 6052, 2.1).
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
@@ -36,9 +40,19 @@ impl IpNetwork {
     }
 }
 
+/// Reads an address as proxies and their logs write it: with or without a port, IPv6 with or without brackets.
+pub fn parse_address(text: &str) -> Option<IpAddr> {
+    let text = text.trim();
+    let address = text
+        .parse::<IpAddr>()
+        .or_else(|_| text.parse::<SocketAddr>().map(|with_port| with_port.ip()))
+        .or_else(|_| text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>());
+    address.ok().map(|address| address.to_canonical())
+}
+
 /// The text that an address is counted by: of IPv6 the network with this prefix, 1 to 128, of IPv4 each address. `None`
 /// if that is the text itself.
-pub(super) fn counted_address(text: &str, prefix: u8) -> Option<String> {
+pub fn counted_address(text: &str, prefix: u8) -> Option<String> {
     // Most addresses are IPv4, and have no colon.
     if !text.contains(':') {
         return None;

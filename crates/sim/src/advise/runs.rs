@@ -31,6 +31,8 @@ pub const ONE_REGION_PCT: f64 = 60.0;
 pub(super) const STORE_REGION: usize = 0;
 /// The second in which the greedy customer's quota of a long window runs out: in the middle of both faults.
 const RUNS_OUT_AT: u64 = 105;
+/// The length of a recording's peak. A run has its middle at [`RUNS_OUT_AT`], so all of it is measured.
+const PEAK: Micros = Micros::from_secs(60);
 /// The shortest warm-up, in which forecasts and rights settle.
 const WARM_UP: Micros = Micros::from_secs(30);
 /// The time of a store call, unless the scenario has one.
@@ -111,7 +113,9 @@ impl LimitRuns {
         let length = schedule.load_end.since(schedule.load_start);
         let loads =
             base.loads.iter().filter(|load| limited_callers(load, policies).next().is_some());
-        let traffic: Vec<_> = loads.map(|load| throughout(load, length)).collect();
+        let peak_at =
+            schedule.measured_from.since(schedule.load_start) + Micros::from_secs(RUNS_OUT_AT);
+        let traffic: Vec<_> = loads.map(|load| throughout(load, length, peak_at)).collect();
         let greedy = GreedyCustomer::new(example, &base.topology, &schedule);
         let one_region =
             (!greedy.runs_out_once).then(|| one_region_customer(example, &base.topology, length));
@@ -256,25 +260,11 @@ fn schedule(base: &Scenario, limit: &Limit) -> RunSchedule {
     }
 }
 
-/// A load that lasts for the whole run. A long recording is cut to its busiest part, and a short one is repeated.
-fn throughout(load: &ScenarioLoad, length: Micros) -> ScenarioLoad {
+/// A load that lasts for the whole run. A recording is cut or repeated, and has its peak at `peak_at`.
+fn throughout(load: &ScenarioLoad, length: Micros, peak_at: Micros) -> ScenarioLoad {
     let mut load = ScenarioLoad { start: Micros::ZERO, end: None, ..load.clone() };
     let RequestSource::Recorded(whole) = &load.requests else { return load };
-    let all = &whole.requests;
-    let period = Micros(all.last().map_or(0, |last| last.at) + 1).as_secs_ceil() * 1_000_000;
-    let mut requests: Vec<RecordedRequest> = if period < length.0 {
-        let round = |n| all.iter().map(move |r| RecordedRequest { at: r.at + n * period, ..*r });
-        (0..length.0.div_ceil(period)).flat_map(round).collect()
-    } else {
-        let from = |first: usize| {
-            let rest = &all[first..];
-            &rest[..rest.partition_point(|request| request.at < rest[0].at + length.0)]
-        };
-        let busiest = (0..all.len()).rev().map(from).max_by_key(|part| part.len());
-        busiest.unwrap_or_default().to_vec()
-    };
-    let start = requests.first().map_or(0, |first| first.at);
-    requests.iter_mut().for_each(|request| request.at -= start);
+    let mut requests = around_peak(&whole.requests, length, peak_at);
     // Every caller costs the run memory, also one without a request in it.
     let (mut callers, mut places) = (Vec::new(), BTreeMap::new());
     for request in requests.iter_mut().filter(|_| !whole.callers.is_empty()) {
@@ -283,12 +273,34 @@ fn throughout(load: &ScenarioLoad, length: Micros) -> ScenarioLoad {
             callers.len() as u32 - 1
         });
     }
-    let part = Arc::new(Recording { requests, callers, log_lines: None });
+    let part = Arc::new(Recording { requests, callers, ..Recording::default() });
     if !part.callers.is_empty() {
         load.callers = LoadCallers::Named(Arc::clone(&part));
     }
     load.requests = RequestSource::Recorded(part);
     load
+}
+
+/// The requests of a run, in which the middle request of the recording's peak comes at `peak_at`.
+///
+/// A peak in the warm-up would not be measured, and one outside the faults would not suffer from them. Where the run
+/// reaches beyond an end of the recording, the recording repeats.
+fn around_peak(all: &[RecordedRequest], length: Micros, peak_at: Micros) -> Vec<RecordedRequest> {
+    let from = |first: usize| {
+        let rest = &all[first..];
+        &rest[..rest.partition_point(|request| request.at < rest[0].at + PEAK.0)]
+    };
+    let peak = (0..all.len()).rev().map(from).max_by_key(|part| part.len()).unwrap_or_default();
+    let Some(middle) = peak.get(peak.len() / 2) else { return Vec::new() };
+    let period = Micros(all.last().map_or(0, |last| last.at) + 1).as_secs_ceil() * 1_000_000;
+    let start = (middle.at + period - peak_at.0 % period) % period;
+    let round = |n: u64| {
+        all.iter().filter_map(move |request| {
+            let at = (request.at + n * period).checked_sub(start)?;
+            (at < length.0).then_some(RecordedRequest { at, ..*request })
+        })
+    };
+    (0..(start + length.0).div_ceil(period)).flat_map(round).collect()
 }
 
 /// The region with the longest round trips to all others.
@@ -419,4 +431,25 @@ fn earlier_use(units: u64, topology: &Topology) -> Arc<Recording> {
         }));
     }
     Arc::new(Recording { requests, ..Recording::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds of the requests in a run of 240 s, whose peak is due at 165 s.
+    fn run_of(seconds: &[u64]) -> Vec<u64> {
+        let request =
+            |at: &u64| RecordedRequest { at: at * 1_000_000, region: 0, caller: 0, cost: 1 };
+        let all: Vec<_> = seconds.iter().map(request).collect();
+        let run = around_peak(&all, Micros::from_secs(240), Micros::from_secs(165));
+        run.iter().map(|request| request.at / 1_000_000).collect()
+    }
+
+    #[test]
+    fn the_peak_of_a_recording_comes_during_the_faults() {
+        assert_eq!(run_of(&[0, 10, 20, 2_000, 3_600]), [154, 155, 165, 175], "at its start");
+        assert_eq!(run_of(&[0, 900, 1_000, 1_010, 1_020, 3_600]), [55, 155, 165, 175]);
+        assert_eq!(run_of(&[0, 99]), [64, 65, 164, 165], "a short one repeats");
+    }
 }

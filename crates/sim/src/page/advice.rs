@@ -66,13 +66,16 @@ fn recorded_traffic(load: &ScenarioLoad) -> Option<(&'static str, String)> {
             let skipped = match lines - requests.len() {
                 0 => "No line was skipped".into(),
                 skipped => {
-                    format!("Skipped as empty or without a cost: {}", count(skipped as u64, "line"))
+                    format!(
+                        "Skipped as unreadable, empty or without a cost: {}",
+                        count(skipped as u64, "line")
+                    )
                 }
             };
             ("Access log", format!("{}, with {found}. {skipped}", count(lines as u64, "line")))
         }
     };
-    let replay = "A run replays the busiest minutes, or repeats a shorter recording";
+    let replay = "A run has its busiest minute during the faults";
     Some((topic, format!("load `{}` has {read}. {replay}", load.name)))
 }
 

@@ -8,11 +8,12 @@ use std::{
 };
 
 use serde::Deserialize;
-use tidegate_access_log::{LogFormat, LogLine, unix_micros};
+use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
+use tidegate_core::policy::{IPV6_PREFIX, counted_address, parse_address};
 
 use super::{
     RecordedRequest, Recording, RecordingError,
-    recording::{MISTAKES_SHOWN_MAX, RecordingReader, cost},
+    recording::{RecordingReader, cost},
 };
 
 /// Bytes of one line, at most.
@@ -52,17 +53,25 @@ impl AccessLog {
             )),
         };
         let mut reader = RecordingReader::new(regions);
+        let time_column = self.time.as_deref().unwrap_or(format.time_column());
         let mut lines = 0;
         for (region, file) in files {
             let path = folder.join(file);
-            let take = |line: &str| {
-                let time_column = self.time.as_deref().unwrap_or(format.time_column());
-                self.take(&mut reader, &format.read(line)?, time_column, region)
+            let in_file = |why: String| format!("{}: {why}", path.display());
+            let mut tally = LineTally::default();
+            let take = |number: usize, text: &str| -> Result<(), String> {
+                let found = format
+                    .read(text)
+                    .and_then(|line| self.request(&mut reader, &line, time_column, region));
+                if let Ok(Some(request)) = &found {
+                    reader.push(*request)?;
+                }
+                tally.count(number, found.map(drop));
+                Ok(())
             };
-            lines += read_lines(&path, take).map_err(|mistakes| {
-                let named = |why| format!("{}: {why}", path.display());
-                RecordingError(mistakes.into_iter().map(named).collect())
-            })?;
+            lines += read_lines(&path, take).map_err(|why| one(in_file(why)))?;
+            let warning = tally.warning().map_err(|why| one(in_file(why)))?;
+            reader.recording.warnings.extend(warning.map(in_file));
         }
         let mut recording = Recording { log_lines: Some(lines), ..reader.recording };
         if recording.requests.is_empty() {
@@ -72,13 +81,14 @@ impl AccessLog {
         Ok(recording)
     }
 
-    fn take(
+    /// The request in a line; `None` if it was charged nothing.
+    fn request(
         &self,
         reader: &mut RecordingReader<'_>,
         line: &LogLine<'_>,
         time_column: &str,
         region_of_file: Option<&str>,
-    ) -> Result<(), String> {
+    ) -> Result<Option<RecordedRequest>, String> {
         let column =
             |name: &Option<String>| name.as_ref().map(|name| line.column(name)).transpose();
         let at = unix_micros(&line.column(time_column)?)?;
@@ -86,48 +96,52 @@ impl AccessLog {
         let region = reader.region(region_of_line.as_deref().or(region_of_file).unwrap_or(""))?;
         let cost = match column(&self.cost)?.as_deref() {
             None => 1,
-            // The request was charged nothing.
-            Some("0" | "-" | "") => return Ok(()),
+            Some("0" | "-" | "") => return Ok(None),
             Some(text) => cost(text)?,
         };
         let caller = match column(&self.caller)?.as_deref() {
             None => 0,
             Some("") => reader.caller("-")?,
-            Some(name) => reader.caller(name)?,
+            Some(text) => reader.caller(&caller_name(text))?,
         };
-        reader.push(RecordedRequest { at, region, caller, cost })
+        Ok(Some(RecordedRequest { at, region, caller, cost }))
     }
 }
 
-/// Passes every line of a file to `take`, and returns the number of lines or the first mistakes.
+/// The name of a caller. An address is read as a node reads it: without its port, and in IPv6 by its network.
+fn caller_name(text: &str) -> String {
+    let Some(address) = text.rsplit(',').next().and_then(parse_address) else {
+        return text.to_owned();
+    };
+    let address = address.to_string();
+    let mut name = counted_address(&address, IPV6_PREFIX).unwrap_or(address);
+    // The network's first address stands for it, so that policies can still match it.
+    name.truncate(name.find('/').unwrap_or(name.len()));
+    name
+}
+
+/// Passes every line of a file that is not empty to `take`, with its number. Returns the number of all lines.
 fn read_lines(
     path: &Path,
-    mut take: impl FnMut(&str) -> Result<(), String>,
-) -> Result<usize, Vec<String>> {
-    let mut file = BufReader::new(File::open(path).map_err(|error| vec![error.to_string()])?);
-    let (mut bytes, mut mistakes) = (Vec::new(), Vec::new());
-    let mut number = 0;
+    mut take: impl FnMut(usize, &str) -> Result<(), String>,
+) -> Result<usize, String> {
+    let mut file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
+    let (mut bytes, mut number) = (Vec::new(), 0);
     loop {
         bytes.clear();
         let read = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes);
-        if read.map_err(|error| vec![error.to_string()])? == 0 {
-            break;
+        if read.map_err(|error| error.to_string())? == 0 {
+            return Ok(number);
         }
         number += 1;
         if number > LINES_MAX {
-            return Err(vec![format!("more than {LINES_MAX} lines; take a part of it")]);
+            return Err(format!("more than {LINES_MAX} lines; take a part of it"));
         }
         let line = String::from_utf8_lossy(&bytes);
-        if !line.trim().is_empty()
-            && let Err(why) = take(line.trim_end())
-        {
-            mistakes.push(format!("line {number}: {why}"));
-            if mistakes.len() == MISTAKES_SHOWN_MAX {
-                break;
-            }
+        if !line.trim().is_empty() {
+            take(number, line.trim_end()).map_err(|why| format!("line {number}: {why}"))?;
         }
     }
-    if mistakes.is_empty() { Ok(number) } else { Err(mistakes) }
 }
 
 /// Sorts requests, and counts their times from the first.
@@ -146,4 +160,22 @@ fn put_in_order(requests: &mut [RecordedRequest]) {
     requests.sort_by_key(|request| request.at);
     let first = requests.first().map_or(0, |request| request.at);
     requests.iter_mut().for_each(|request| request.at -= first);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_the_caller_that_a_node_counts() {
+        for (written, name) in [
+            ("192.0.2.7:40001", "192.0.2.7"),
+            ("10.0.0.1, 192.0.2.7", "192.0.2.7"),
+            ("[2001:db8::1]:443", "2001:db8::"),
+            ("2001:db8::2", "2001:db8::"),
+            ("cn=ann,o=acme/eu", "cn=ann,o=acme/eu"),
+        ] {
+            assert_eq!(caller_name(written), name);
+        }
+    }
 }

@@ -16,7 +16,7 @@ const REQUESTS_MAX: usize = 1_000_000;
 /// Bytes of a caller's name, at most: a server accepts no longer value either.
 const CALLER_BYTES_MAX: usize = 512;
 /// Mistakes that are reported: the first ones.
-pub(super) const MISTAKES_SHOWN_MAX: usize = 5;
+const MISTAKES_SHOWN_MAX: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
 const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;
 
@@ -42,6 +42,8 @@ pub struct Recording {
     pub callers: Vec<String>,
     /// The lines of all files, if it was read from access logs. Some lines are no requests.
     pub log_lines: Option<usize>,
+    /// A warning for each access log with lines that could not be read.
+    pub warnings: Vec<String>,
 }
 
 /// The first mistakes in a recording, each with its line.

@@ -164,15 +164,18 @@ fn an_override_of_another_limit_still_hides_later_overrides() {
 
 #[test]
 fn advice_reports_what_it_read_of_an_access_log() {
-    let log = "1000 eu ann 1\n\n1100 us bob 0\n1200 us eve 2\n1600 eu ann 1\n";
+    let log = "1000 eu ann 1\n\n1100 us bob 0\n1200 us eve 2\n1300 e\n1600 eu ann 1\n";
     fs::write(folder("advice").join("access.log"), log).unwrap();
     let load = "name = 'gateway'\nlog = { format = '$time $at $who $n', file = 'access.log', \
                 region = 'at', caller = 'who', cost = 'n' }";
     let (input, advice) = advice(&MONTH.replace("per_second = 1.0", load));
     let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
-    let read = "load `gateway` has 5 lines, with 3 requests of 2 callers in 10 min. \
-                Skipped as empty or without a cost: 2 lines.";
+    let read = "load `gateway` has 6 lines, with 3 requests of 2 callers in 10 min. \
+                Skipped as unreadable, empty or without a cost: 3 lines.";
     assert!(page.contains(read), "{page}");
+    let RequestSource::Recorded(recording) = &input.scenario.loads[0].requests else { panic!() };
+    let warnings = recording.warnings.concat();
+    assert!(warnings.contains("1 of 5 lines") && warnings.contains("line 5: "), "{warnings}");
 }
 
 #[test]
@@ -306,7 +309,8 @@ fn advice_takes_the_busiest_minutes_of_a_trace_and_a_usual_caller() {
         .replace("tier.silver.quantity = { here = 3 }", exempt);
     let limit = &advice(&text).1.limits[0];
     assert_eq!(limit.quantity, 1_000_000);
-    assert!((0.45..0.55).contains(&limit.per_second), "{}", limit.per_second);
+    // The run has 53 requests in 210 s. The whole trace has 0.08 a second.
+    assert!((0.2..0.3).contains(&limit.per_second), "{}", limit.per_second);
 }
 
 #[test]

@@ -38,10 +38,14 @@ pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
     let has_effect = if let Some(path) = &asked.trace {
         let trace =
             Trace::read(path, asked.format.as_deref(), &asked.columns).map_err(CliError::usage)?;
+        if let Some(warning) = &trace.warning {
+            print_error(&format!("warning: {}: {}", path.display(), sanitize(warning)));
+        }
         warn_of_gaps(&trace, [&old, &new]);
         let comparison = replay::compare(&trace, old, new).map_err(CliError::usage)?;
         text.extend(trace_text(&comparison, asked.top));
         answer["trace"] = json!(comparison);
+        answer["trace"]["skipped_lines"] = json!(trace.skipped_lines);
         !comparison.callers.is_empty()
     } else if asked.live {
         let forecast = runtime()?.block_on(forecast(asked, &asked.new))?;

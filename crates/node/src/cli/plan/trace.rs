@@ -7,7 +7,8 @@ use std::{
     path::Path,
 };
 
-use tidegate_access_log::{LogFormat, LogLine, unix_micros};
+use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
+use tidegate_core::policy::parse_address;
 use tidegate_node::{
     api::http::route_of,
     config::IdentityConfig,
@@ -37,6 +38,10 @@ pub(super) struct Trace {
     /// The names of the attributes, and whether any request has a value for each.
     names: Vec<(String, bool)>,
     pub(super) requests: Vec<TraceRequest>,
+    /// How many lines of an access log could not be read.
+    pub(super) skipped_lines: usize,
+    /// The warning about these lines.
+    pub(super) warning: Option<String>,
     /// Routes get the spelling that a node gives them by default.
     identity: IdentityConfig,
 }
@@ -77,6 +82,8 @@ impl TraceColumns {
 
 impl Trace {
     /// Reads a file. `named` has the user's own pairs of attribute and column. An error names the file and the line.
+    ///
+    /// A wrong line is an error in CSV, and is skipped in an access log.
     pub(super) fn read(
         path: &Path,
         format: Option<&str>,
@@ -113,6 +120,7 @@ impl Trace {
         }
         for record in reader.records() {
             let record = record.map_err(|error| error.to_string())?;
+            self.check_room()?;
             let column = |name: &str| {
                 let place = header.iter().position(|called| called == name);
                 place
@@ -141,18 +149,31 @@ impl Trace {
                     .chain(named.iter().cloned()),
             )
         };
-        let mut columns = None;
+        let (mut columns, mut tally) = (TraceColumns::new(Vec::new()), LineTally::default());
         for (index, bytes) in BufReader::new(file).split(b'\n').enumerate() {
             let bytes = bytes.map_err(|error| error.to_string())?;
             let text = String::from_utf8_lossy(bytes.trim_ascii_end());
             if text.is_empty() {
                 continue;
             }
+            self.check_room()?;
             let added = format.read(&text).and_then(|line| {
-                let columns = columns.get_or_insert_with(|| columns_of(&line));
-                self.add(columns, |name| line.column(name))
+                // The first request decides, since a message before it has other fields.
+                if self.requests.is_empty() {
+                    columns = columns_of(&line);
+                }
+                self.add(&columns, |name| line.column(name))
             });
-            added.map_err(|why| format!("line {}: {why}", index + 1))?;
+            tally.count(index + 1, added);
+        }
+        self.skipped_lines = tally.skipped();
+        self.warning = tally.warning()?;
+        Ok(())
+    }
+
+    fn check_room(&self) -> Result<(), String> {
+        if self.requests.len() == REQUESTS_MAX {
+            return Err(format!("there are more than {REQUESTS_MAX} requests: use a shorter time"));
         }
         Ok(())
     }
@@ -162,9 +183,6 @@ impl Trace {
         columns: &TraceColumns,
         column: impl Fn(&str) -> Result<Cow<'a, str>, String>,
     ) -> Result<(), String> {
-        if self.requests.len() == REQUESTS_MAX {
-            return Err(format!("there are more than {REQUESTS_MAX} requests: use a shorter time"));
-        }
         if self.requests.is_empty() {
             self.names = columns.attributes.iter().map(|(name, _)| (name.clone(), false)).collect();
         }
@@ -217,7 +235,10 @@ fn value_of<'a>(
         ("method", "request") => word(0).into(),
         ("route", "request") => route_of(word(1), identity),
         ("route", _) => route_of(text, identity),
-        ("ip", _) => text.rsplit(',').next().unwrap_or(text).trim().into(),
+        ("ip", _) => {
+            let last = text.rsplit(',').next().unwrap_or(text).trim();
+            parse_address(last).map_or(Cow::Borrowed(last), |address| address.to_string().into())
+        }
         _ => text.into(),
     }
 }
@@ -262,6 +283,31 @@ mod tests {
             read(envoy, Some("envoy"), &[]).unwrap(),
             ["6 1 ip=10.0.0.2 method=POST route=/v1"]
         );
+    }
+
+    #[test]
+    fn lines_of_a_log_that_cannot_be_read_are_skipped_and_counted() {
+        let request = r#"{"time": 5, "remote_addr": "192.0.2.1"}"#;
+        let log = [r#"{"message": "started"}"#, request, &request[..20], "", request].join("\n");
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(log.as_bytes()).unwrap();
+        let trace = Trace::read(file.path(), Some("json"), &[]).unwrap();
+        assert_eq!((trace.requests.len(), trace.skipped_lines, trace.has("ip")), (2, 2, true));
+        let warning = trace.warning.unwrap();
+        assert!(warning.contains("2 of 4 lines") && warning.contains("line 1: "), "{warning}");
+        assert!(read(&log, Some("envoy"), &[]).unwrap_err().contains("line 1: it does not fit"));
+    }
+
+    #[test]
+    fn an_address_is_read_as_a_node_reads_it() {
+        for (written, address) in [
+            ("192.0.2.7:40001", "192.0.2.7"),
+            ("10.0.0.1, ::ffff:192.0.2.7", "192.0.2.7"),
+            ("[2001:DB8::1]:443", "2001:db8::1"),
+            ("unix:", "unix:"),
+        ] {
+            assert_eq!(value_of("ip", "peer", written, &IdentityConfig::default()), address);
+        }
     }
 
     #[test]

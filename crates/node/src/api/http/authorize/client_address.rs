@@ -1,6 +1,8 @@
 //! The address of the client behind proxies.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
+
+use tidegate_core::policy::parse_address;
 
 use crate::api::listener::request::HeaderList;
 
@@ -37,14 +39,8 @@ pub(super) fn text_of(address: IpAddr) -> String {
     text
 }
 
-/// An address as proxies write it: with or without a port, IPv6 with or without brackets.
 fn address_in(hop: &[u8]) -> Option<IpAddr> {
-    let text = std::str::from_utf8(hop).ok()?.trim();
-    let address = text
-        .parse()
-        .or_else(|_| text.parse::<SocketAddr>().map(|with_port| with_port.ip()))
-        .or_else(|_| text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>());
-    address.ok().map(|address| address.to_canonical())
+    parse_address(std::str::from_utf8(hop).ok()?)
 }
 
 #[cfg(test)]

@@ -1,0 +1,42 @@
+//! Counts the lines of a log that cannot be read. Real logs have lines that are cut off, and other messages.
+
+/// The lines of one file that were read, and those that were skipped.
+#[derive(Debug, Default)]
+pub struct LineTally {
+    read: usize,
+    skipped: usize,
+    /// The number of the first skipped line, and the reason.
+    first: Option<String>,
+}
+
+impl LineTally {
+    /// Counts the line with this number as read, or as skipped for the reason in `result`.
+    pub fn count(&mut self, number: usize, result: Result<(), String>) {
+        match result {
+            Ok(()) => self.read += 1,
+            Err(why) => {
+                self.skipped += 1;
+                self.first.get_or_insert_with(|| format!("line {number}: {why}"));
+            }
+        }
+    }
+
+    /// How many lines were skipped.
+    pub const fn skipped(&self) -> usize {
+        self.skipped
+    }
+
+    /// A warning about the skipped lines, if there are any.
+    ///
+    /// # Errors
+    ///
+    /// All lines were skipped, so the format or a column is wrong.
+    pub fn warning(&self) -> Result<Option<String>, String> {
+        let Some(first) = &self.first else { return Ok(None) };
+        if self.read == 0 {
+            return Err(format!("{first}. No other line can be read either"));
+        }
+        let (skipped, all) = (self.skipped, self.skipped + self.read);
+        Ok(Some(format!("skipped {skipped} of {all} lines as unreadable. The first is {first}")))
+    }
+}
