@@ -289,6 +289,8 @@ impl fmt::Display for NodeAddress {
 pub struct IdentityConfig {
     /// Networks of proxies whose `X-Forwarded-For` counts; none by default.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// The header with the client's address, which counts before `X-Forwarded-For`: `ip` in `identity.headers`.
+    pub ip_header: Option<String>,
     /// How many leading bits of an IPv6 address identify a caller: 1 to 128.
     pub ipv6_prefix: u8,
     /// The header with the path. Without it, those that gateways usually send are read.
@@ -355,6 +357,7 @@ impl Default for IdentityConfig {
         });
         Self {
             trusted_proxies: Vec::new(),
+            ip_header: None,
             ipv6_prefix: 64,
             route_header: None,
             method_header: None,

@@ -804,7 +804,7 @@ fn attributes_come_from_one_header_each() {
         "api_key=X-API-Key tenant=X-User-ID user=X-Tenant-ID"
     );
     for (line, wrong) in [
-        ("headers = { ip = \"X-Real-IP\" }", "use identity.trusted_proxies instead"),
+        ("headers = { ip = \"X-User-ID\" }", "already contains the attribute `user`"),
         ("headers = { route = \"X-Path\" }", "use identity.route_header instead"),
         ("headers = { method = \"X-Verb\" }", "use identity.method_header instead"),
         ("headers = { \"\" = \"X-Device\" }", "the name of an attribute has 1 to 64 bytes"),

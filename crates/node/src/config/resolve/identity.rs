@@ -54,7 +54,10 @@ impl Resolver<'_> {
         let method_header = raw.method_header.as_ref().and_then(|written| {
             self.header("identity.method_header", written, "the method", &mut in_use)
         });
-        for (attribute, written) in &raw.headers {
+        let ip_header = raw.headers.get("ip").and_then(|written| {
+            self.header("identity.headers.ip", written, "the address of the client", &mut in_use)
+        });
+        for (attribute, written) in raw.headers.iter().filter(|(name, _)| name.as_str() != "ip") {
             if comes_from_token(attribute) {
                 let message = "comes from the client's token, so no header may supply it: remove it here, or write \
                                `identity.jwt.claims` without it";
@@ -78,6 +81,7 @@ impl Resolver<'_> {
         };
         Some(IdentityConfig {
             trusted_proxies: trusted_proxies?,
+            ip_header,
             ipv6_prefix: ipv6_prefix?,
             route_header,
             method_header,
@@ -124,7 +128,7 @@ impl Resolver<'_> {
         written: &SpannedText,
     ) -> Option<()> {
         let other_setting = match attribute {
-            "ip" => Some("identity.trusted_proxies"),
+            "ip" => Some("identity.headers.ip"),
             "route" => Some("identity.route_header"),
             "method" => Some("identity.method_header"),
             _ => None,

@@ -80,20 +80,40 @@ impl Gateway {
     /// The address of the client, as far as trusted proxies report it.
     pub(super) fn client_address(&self, peer: IpAddr, headers: &HeaderList<'_>) -> IpAddr {
         if headers.values(FORWARDED_FOR).next().is_some() && !self.settings.trusts(peer) {
-            self.metrics.untrusted_forwarded();
-            if let Some(times) = self.untrusted.take_count(self.clock.now()) {
-                let network = match peer {
-                    UNIX_PEER => "unix:".to_owned(),
-                    _ => IpNetwork::from(peer).to_string(),
-                };
-                warn!(
-                    %peer, times,
-                    "ignored X-Forwarded-For, since it came from no trusted proxy: all clients behind this peer count \
-                     as one address. If it is your gateway, add \"{network}\" to identity.trusted_proxies"
-                );
-            }
+            self.report_untrusted(peer, "X-Forwarded-For");
         }
         client_address(peer, headers, |proxy| self.settings.trusts(proxy))
+    }
+
+    /// The address in the header that `identity.headers.ip` names, if the request has it and `peer` may send it.
+    pub(super) fn address_in_header(
+        &self,
+        peer: IpAddr,
+        headers: &mut HeaderReader<'_>,
+    ) -> Option<IpAddr> {
+        let header = self.settings.ip_header.as_deref().filter(|name| headers.is_present(name))?;
+        // Without a list of proxies, the header is trusted like all others in `identity.headers`.
+        if !self.settings.trusted_proxies.is_empty() && !self.settings.trusts(peer) {
+            self.report_untrusted(peer, header);
+            return None;
+        }
+        headers.address(header)
+    }
+
+    /// Counts and logs that a header with an address is ignored.
+    fn report_untrusted(&self, peer: IpAddr, header: &str) {
+        self.metrics.untrusted_forwarded();
+        if let Some(times) = self.untrusted.take_count(self.clock.now()) {
+            let network = match peer {
+                UNIX_PEER => "unix:".to_owned(),
+                _ => IpNetwork::from(peer).to_string(),
+            };
+            warn!(
+                %peer, times,
+                "ignored {header}, since it came from no trusted proxy: all clients behind this peer count as one \
+                 address. If it is your gateway, add \"{network}\" to identity.trusted_proxies"
+            );
+        }
     }
 
     /// The attributes that a client's token proves. Without a valid token there are none.

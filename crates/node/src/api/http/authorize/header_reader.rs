@@ -1,6 +1,8 @@
 //! Reads headers that must have one clear value.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, net::IpAddr};
+
+use tidegate_core::policy::parse_address;
 
 use crate::{
     api::listener::{problem::FieldErrors, request::HeaderList},
@@ -70,6 +72,16 @@ impl<'a> HeaderReader<'a> {
             return None;
         }
         Some(value)
+    }
+
+    /// The address in a header that has only one.
+    pub(super) fn address(&mut self, header: &str) -> Option<IpAddr> {
+        let address = parse_address(self.value(header, HeaderMeaning::Identity)?);
+        if address.is_none() {
+            let message = "must be one IP address, since `identity.headers.ip` names this header";
+            self.add_ambiguous(header, HeaderMeaning::Identity, message);
+        }
+        address
     }
 
     /// The client's token: what follows `Bearer`, or a value without a scheme. Other schemes have no token.

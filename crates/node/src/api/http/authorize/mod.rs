@@ -66,11 +66,15 @@ pub(super) async fn answer<L: RateLimiter>(
     let mut headers = HeaderReader::new(&request.headers);
     let path = request.path.strip_prefix(PREFIX).unwrap_or_default();
     let original = OriginalRequest::read(&mut headers, &api.gateway.settings, path);
+    let ip = request.peer.map(|peer| {
+        let named = api.gateway.address_in_header(peer, &mut headers);
+        named.unwrap_or_else(|| api.gateway.client_address(peer, &request.headers))
+    });
     let facts = RequestFacts {
         route: original.route,
         other_routes: original.other_routes,
         method: original.method.unwrap_or_else(|| request.method.into()),
-        ip: request.peer.map(|peer| api.gateway.client_address(peer, &request.headers)),
+        ip,
     };
     let pairs = read_attributes(api, headers, facts)?;
     let attributes = borrowed(&pairs);
@@ -97,13 +101,16 @@ pub(crate) async fn answer_client<L: RateLimiter>(
     trace: Option<&TraceSpan>,
 ) -> Result<RawResponse, HttpProblem> {
     let is_trusted = |proxy| api.gateway.settings.trusts(proxy);
+    let forwarded = || client_address::client_address(request.peer, &request.headers, is_trusted);
+    let mut headers = HeaderReader::new(&request.headers);
+    let ip = api.gateway.address_in_header(request.peer, &mut headers).unwrap_or_else(forwarded);
     let facts = RequestFacts {
         route: Some(api.gateway.route_of(request.uri)),
         other_routes: api.gateway.other_routes(request.uri),
         method: request.method.into(),
-        ip: Some(client_address::client_address(request.peer, &request.headers, is_trusted)),
+        ip: Some(ip),
     };
-    let pairs = read_attributes(api, HeaderReader::new(&request.headers), facts)?;
+    let pairs = read_attributes(api, headers, facts)?;
     let attributes = borrowed(&pairs);
     let check =
         CheckRequest { trace, deadline: Some(deadline), ..CheckRequest::new(&attributes, 1) };

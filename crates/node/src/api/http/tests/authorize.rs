@@ -368,6 +368,32 @@ async fn a_forwarded_address_from_a_peer_that_is_not_trusted_is_reported() {
 }
 
 #[tokio::test]
+async fn the_address_may_come_from_the_header_of_a_cdn() {
+    let setting = "headers = { ip = \"CF-Connecting-IP\" }";
+    let request = |address: &str| {
+        ask("/v1/authorize/x")
+            .header("X-Forwarded-For", "203.0.113.9")
+            .header("CF-Connecting-IP", address)
+    };
+    let trusting = |network| {
+        GatewayTest::new(admitted(), &format!("{setting}\ntrusted_proxies = [{network}]"))
+    };
+    for (network, written, address) in [
+        ("", "198.51.100.7:443", "198.51.100.7"),
+        ("", "[2001:DB8::1]", "2001:db8::1"),
+        ("'192.0.2.0/24'", "198.51.100.7", "198.51.100.7"),
+        ("'192.0.2.0/24'", "", "203.0.113.9"),
+        ("'10.0.0.0/8'", "198.51.100.7", PEER),
+    ] {
+        let found = trusting(network).attribute("ip", request(written)).await;
+        assert_eq!(found.as_deref(), Some(address), "{network} {written}");
+    }
+    for wrong in ["made-up", "6.6.6.6,198.51.100.7"] {
+        assert_eq!(trusting("").wrong_headers(request(wrong)).await, ["CF-Connecting-IP"]);
+    }
+}
+
+#[tokio::test]
 async fn an_admission_has_headers_and_no_body_and_a_refusal_says_why() {
     let reply = GatewayTest::new(admitted(), "").send(PEER, ask("/v1/authorize/x")).await;
     assert_eq!((reply.status.as_u16(), &*reply.body), (200, ""));
