@@ -19,9 +19,12 @@ use crate::{clock, config::JwtConfig};
 use cache::{CachedToken, TokenCache};
 use keys::{LEEWAY_SECONDS, VerificationKey};
 
+pub(crate) use spelling::{is_respelled, token_in};
+
 mod cache;
 mod keys;
 mod signatures;
+mod spelling;
 #[cfg(test)]
 pub(crate) mod test_tokens;
 #[cfg(test)]

@@ -6,6 +6,7 @@ use tidegate_core::policy::parse_address;
 
 use crate::{
     api::listener::{problem::FieldErrors, request::HeaderList},
+    jwt::{is_respelled, token_in},
     telemetry::HeaderMeaning,
 };
 
@@ -84,18 +85,27 @@ impl<'a> HeaderReader<'a> {
         address
     }
 
-    /// The client's token: what follows `Bearer`, or a value without a scheme. Other schemes have no token.
+    /// The client's token, if the header has one.
     pub(super) fn token(&mut self, header: &str) -> Option<&'a str> {
         let value = self.value(header, HeaderMeaning::Identity)?;
         let has_scheme = |credentials: &str| credentials.contains(' ');
         // Neither a scheme nor a token has a comma. But `Digest` has a list, which is no mistake.
         if let Some((first, _)) = value.split_once(',')
-            && (!has_scheme(first) || value.split(',').any(|part| bearer_token(part).is_some()))
+            && (!has_scheme(first) || value.split(',').any(is_bearer))
         {
             self.add_ambiguous(header, HeaderMeaning::Identity, JOINED);
             return None;
         }
-        if has_scheme(value) { bearer_token(value) } else { Some(value) }
+        token_in(value)
+    }
+
+    /// Records a mistake if a header has a token in a spelling that only some services accept.
+    pub(super) fn check_token_spelling(&mut self, header: &str) {
+        if self.value(header, HeaderMeaning::Identity).is_some_and(is_respelled) {
+            let message = "has a token with padding, unused bits or other text, so it is not clear whether it counts: \
+                           send `Bearer`, a space, and the token as RFC 7515 spells it";
+            self.add_ambiguous(header, HeaderMeaning::Identity, message);
+        }
     }
 
     /// The value that all present headers of `names` have in common, after `normalize`. If they differ, one of them is
@@ -136,8 +146,10 @@ impl<'a> HeaderReader<'a> {
     }
 }
 
-/// The token in `Bearer <token>`.
-fn bearer_token(credentials: &str) -> Option<&str> {
-    let (scheme, token) = credentials.trim().split_once(' ')?;
-    scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
+/// Whether a text is `Bearer <token>`.
+fn is_bearer(credentials: &str) -> bool {
+    credentials
+        .trim()
+        .split_once(' ')
+        .is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("Bearer"))
 }

@@ -160,8 +160,15 @@ fn read_attributes<'a, L: RateLimiter>(
         }
     }
     gateway.check_headers(&mut headers)?;
-    let proven = gateway.token_attributes(token).into_iter();
-    pairs.extend(proven.map(|(name, value)| (name.into(), value.into())));
+    let proven = gateway.token_attributes(token);
+    // A valid token has the right spelling, so only other requests pay for this check.
+    if proven.is_empty()
+        && let Some(jwt) = &settings.jwt
+    {
+        headers.check_token_spelling(&jwt.header);
+        gateway.check_headers(&mut headers)?;
+    }
+    pairs.extend(proven.into_iter().map(|(name, value)| (name.into(), value.into())));
     if !facts.other_routes.is_empty()
         && let Err(error) =
             readings::choose_route(&api.limiter.policies(), &mut pairs, &facts.other_routes)

@@ -496,6 +496,37 @@ async fn only_a_valid_token_says_who_the_client_is() {
 }
 
 #[tokio::test]
+async fn each_spelling_of_a_token_is_its_user_or_refused() {
+    let test = TokenTest::new("");
+    let request = |value: &str| TokenTest::request("Authorization", value);
+    let token = hs256(r#"{"sub":"ann","exp":9999999999}"#);
+    for scheme in ["Bearer  ", "DPoP ", ""] {
+        let found = test.client(request(&format!("{scheme}{token}"))).await;
+        assert_eq!(found, pairs(&[("api_key", "k"), ("user", "ann")]), "{scheme}");
+    }
+    // The last digit of this signature has two unused bits, so the next character means the same.
+    let (front, last) = token.split_at(token.len() - 1);
+    let next = char::from(last.as_bytes()[0] + 1);
+    for value in [
+        format!("Bearer {token}="),
+        format!("Bearer {front}{next}"),
+        format!("Bearer {front}!{last}"),
+        format!("Bearer {token}."),
+        format!("Bearer {token} x"),
+        format!("Bearer \"{token}\""),
+        format!("Bearer Bearer {token}"),
+        format!("Bearer\t{token}"),
+        format!("Bearer{token}"),
+        format!("{token} {token}"),
+    ] {
+        assert_eq!(test.node.wrong_headers(request(&value)).await, ["Authorization"], "{value}");
+    }
+    for other in ["Bearer key.0123456789abcdefghijklmn.x", "Digest uri=\"/a.b.c\""] {
+        assert_eq!(test.client(request(other)).await, pairs(&[("api_key", "k")]), "{other}");
+    }
+}
+
+#[tokio::test]
 async fn a_token_is_given_once() {
     let test = TokenTest::new("");
     for (first, second) in
