@@ -209,15 +209,18 @@ async fn postgres_is_wrong_frozen_killed_and_back() {
                 postgres.execute(&set(quantity)).await;
                 world.has_quantity(quantity, "a write to PostgreSQL").await;
             }
-            postgres.execute("UPDATE rate_limits SET tier = 'gold'").await;
-            world.reports(&["table rate_limits", "load", "policy.tier.gold"]).await;
+            // The wrong row holds back no other.
+            postgres.execute("INSERT INTO rate_limits VALUES ('api', 'odd', 'gold', NULL)").await;
+            world.reports(&["table rate_limits", "odd", "policy.tier.gold"]).await;
+            postgres.execute(&format!("{} WHERE client = 'load'", set(6))).await;
+            world.has_quantity(6, "a write beside a wrong row").await;
 
             postgres.signal(Signal::STOP);
             child::hang_up(world.running.process.pid());
             world.reports(&["did not answer within"]).await;
             postgres.signal(Signal::KILL);
             world.reports(&["postgres://localhost:", "refused"]).await;
-            world.has_quantity(4, "the loss of PostgreSQL").await;
+            world.has_quantity(6, "the loss of PostgreSQL").await;
             postgres.restart().await;
             postgres.execute(&set(5)).await;
             world.has_quantity(5, "the return of PostgreSQL").await;

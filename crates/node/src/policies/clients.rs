@@ -1,11 +1,16 @@
 //! Rows of a database that give single clients a tier or quantities. Each row becomes an override of its policy.
+//!
+//! A wrong row is ignored and reported. Customers may cause one, so it must not hold back the rows of others.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tidegate_core::policy::{
-    Adjustment, Draft, DraftValue, Policy, PolicyError, PolicySet, TextPosition, ValuePattern,
+    Adjustment, Draft, DraftValue, GLOB_BYTES_MAX, Policy, PolicySet, ValuePattern,
 };
 
 use super::texts::elements;
@@ -13,10 +18,8 @@ use crate::sanitize::sanitize;
 
 /// The most rows of a table: as many as a policy may have overrides.
 pub(super) const ROWS_MAX: usize = 100_000;
-/// The most wrong rows that an error lists.
-const MISTAKES_MAX: usize = 100;
-/// The validator reports a mistake by its line. Rows get lines from here on, which no document has.
-const FIRST_ROW_LINE: usize = 1 << 30;
+/// The most wrong rows that a report lists.
+const LISTED_MAX: usize = 10;
 
 /// The rows of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,16 +39,37 @@ pub(super) struct ClientRow {
     pub(super) quantities: Option<String>,
 }
 
-impl ClientTable {
-    /// A mistake for each row whose policy does not exist.
-    pub(super) fn without_policy(&self, set: &PolicySet) -> Vec<String> {
-        let orphans = self.rows.iter().filter(|row| set.named(&row.policy).is_none());
-        orphans.take(MISTAKES_MAX).map(|row| self.mistake(row, "there is no such policy")).collect()
+/// The wrong rows of a table. Their clients have the quantities that they would have without a row.
+#[derive(Debug, Clone, Default)]
+pub struct IgnoredRows {
+    /// How many there are.
+    pub count: u64,
+    /// The first ones, each with its mistake.
+    listed: Vec<String>,
+}
+
+impl IgnoredRows {
+    fn add(&mut self, table: &ClientTable, row: &ClientRow, mistake: &str) {
+        self.count += 1;
+        if self.listed.len() < LISTED_MAX {
+            let (name, policy, client) =
+                (&table.name, sanitize(&row.policy), abridged(&row.client));
+            self.listed
+                .push(format!("table {name}, policy \"{policy}\", client \"{client}\": {mistake}"));
+        }
     }
 
-    fn mistake(&self, row: &ClientRow, message: &str) -> String {
-        let (policy, client) = (sanitize(&row.policy), abridged(&row.client));
-        format!("table {}, policy \"{policy}\", client \"{client}\": {message}", self.name)
+    /// Adds the rows whose policy does not exist.
+    pub(super) fn add_without_policy(&mut self, table: &ClientTable, set: &PolicySet) {
+        for row in table.rows.iter().filter(|row| set.named(&row.policy).is_none()) {
+            self.add(table, row, "there is no such policy");
+        }
+    }
+}
+
+impl fmt::Display for IgnoredRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "wrong rows are ignored, {} in all:\n{}", self.count, self.listed.join("\n"))
     }
 }
 
@@ -61,43 +85,58 @@ pub fn abridged(client: &str) -> String {
     sanitize(&first.iter().chain(&['…']).chain(last).collect::<String>())
 }
 
-/// Adds the table's rows to `draft`, after the overrides of their policies, and validates it again. `set` has the
+/// Adds the table's rows to `draft`, after the overrides of their policies. Wrong rows go to `ignored`. `set` has the
 /// policies of the draft, and `document` is its name.
 pub(super) fn add(
     table: &ClientTable,
     set: &PolicySet,
     draft: &mut Draft,
     document: &str,
-) -> Result<PolicySet, Vec<String>> {
-    let mut mistakes = Vec::new();
+    ignored: &mut IgnoredRows,
+) {
     for (policy, written) in set.policies.iter().zip(list_mut(draft, "policy")) {
         let mut places = overridden_clients(policy, written, document);
-        let rows = table.rows.iter().enumerate().filter(|(_, row)| *row.policy == *policy.name);
-        for (index, row) in rows {
-            let at = TextPosition { line: FIRST_ROW_LINE + index, column: 0 };
+        let bare = without_adjustments(written);
+        // Most rows differ only in their client, so each pair of tier and quantities is validated once.
+        let mut verdicts = HashMap::new();
+        for row in table.rows.iter().filter(|row| *row.policy == *policy.name) {
             let found = match places.insert(&row.client, "another row".into()) {
                 Some(other) => Err(format!("{other} has this client already: remove one of them")),
-                None => override_of(row, policy, at),
+                None => override_of(row, policy),
             };
-            match found {
-                Ok(found) => list_mut(written, "override").extend(found),
-                Err(message) => mistakes.push(table.mistake(row, &message)),
+            let valid = found.and_then(|found| {
+                let Some(added) = &found else { return Ok(None) };
+                let verdict: &Result<(), String> = verdicts
+                    .entry((&row.tier, &row.quantities))
+                    .or_insert_with(|| validate_override(&bare, added));
+                verdict.clone().map(|()| found)
+            });
+            match valid {
+                Ok(Some(added)) => list_mut(written, "override").push(added),
+                Ok(None) => {}
+                Err(mistake) => ignored.add(table, row, &mistake),
             }
         }
     }
-    let of_row = |mistake: &PolicyError| match mistake.line.checked_sub(FIRST_ROW_LINE) {
-        Some(index) => {
-            let (_, field) = mistake.place.rsplit_once(", field ").unwrap_or_default();
-            table.mistake(&table.rows[index], &format!("{field}: {}", mistake.message))
-        }
-        None => mistake.in_source(document),
-    };
-    match PolicySet::from_draft(draft) {
-        Ok(set) if mistakes.is_empty() => return Ok(set),
-        found => mistakes.extend(found.err().iter().flatten().map(of_row)),
-    }
-    mistakes.truncate(MISTAKES_MAX);
-    Err(mistakes)
+}
+
+/// The draft of a policy without its tiers and overrides, of which it may have thousands.
+fn without_adjustments(policy: &Draft) -> Draft {
+    let DraftValue::Table(fields) = &policy.value else { unreachable!("the draft is valid") };
+    let named = fields.iter().map(|(name, (_, value))| (&**name, value));
+    let kept = named.filter(|(name, _)| !["tier", "override"].contains(name));
+    Draft::table(kept.map(|(name, value)| (name, value.clone())).collect())
+}
+
+/// Validates a policy with one more override, and returns the first mistake.
+fn validate_override(policy: &Draft, added: &Draft) -> Result<(), String> {
+    let mut policy = policy.clone();
+    list_mut(&mut policy, "override").push(added.clone());
+    let file = Draft::table(vec![("policy", Draft::list(vec![policy]))]);
+    let mistakes = PolicySet::from_draft(&file).err().unwrap_or_default();
+    let Some(first) = mistakes.first() else { return Ok(()) };
+    let (_, field) = first.place.rsplit_once(", field ").unwrap_or_default();
+    Err(format!("{}: {}", sanitize(field), first.message))
 }
 
 /// The attribute that names the clients of a policy.
@@ -128,11 +167,7 @@ fn overridden_clients<'a>(
 }
 
 /// The override that a row means; `None` if the row changes nothing.
-fn override_of(
-    row: &ClientRow,
-    policy: &Policy,
-    at: TextPosition,
-) -> Result<Option<Draft>, String> {
+fn override_of(row: &ClientRow, policy: &Policy) -> Result<Option<Draft>, String> {
     let attribute =
         client_attribute(policy).ok_or("the policy has `key = []`, so it has no clients")?;
     let mut quantities = match &row.tier {
@@ -153,15 +188,21 @@ fn override_of(
     if quantities.is_empty() {
         return Ok(None);
     }
-    let table = |fields: Vec<(&str, DraftValue)>| {
-        let placed = fields.into_iter().map(|(name, value)| (name, Draft { at, value }));
-        Draft::table(placed.collect()).value
-    };
-    // A client is a name, and never a pattern: a customer may have chosen it.
-    let literal = row.client.replace('\\', "\\\\").replace('*', "\\*").replace('?', "\\?");
-    let matches = table(vec![(attribute, DraftValue::Text(literal.into()))]);
-    let quantities = table(quantities.into_iter().collect());
-    Ok(Some(Draft { at, value: table(vec![("match", matches), ("quantity", quantities)]) }))
+    // A client is a name, and never a pattern or a network: a customer may have chosen it.
+    let mut literal = String::new();
+    for character in row.client.chars() {
+        literal.extend(matches!(character, '\\' | '*' | '?' | '/').then_some('\\'));
+        literal.push(character);
+    }
+    if literal.len() > GLOB_BYTES_MAX {
+        return Err(format!("the name is too long: it may have {GLOB_BYTES_MAX} bytes"));
+    }
+    let matches = Draft::table(vec![(attribute, Draft::text(literal))]);
+    let quantities = quantities.into_iter().map(|(limit, value)| (limit, Draft::from(value)));
+    Ok(Some(Draft::table(vec![
+        ("match", matches),
+        ("quantity", Draft::table(quantities.collect())),
+    ])))
 }
 
 /// The quantity of every limit in a tier. All are named, so that the request's own `tier` changes none.
@@ -211,21 +252,24 @@ mod tests {
         [[policy.override]]\nmatch = { tenant = 'blocked' }\nquantity = { hourly = 0 }\n";
 
     /// Validates rows of policy, client, tier and quantities. An empty text is NULL.
-    fn validate(rows: &[[&str; 4]]) -> Result<PolicySet, String> {
+    fn validate(rows: &[[&str; 4]]) -> (PolicySet, IgnoredRows) {
         let rows: Vec<_> = rows.iter().map(|row| row.map(str::to_owned)).collect();
         let documents = vec![PolicyDocument { name: "p.toml".into(), text: POLICIES.into() }];
-        PolicyTexts::from(documents).with_rows("t", &rows).validate()
+        PolicyTexts::from(documents).with_rows("t", &rows).validate_rows().unwrap()
     }
 
     #[test]
     fn a_row_gives_its_client_a_tier_and_quantities() {
-        let set = validate(&[
+        let (set, ignored) = validate(&[
             ["api", "a", "premium", ""],
             ["api", "b", "premium", r#"{"daily": 7}"#],
             ["api", "*", "", r#"{"hourly": "unlimited"}"#],
             ["api", "d", "", ""],
+            ["api", "0.0.0.0/0", "premium", ""],
+            ["api", "10.0.0.1/8", "premium", ""],
         ]);
-        let policy = &set.unwrap().policies[0];
+        assert_eq!(ignored.count, 0, "{ignored}");
+        let policy = &set.policies[0];
         let quantities = |tenant, tier| {
             let places = policy.limits_for(&[("tenant", tenant), ("tier", tier)]);
             places.map(|place| policy.limit(place).quantity).collect::<Vec<_>>()
@@ -234,10 +278,16 @@ mod tests {
         assert_eq!(quantities("b", ""), [50, 7]);
         assert_eq!(quantities("*", ""), [100]);
         assert_eq!(quantities("d", ""), [10, 100]);
+        assert_eq!(quantities("10.1.2.3", ""), [10, 100], "a name is no network");
+        assert_eq!(quantities("0.0.0.0/0", ""), [50, 100]);
+        assert_eq!(quantities("10.0.0.1/8", ""), [50, 100]);
     }
 
     #[test]
-    fn a_wrong_row_is_named() {
+    fn a_wrong_row_is_named_and_harms_no_other() {
+        let long = "x".repeat(GLOB_BYTES_MAX + 1);
+        let (first, last) = (["api", "first", "premium", ""], ["api", "last", "premium", ""]);
+        let (without, _) = validate(&[first, last]);
         for (row, expected) in [
             (["shop", "a", "", ""], "policy \"shop\", client \"a\": there is no such policy"),
             (["api", "blocked", "premium", ""], "client \"blocked\": the override at p.toml:7 has"),
@@ -246,9 +296,24 @@ mod tests {
             (["api", "a", "", "[1]"], "client \"a\": `quantities` must be an object"),
             (["api", "a", "", r#"{"hourly": -1}"#], "client \"a\": \"hourly\": "),
             (["api", "a", "", r#"{"hourli": 1}"#], "client \"a\": \"hourli\": is no limit"),
+            (["api", &*long, "premium", ""], "the name is too long"),
         ] {
-            let error = validate(&[["api", "first", "premium", ""], row]).unwrap_err();
-            assert!(error.starts_with("table t, ") && error.contains(expected), "{error}");
+            let (set, ignored) = validate(&[first, row, last]);
+            let report = ignored.to_string();
+            assert!(
+                report.contains("1 in all:\ntable t, ") && report.contains(expected),
+                "{report}"
+            );
+            assert_eq!(set.hash, without.hash, "{report}");
         }
+    }
+
+    #[test]
+    fn any_number_of_wrong_rows_is_counted() {
+        let names: Vec<_> = (0..300).map(|n| n.to_string()).collect();
+        let rows: Vec<_> =
+            names.iter().map(|name| ["api", name.as_str(), "", r#"{"x": 1}"#]).collect();
+        let (_, ignored) = validate(&rows);
+        assert_eq!((ignored.count, ignored.listed.len()), (300, LISTED_MAX));
     }
 }

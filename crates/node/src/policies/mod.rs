@@ -5,7 +5,7 @@
 //! 3. A `rollout::Rollout` decides which policies are in force: the new ones at once, or a canary first.
 //! 4. The `cache` keeps the last good ones over a restart.
 
-pub use clients::abridged;
+pub use clients::{IgnoredRows, abridged};
 pub use source::read_path;
 pub use texts::{PolicyDocument, PolicyTexts};
 

@@ -8,7 +8,7 @@ use std::{cmp::Reverse, sync::Arc};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{PolicySet, SHARE_ALL};
 
-use super::{PolicyTexts, words};
+use super::{IgnoredRows, PolicyTexts, words};
 use crate::{
     api::admin::{CanaryCommand, CanaryState},
     config::CanaryConfig,
@@ -25,6 +25,8 @@ const ADDITIONAL_REFUSALS_MIN: u64 = 10;
 pub(crate) struct PolicyVersion {
     pub(crate) texts: Arc<PolicyTexts>,
     pub(crate) set: Arc<PolicySet>,
+    /// The rows of `texts` that `set` lacks.
+    pub(crate) ignored_rows: Arc<IgnoredRows>,
     /// The hash of the policies without the rows of a table. Rows change too often for a canary, and hold at once.
     pub(crate) id: Box<str>,
     /// When they were read from the source, in milliseconds since 1970.
@@ -136,6 +138,12 @@ impl Rollout {
     /// The policies that the source had last.
     pub(crate) fn newest(&self) -> &PolicyVersion {
         self.canary.as_ref().map_or(&self.stable, |canary| &canary.new)
+    }
+
+    /// The wrong rows under the current policies, or else under those of a canary.
+    pub(crate) fn ignored_rows(&self) -> Option<&IgnoredRows> {
+        let both = [self.current(), self.newest()].map(|version| &*version.ignored_rows);
+        both.into_iter().find(|rows| rows.count > 0)
     }
 
     /// The set that decides checks.

@@ -7,7 +7,7 @@ use tidegate_core::policy::{
     Draft, DraftValue, FILE_BYTES_MAX, POLICIES_MAX, PolicyError, PolicySet,
 };
 
-use super::clients::{self, ClientRow, ClientTable};
+use super::clients::{self, ClientRow, ClientTable, IgnoredRows};
 
 /// The most bytes of all documents of a source together.
 pub(super) const SOURCE_BYTES_MAX: usize = 16 << 20;
@@ -41,12 +41,18 @@ impl PolicyTexts {
     ///
     /// # Errors
     ///
-    /// Every mistake, one a line. A conflict names both places.
+    /// Every mistake in the documents, one a line. A conflict names both places.
     pub fn validate(&self) -> Result<PolicySet, String> {
+        self.validate_rows().map(|(set, _)| set)
+    }
+
+    /// Like [`validate`](Self::validate), and also returns the wrong rows, which are left out.
+    pub fn validate_rows(&self) -> Result<(PolicySet, IgnoredRows), String> {
+        let mut ignored = IgnoredRows::default();
         let (mut policies, mut mistakes) = (Vec::new(), Vec::new());
         let mut places = HashMap::new();
         for document in &self.documents {
-            match self.validate_one(document) {
+            match self.validate_one(document, &mut ignored) {
                 Ok((set, draft)) => {
                     for (policy, table) in set.policies.into_iter().zip(elements(&draft, "policy"))
                     {
@@ -70,13 +76,19 @@ impl PolicyTexts {
         let set = PolicySet::new(policies);
         if mistakes.is_empty() {
             mistakes.extend(same_numbers(&set, &places));
-            mistakes.extend(self.clients.iter().flat_map(|table| table.without_policy(&set)));
         }
-        if mistakes.is_empty() { Ok(set) } else { Err(mistakes.join("\n")) }
+        if let Some(table) = &self.clients {
+            ignored.add_without_policy(table, &set);
+        }
+        if mistakes.is_empty() { Ok((set, ignored)) } else { Err(mistakes.join("\n")) }
     }
 
     /// The policies of one document with their clients, and its draft.
-    fn validate_one(&self, document: &PolicyDocument) -> Result<(PolicySet, Draft), Vec<String>> {
+    fn validate_one(
+        &self,
+        document: &PolicyDocument,
+        ignored: &mut IgnoredRows,
+    ) -> Result<(PolicySet, Draft), Vec<String>> {
         let PolicyDocument { name, text } = document;
         if text.len() > FILE_BYTES_MAX {
             return Err(vec![format!("{name}:1: the file has more than {FILE_BYTES_MAX} bytes")]);
@@ -86,11 +98,9 @@ impl PolicyTexts {
         };
         let mut draft = Draft::from_toml(text).map_err(|mistake| in_document(vec![mistake]))?;
         let set = PolicySet::from_draft(&draft).map_err(in_document)?;
-        let set = match &self.clients {
-            Some(table) => clients::add(table, &set, &mut draft, name)?,
-            None => set,
-        };
-        Ok((set, draft))
+        let Some(table) = &self.clients else { return Ok((set, draft)) };
+        clients::add(table, &set, &mut draft, name, ignored);
+        Ok((PolicySet::from_draft(&draft).map_err(in_document)?, draft))
     }
 
     /// These documents with the rows of a table: policy, client, tier and quantities. An empty text is NULL.

@@ -126,7 +126,8 @@ impl NodePolicies {
                 .to_owned()
         });
         let rollback = canary::rollback_problem(&rollout, &self.config);
-        let of_source = [outage, cache_error, premature]
+        let ignored = rollout.ignored_rows().map(ToString::to_string);
+        let of_source = [outage, cache_error, premature, ignored]
             .into_iter()
             .flatten()
             .map(|why| (ProblemKind::PolicySource, why));
@@ -201,8 +202,8 @@ impl NodePolicies {
     }
 }
 
-/// Handles what the source has now. New rows of a table also hold for the callers outside a canary, unless they need
-/// the new policies.
+/// Handles what the source has now. New rows of a table also hold for the callers outside a canary. A row that
+/// needs the new policies is ignored for them.
 fn handle_version(
     rollout: &mut Rollout,
     new: PolicyVersion,
@@ -241,7 +242,11 @@ fn validate(
     config: &PolicyConfig,
     node: &NodeConfig,
 ) -> Result<PolicyVersion, String> {
-    let set = node_rules::adapt(texts.validate()?, &config.source, node)?;
+    let (set, ignored_rows) = texts.validate_rows()?;
+    let set = node_rules::adapt(set, &config.source, node)?;
+    if ignored_rows.count > 0 {
+        warn!("{ignored_rows}");
+    }
     let id = match texts.clients {
         Some(_) => PolicyTexts::from(texts.documents.clone()).validate()?.hash,
         None => set.hash.clone(),
@@ -250,6 +255,7 @@ fn validate(
         id,
         texts: texts.into(),
         set: set.into(),
+        ignored_rows: ignored_rows.into(),
         loaded_at_ms: clock::unix_millis(),
     })
 }
@@ -374,7 +380,9 @@ impl PolicyControl for View {
         PolicyStatus {
             source: policies.config.source.to_string(),
             source_up: outage.is_none(),
-            error: outage.or_else(|| self.policy_reload.reason()),
+            error: outage
+                .or_else(|| self.policy_reload.reason())
+                .or_else(|| rollout.ignored_rows().map(ToString::to_string)),
             current: version_view(rollout.current()),
             canary: canary::view(&rollout, &policies.config),
         }

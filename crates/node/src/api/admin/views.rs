@@ -60,7 +60,7 @@ pub enum ProblemKind {
     LimitsClosed,
     /// The last reload of a file was rejected.
     RejectedFile,
-    /// The source of policies does not answer, or their cache cannot be written.
+    /// The source of policies does not answer or has wrong rows, or their cache cannot be written.
     PolicySource,
     /// The source has policies whose canary was rolled back.
     RolledBack,

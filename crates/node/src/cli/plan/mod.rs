@@ -77,7 +77,11 @@ fn load(path: &Path, rows: Option<&Path>) -> Result<PolicySet, CliError> {
             read.map_err(|error| CliError::usage(format_args!("{}: {error}", file.display())))?;
         texts = texts.with_rows(&file.display().to_string(), &rows);
     }
-    texts.validate().map_err(CliError::usage)
+    let (set, ignored) = texts.validate_rows().map_err(CliError::usage)?;
+    if ignored.count > 0 {
+        print_error(&format!("warning: with {}, {ignored}", path.display()));
+    }
+    Ok(set)
 }
 
 /// Warns of what a trace cannot show. Without the attribute that names callers, one caller would have all requests.

@@ -74,9 +74,9 @@ impl PostgresSource {
             Some(session) if !session.client.is_closed() => session,
             _ => self.connect().await?,
         };
-        // The configuration has checked the name.
+        // The configuration has checked the name. Of two rows of a client, all nodes must take the same.
         let query = format!(
-            "SELECT policy, client, tier, quantities FROM {} ORDER BY 1, 2 LIMIT {}",
+            "SELECT policy, client, tier, quantities FROM {} ORDER BY 1, 2, 3, quantities::text LIMIT {}",
             self.address.table,
             ROWS_MAX + 1
         );
