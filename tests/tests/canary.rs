@@ -150,9 +150,14 @@ async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
     assert_eq!(world.command("start", 1).0, Some(0));
     world.reaches("running").await;
 
+    for quiet in 0..8 {
+        assert!(node.check(&[("api_key", &quiet.to_string())], 1).await.allowed);
+    }
     // The real count of the greedy caller stops at 90, and would never reach the old quantity.
     assert_eq!((node.spend(&exhausted, 50).await, node.spend(&greedy, 150).await), (0, 90));
-    let counts = json!({ "requests": 200, "refused_new": 110, "refused_old": 100 });
+    let counts = json!({
+        "requests": 208, "refused_new": 110, "refused_old": 100, "callers": 10, "callers_harmed": 1,
+    });
     eventually(SOON, "another region has the counts", async || {
         let canary = canary(world.node(2)).await;
         ensure(canary["counts"] == counts && canary["state"] == "running", || canary.to_string())
@@ -172,6 +177,25 @@ async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn a_blocked_key_cannot_roll_back_its_block() {
+    let world = World::start("share = '100%', watch = '10m'").await;
+    let block = "override = [{ match = { api_key = 'stolen' }, quantity = { l = 0 } }]";
+    world.0.write_policies(&format!("{}{block}\n", policies(100)));
+    world.reaches("running").await;
+    let node = world.node(0);
+    assert_eq!(node.spend(&[("api_key", "stolen")], 50).await, 0);
+    assert!(node.check(&[("api_key", "honest")], 1).await.allowed);
+    let counts = json!({
+        "requests": 1, "refused_new": 0, "refused_old": 0, "callers": 1, "callers_harmed": 0,
+    });
+    eventually(SOON, "only the honest caller counts", async || {
+        let canary = canary(node).await;
+        ensure(canary["counts"] == counts && canary["state"] == "running", || canary.to_string())
+    })
+    .await;
 }
 
 #[tokio::test]

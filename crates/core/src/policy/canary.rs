@@ -6,12 +6,15 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Consistency, GlobalMeter, Limit, Policy, PolicySet, QUANTITY_MAX,
+    Algorithm, Attributes, Condition, Consistency, GlobalMeter, Limit, Policy, PolicySet,
+    QUANTITY_MAX, ValuePattern,
 };
 use crate::ids::{CallerHasher, LimitId, Secret};
 
 /// All callers, in millionths.
 pub const SHARE_ALL: u32 = 1_000_000;
+/// The attributes that name clients, also in a policy with another key.
+const CLIENT_ATTRIBUTES: [&str; 4] = ["api_key", "user", "tenant", "ip"];
 
 /// The callers that one version of a policy applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,6 +93,31 @@ impl PolicySet {
         replaced
     }
 
+    /// Whether a canary's change names the caller of a request, whom the limit at `place` of `new` refuses.
+    ///
+    /// It does by a new override or a new policy for this caller, or by an override that blocks it. An override that
+    /// only gets another quantity names no caller: those of a table's rows follow their tier.
+    pub fn canary_names_caller(
+        &self,
+        new: &Policy,
+        place: usize,
+        attributes: &Attributes<'_>,
+    ) -> bool {
+        if !new.cohort.as_ref().is_some_and(|cohort| cohort.is_new) || !new.applies_to(attributes) {
+            return false;
+        }
+        let old = self
+            .named(&new.name)
+            .filter(|first| first.cohort.as_ref().is_some_and(|cohort| !cohort.is_new));
+        if old.is_none() && new.names_callers(&new.matches) {
+            return true;
+        }
+        let Some((_, found)) = new.overrides.find(attributes) else { return false };
+        let before = old.and_then(|old| old.overrides.find(attributes));
+        let is_added = before.is_none_or(|(_, before)| before.matches != found.matches);
+        new.names_callers(&found.matches) && (is_added || new.limit(place).quantity == 0)
+    }
+
     /// These policies for the replay of a trace in one region, where every consistency is exact. A trace does not show
     /// when requests end, so concurrency limits refuse only callers that they block.
     #[must_use]
@@ -115,6 +143,22 @@ impl Policy {
     /// Whether this is the old or the new version of a policy that a canary changes.
     pub const fn is_in_canary(&self) -> bool {
         self.cohort.is_some()
+    }
+
+    /// Whether conditions select callers by their names or networks, and not by a wildcard or by what they request.
+    fn names_callers(&self, conditions: &[Condition]) -> bool {
+        let is_name = |pattern: &ValuePattern| match pattern {
+            ValuePattern::Glob(glob) => glob.literal().is_some(),
+            ValuePattern::Network(_) => true,
+        };
+        conditions.iter().any(|condition| {
+            let name = &*condition.attribute;
+            let is_in_key = self.key.iter().flatten().any(|key| &**key == name);
+            let is_of_request = matches!(name, "route" | "method" | "tier");
+            !condition.negated
+                && (CLIENT_ATTRIBUTES.contains(&name) || (is_in_key && !is_of_request))
+                && condition.patterns.iter().all(is_name)
+        })
     }
 
     /// A policy with a copy of one limit that has counts of its own, and needs no rights. A check by it shows what the
@@ -177,6 +221,37 @@ mod tests {
                 prop_assert_eq!(quantities(&both, &attributes), [1, 2, 3]);
             }
             prop_assert_eq!(both.explain(&attributes).len(), 3);
+        }
+    }
+
+    #[test]
+    fn a_change_names_the_callers_that_it_singles_out() {
+        let policy = |name: &str, more: &str| {
+            format!(
+                "[[policy]]\nname = '{name}'\nkey = ['user']\nlimit = [{{ name = 'l', quantity = 9, window = '1h' }}]\n{more}\n"
+            )
+        };
+        let with_override = |matches: &str, quantity: u64| {
+            let one = format!("{{ match = {{ {matches} }}, quantity = {{ l = {quantity} }} }}");
+            policy("api", &format!("override = [{one}]"))
+        };
+        let (plain, of_ann) = (policy("api", ""), with_override("user = 'ann'", 5));
+        let attributes = [("user", "ann"), ("ip", "10.0.0.1"), ("route", "/a")];
+        for (old, new, is_named) in [
+            (&plain, of_ann.clone(), true),
+            (&plain, with_override("ip = '10.0.0.0/8'", 0), true),
+            (&plain, policy("ann", "match = { user = 'ann' }"), true),
+            (&of_ann, with_override("user = 'ann'", 0), true),
+            (&of_ann, with_override("user = 'ann'", 1), false),
+            (&plain, with_override("user = 'bob'", 0), false),
+            (&plain, with_override("user = '*'", 0), false),
+            (&plain, with_override("route = '/a'", 0), false),
+        ] {
+            let parse = |text: &str| PolicySet::parse(text).expect("a policy file");
+            let both = parse(old).with_canary(&parse(&new), SHARE_ALL, "a");
+            let last = both.policies.last().expect("the new version");
+            let place = last.limits_for(&attributes).next().expect("a limit");
+            assert_eq!(both.canary_names_caller(last, place, &attributes), is_named, "{new}");
         }
     }
 

@@ -62,8 +62,9 @@ fn text(status: &PolicyStatus) -> String {
     if canary.state == CanaryState::Running {
         let counts = canary.counts;
         lines.push(format!(
-            "so far:   of {} requests, the new policies refused {}, and the old ones would have refused {}",
-            counts.requests, counts.refused_new, counts.refused_old
+            "so far:   of {} requests, the new policies refused {}, and the old ones would have refused {}. \
+             {} of {} callers had more refusals",
+            counts.requests, counts.refused_new, counts.refused_old, counts.callers_harmed, counts.callers
         ));
     }
     lines.join("\n")

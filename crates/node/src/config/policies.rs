@@ -32,7 +32,7 @@ pub struct CanaryConfig {
     pub share: u32,
     /// How long each step lasts: 1 s to 24 h.
     pub watch: Duration,
-    /// By how much the share of refused requests may rise, in millionths of all requests.
+    /// The share of callers that may have more refusals than under the old policies, in millionths.
     pub max_refused_increase: u32,
     /// Whether new policies wait for `tidegate policy canary start`.
     pub is_manual: bool,

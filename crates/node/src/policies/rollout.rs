@@ -123,6 +123,12 @@ impl Rollout {
         }
     }
 
+    /// Whether both have the same canary in the same step. Gossip may still correct when that step began.
+    pub(crate) fn is_in_step_of(&self, other: &Self) -> bool {
+        let both = self.canary.as_ref().zip(other.canary.as_ref());
+        both.is_some_and(|(a, b)| a.new.id == b.new.id && a.progress.is_same_step(&b.progress))
+    }
+
     fn running(&mut self) -> Option<&mut Canary> {
         self.canary.as_mut().filter(|canary| canary.progress.state == CanaryState::Running)
     }
@@ -215,7 +221,8 @@ impl Rollout {
             self.is_premature = self.canary.is_none() && furthest.state != CanaryState::Promoted;
         }
         let Some(canary) = &mut self.canary else { return };
-        canary.own = canary.own + counted;
+        // `counted` has all callers of this step, and only the requests since the last call.
+        canary.own = CanaryCounts { callers: 0, callers_harmed: 0, ..canary.own } + counted;
         let id = canary.new.id.clone();
         let reports = reports.iter().filter(|report| *report.id == *id);
         let furthest =
@@ -251,12 +258,14 @@ impl Rollout {
     }
 }
 
-/// Whether the share of refused requests has risen by more than `max_refused_increase`.
+/// Whether more than `max_refused_increase` of the callers have additional refusals.
+///
+/// Each caller counts once. By requests, one busy caller would decide for all.
 fn is_harmful(counts: CanaryCounts, config: &CanaryConfig) -> bool {
     let additional = counts.refused_new.saturating_sub(counts.refused_old);
-    let tolerated = u128::from(counts.requests) * u128::from(config.max_refused_increase);
+    let tolerated = u128::from(counts.callers) * u128::from(config.max_refused_increase);
     additional >= ADDITIONAL_REFUSALS_MIN
-        && u128::from(additional) * u128::from(SHARE_ALL) > tolerated
+        && u128::from(counts.callers_harmed) * u128::from(SHARE_ALL) > tolerated
 }
 
 #[cfg(test)]
@@ -294,8 +303,23 @@ mod tests {
         (rollout.canary.as_ref().unwrap().progress.state, quantities.collect())
     }
 
+    /// Each request has a caller of its own.
     fn counts(requests: u64, refused_old: u64, refused_new: u64) -> CanaryCounts {
-        CanaryCounts { requests, refused_new, refused_old }
+        let (callers, callers_harmed) = (requests, refused_new - refused_old);
+        CanaryCounts { requests, refused_new, refused_old, callers, callers_harmed }
+    }
+
+    #[test]
+    fn callers_decide_and_not_their_requests() {
+        for (refused_new, callers_harmed, expected) in [(900, 1, Running), (10, 3, RolledBack)] {
+            let mut rollout = node(&CONFIG);
+            let counted =
+                CanaryCounts { callers: 50, callers_harmed, ..counts(1_000, 0, refused_new) };
+            rollout.handle_tick(1, counted, &[], &CONFIG);
+            rollout.handle_tick(2, counted, &[], &CONFIG);
+            assert_eq!(state(&rollout).0, expected);
+            assert_eq!(rollout.canary.unwrap().all.callers, 50);
+        }
     }
 
     #[test]

@@ -79,11 +79,13 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
         (CanaryState::RolledBack, None) => "an operator has rolled back the new policies".into(),
         (CanaryState::RolledBack, Some(harm)) => format!(
             "the new policies were rolled back at {share} of callers. They refused {} of {} requests, and the old \
-             ones would have refused {}. `max_refused_increase` allows {} points more",
+             ones would have refused {}. {} of {} callers had more refusals, and `max_refused_increase` allows {}",
             percent(harm.refused_new, harm.requests),
             harm.requests,
             percent(harm.refused_old, harm.requests),
-            f64::from(config.max_refused_increase) / 1e4,
+            harm.callers_harmed,
+            harm.callers,
+            percent(config.max_refused_increase.into(), SHARE_ALL.into()),
         ),
     }
 }

@@ -51,7 +51,7 @@ pub(super) struct PolicyState {
     pub(super) outage: Option<String>,
     /// Why the cache cannot be written.
     cache_error: Option<String>,
-    /// The counts of all canaries since the start.
+    /// The requests of all canaries since the start. Its callers have no meaning.
     pub(super) totals: CanaryCounts,
 }
 
@@ -150,6 +150,9 @@ impl NodePolicies {
             view.change_policies(|in_force| {
                 policies.with_descriptors(Arc::clone(&in_force.descriptors))
             });
+            if !rollout.is_in_step_of(&before) {
+                view.limiter.forget_canary_callers();
+            }
             canary::log_change(&before, &rollout, &self.config);
             cache_error = write_cache(self.config.cache.as_deref(), &rollout);
         }

@@ -77,7 +77,7 @@ pub struct CanaryView {
     pub changes: Vec<String>,
     /// The share of callers in the current or last step: 0 to 1.
     pub share: f64,
-    /// The requests of that step, on all nodes.
+    /// The requests and callers of that step, on all nodes.
     pub counts: CanaryCounts,
 }
 

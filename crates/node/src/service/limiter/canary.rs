@@ -4,6 +4,7 @@
 //! time, in the background, by copies of the old limits that have counts of their own.
 
 use std::{
+    collections::HashMap,
     mem,
     ops::Add,
     sync::{
@@ -25,9 +26,12 @@ use super::{Limiter, decide::PendingCheck};
 
 /// The most second checks that wait for the store. Further requests are not compared.
 const COMPARISONS_MAX: usize = 256;
+/// The most callers that a node judges in one step. Further ones count only by their requests.
+const CALLERS_MAX: usize = 65_536;
 
-/// The requests that a canary has changed the policies of.
+/// The requests that a canary has changed the policies of, and their callers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct CanaryCounts {
     /// All that were compared.
     pub requests: u64,
@@ -35,6 +39,10 @@ pub struct CanaryCounts {
     pub refused_new: u64,
     /// Those that the old policies would have refused.
     pub refused_old: u64,
+    /// Their callers. A caller counts once for each changed policy, and for each node that it reaches.
+    pub callers: u64,
+    /// The callers that had more refusals than the old policies would have given them.
+    pub callers_harmed: u64,
 }
 
 impl Add for CanaryCounts {
@@ -45,7 +53,46 @@ impl Add for CanaryCounts {
             requests: self.requests.saturating_add(more.requests),
             refused_new: self.refused_new.saturating_add(more.refused_new),
             refused_old: self.refused_old.saturating_add(more.refused_old),
+            callers: self.callers.saturating_add(more.callers),
+            callers_harmed: self.callers_harmed.saturating_add(more.callers_harmed),
         }
+    }
+}
+
+/// The results of a node's comparisons.
+#[derive(Default)]
+struct CanaryTally {
+    /// Requests since they were last taken, and callers since the step began.
+    counts: CanaryCounts,
+    /// The refusals of each caller by the new policies, less those by the old ones. A bucket with another rate refuses
+    /// at other moments, so a single request proves no harm.
+    additional_refusals: HashMap<Caller, i64>,
+}
+
+impl CanaryTally {
+    /// Counts a request. `callers` has each caller of its changed policies, and whether such a policy refused it.
+    fn count(
+        &mut self,
+        callers: &HashMap<Caller, bool>,
+        is_refused_new: bool,
+        is_refused_old: bool,
+    ) {
+        let Self { counts, additional_refusals } = self;
+        counts.requests += 1;
+        counts.refused_new += u64::from(is_refused_new);
+        counts.refused_old += u64::from(is_refused_old);
+        for (caller, is_refused) in callers {
+            if additional_refusals.len() == CALLERS_MAX && !additional_refusals.contains_key(caller)
+            {
+                continue;
+            }
+            let additional = additional_refusals.entry(*caller).or_default();
+            counts.callers_harmed -= u64::from(*additional > 0);
+            *additional += i64::from(*is_refused && !is_refused_old);
+            *additional -= i64::from(is_refused_old && !is_refused_new);
+            counts.callers_harmed += u64::from(*additional > 0);
+        }
+        counts.callers = additional_refusals.len() as u64;
     }
 }
 
@@ -54,13 +101,13 @@ pub(super) struct CanaryComparison {
     /// Whether the policies in force have a canary. Without one, a check reads only this.
     is_on: AtomicBool,
     places: Arc<Semaphore>,
-    counts: Mutex<CanaryCounts>,
+    tally: Mutex<CanaryTally>,
 }
 
 impl CanaryComparison {
     pub(super) fn new(policies: &PolicySet) -> Self {
         let places = Arc::new(Semaphore::new(COMPARISONS_MAX));
-        let comparison = Self { is_on: false.into(), places, counts: Mutex::default() };
+        let comparison = Self { is_on: false.into(), places, tally: Mutex::default() };
         comparison.follow(policies);
         comparison
     }
@@ -72,28 +119,37 @@ impl CanaryComparison {
     pub(super) fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
     }
-
-    fn count(&self, is_refused_new: bool, is_refused_old: bool) {
-        let mut counts = self.counts.lock();
-        *counts = *counts
-            + CanaryCounts {
-                requests: 1,
-                refused_new: is_refused_new.into(),
-                refused_old: is_refused_old.into(),
-            };
-    }
 }
 
 impl Limiter {
-    /// The counts of the canary since the last call.
+    /// The counts of the canary: its requests since the last call, and its callers since the step began.
     pub fn take_canary_counts(&self) -> CanaryCounts {
-        mem::take(&mut self.0.canary.counts.lock())
+        let mut tally = self.0.canary.tally.lock();
+        let CanaryCounts { callers, callers_harmed, .. } = tally.counts;
+        let kept = CanaryCounts { callers, callers_harmed, ..CanaryCounts::default() };
+        mem::replace(&mut tally.counts, kept)
+    }
+
+    /// Forgets the callers of the canary's last step.
+    pub fn forget_canary_callers(&self) {
+        let mut tally = self.0.canary.tally.lock();
+        tally.additional_refusals = HashMap::new();
+        tally.counts = CanaryCounts { callers: 0, callers_harmed: 0, ..tally.counts };
     }
 
     /// Counts a check, if the canary has changed its policies.
     pub(super) fn compare_with_old(&self, subjects: &[CheckSubject<'_>], decision: &Decision) {
         let (policies, secret) = (self.policies(), self.secret());
         let refuses = |verdict: &LimitVerdict| !verdict.allowed && !verdict.policy.shadow;
+        let is_named = |verdict: &LimitVerdict| {
+            subjects.iter().any(|subject| {
+                policies.canary_names_caller(&verdict.policy, verdict.index, subject.attributes)
+            })
+        };
+        // The operator wants these refusals. A blocked caller must not roll back its own block.
+        if decision.limits.iter().any(|one| refuses(one) && is_named(one)) {
+            return;
+        }
         let mut is_refused_old =
             decision.limits.iter().any(|one| refuses(one) && !one.policy.is_in_canary());
         let (mut baseline, mut is_changed) = (Vec::<MatchedLimit>::new(), false);
@@ -116,8 +172,12 @@ impl Limiter {
         // Each request needs a place, so that those which are left out are not of one kind.
         let Ok(place) = Arc::clone(&self.0.canary.places).try_acquire_owned() else { return };
         let is_refused_new = !decision.allowed;
+        let mut callers = HashMap::<Caller, bool>::new();
+        for verdict in decision.limits.iter().filter(|one| one.policy.is_in_canary()) {
+            *callers.entry(verdict.caller).or_default() |= refuses(verdict);
+        }
         if is_refused_old || baseline.is_empty() {
-            return self.0.canary.count(is_refused_new, is_refused_old);
+            return self.0.canary.tally.lock().count(&callers, is_refused_new, is_refused_old);
         }
         let limiter = self.clone();
         tokio::spawn(async move {
@@ -131,7 +191,7 @@ impl Limiter {
                 span: None,
             };
             if let Ok((old, None)) = limiter.decide(&check, inner.deadline).await {
-                inner.canary.count(is_refused_new, !old.allowed);
+                inner.canary.tally.lock().count(&callers, is_refused_new, !old.allowed);
             }
         });
     }
@@ -166,5 +226,31 @@ fn add(baseline: &mut Vec<MatchedLimit>, policy: Policy, caller: Caller, cost: u
     match baseline.iter_mut().find(is_same) {
         Some(same) => same.cost = same.cost.max(cost),
         None => baseline.push(MatchedLimit { policy: Arc::new(policy), caller, cost }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count(tally: &mut CanaryTally, caller: u64, is_refused_new: bool, is_refused_old: bool) {
+        let callers = HashMap::from([(Caller([caller, 0]), is_refused_new)]);
+        tally.count(&callers, is_refused_new, is_refused_old);
+    }
+
+    #[test]
+    fn a_caller_counts_once_and_is_harmed_only_by_additional_refusals() {
+        let mut tally = CanaryTally::default();
+        for _ in 0..100 {
+            count(&mut tally, 0, true, false);
+            count(&mut tally, 1, true, true);
+            count(&mut tally, 2, true, false);
+            count(&mut tally, 2, false, true);
+        }
+        assert_eq!((tally.counts.callers, tally.counts.callers_harmed), (3, 1));
+        for caller in 0..=CALLERS_MAX as u64 {
+            count(&mut tally, caller, false, false);
+        }
+        assert_eq!((tally.counts.callers, tally.counts.callers_harmed), (CALLERS_MAX as u64, 1));
     }
 }
