@@ -17,8 +17,8 @@ use crate::{
     forecast::Ceiling,
     ids::{Caller, Key, Secret},
     policy::{
-        Algorithm, Attributes, Consistency, Limit, OnStoreFailure, Policy, PolicySet, RequestLimit,
-        RequestLimitError, Scope,
+        Algorithm, Attributes, Consistency, Limit, MatchBudget, OnStoreFailure, Policy, PolicySet,
+        RequestLimit, RequestLimitError, Scope,
     },
     store::{
         Basis, COUNT_MAX, Counts, HoldId, HoldTerms, Idempotency, Operation, RightsRequest, Work,
@@ -191,6 +191,11 @@ pub enum PlanError {
         "more than {CALL_LIMITS_MAX} limits apply to the descriptors of this call: send fewer descriptors"
     )]
     TooManyInCall,
+    /// The values of the attributes have spent the [`MatchBudget`].
+    #[error(
+        "the values are too long for the number of patterns that must read them: send shorter values, or begin the patterns in `match` with different texts"
+    )]
+    TooLongToMatch,
     /// A limit that comes with the request has a mistake.
     #[error(transparent)]
     RequestLimit(Box<RequestLimitError>),
@@ -217,7 +222,7 @@ impl CheckLimits {
     ///
     /// # Errors
     ///
-    /// If too many limits apply, or a limit in `options` has a mistake.
+    /// If too many limits apply, values are too long to match, or a limit in `options` has a mistake.
     #[inline]
     pub fn find(
         policies: &PolicySet,
@@ -310,9 +315,10 @@ impl PlannedLimit {
         if !options.matched.is_empty() {
             return Ok((options.matched.iter().map(MatchedLimit::plan).collect(), true));
         }
-        let of_subject = |subject: &CheckSubject<'_>| {
+        let mut budget = policies.budget();
+        let mut of_subject = |subject: &CheckSubject<'_>| {
             let (planned, has_matched) =
-                Self::of_subject(policies, secret, *subject, options.limits)?;
+                Self::of_subject(policies, secret, *subject, options.limits, &mut budget)?;
             match planned.len() {
                 ..=LIMITS_MAX => Ok((planned, has_matched)),
                 found => Err(PlanError::TooManyLimits { found }),
@@ -340,16 +346,33 @@ impl PlannedLimit {
         secret: &Secret,
         CheckSubject { attributes, cost }: CheckSubject<'_>,
         of_request: &[RequestLimit],
+        budget: &mut MatchBudget,
     ) -> Result<(Vec<Self>, bool), PlanError> {
         let (mut planned, mut has_matched) = (Vec::new(), false);
-        for policy in policies.matching(attributes) {
-            let caller = policy.identify(secret, attributes);
+        let mut found = 0;
+        for policy in policies.candidates(attributes).map(|place| &policies.policies[place]) {
+            if !policy.applies_within(attributes, budget) {
+                continue;
+            }
             has_matched = true;
             // No spare room, since a batch holds the limits of all its checks.
             planned.reserve_exact(policy.limits.len());
-            for index in policy.limits_for(attributes) {
-                planned.push(Self::new(policy, index, caller, cost));
+            // Hashing reads the whole of a long value. So it is done only for limits that the check may have.
+            let mut identity = None;
+            for index in policy.limits_within(attributes, budget) {
+                found += 1;
+                if found <= LIMITS_MAX {
+                    let caller =
+                        *identity.get_or_insert_with(|| policy.identify(secret, attributes));
+                    planned.push(Self::new(policy, index, caller, cost));
+                }
             }
+        }
+        if budget.is_spent() {
+            return Err(PlanError::TooLongToMatch);
+        }
+        if found > LIMITS_MAX {
+            return Err(PlanError::TooManyLimits { found });
         }
         if of_request.is_empty() {
             return Ok((planned, has_matched));

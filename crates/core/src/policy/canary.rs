@@ -6,8 +6,8 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Consistency, GlobalMeter, Limit, Policy, PolicySet,
-    QUANTITY_MAX, ValuePattern,
+    Algorithm, Attributes, Condition, Consistency, GlobalMeter, Limit, MatchBudget, Policy,
+    PolicySet, QUANTITY_MAX, ValuePattern,
 };
 use crate::ids::{CallerHasher, LimitId, Secret};
 
@@ -84,9 +84,11 @@ impl PolicySet {
     /// this request.
     pub fn replaced_by_canary(&self, attributes: &Attributes<'_>) -> Option<Vec<&Arc<Policy>>> {
         let mut replaced = None;
-        for policy in &self.policies {
+        // The check has tried the same candidates within its budget.
+        let mut budget = MatchBudget::unlimited();
+        for policy in self.candidates(attributes).map(|place| &self.policies[place]) {
             let Some(cohort) = &policy.cohort else { continue };
-            if policy.fits(attributes) && cohort.is_in_share(attributes) {
+            if policy.fits(attributes, &mut budget) && cohort.is_in_share(attributes) {
                 replaced.get_or_insert_with(Vec::new).extend((!cohort.is_new).then_some(policy));
             }
         }

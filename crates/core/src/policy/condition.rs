@@ -3,7 +3,7 @@
 use alloc::{boxed::Box, vec::Vec};
 use core::net::IpAddr;
 
-use super::{Attributes, Glob, IpNetwork, attribute};
+use super::{Attributes, Glob, IpNetwork, MatchBudget, attribute};
 
 /// One condition on one attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,17 +29,27 @@ pub enum ValuePattern {
 impl Condition {
     /// Whether a request fits.
     pub fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
+        self.applies_within(attributes, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`applies_to`](Self::applies_to), but it stops when the budget is spent.
+    pub(super) fn applies_within(
+        &self,
+        attributes: &Attributes<'_>,
+        budget: &mut MatchBudget,
+    ) -> bool {
         let value = attribute(attributes, &self.attribute);
-        let fits = value.is_some_and(|value| self.patterns.iter().any(|one| one.matches(value)));
+        let fits =
+            value.is_some_and(|value| self.patterns.iter().any(|one| one.matches(value, budget)));
         fits != self.negated
     }
 }
 
 impl ValuePattern {
     /// Whether a value fits.
-    pub fn matches(&self, value: &str) -> bool {
+    fn matches(&self, value: &str, budget: &mut MatchBudget) -> bool {
         match self {
-            Self::Glob(glob) => glob.matches(value),
+            Self::Glob(glob) => glob.matches_within(value, budget),
             Self::Network(network) => {
                 value.parse::<IpAddr>().is_ok_and(|address| network.contains(address))
             }

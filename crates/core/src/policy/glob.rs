@@ -4,12 +4,20 @@
 //! A value is matched in one pass over its characters, with the set of all places in the pattern
 //! that the characters so far can lead to. So a match takes at most (length of the value) times
 //! (length of the pattern) steps, whatever a hostile value looks like, and allocates nothing.
+//! A [`MatchBudget`] bounds the steps of all patterns together.
 
 use alloc::{boxed::Box, string::String, vec::Vec};
 use core::fmt;
 
+use super::MatchBudget;
+
 /// The longest pattern, in bytes. Values may be longer.
 pub const GLOB_BYTES_MAX: usize = 512;
+
+/// A search for one character passes this many bytes in the time of one step.
+const SEARCHED_BYTES_PER_STEP: usize = 32;
+/// The steps that it takes to start such a search.
+const SEARCH_STEPS: usize = 2;
 
 /// A pattern that is not a glob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -84,8 +92,18 @@ impl Glob {
         &self.prefix
     }
 
+    /// Whether the pattern has more than one wildcard.
+    pub(super) fn has_several_wildcards(&self) -> bool {
+        self.middle.len() > 1
+    }
+
     /// Whether the whole of `value` fits.
-    pub fn matches(&self, mut value: &str) -> bool {
+    pub fn matches(&self, value: &str) -> bool {
+        self.matches_within(value, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`matches`](Self::matches), but it stops when the budget is spent.
+    pub(super) fn matches_within(&self, mut value: &str, budget: &mut MatchBudget) -> bool {
         // An empty text points to no memory, and comparing with that can take longer than all the rest.
         if !self.prefix.is_empty() {
             let Some(rest) = value.strip_prefix(&*self.prefix) else { return false };
@@ -97,17 +115,31 @@ impl Glob {
         }
         // The places of nearly all patterns fit into one word. That keeps long values cheap.
         if self.middle.len() < 64 {
-            self.matches_middle::<1>(value)
+            self.matches_middle::<1>(value, budget)
         } else {
-            self.matches_middle::<WORDS>(value)
+            self.matches_middle::<WORDS>(value, budget)
         }
     }
 
     /// Whether the whole of `value` fits the middle, whose places fit into `N` words.
-    fn matches_middle<const N: usize>(&self, value: &str) -> bool {
+    fn matches_middle<const N: usize>(&self, mut value: &str, budget: &mut MatchBudget) -> bool {
         let mut places = TokenSet([0; N]);
         self.enter(&mut places, 0);
-        for c in value.chars() {
+        loop {
+            if !budget.spend(N.max(places.count())) {
+                return false;
+            }
+            if let Some((run, wanted)) = self.waiting_run(&places) {
+                let (passed, rest) = value.split_at(value.find(wanted).unwrap_or(value.len()));
+                budget.spend(SEARCH_STEPS + passed.len() / SEARCHED_BYTES_PER_STEP);
+                if run == Token::Run && wanted != '/' && passed.contains('/') {
+                    return false;
+                }
+                value = rest;
+            }
+            let mut chars = value.chars();
+            let Some(c) = chars.next() else { break };
+            value = chars.as_str();
             let mut next = TokenSet([0; N]);
             for place in places.iter() {
                 match self.middle.get(place) {
@@ -126,6 +158,20 @@ impl Glob {
             places = next;
         }
         places.iter().any(|place| matches!(self.middle.get(place), None | Some(Token::Below)))
+    }
+
+    /// The run and the character that may end it, if the places are only that run and the one behind it. Other
+    /// characters of the run change no place, so a search can pass them.
+    fn waiting_run<const N: usize>(&self, places: &TokenSet<N>) -> Option<(Token, char)> {
+        let place = places.iter().next().filter(|_| places.count() == 2)?;
+        // A run is always entered together with the place behind it, so that is the second one.
+        let run = *self.middle.get(place)?;
+        match (run, self.middle.get(place + 1)) {
+            // The search for a longer character stops at each byte that looks like its last one.
+            (Token::Run | Token::Any, Some(Token::Char(c))) if c.is_ascii() => Some((run, *c)),
+            (Token::Run | Token::Any, Some(Token::Below)) | (Token::Run, None) => Some((run, '/')),
+            _ => None,
+        }
     }
 
     /// Adds a place, and the one behind it if a run there may be empty.
@@ -187,6 +233,10 @@ struct TokenSet<const N: usize>([u64; N]);
 impl<const N: usize> TokenSet<N> {
     fn add(&mut self, place: usize) {
         self.0[place / 64] |= 1 << (place % 64);
+    }
+
+    fn count(&self) -> usize {
+        self.0.iter().map(|bits| bits.count_ones() as usize).sum()
     }
 
     fn is_empty(&self) -> bool {

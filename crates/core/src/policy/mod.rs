@@ -9,6 +9,7 @@ use crate::{
     time::{StoreTime, Window},
 };
 
+pub use budget::MatchBudget;
 pub use canary::SHARE_ALL;
 pub use condition::{Condition, ValuePattern};
 pub use descriptors::{
@@ -37,6 +38,7 @@ use match_index::MatchIndex;
 use memo::LimitMemos;
 use quantities::AdjustedLimit;
 
+mod budget;
 mod canary;
 mod condition;
 mod descriptors;
@@ -371,12 +373,21 @@ impl Policy {
 
     /// Whether the policy applies to a request.
     pub fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
-        self.fits(attributes) && self.is_for_caller(attributes)
+        self.applies_within(attributes, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`applies_to`](Self::applies_to), but it stops when the budget is spent.
+    pub fn applies_within(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
+        // Each policy of a canary hashes the caller, about 8 bytes in the time of a step.
+        let hashing = || attributes.iter().map(|(_, value)| value.len() / 8).sum::<usize>();
+        self.fits(attributes, budget)
+            && (self.cohort.is_none() || budget.spend(hashing()))
+            && self.is_for_caller(attributes)
     }
 
     /// Whether a request fits all conditions.
-    fn fits(&self, attributes: &Attributes<'_>) -> bool {
-        self.matches.iter().all(|condition| condition.applies_to(attributes))
+    fn fits(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
+        self.matches.iter().all(|condition| condition.applies_within(attributes, budget))
     }
 
     /// Whether the caller of a request has this version of the policy. Without a canary, all callers have.
@@ -390,7 +401,17 @@ impl Policy {
         &'p self,
         attributes: &Attributes<'_>,
     ) -> impl Iterator<Item = usize> + use<'p> {
-        let special = self.overrides.find(attributes).map(|(_, found)| &found.quantities);
+        self.limits_within(attributes, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`limits_for`](Self::limits_for), but it stops when the budget is spent.
+    pub fn limits_within<'p>(
+        &'p self,
+        attributes: &Attributes<'_>,
+        budget: &mut MatchBudget,
+    ) -> impl Iterator<Item = usize> + use<'p> {
+        let special =
+            self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quantities);
         let tier = self.tier(attributes).map(|tier| &tier.quantities);
         (0..self.limits.len()).filter_map(move |place| {
             let changed = special.and_then(|quantities| quantities.of(place));
@@ -468,6 +489,8 @@ pub struct PolicySet {
     places: Box<[LimitPlace]>,
     /// The index of the policies' conditions.
     index: MatchIndex,
+    /// The budget that each request begins with.
+    budget: MatchBudget,
 }
 
 /// Where one limit is in a [`PolicySet`], with the quantity of the policy, a tier or an override.
@@ -519,7 +542,8 @@ impl PolicySet {
         }
         places.sort_unstable();
         let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
-        Self { policies, descriptors, hash, places: places.into(), index }
+        let budget = MatchBudget::of(&policies);
+        Self { policies, descriptors, hash, places: places.into(), index, budget }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -585,11 +609,23 @@ impl PolicySet {
         &'a self,
         attributes: &'a Attributes<'_>,
     ) -> impl Iterator<Item = &'a Arc<Policy>> {
-        let (few, candidates) = match self.policies.len() {
-            ..=UNINDEXED_POLICIES_MAX => (&self.policies[..], Vec::new()),
-            _ => (&[][..], self.index.candidates(attributes)),
+        let candidates = self.candidates(attributes).map(move |place| &self.policies[place]);
+        candidates.filter(move |policy| policy.applies_to(attributes))
+    }
+
+    /// The places of the [policies](Self::policies) that may apply to a request, in ascending order.
+    #[inline]
+    pub fn candidates(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = usize> + use<> {
+        let (few, indexed) = match self.policies.len() {
+            few @ ..=UNINDEXED_POLICIES_MAX => (few, Vec::new()),
+            _ => (0, self.index.candidates(attributes)),
         };
-        let candidates = candidates.into_iter().map(|place| &self.policies[place as usize]);
-        few.iter().chain(candidates).filter(move |policy| policy.applies_to(attributes))
+        (0..few).chain(indexed.into_iter().map(|place| place as usize))
+    }
+
+    /// The budget for matching one request of a client.
+    #[inline]
+    pub fn budget(&self) -> MatchBudget {
+        self.budget.clone()
     }
 }

@@ -2,7 +2,9 @@
 
 use alloc::vec::Vec;
 
-use super::{Attributes, condition::Condition, match_index::MatchIndex, quantities::Adjustments};
+use super::{
+    Attributes, MatchBudget, condition::Condition, match_index::MatchIndex, quantities::Adjustments,
+};
 
 /// An override: whom it applies to, and the quantities that it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,8 +16,8 @@ pub struct Override {
 }
 
 impl Override {
-    fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
-        self.matches.iter().all(|condition| condition.applies_to(attributes))
+    fn applies_within(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
+        self.matches.iter().all(|condition| condition.applies_within(attributes, budget))
     }
 }
 
@@ -35,12 +37,22 @@ impl Overrides {
 
     /// The first override that applies to a request, with its place from 0 on.
     pub fn find(&self, attributes: &Attributes<'_>) -> Option<(usize, &Override)> {
+        self.find_within(attributes, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`find`](Self::find), but it stops when the budget is spent.
+    pub(super) fn find_within(
+        &self,
+        attributes: &Attributes<'_>,
+        budget: &mut MatchBudget,
+    ) -> Option<(usize, &Override)> {
         let mut first: Option<u32> = None;
         self.index.visit(attributes, |places| {
             let earlier =
                 places.iter().take_while(|place| first.is_none_or(|first| **place < first));
-            let found =
-                earlier.copied().find(|place| self.all[*place as usize].applies_to(attributes));
+            let found = earlier
+                .copied()
+                .find(|place| self.all[*place as usize].applies_within(attributes, budget));
             first = found.or(first);
         });
         first.map(|place| (place as usize, &self.all[place as usize]))

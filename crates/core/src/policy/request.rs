@@ -66,9 +66,10 @@ impl PolicySet {
         limits: &[RequestLimit],
     ) -> Result<Vec<Arc<Policy>>, RequestLimitError> {
         let mut resolved: Vec<Arc<Policy>> = Vec::new();
+        let applying: Vec<_> = self.matching(attributes).collect();
         for (index, limit) in limits.iter().enumerate() {
             let error = |(field, message)| RequestLimitError { index, field, message };
-            let policy = self.policy_for(attributes, limit).map_err(error)?;
+            let policy = Self::policy_for(&applying, limit).map_err(error)?;
             let is_same = |other: &Arc<Policy>| {
                 other.name == policy.name && *other.limits[0].name == limit.name
             };
@@ -92,15 +93,14 @@ impl PolicySet {
     }
 
     fn policy_for<'a>(
-        &'a self,
-        attributes: &'a Attributes<'_>,
+        applying: &[&'a Arc<Policy>],
         limit: &RequestLimit,
     ) -> Result<&'a Policy, FieldMistake> {
         let is_meant = |policy: &&Arc<Policy>| {
             policy.request_limits
                 && limit.policy.as_deref().is_none_or(|name| *name == *policy.name)
         };
-        let mut policies: Vec<_> = self.matching(attributes).filter(is_meant).collect();
+        let mut policies: Vec<_> = applying.iter().copied().filter(is_meant).collect();
         let has_limit = |policy: &&Arc<Policy>| policy.place_of(&limit.name).is_some();
         if policies.iter().any(has_limit) {
             policies.retain(has_limit);

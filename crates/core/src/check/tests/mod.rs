@@ -126,6 +126,29 @@ fn more_limits_than_one_check_may_weigh_are_an_error() {
 }
 
 #[test]
+fn values_that_are_too_long_for_the_patterns_are_an_error() {
+    let limit = "key = []\nlimit = [{ name = 'l', quantity = 1, window = '1h' }]";
+    let table = |n: usize| format!("match = {{ route = '/api/*/r{n}/**' }}");
+    let as_policy = |n| format!("[[policy]]\nname = 'p{n}'\n{limit}\n{}\n", table(n));
+    let as_override = |n| format!("[[policy.override]]\n{}\nquantity.l = 2\n", table(n));
+    let policies: String = (0..1_000).map(as_policy).collect();
+    let overrides: String = (0..1_000).map(as_override).collect();
+    for file in [policies, format!("[[policy]]\nname = 'p'\n{limit}\n{overrides}")] {
+        let policies = PolicySet::parse(&file).expect("the policies are right");
+        let limits = |bytes: usize, subjects: usize| {
+            let route = format!("/api/{}/r999/x", "a".repeat(bytes));
+            let attributes = [("route", route.as_str())];
+            let subjects = [CheckSubject { attributes: &attributes, cost: 1 }].repeat(subjects);
+            CheckLimits::find(&policies, &SECRET, &subjects, &CheckOptions::default())
+                .map(|found| found.keys().count())
+        };
+        assert_eq!(limits(2_000, 1), Ok(1));
+        assert_eq!(limits(8_000, 1), Err(PlanError::TooLongToMatch));
+        assert_eq!(limits(2_000, 4), Err(PlanError::TooLongToMatch), "subjects share the budget");
+    }
+}
+
+#[test]
 fn a_cost_above_the_quantity_never_passes_and_describes_the_answer() {
     let mut bench = CheckHarness::new(&[policy("full", 10, ""), policy("small", 5, "")]);
     assert!(bench.ask(&[("ann", &["full"], 10)]).allowed);

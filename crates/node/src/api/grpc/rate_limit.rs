@@ -7,7 +7,7 @@ use axum::{extract::State, response::Response};
 use opentelemetry_http::HeaderExtractor;
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict},
-    policy::TimeUnit,
+    policy::{MatchBudget, TimeUnit},
     time::{CalendarUnit, Window},
 };
 use tidegate_envoy::rate_limit::{
@@ -94,7 +94,8 @@ impl<L: RateLimiter> RateLimitService<L> {
     ) -> Result<RateLimitResponse, Status> {
         validate_for_policies(request)?;
         let descriptors = request.descriptors.iter();
-        let read = |descriptor| attributes_of(&self.http, &request.domain, descriptor);
+        let mut budget = self.http.limiter.policies().budget();
+        let read = |descriptor| attributes_of(&self.http, &request.domain, descriptor, &mut budget);
         let pairs: Vec<_> = match descriptors.clone().map(read).collect() {
             Ok(pairs) => pairs,
             Err(error) => return Ok(self.refuse(&format!("route: {error}"))),
@@ -168,6 +169,7 @@ fn attributes_of<'a>(
     api: &Api<impl RateLimiter>,
     domain: &'a str,
     descriptor: &'a Descriptor,
+    budget: &mut MatchBudget,
 ) -> Result<AttributePairs<'a>, AmbiguousRoute> {
     let mut pairs = AttributePairs::with_capacity(descriptor.entries.len() + 2);
     pairs.push(("domain".into(), domain.into()));
@@ -185,7 +187,7 @@ fn attributes_of<'a>(
     let address = pairs.iter().find(|(name, _)| name == "remote_address");
     pairs.extend(address.map(|(_, address)| ("ip".into(), address.clone())));
     if !other_routes.is_empty() {
-        choose_route(&api.limiter.policies(), &mut pairs, &other_routes)?;
+        choose_route(&api.limiter.policies(), &mut pairs, &other_routes, budget)?;
     }
     Ok(pairs)
 }

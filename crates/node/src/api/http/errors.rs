@@ -16,6 +16,7 @@ impl From<PlanError> for HttpProblem {
             }
             PlanError::TooManyLimits { .. }
             | PlanError::TooManyInCall
+            | PlanError::TooLongToMatch
             | PlanError::ReportOfPlaces { .. } => Self::field("attributes", error.to_string()),
         }
     }

@@ -1,7 +1,7 @@
 //! Changes of counts after the fact: reports, settlements and refunds.
 
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject, Reservation},
+    check::{CheckLimits, CheckOptions, CheckSubject, Reservation},
     engine::{CallerRefundResult, CallerRefundTicket, StoreResult, UpdateAnswer, UpdateStep},
     store::StoreCommand,
     store_guard::StoreFailure,
@@ -62,6 +62,8 @@ impl Limiter {
         let (policies, secret) = (self.policies(), self.secret());
         let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
         let (now, subject) = (inner.clock.now(), CheckSubject { attributes, cost });
+        // A refund has the bounds of a check.
+        CheckLimits::find(&policies, &secret, &[subject], &CheckOptions::default())?;
         let planned = inner.engine.plan_caller_refund(
             &policies,
             &secret,

@@ -169,12 +169,18 @@ fn read_attributes<'a, L: RateLimiter>(
         gateway.check_headers(&mut headers)?;
     }
     pairs.extend(proven.into_iter().map(|(name, value)| (name.into(), value.into())));
-    if !facts.other_routes.is_empty()
-        && let Err(error) =
-            readings::choose_route(&api.limiter.policies(), &mut pairs, &facts.other_routes)
-    {
-        headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
-        gateway.check_headers(&mut headers)?;
+    if !facts.other_routes.is_empty() {
+        let policies = api.limiter.policies();
+        let chosen = readings::choose_route(
+            &policies,
+            &mut pairs,
+            &facts.other_routes,
+            &mut policies.budget(),
+        );
+        if let Err(error) = chosen {
+            headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
+            gateway.check_headers(&mut headers)?;
+        }
     }
     Ok(pairs)
 }

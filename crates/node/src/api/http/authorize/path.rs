@@ -1,6 +1,6 @@
 //! Paths as routes: each in one spelling, so that a client cannot choose the policy by the way it writes the path.
 
-use std::{borrow::Cow, fmt::Write as _};
+use std::borrow::Cow;
 
 use crate::config::IdentityConfig;
 
@@ -136,7 +136,9 @@ fn with_one_spelling(path: &str) -> String {
         if is_plain {
             text.push(byte.into());
         } else {
-            write!(text, "%{byte:02X}").expect("a string takes every text");
+            // `write!` takes several times as long, and a client chooses how often this runs.
+            let digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
+            text.extend(['%', digit(byte >> 4), digit(byte & 0xf)]);
         }
     }
     text

@@ -5,7 +5,7 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use tidegate_core::policy::{Policy, PolicySet};
+use tidegate_core::policy::{MatchBudget, Policy, PolicySet};
 
 use super::path::{self, path_of};
 use crate::{
@@ -13,20 +13,38 @@ use crate::{
     config::IdentityConfig,
 };
 
-/// No reading of a path meets the limits of all others.
+/// The longest path that may have several readings, in bytes. It has up to 12, and each is built and matched.
+const AMBIGUOUS_BYTES_MAX: usize = 2 << 10;
+
+/// Why no reading of a path can be chosen.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "services read this path in several ways, which have different limits: write it without `..`, `\\` and `%2F`"
-)]
-pub(crate) struct AmbiguousRoute;
+pub(crate) enum AmbiguousRoute {
+    /// No reading meets the limits of all others.
+    #[error(
+        "services read this path in several ways, which have different limits: write it without `..`, `\\` and `%2F`"
+    )]
+    OtherLimits,
+    /// Comparing the readings would take too long.
+    #[error(
+        "services read this path in several ways, and it is too long to compare them: write it without `..`, `\\` and `%2F`"
+    )]
+    TooLong,
+}
 
 /// The routes that a service may take a URI for, besides [`path::route_of`]. Nearly all URIs have none.
 pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> {
     let path = path_of(uri);
-    let is_plain = !path.as_bytes().windows(2).any(|pair| pair == b"/.")
-        && !path.bytes().any(|byte| matches!(byte, b'%' | b'\\'));
-    if is_plain || !settings.normalize_path {
+    let is_unclear = |at: usize| match &path.as_bytes()[at..] {
+        [b'\\', ..] | [b'/', b'.', ..] | [b'%', b'2', b'e' | b'E', ..] => true,
+        [b'%', b'2', b'f' | b'F', ..] => settings.decode_slashes,
+        _ => false,
+    };
+    if !settings.normalize_path || !(path.starts_with('.') || (0..path.len()).any(is_unclear)) {
         return Vec::new();
+    }
+    if path.len() > AMBIGUOUS_BYTES_MAX {
+        // `choose_route` refuses a route of this length, so its readings are not built.
+        return vec![path.to_owned()];
     }
     let mut spellings = vec![path.to_owned(), path.replace('\\', "/")];
     if settings.decode_slashes {
@@ -44,43 +62,52 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
 ///
 /// # Errors
 ///
-/// If none does. The attributes are then unchanged.
+/// If none does, or the routes are too long for their bound or for the budget. The attributes are then unchanged.
 pub(crate) fn choose_route(
     policies: &PolicySet,
     pairs: &mut AttributePairs<'_>,
     other_routes: &[String],
+    budget: &mut MatchBudget,
 ) -> Result<(), AmbiguousRoute> {
     let Some(place) = pairs.iter().position(|(name, _)| name == "route") else { return Ok(()) };
+    if other_routes.iter().any(|route| route.len() > AMBIGUOUS_BYTES_MAX) {
+        return Err(AmbiguousRoute::TooLong);
+    }
     // Each limit is the number of its policy, and its place there. An override has a place of its own.
-    let limits_of = |route: &str| {
+    let mut limits_of = |route: &str| {
         let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
         attributes[place].1 = route;
         let mut limits = BTreeSet::new();
-        for (number, policy) in policies.policies.iter().enumerate() {
+        for number in policies.candidates(&attributes) {
+            let policy = &policies.policies[number];
             // A policy in shadow mode must not refuse anything.
-            if !policy.shadow && policy.applies_to(&attributes) {
-                limits.extend(policy.limits_for(&attributes).map(|limit| (number, limit)));
+            if !policy.shadow && policy.applies_within(&attributes, budget) {
+                limits
+                    .extend(policy.limits_within(&attributes, budget).map(|limit| (number, limit)));
             }
         }
         limits
     };
     let usual = limits_of(&pairs[place].1);
     let others: Vec<_> = other_routes.iter().map(|route| limits_of(route)).collect();
+    if budget.is_spent() {
+        return Err(AmbiguousRoute::TooLong);
+    }
     let all: BTreeSet<_> = others.iter().chain([&usual]).flatten().copied().collect();
     // Under a policy that counts by route, a client could get a fresh count with each spelling.
     let has_route_key = |limits: &BTreeSet<(usize, usize)>| {
         limits.iter().any(|(number, _)| counts_by_route(&policies.policies[*number]))
     };
     if has_route_key(&all) && other_routes.iter().any(|route| has_dot_segment(route)) {
-        return Err(AmbiguousRoute);
+        return Err(AmbiguousRoute::OtherLimits);
     }
     if usual == all {
         return Ok(());
     }
     if has_route_key(&usual) {
-        return Err(AmbiguousRoute);
+        return Err(AmbiguousRoute::OtherLimits);
     }
-    let strictest = others.iter().position(|met| *met == all).ok_or(AmbiguousRoute)?;
+    let strictest = others.iter().position(|met| *met == all).ok_or(AmbiguousRoute::OtherLimits)?;
     pairs[place].1 = other_routes[strictest].clone().into();
     Ok(())
 }
@@ -115,7 +142,8 @@ mod tests {
         };
         let mut pairs = AttributePairs::with_capacity(1);
         pairs.push(("route".into(), path::route_of(uri, &settings)));
-        choose_route(&PolicySet::parse(&file).unwrap(), &mut pairs, &other_routes(uri, &settings))?;
+        let policies = PolicySet::parse(&file).unwrap();
+        choose_route(&policies, &mut pairs, &other_routes(uri, &settings), &mut policies.budget())?;
         Ok(pairs[0].1.to_string())
     }
 
@@ -142,15 +170,40 @@ mod tests {
     #[test]
     fn a_path_whose_readings_have_different_limits_is_ambiguous() {
         let uri = "/api/../login";
-        assert_eq!(route(&["/api/**", "/login"], ONE_CALLER, uri), Err(AmbiguousRoute));
+        assert_eq!(
+            route(&["/api/**", "/login"], ONE_CALLER, uri),
+            Err(AmbiguousRoute::OtherLimits)
+        );
         assert_eq!(route(&["/api/**", "/**"], ONE_CALLER, uri).as_deref(), Ok(uri));
-        assert_eq!(route(&["/api/**", "/**"], "key = ['route']", uri), Err(AmbiguousRoute));
+        assert_eq!(
+            route(&["/api/**", "/**"], "key = ['route']", uri),
+            Err(AmbiguousRoute::OtherLimits)
+        );
         for uri in ["/api/7\\..\\login", "/api/07//../../login"] {
-            assert_eq!(route(&["/api/**"], "key = ['route']", uri), Err(AmbiguousRoute), "{uri}");
+            assert_eq!(
+                route(&["/api/**"], "key = ['route']", uri),
+                Err(AmbiguousRoute::OtherLimits),
+                "{uri}"
+            );
         }
         assert_eq!(route(&["/api/**"], "key = ['route']", "/api/a%2Fb").as_deref(), Ok("/api/a/b"));
         let shadow = "key = []\nshadow = true";
         assert_eq!(route(&["/api/**", "/login"], shadow, uri).as_deref(), Ok("/login"));
+    }
+
+    #[test]
+    fn a_path_is_refused_if_its_readings_take_too_long_to_compare() {
+        const DETOURS: &str = "/a/b/c/d//../e\\f\\..\\g%2Fh%2F..%2F./i";
+        let patterns: Vec<_> = (0..1_000).map(|n| format!("/api/*/r{n}/**")).collect();
+        let patterns: Vec<_> = patterns.iter().map(String::as_str).collect();
+        let error = |patterns: &[&str], bytes: usize, end: &str| {
+            route(patterns, ONE_CALLER, &format!("/api/{}{end}", "a".repeat(bytes))).err()
+        };
+        assert_eq!(error(&patterns, 40, "/r7/a%2Fb"), None);
+        assert_eq!(error(&patterns, 1_900, DETOURS), Some(AmbiguousRoute::TooLong));
+        assert_eq!(error(&patterns[..1], 1_900, DETOURS), None);
+        assert_eq!(error(&patterns[..1], 2_100, DETOURS), Some(AmbiguousRoute::TooLong));
+        assert_eq!(error(&patterns[..1], 60_000, "%20"), None, "it has one reading");
     }
 
     #[test]
@@ -163,6 +216,6 @@ mod tests {
             route(&["/api/**"], &lines, uri)
         };
         assert!(with("'unlimited'").is_ok_and(|route| route.starts_with("/api/search/")));
-        assert_eq!(with("1000"), Err(AmbiguousRoute));
+        assert_eq!(with("1000"), Err(AmbiguousRoute::OtherLimits));
     }
 }
