@@ -17,7 +17,7 @@ use tidegate_tests::{
     site::{Site, TestNode},
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinHandle,
     time::{Instant, timeout},
@@ -285,17 +285,17 @@ async fn tools_find_the_services_and_see_the_node_stop() {
 }
 
 #[tokio::test]
-async fn connections_share_the_bound_of_http_and_end_in_order_when_old() {
+async fn connections_have_a_bound_of_their_own_and_end_in_order_when_old() {
     let site = Site::new(POLICIES);
     let (node, port) =
         serve(&site, "connections_max = 1\ngrpc_connection_age = '4s'", MEMORY).await;
     let channel = Channel::to(port).await;
     channel.check(&[descriptor("other", "", None)]).await.unwrap();
-    // The refusal comes before any request, which an HTTP client may take for an error.
-    let (mut http, mut refusal) =
+    let (mut http, mut answer) =
         (TcpStream::connect(&node.node.http).await.unwrap(), String::new());
-    timeout(SOON, http.read_to_string(&mut refusal)).await.expect("it is refused").unwrap();
-    assert!(refusal.starts_with("HTTP/1.1 503 "), "{refusal}");
+    http.write_all(b"GET /check HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n").await.unwrap();
+    timeout(SOON, http.read_to_string(&mut answer)).await.expect("it is answered").unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     assert_eq!(node.node.metric(r#"tidegate_http_connections{listener="grpc"}"#).await, Ok(1.0));
     timeout(SOON, channel.connection).await.expect("it ends").unwrap().expect("in order");
     eventually(SOON, "its place is free", async || {

@@ -89,7 +89,7 @@ pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
 
 /// Runs a node with these settings until it has stopped.
 pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), CliError> {
-    open_files::make_room(&mut config.listen)?;
+    open_files::make_room(&mut config, options.ratelimit.as_ref())?;
     let runtime = runtime_builder().build().map_err(CliError::broken)?;
     let served = runtime.block_on(async {
         let mut hangup = signal(SignalKind::hangup()).map_err(CliError::broken)?;

@@ -1,6 +1,9 @@
 //! Adapts `listen.connections_max` to the system's limit of open files.
 
-use tidegate_node::{config::ListenConfig, server::CONNECTIONS_BESIDE_CALLERS_MAX};
+use tidegate_node::{
+    config::{NodeConfig, ratelimit::RatelimitConfig},
+    server::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX},
+};
 use tracing::warn;
 
 use super::{
@@ -10,13 +13,24 @@ use super::{
 
 /// Raises the limit of open files for the configured connections. If the system allows fewer, lowers their number and
 /// logs that, or refuses if none are left.
-pub(crate) fn make_room(listen: &mut ListenConfig) -> Result<(), CliError> {
-    let beside = u32::try_from(CONNECTIONS_BESIDE_CALLERS_MAX).expect("it is a few hundred");
+pub(crate) fn make_room(
+    config: &mut NodeConfig,
+    ratelimit: Option<&RatelimitConfig>,
+) -> Result<(), CliError> {
+    // Beside `listen.http`, these may each have `listen.connections_max` connections.
+    let further = [config.listen.grpc.is_some(), config.webhook.is_some(), ratelimit.is_some()];
+    let listeners = 1 + further.into_iter().map(u32::from).sum::<u32>();
+    // `DEBUG_PORT` and `PROMETHEUS_ADDR`.
+    let for_operators = ratelimit.map_or(0, |process| 1 + usize::from(process.metrics.is_some()));
+    let beside = CONNECTIONS_BESIDE_CALLERS_MAX + for_operators * OPERATORS_MAX;
+    let beside = u32::try_from(beside).expect("it is a few hundred");
+    let listen = &mut config.listen;
     let wanted = u32::try_from(listen.connections_max).unwrap_or(u32::MAX);
-    let allowed = files::allow(wanted.saturating_add(beside));
-    let lowered = lowered(wanted, beside, allowed)?;
+    let all = wanted.saturating_mul(listeners).saturating_add(beside);
+    let allowed = files::allow(all);
+    let lowered = lowered(wanted, listeners, beside, allowed)?;
     if lowered < wanted {
-        let needed = files::files_for(wanted.saturating_add(beside));
+        let needed = files::files_for(all);
         warn!(
             files = allowed.files,
             needed,
@@ -29,15 +43,20 @@ pub(crate) fn make_room(listen: &mut ListenConfig) -> Result<(), CliError> {
     Ok(())
 }
 
-/// How many client connections may be open. The `beside` connections come first, since operators must be able to reach
+/// How many connections may be open on each of `listeners` for clients. The `beside` connections come first, since operators must be able to reach
 /// a node that is full.
-fn lowered(wanted: u32, beside: u32, allowed: ConnectionLimit) -> Result<u32, CliError> {
-    match allowed.connections.saturating_sub(beside).min(wanted) {
+fn lowered(
+    wanted: u32,
+    listeners: u32,
+    beside: u32,
+    allowed: ConnectionLimit,
+) -> Result<u32, CliError> {
+    match (allowed.connections.saturating_sub(beside) / listeners).min(wanted) {
         0 => Err(CliError::usage(format_args!(
             "this process may open only {} files, but a node needs at least {}, and one more for each connection of \
              `listen.connections_max`: raise the hard limit (`ulimit -Hn`)",
             allowed.files.unwrap_or_default(),
-            files::files_for(beside.saturating_add(1)),
+            files::files_for(beside.saturating_add(listeners)),
         ))),
         lowered => Ok(lowered),
     }
@@ -51,10 +70,15 @@ mod tests {
     fn callers_get_what_operators_leave_and_at_least_one() {
         let allowed = |connections| ConnectionLimit { connections, files: Some(500) };
         for (connections, callers) in [(401, 1), (1_000, 600), (10_400, 10_000)] {
-            assert_eq!(lowered(10_000, 400, allowed(connections)).ok(), Some(callers));
+            assert_eq!(lowered(10_000, 1, 400, allowed(connections)).ok(), Some(callers));
         }
+        assert_eq!(
+            lowered(10_000, 3, 400, allowed(1_000)).ok(),
+            Some(200),
+            "each of three listeners"
+        );
         for connections in [0, 399, 400] {
-            let refused = lowered(10_000, 400, allowed(connections)).expect_err("no room");
+            let refused = lowered(10_000, 1, 400, allowed(connections)).expect_err("no room");
             let said = refused.to_string();
             assert!(said.contains("only 500 files") && said.contains("at least 465"), "{said}");
         }

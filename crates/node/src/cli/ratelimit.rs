@@ -60,7 +60,7 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     }
     let served = match front {
         Some(front) => {
-            open_files::make_room(&mut node.listen)?;
+            open_files::make_room(&mut node, Some(&process))?;
             let runtime = Runtime::new().map_err(CliError::broken)?;
             let served = runtime.block_on(async {
                 let stop = stop_signal()?;

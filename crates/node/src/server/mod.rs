@@ -56,7 +56,7 @@ pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
 pub use error::ServerError;
 pub use front::run_front;
-pub use view::CONNECTIONS_BESIDE_CALLERS_MAX;
+pub use view::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use wan::{WanError, WanLinks};
 
 mod address;

@@ -55,7 +55,7 @@ impl RatelimitPorts {
         Ok(Self { http, debug, metrics })
     }
 
-    /// Serves each port in a task of `servers`, within the bounds of `listeners`.
+    /// Serves each port in a task of `servers`, with as many places as its like among `listeners`.
     pub(super) fn serve(
         self,
         backend: &Arc<dyn RatelimitBackend>,

@@ -49,14 +49,14 @@ use crate::{
 /// A connected peer that has sent nothing for longer is half open: peers send every second.
 const SILENCE_MAX: Micros = Micros::from_secs(3);
 
-/// Connections of operators that may be open at a time.
-const OPERATORS_MAX: usize = 256;
+/// Connections that may be open at a time on a listener for operators.
+pub const OPERATORS_MAX: usize = 256;
 
 /// Connections that a node may have open beside those of its callers: of operators, and of clients that are being
-/// refused on both listeners.
+/// refused.
 pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWAY_MAX;
 
-/// The connections of all listeners.
+/// The connections of all listeners. Each has its own places, so that the clients of one cannot fill another.
 #[derive(Clone)]
 pub(super) struct Listeners {
     pub(super) http: Arc<Connections>,
@@ -70,9 +70,9 @@ impl Listeners {
         let http = Connections::new(config.connections_max);
         Self {
             grpc: http.beside(config.grpc_connection_age),
-            webhook: http.beside(config.grpc_connection_age),
+            webhook: http.beside(config.grpc_connection_age).open_to_strangers(),
             http,
-            admin: Connections::new(OPERATORS_MAX),
+            admin: Connections::new(OPERATORS_MAX).open_to_strangers(),
         }
     }
 }

@@ -31,8 +31,8 @@ use super::{
 };
 
 /// For how many inspections a request's head, or the first request of a connection, may still be awaited. A TLS
-/// handshake has the same time.
-pub(super) const HEAD_LOOKS: u32 = 2;
+/// handshake is part of that time.
+const HEAD_LOOKS: u32 = 2;
 /// For how many inspections in a row a client may read nothing of the answers that wait for it.
 const UNREAD_LOOKS: u32 = 3;
 /// For how many inspections in a row nothing may happen.
@@ -98,6 +98,11 @@ impl Progress {
         self.is_ending() || self.draining.load(Relaxed)
     }
 
+    /// Whether every request that has arrived is answered, and the answer is written.
+    pub(super) fn is_between_requests(&self) -> bool {
+        self.asked.load(Relaxed) == self.answered.load(Relaxed) && !self.outbox.is_waiting()
+    }
+
     /// Counts a request that has arrived completely.
     pub(super) fn begin_request(&self) {
         self.asked.fetch_add(1, Relaxed);
@@ -132,6 +137,11 @@ pub(super) struct ActivityTracker {
 }
 
 impl ActivityTracker {
+    /// How many inspections in a row have found no new request. It is 0 if one has arrived since.
+    pub(super) fn idle_looks(&self, progress: &Progress) -> u32 {
+        if progress.asked.load(Relaxed) == self.asked { self.idle } else { 0 }
+    }
+
     pub(super) fn look(&mut self, progress: &Progress) -> ConnectionHealth {
         let load = |counter: &AtomicU32| counter.load(Relaxed);
         // A client that reads nothing may still send requests, so this comes first.

@@ -3,8 +3,11 @@
 //! A client that sends a request's head byte by byte, sends no request or reads no answers takes a connection from
 //! others. So the listener inspects its connections every few seconds. That costs a request a few increments; a timer
 //! for each connection would be polled with each request.
+//!
+//! When all places are taken, an idle connection is closed to make room for a new one.
 
 use std::{
+    collections::VecDeque,
     future::{Future, poll_fn},
     io,
     net::IpAddr,
@@ -30,9 +33,7 @@ use tokio::{
 };
 
 use super::{
-    activity::{
-        ActivityTracker, ConnectionHealth, CountingService, CountingStream, HEAD_LOOKS, Progress,
-    },
+    activity::{ActivityTracker, ConnectionHealth, CountingService, CountingStream, Progress},
     direct::{self, DirectEndpoints},
     front::HttpService,
     outgoing::{OutboxHandle, PendingResponses, WAITING_BYTES_MAX},
@@ -43,6 +44,10 @@ use super::{
 
 /// How often a connection is inspected.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How many connections are compared to find the idlest one (approximated LRU). The next search begins behind them.
+const COMPARED_MAX: usize = 256;
+/// How long a new connection waits for the place of one that was closed for it.
+const PLACE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How many bytes a connection in HTTP/1 may buffer, each of unread requests and of unwritten answers. A request's head
 /// that does not fit is answered with 431.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -67,10 +72,11 @@ const ACCEPT_LOG_EVERY: Duration = Duration::from_secs(10);
 /// The connections of one listener: their bound, and their counters.
 #[derive(Debug)]
 pub struct Connections {
-    places: Arc<Semaphore>,
+    places: Semaphore,
     max: usize,
-    /// How many of the places this listener has taken.
-    open: AtomicU64,
+    /// For how many inspections a connection must have been idle before it makes room. A gateway may be about to use
+    /// its connection again, and would lose that check.
+    idle_looks_min: u32,
     /// After about this time, a client is asked to use a new connection.
     age_max: Option<Duration>,
     look_every: Duration,
@@ -80,7 +86,7 @@ pub struct Connections {
     stalled: AtomicU64,
     draining: Arc<AtomicBool>,
     /// The connections that are inspected, and some that have ended: twice `max` at most.
-    watched: Mutex<Vec<WatchedConnection>>,
+    watched: Mutex<VecDeque<WatchedConnection>>,
 }
 
 /// A connection, and what its last inspection saw: nothing before the first one.
@@ -98,7 +104,8 @@ pub struct ConnectionStats {
     pub open: u64,
     /// Refused since the start, at the bound on open connections.
     pub refused: u64,
-    /// Closed since the start, since a request's head did not arrive in time, or answers were not read.
+    /// Closed since the start, since a request's head did not arrive in time, answers were not read, or a new
+    /// connection needed the place of an idle one.
     pub stalled: u64,
 }
 
@@ -113,11 +120,11 @@ impl Connections {
         Arc::new(Self::unshared(look_every, waiting_max, max))
     }
 
-    /// The connections of another listener, which count against the same bound and drain at the same time. They end
-    /// after `age_max`, so that load balancers of connections use new nodes too.
+    /// The connections of another listener, which have as many places of their own and drain at the same time. They
+    /// end after `age_max`, so that load balancers of connections use new nodes too.
     pub(crate) fn beside(&self, age_max: Duration) -> Arc<Self> {
         Arc::new(Self {
-            places: Arc::clone(&self.places),
+            idle_looks_min: self.idle_looks_min,
             refusals: self.refusals.clone(),
             draining: Arc::clone(&self.draining),
             age_max: Some(age_max),
@@ -125,11 +132,18 @@ impl Connections {
         })
     }
 
+    /// Lets every connection without a request under way make room. Otherwise a stranger could keep all places by a
+    /// request every few seconds.
+    pub(crate) fn open_to_strangers(mut self: Arc<Self>) -> Arc<Self> {
+        Arc::get_mut(&mut self).expect("no listener uses them yet").idle_looks_min = 0;
+        self
+    }
+
     fn unshared(look_every: Duration, waiting_max: u64, max: usize) -> Self {
         Self {
-            places: Arc::new(Semaphore::new(max)),
+            places: Semaphore::new(max),
             max,
-            open: AtomicU64::new(0),
+            idle_looks_min: 1,
             age_max: None,
             look_every,
             outgoing: PendingResponses::new(waiting_max),
@@ -141,11 +155,41 @@ impl Connections {
         }
     }
 
-    /// A place for a connection, if one is free.
-    fn take_place(self: &Arc<Self>) -> Option<ConnectionPlace> {
-        self.places.try_acquire().ok()?.forget();
-        self.open.fetch_add(1, Relaxed);
+    /// A place for a connection: a free one, or that of an idle connection.
+    async fn take_place(self: &Arc<Self>) -> Option<ConnectionPlace> {
+        let place = match self.places.try_acquire() {
+            Ok(place) => place,
+            Err(_) => {
+                self.idlest()?.outbox.close();
+                self.stalled.fetch_add(1, Relaxed);
+                // The place is free once the aborted task is dropped, and its file descriptor with it.
+                time::timeout(PLACE_WAIT_MAX, self.places.acquire()).await.ok()?.ok()?
+            }
+        };
+        place.forget();
         Some(ConnectionPlace(Arc::clone(self)))
+    }
+
+    /// The connection that should make room, if any may. Of equally idle ones it is the first, usually the oldest.
+    fn idlest(&self) -> Option<Arc<Progress>> {
+        let mut watched = self.watched.lock();
+        let mut idlest: Option<(u32, Arc<Progress>)> = None;
+        let mut compared = Vec::new();
+        while compared.len() < COMPARED_MAX
+            && let Some(connection) = watched.pop_front()
+        {
+            let Some(progress) = connection.progress.upgrade() else { continue };
+            let looks = connection.last.as_ref().map_or(0, |last| last.idle_looks(&progress));
+            if progress.is_between_requests()
+                && looks >= self.idle_looks_min
+                && idlest.as_ref().is_none_or(|(most, _)| looks > *most)
+            {
+                idlest = Some((looks, progress));
+            }
+            compared.push(connection);
+        }
+        watched.extend(compared);
+        idlest.map(|(_, progress)| progress)
     }
 
     /// Inspects a connection from now on.
@@ -158,7 +202,11 @@ impl Connections {
         // Connections that began together do not end together.
         let age = self.age_max.map(|age| age.mul_f64(rand::random_range(0.9..1.0)));
         let ends_at = age.map(|age| Instant::now() + age);
-        watched.push(WatchedConnection { progress: Arc::downgrade(progress), last: None, ends_at });
+        watched.push_back(WatchedConnection {
+            progress: Arc::downgrade(progress),
+            last: None,
+            ends_at,
+        });
     }
 
     /// Closes connections that have stalled, and ends those that are idle or old.
@@ -209,7 +257,7 @@ impl Connections {
     /// The number of open, refused and stalled connections.
     pub fn stats(&self) -> ConnectionStats {
         ConnectionStats {
-            open: self.open.load(Relaxed),
+            open: (self.max - self.places.available_permits()) as u64,
             refused: self.refused.load(Relaxed),
             stalled: self.stalled.load(Relaxed) + self.outgoing.closed(),
         }
@@ -242,7 +290,7 @@ pub(crate) async fn serve(
             }
             accepted = accept(&listener, &mut logged_at) => accepted,
         };
-        match connections.take_place() {
+        match connections.take_place().await {
             Some(place) => {
                 let endpoints = (direct.clone(), front.for_peer(peer));
                 let connected = connections.outgoing.connect();
@@ -305,7 +353,6 @@ struct ConnectionPlace(Arc<Connections>);
 impl Drop for ConnectionPlace {
     fn drop(&mut self) {
         self.0.places.add_permits(1);
-        self.0.open.fetch_sub(1, Relaxed);
     }
 }
 
@@ -330,28 +377,21 @@ fn builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// Makes the TLS handshake, if the listener has TLS. Returns `None` if the client failed or was too slow, or if the node
-/// stops.
+/// Makes the TLS handshake, if the listener has TLS. Returns `None` if the client failed, or if the node stops.
 async fn open(
     (stream, tls): (AcceptedStream, Option<Arc<ServerTls>>),
-    connections: &Connections,
     stopping: &mut watch::Receiver<bool>,
 ) -> Option<Box<dyn ByteStream>> {
     let (stream, tls) = match (stream, tls) {
         (AcceptedStream::Tcp(stream), Some(tls)) => (stream, tls),
         (stream, _) => return Some(stream.into_bytes()),
     };
-    let handshake = time::timeout(connections.look_every * HEAD_LOOKS, tls.accept(stream));
     tokio::select! {
-        opened = handshake => match opened {
-            Ok(Ok(stream)) => Some(Box::new(stream)),
+        opened = tls.accept(stream) => match opened {
+            Ok(stream) => Some(Box::new(stream)),
             // The client sees an error too, and can explain it.
-            Ok(Err(error)) => {
+            Err(error) => {
                 tracing::debug!(%error, "a TLS handshake failed");
-                None
-            }
-            Err(_) => {
-                connections.stalled.fetch_add(1, Relaxed);
                 None
             }
         },
@@ -367,11 +407,12 @@ async fn serve_connection(
     connected: OutboxHandle,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let Some(mut stream) = open(accepted, &connections, &mut stopping).await else { return };
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let draining = connections.draining.clone();
     let progress = Arc::new(Progress::new(connected.outbox(), draining, waker));
+    // Before the handshake, so that one which never ends stalls, or makes room.
     connections.watch(&progress);
+    let Some(mut stream) = open(accepted, &mut stopping).await else { return };
     // The listener may have ended all connections just before.
     if *stopping.borrow() {
         progress.end();

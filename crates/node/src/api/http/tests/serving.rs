@@ -256,6 +256,51 @@ async fn beyond_the_bound_a_connection_is_refused_and_told_so() {
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
 }
 
+/// A connection whose first request is answered.
+async fn used_connection(server: &HttpTestServer) -> TcpStream {
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    stream.write_all(QUERY.as_bytes()).await.unwrap();
+    let answer = one_answer(&mut stream).await;
+    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+    stream
+}
+
+#[tokio::test]
+async fn among_strangers_the_oldest_connection_without_a_request_makes_room() {
+    let connections =
+        Connections::with(Duration::from_secs(3_600), u64::MAX, 3).open_to_strangers();
+    let server = start_within(connections.clone()).await;
+    // The node asks for the body, so this request is under way.
+    let mut busy = TcpStream::connect(server.address).await.unwrap();
+    let head =
+        "POST /v1/check HTTP/1.1\r\nHost: t\r\nExpect: 100-continue\r\nContent-Length: 17\r\n\r\n";
+    busy.write_all(head.as_bytes()).await.unwrap();
+    busy.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).await.unwrap();
+    let mut oldest = used_connection(&server).await;
+    let mut newer = used_connection(&server).await;
+
+    let _newest = used_connection(&server).await;
+    assert_eq!(oldest.read_to_end(&mut Vec::new()).await.unwrap(), 0);
+    for (stream, rest) in [(&mut busy, r#"{"attributes":{}}"#), (&mut newer, QUERY)] {
+        stream.write_all(rest.as_bytes()).await.unwrap();
+        assert!(one_answer(stream).await.starts_with("HTTP/1.1 200 OK\r\n"));
+    }
+    let stats = connections.stats();
+    assert_eq!((stats.open, stats.refused, stats.stalled), (3, 0, 1));
+}
+
+#[tokio::test]
+async fn a_connection_of_a_caller_makes_room_once_it_has_been_idle_for_a_while() {
+    let connections = Connections::with(QUICK, u64::MAX, 1);
+    let server = start_within(connections.clone()).await;
+    let _idle = used_connection(&server).await;
+    while exchange(&server, "GET /check HTTP/1.1", b"").await.starts_with("HTTP/1.1 503 ") {
+        tokio::time::sleep(QUICK / 4).await;
+    }
+    // One that has ended by itself, after much more time, is not counted.
+    assert_eq!(connections.stats().stalled, 1);
+}
+
 #[tokio::test]
 async fn our_client_reads_what_we_answer() {
     let server = start().await;
