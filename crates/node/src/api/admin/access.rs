@@ -1,7 +1,7 @@
 //! Who may change something on a node: whoever has the operators' token. Without a token, only clients on the node's own
-//! machine.
+//! machine, and no proxy there.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
 
@@ -9,6 +9,10 @@ use crate::{
     api::listener::{bearer::authenticate, front::RemoteIp, problem::HttpProblem},
     config::BearerToken,
 };
+
+/// How the names of headers begin that a proxy adds to a request which it forwards.
+const PROXY_HEADERS: [&str; 6] =
+    ["forwarded", "via", "x-forwarded-", "x-real-ip", "x-envoy-", "l5d-"];
 
 /// Refuses a request that changes something and does not come from an operator.
 pub(super) fn check(
@@ -20,15 +24,52 @@ pub(super) fn check(
         return Ok(());
     }
     let Some(token) = token else {
+        // A client that connects to the machine's own address has that address itself. Other loopback addresses are
+        // chosen on purpose: Istio's sidecar forwards from 127.0.0.6, and adds no header to plain TCP.
+        let own = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), own_address];
         let peer = request.extensions.get::<RemoteIp>();
-        // A client that connects to the machine's own address has that address itself.
-        if peer.is_some_and(|RemoteIp(peer)| peer.is_loopback() || *peer == own_address) {
+        if peer.is_some_and(|RemoteIp(peer)| own.contains(peer)) && !is_forwarded(request) {
             return Ok(());
         }
-        let detail = "only a client on the node's own machine may change something or look up a caller here: run \
-                      this there, or set `listen.admin_token_file`";
+        let detail = "only a client on the node's own machine may change something or look up a caller here, and \
+                      not through a proxy: run this there, or set `listen.admin_token_file`";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     };
     let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());
     authenticate(header, token, "listen.admin_token_file")
+}
+
+/// Whether a proxy has marked a request. Its client may then be anywhere.
+fn is_forwarded(request: &Parts) -> bool {
+    let mut names = request.headers.keys();
+    names.any(|name| PROXY_HEADERS.iter().any(|start| name.as_str().starts_with(*start)))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+
+    use super::*;
+
+    #[test]
+    fn a_request_that_a_local_proxy_has_forwarded_needs_the_token() {
+        let is_taken = |peer: &str, header: &str, token: Option<&BearerToken>| {
+            let request = Request::post("/v1/reset")
+                .header(header, "x")
+                .header(AUTHORIZATION, "Bearer correct-horse-battery")
+                .extension(RemoteIp(peer.parse().unwrap()));
+            let (head, ()) = request.body(()).unwrap().into_parts();
+            check(&head, token, IpAddr::from([10, 1, 2, 3])).is_ok()
+        };
+        let token = BearerToken::from_bytes(b"correct-horse-battery").ok();
+        for peer in ["127.0.0.1", "::1", "10.1.2.3"] {
+            assert!(is_taken(peer, "User-Agent", None), "{peer}");
+            for header in ["X-Forwarded-For", "X-Forwarded-Proto", "Forwarded", "Via", "X-Real-IP"]
+            {
+                assert!(!is_taken(peer, header, None), "{peer}, {header}");
+                assert!(is_taken(peer, header, token.as_ref()), "{peer}, {header}");
+            }
+        }
+        assert!(!is_taken("127.0.0.6", "User-Agent", None));
+    }
 }

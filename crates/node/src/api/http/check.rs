@@ -33,9 +33,10 @@ pub(crate) async fn post<L: RateLimiter>(
         .await
 }
 
-/// Whether a request is for [`answer`].
+/// Whether a request is for [`answer`]. That of a web page takes the usual way, where it is refused.
 pub(super) fn accepts(request: &RawRequest<'_>) -> bool {
     (request.method, request.path) == ("POST", "/v1/check")
+        && request.headers.values("origin").next().is_none()
 }
 
 /// Answers `POST /v1/check` as [`post`] does.

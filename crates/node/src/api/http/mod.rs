@@ -132,7 +132,7 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .merge(health)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed);
-    HttpService::new(router)
+    HttpService::new(router).without_pages()
 }
 
 /// Answers callers until `shutdown` completes and the requests under way are answered.

@@ -12,7 +12,7 @@ use std::{
 use axum::{
     Router,
     extract::Request,
-    http::{HeaderName, HeaderValue, Method, StatusCode},
+    http::{HeaderName, HeaderValue, Method, StatusCode, header::ORIGIN},
     response::{IntoResponse as _, Response},
 };
 use futures_util::future::{Either, Ready, ready as at_once};
@@ -38,16 +38,28 @@ pub struct HttpService {
     peer: RemoteIp,
     /// Whether all endpoints need the peer's address.
     shows_peer: bool,
+    /// Whether a `POST` of a web page is refused.
+    refuses_pages: bool,
 }
 
 impl HttpService {
     pub(crate) fn new(router: Router) -> Self {
-        Self { router, peer: RemoteIp(Ipv4Addr::UNSPECIFIED.into()), shows_peer: false }
+        Self {
+            router,
+            peer: RemoteIp(Ipv4Addr::UNSPECIFIED.into()),
+            shows_peer: false,
+            refuses_pages: false,
+        }
     }
 
     /// Gives every endpoint the peer's address.
     pub(crate) fn with_peer(self) -> Self {
         Self { shows_peer: true, ..self }
+    }
+
+    /// Refuses every `POST` of a web page. A browser inside the network sends it for any page that it shows.
+    pub(crate) fn without_pages(self) -> Self {
+        Self { refuses_pages: true, ..self }
     }
 
     /// The service for a connection from `peer`.
@@ -73,7 +85,7 @@ impl Service<Request> for HttpService {
 
     fn call(&mut self, mut request: Request) -> WithRequestId {
         let id = request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned();
-        if let Some(problem) = reject_early(&request) {
+        if let Some(problem) = reject_early(&request, self.refuses_pages) {
             return WithRequestId {
                 inner: Either::Right(at_once(Ok(problem.into_response()))),
                 id,
@@ -107,7 +119,7 @@ impl Future for WithRequestId {
 }
 
 /// Why a request is refused before any route, if it is.
-fn reject_early(request: &Request) -> Option<HttpProblem> {
+fn reject_early(request: &Request, refuses_pages: bool) -> Option<HttpProblem> {
     if request.headers().len() > FIELDS_MAX {
         let detail = format!("the request has more than {FIELDS_MAX} header fields");
         return Some(HttpProblem::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, detail));
@@ -116,6 +128,15 @@ fn reject_early(request: &Request) -> Option<HttpProblem> {
     if request.method() == Method::CONNECT {
         let detail = "this is no proxy: CONNECT is not supported";
         return Some(HttpProblem::new(StatusCode::METHOD_NOT_ALLOWED, detail));
+    }
+    // A browser names the page in each `POST`. But gateways pass that header of their own clients on to `/v1/authorize`.
+    if refuses_pages
+        && request.method() == Method::POST
+        && request.headers().contains_key(ORIGIN)
+        && !request.uri().path().starts_with("/v1/authorize")
+    {
+        let detail = "this request has the header `Origin`, so a web page has sent it: only servers may post here";
+        return Some(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
     None
 }

@@ -154,6 +154,30 @@ async fn a_head_has_a_hundred_fields_at_most() {
 }
 
 #[tokio::test]
+async fn a_web_page_cannot_post_but_a_gateway_can_ask_about_its_request() {
+    let server = start().await;
+    let status = async |path: &str| {
+        // It is written as usual, so that a check could be answered without hyper.
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nHost: t\r\nOrigin: http://t\r\nContent-Length: 17\r\n\r\n{{\"attributes\":{{}}}}"
+        );
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).await.unwrap();
+        String::from_utf8_lossy(&line).into_owned()
+    };
+    for path in ["/v1/refund", "/v1/settle", "/v1/reserve", "/v1/check", "/v1/check/batch"] {
+        assert_eq!(status(path).await, "HTTP/1.1 403", "{path}");
+    }
+    assert_eq!(*server.limiter.asked.lock(), []);
+    assert_eq!(status("/v1/authorize/login").await, "HTTP/1.1 200");
+    let reply =
+        exchange(&server, "POST /v1/authorize/login HTTP/1.1\r\nOrigin: http://t", b"").await;
+    assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
+}
+
+#[tokio::test]
 async fn connect_is_not_taken_for_a_request() {
     let server = start().await;
     let reply = exchange(&server, "CONNECT /v1/authorize/ HTTP/1.1", b"").await;
