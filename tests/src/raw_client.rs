@@ -10,8 +10,11 @@ use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
+use tidegate_core::ids::{CallerHasher, Secret};
 use tidegate_node::certs::SERVER_NAME;
 use tokio::{net::UdpSocket, time};
+
+use crate::site::SECRET;
 
 /// How long a node may take to react.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -140,6 +143,15 @@ const PROTOCOL: u16 = 1;
 const CONFIRM: u8 = 1;
 const ACCEPTED: u8 = 2;
 
+/// The proof that boot 1 of a node has the secret of a site.
+fn secret_proof(region: &str, node: &str) -> [u8; 8] {
+    let digits: Vec<_> = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
+    let file =
+        CallerHasher::new(&Secret([0; 16])).part("secret").part("digits").part(&digits.concat());
+    let proof = CallerHasher::new(&Secret(file.finish().to_bytes())).part("secret proof");
+    proof.part(&format!("{region}/{node}")).part("1").finish().0[0].to_le_bytes()
+}
+
 /// The hello of a node, written by hand as specified in `docs/wire.md`.
 pub fn hello(region: &str, node: &str) -> Vec<u8> {
     let text = |text: &str| {
@@ -147,7 +159,8 @@ pub fn hello(region: &str, node: &str) -> Vec<u8> {
         [&[length], text.as_bytes()].concat()
     };
     let (protocol, boot) = (PROTOCOL.to_le_bytes(), [1]);
-    let rest = [&protocol[..], &text(region), &text(node), &boot, &text("127.0.0.1:1")].concat();
+    let (address, proof) = (text("127.0.0.1:1"), secret_proof(region, node));
+    let rest = [&protocol[..], &text(region), &text(node), &boot, &address, &proof].concat();
     let length = u16::try_from(rest.len()).expect("names are short");
     [&length.to_le_bytes()[..], &rest].concat()
 }

@@ -29,6 +29,9 @@ pub fn store_with_long_timeout(url: &str) -> String {
     redis_store(url, LONG_TIMEOUT)
 }
 
+/// The content of each site's file `secret`.
+pub(crate) const SECRET: &str = "00112233445566778899aabbccddeeff";
+
 /// A directory with a certificate authority, a secret and policies, and ports for nodes.
 #[derive(Debug)]
 pub struct Site {
@@ -98,7 +101,7 @@ impl Site {
         let home = tempfile::tempdir().expect("a directory can be made");
         let site = Self { home, ports: Ports::claim(), next: Cell::new(0) };
         site.authority("ca");
-        site.write("secret", "00112233445566778899aabbccddeeff\n");
+        site.write("secret", &format!("{SECRET}\n"));
         site.write("policies.toml", policies);
         site
     }

@@ -303,18 +303,20 @@ impl Lab {
         self.fires("TidegatePoliciesDiffer", &[], fault, since).await;
     }
 
-    /// A node of `us` uses the Redis of `eu`, and has another secret.
-    async fn a_node_is_misconfigured(&self) -> TestNode {
+    /// A node of `us` uses the Redis of `eu`, and another one has another secret.
+    async fn a_node_is_misconfigured(&self) -> [TestNode; 2] {
         let since = Instant::now();
         self.site.write("other-secret", "ffeeddccbbaa99887766554433221100\n");
         let place = self.site.place("us", "us-1");
         let store = store_with_long_timeout(&self.eu_redis.url());
-        let config = config(&self.site, &place, &[&self.eu_place], &store);
-        let node = self.site.serve(&place, &config.replace("\"secret\"", "\"other-secret\""));
+        let node = self.site.serve(&place, &config(&self.site, &place, &[&self.eu_place], &store));
+        let place = self.site.place("us", "us-2");
+        let config = config(&self.site, &place, &[&self.eu_place], "kind = \"memory\"");
+        let stranger = self.site.serve(&place, &config.replace("\"secret\"", "\"other-secret\""));
         self.fires("TidegateSecretsDiffer", &[], "a node starts with another secret", since).await;
         let fault = "a node starts with the Redis of another region";
         self.fires("TidegateWrongStore", &[("tidegate_region", "eu")], fault, since).await;
-        node
+        [node, stranger]
     }
 
     async fn a_peer_lies(&self) {

@@ -40,7 +40,7 @@ async fn reports(served: &TestNode, metric: &str, value: f64, reasons: usize, wo
 }
 
 #[tokio::test]
-async fn regions_with_different_secrets_are_reported_until_they_have_the_same() {
+async fn regions_with_different_secrets_stay_apart_until_they_have_the_same() {
     let site = Site::new(POLICIES);
     site.write("other-secret", "ffeeddccbbaa99887766554433221100");
     let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
@@ -49,17 +49,18 @@ async fn regions_with_different_secrets_are_reported_until_they_have_the_same() 
     let eu = site.serve(&eu, &site.config(&eu, &[]));
     let other = site.serve(&us, &wrong);
     let metric = "tidegate_secrets_agree";
-    reports(&eu, metric, 0.0, 1, ["us/us-0", "`cluster.secret_file`"]).await;
-    reports(&other, metric, 0.0, 1, ["eu/eu-0", "`cluster.secret_file`"]).await;
+    let words = ["has a different secret", "`cluster.secret_file`"];
+    reports(&eu, metric, 0.0, 1, words).await;
+    reports(&other, metric, 0.0, 1, words).await;
+    let (_, ready) = eu.node.readyz().await.unwrap();
+    assert_ne!(ready["peers"]["us"], "connected", "{ready}");
 
     other.stop().await;
     let us = site.serve_ready(&us, &right).await;
     wait_connected([&eu.node, &us.node]).await;
-    reports(&eu, metric, 1.0, 0, ["us/us-0", ""]).await;
+    reports(&eu, metric, 1.0, 0, words).await;
     let log = eu.process.log();
-    for line in ["have a different secret from this node", "have the same secret again"] {
-        assert_eq!(log.matches(line).count(), 1, "{line}: {log}");
-    }
+    assert!(log.contains("us/us-0 and eu/eu-0 have different secrets"), "{log}");
     eu.stop().await;
     us.stop().await;
 }

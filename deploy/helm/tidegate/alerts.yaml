@@ -277,8 +277,8 @@ groups:
         annotations:
           summary: Some nodes have another secret
           description: >-
-            They do not recognize each other's callers. So a customer can use up a global limit once with each secret.
-            /readyz names the nodes. Give all of them the same `cluster.secret_file`, and restart them.
+            They refuse each other's connections. So a customer can use up a global limit once with each secret.
+            The log names the nodes. Give all of them the same `cluster.secret_file`, and restart them.
           runbook_url: docs/runbook.md#tidegatesecretsdiffer
 
       - alert: TidegatePoliciesDiffer

@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use bincode::{Decode, Encode};
 
 use super::codec;
-use crate::ids::{Boot, NameError, NodeId, Session};
+use crate::ids::{Boot, CallerHasher, NameError, NodeId, Secret, Session};
 
 /// A node's identity and address, sent when it connects to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub struct Hello {
     pub session: Session,
     /// Where it can be dialled.
     pub advertise: SocketAddr,
+    /// Shows that the session has the cluster's secret, and reveals nothing else.
+    secret_proof: [u8; 8],
 }
 
 /// A hello that cannot be decoded.
@@ -40,9 +42,26 @@ struct Body {
     node: String,
     boot: u64,
     advertise: String,
+    secret_proof: [u8; 8],
+}
+
+/// The proof of a secret. It differs for each session, so that no table of proofs can be made in advance.
+fn proof_of(secret: &Secret, session: &Session) -> [u8; 8] {
+    let hasher = CallerHasher::new(secret).part("secret proof").part(&session.id.to_string());
+    hasher.part(&session.boot.0.to_string()).finish().0[0].to_le_bytes()
 }
 
 impl Hello {
+    /// The hello of a session that has this secret.
+    pub fn new(session: Session, advertise: SocketAddr, secret: &Secret) -> Self {
+        Self { secret_proof: proof_of(secret, &session), session, advertise }
+    }
+
+    /// Whether its sender has this secret too.
+    pub fn proves(&self, secret: &Secret) -> bool {
+        self.secret_proof == proof_of(secret, &self.session)
+    }
+
     /// Its bytes; at most 256, since names are at most 63 bytes long.
     pub fn encode(&self) -> Vec<u8> {
         let body = Body {
@@ -50,6 +69,7 @@ impl Hello {
             node: self.session.id.node.to_string(),
             boot: self.session.boot.0,
             advertise: self.advertise.to_string(),
+            secret_proof: self.secret_proof,
         };
         let mut bytes = Vec::new();
         codec::encode(&body, &mut bytes);
@@ -61,7 +81,11 @@ impl Hello {
         let body: Body = codec::decode_all(bytes).map_err(|_| HelloError::Malformed)?;
         let id = NodeId::new(&body.region, &body.node)?;
         let advertise = body.advertise.parse().map_err(|_| HelloError::Address(body.advertise))?;
-        Ok(Self { session: Session { id, boot: Boot(body.boot) }, advertise })
+        Ok(Self {
+            session: Session { id, boot: Boot(body.boot) },
+            advertise,
+            secret_proof: body.secret_proof,
+        })
     }
 }
 
@@ -71,10 +95,21 @@ mod tests {
     use proptest::prelude::*;
     use std::vec;
 
+    const SECRET: Secret = Secret([1; 16]);
+
     fn hello() -> Hello {
         let id = NodeId::new(&"r".repeat(63), &"n".repeat(63)).expect("names");
         let advertise = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().expect("one");
-        Hello { session: Session { id, boot: Boot(u64::MAX) }, advertise }
+        Hello::new(Session { id, boot: Boot(u64::MAX) }, advertise, &SECRET)
+    }
+
+    #[test]
+    fn a_proof_is_of_one_secret_and_one_session() {
+        assert!(hello().proves(&SECRET) && !hello().proves(&Secret([2; 16])));
+        let (mut other_run, mut other_node) = (hello(), hello());
+        other_run.session.boot = Boot(1);
+        other_node.session.id = NodeId::new("eu", "eu-0").expect("names");
+        assert!(!other_run.proves(&SECRET) && !other_node.proves(&SECRET));
     }
 
     #[test]
@@ -99,6 +134,7 @@ mod tests {
             node: "n".into(),
             boot: 1,
             advertise: advertise.into(),
+            secret_proof: [0; 8],
         };
         codec::encode(&body("r/2", "127.0.0.1:1"), &mut bytes);
         assert!(matches!(Hello::decode(&bytes), Err(HelloError::Name(_))));

@@ -111,8 +111,8 @@ mod tests {
 
     use super::*;
     use crate::membership::{
-        KEY_ADDRESS, KEY_CANARY, KEY_NODE, KEY_POLICY_HASH, KEY_REGION, KEY_RESETS, KEY_SECRET,
-        KEY_STORE, KEY_VERSION, MEMBERS_MAX,
+        KEY_ADDRESS, KEY_CANARY, KEY_NODE, KEY_POLICY_HASH, KEY_REGION, KEY_RESETS, KEY_STORE,
+        KEY_VERSION, MEMBERS_MAX,
     };
 
     fn id(name: &str) -> ChitchatId {
@@ -140,7 +140,6 @@ mod tests {
             (KEY_ADDRESS, "[1111:2222:3333:4444:5555:6666:7777:8888]:65535".into()),
             (KEY_VERSION, "1000.1000.1000-rc.1000".into()),
             (KEY_POLICY_HASH, "0123456789abcdef".into()),
-            (KEY_SECRET, "0123456789abcdef".into()),
             (KEY_STORE, "0123456789abcdef".into()),
             (KEY_RESETS, "0".repeat(16 * 73)),
             (KEY_CANARY, "0".repeat(350)),

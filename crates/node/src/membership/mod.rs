@@ -87,7 +87,6 @@ const KEY_NODE: &str = "node";
 const KEY_ADDRESS: &str = "address";
 const KEY_VERSION: &str = "version";
 const KEY_POLICY_HASH: &str = "policy_hash";
-const KEY_SECRET: &str = "secret";
 const KEY_STORE: &str = "store";
 const KEY_RESETS: &str = "resets";
 const KEY_CANARY: &str = "canary";
@@ -118,8 +117,6 @@ pub struct MembershipConfig {
 pub struct NodeFacts {
     /// The hash of the policies in force.
     pub policy_hash: String,
-    /// A proof of the cluster's secret; see `server/mismatch.rs`.
-    pub secret_proof: String,
     /// The identity of the store that it uses, equal on all nodes that use the same.
     pub store: String,
     /// Callers that it was told to reset; see `server/resets.rs`.
@@ -129,11 +126,10 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    fn keys(&self) -> [(&'static str, &str); 5] {
-        let Self { policy_hash, secret_proof, store, resets, canary } = self;
+    fn keys(&self) -> [(&'static str, &str); 4] {
+        let Self { policy_hash, store, resets, canary } = self;
         [
             (KEY_POLICY_HASH, policy_hash),
-            (KEY_SECRET, secret_proof),
             (KEY_STORE, store),
             (KEY_RESETS, resets),
             (KEY_CANARY, canary),
@@ -496,7 +492,6 @@ fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member>
         version: text(KEY_VERSION),
         facts: NodeFacts {
             policy_hash: text(KEY_POLICY_HASH),
-            secret_proof: text(KEY_SECRET),
             store: text(KEY_STORE),
             resets: text(KEY_RESETS),
             canary: text(KEY_CANARY),

@@ -137,7 +137,7 @@ impl View {
         out.gauge(
             "tidegate_secrets_agree",
             "Whether all nodes have the same secret as this node (1) or not (0)",
-            !has_mismatch(Mismatch::OtherSecret),
+            self.network.other_secret_at().is_none(),
         );
         out.gauge(
             "tidegate_store_shared",

@@ -1,17 +1,17 @@
-//! Finds nodes with conflicting settings, which would silently admit too much: another secret, one store for two
-//! regions, or several stores in one region.
+//! Finds nodes with conflicting settings, which would silently admit too much: one store for two regions, or
+//! several stores in one region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidegate_core::{
-    ids::{CallerHasher, NodeId, Secret, Session},
+    ids::NodeId,
     time::{Micros, MonoTime},
 };
 use tokio::time::Duration;
 use tracing::{info, warn};
 
 use super::{policy_drift::listed, view::View};
-use crate::membership::{Member, NodeFacts};
+use crate::membership::Member;
 
 /// How often members are compared with this node.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -25,8 +25,6 @@ const APART_MIN: Micros = Micros::from_secs(10);
 /// A conflict with another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mismatch {
-    /// A node hashes callers with another secret.
-    OtherSecret,
     /// A node of another region uses this node's store.
     SharedStore,
     /// A node of this region uses another store.
@@ -34,7 +32,7 @@ pub(super) enum Mismatch {
 }
 
 impl Mismatch {
-    const ALL: [Self; 3] = [Self::OtherSecret, Self::SharedStore, Self::SplitRegion];
+    const ALL: [Self; 2] = [Self::SharedStore, Self::SplitRegion];
 
     /// How long a conflict must last, or be absent, before that is reported.
     const fn grace(self, is_seen: bool) -> Micros {
@@ -48,10 +46,6 @@ impl Mismatch {
     /// What is wrong with a node, and which setting fixes it.
     pub(super) fn reason(self, node: &NodeId) -> String {
         match self {
-            Self::OtherSecret => format!(
-                "{node} has a different secret from this node, so neither sees the other's counts: give both the \
-                 same `cluster.secret_file`"
-            ),
             Self::SharedStore => format!(
                 "{node} is in another region, but uses the same store as this node: give each region a store of its \
                  own, or another `store.namespace`"
@@ -65,11 +59,6 @@ impl Mismatch {
 
     fn log_begin(self, nodes: &str) {
         match self {
-            Self::OtherSecret => warn!(
-                nodes,
-                "some nodes have a different secret from this node, so global limits may be exceeded: give all \
-                 nodes the same cluster.secret_file"
-            ),
             Self::SharedStore => warn!(
                 nodes,
                 "nodes of another region use the same store as this node, so limits are counted wrongly: give each \
@@ -85,47 +74,34 @@ impl Mismatch {
 
     fn log_end(self) {
         match self {
-            Self::OtherSecret => info!("all live nodes have the same secret again"),
             Self::SharedStore => info!("no other region uses this region's store any more"),
             Self::SplitRegion => info!("all live nodes of this region use the same store again"),
         }
     }
 }
 
-/// Proves to nodes with the same secret that this session has it too, and reveals nothing else. It differs for each
-/// session, so that no table of proofs can be made in advance.
-pub(super) fn secret_proof(secret: &Secret, session: &Session) -> String {
-    let hasher = CallerHasher::new(secret).part("secret proof").part(&session.id.to_string());
-    let proof = hasher.part(&session.boot.0.to_string()).finish();
-    format!("{:016x}", proof.0[0])
-}
-
 /// This node's settings, which members are compared with.
 pub(super) struct OwnSettings<'a> {
     pub(super) id: &'a NodeId,
-    pub(super) secret: &'a Secret,
     /// The store's identity; empty while it cannot be reached.
     pub(super) store: &'a str,
 }
 
 impl OwnSettings<'_> {
     /// Whether a member contradicts this node; `None` where one of them has not announced enough to know.
-    fn compare(&self, member: &Member) -> [(Mismatch, Option<bool>); 2] {
-        let NodeFacts { secret_proof: proof, store, .. } = &member.facts;
-        let session = Session { id: member.id.clone(), boot: member.boot };
-        let differs = (!proof.is_empty()).then(|| *proof != secret_proof(self.secret, &session));
+    fn compare(&self, member: &Member) -> (Mismatch, Option<bool>) {
+        let store = &member.facts.store;
         let both_known = !store.is_empty() && !self.store.is_empty();
         let is_same = both_known.then_some(store == self.store);
-        let of_store = if member.id.region == self.id.region {
+        if member.id.region == self.id.region {
             (Mismatch::SplitRegion, is_same.map(|same| !same))
         } else {
             (Mismatch::SharedStore, is_same)
-        };
-        [(Mismatch::OtherSecret, differs), of_store]
+        }
     }
 }
 
-/// The conflicts with other nodes: at most two entries for each member.
+/// The conflicts with other nodes: at most one entry for each member.
 #[derive(Debug, Default)]
 pub(super) struct Mismatches(BTreeMap<(NodeId, Mismatch), MismatchState>);
 
@@ -141,13 +117,12 @@ impl Mismatches {
     pub(super) fn update(&mut self, now: MonoTime, own: &OwnSettings<'_>, members: &[Member]) {
         let mut before = std::mem::take(&mut self.0);
         for member in members.iter().filter(|member| member.live && member.id != *own.id) {
-            for (mismatch, is_seen) in own.compare(member) {
-                let key = (member.id.clone(), mismatch);
-                let mut finding = before.remove(&key).unwrap_or_default();
-                finding.take(now, mismatch, is_seen);
-                if finding.is_reported || finding.opposite_since.is_some() {
-                    self.0.insert(key, finding);
-                }
+            let (mismatch, is_seen) = own.compare(member);
+            let key = (member.id.clone(), mismatch);
+            let mut finding = before.remove(&key).unwrap_or_default();
+            finding.take(now, mismatch, is_seen);
+            if finding.is_reported || finding.opposite_since.is_some() {
+                self.0.insert(key, finding);
             }
         }
     }
@@ -189,7 +164,7 @@ pub(super) async fn watch(view: &View) {
         let session = view.engine.session();
         let store = view.store.identity(session).unwrap_or_default();
         view.network.announce(|facts| facts.store.clone_from(&store));
-        let own = OwnSettings { id: &session.id, secret: &view.limiter.secret(), store: &store };
+        let own = OwnSettings { id: &session.id, store: &store };
         let mut mismatches = view.mismatches.lock();
         mismatches.update(view.clock.now(), &own, &view.network.members());
         for mismatch in Mismatch::ALL {
@@ -211,21 +186,19 @@ mod tests {
     use tidegate_core::ids::Boot;
 
     use super::*;
+    use crate::membership::NodeFacts;
 
-    const SECRET: Secret = Secret([1; 16]);
     const STORE: &str = "00112233aabbccdd";
     const OTHER_STORE: &str = "ffeeddcc99887766";
 
-    fn member(region: &str, node: &str, secret: &Secret, store: &str) -> Member {
-        let session = Session { id: NodeId::new(region, node).unwrap(), boot: Boot(7) };
-        let secret_proof = secret_proof(secret, &session);
+    fn member(region: &str, node: &str, store: &str) -> Member {
         Member {
-            id: session.id,
-            boot: session.boot,
+            id: NodeId::new(region, node).unwrap(),
+            boot: Boot(7),
             address: "127.0.0.1:1".parse().unwrap(),
             live: true,
             version: String::new(),
-            facts: NodeFacts { secret_proof, store: store.into(), ..NodeFacts::default() },
+            facts: NodeFacts { store: store.into(), ..NodeFacts::default() },
         }
     }
 
@@ -237,19 +210,15 @@ mod tests {
         members: &[Member],
     ) -> Vec<(String, Mismatch)> {
         let id = NodeId::new("eu", "eu-0").unwrap();
-        let own = OwnSettings { id: &id, secret: &SECRET, store };
+        let own = OwnSettings { id: &id, store };
         mismatches.update(MonoTime(second * 1_000_000), &own, members);
         mismatches.reported().map(|(node, mismatch)| (node.to_string(), mismatch)).collect()
     }
 
     #[test]
     fn nodes_that_fit_and_nodes_that_announce_nothing_are_not_reported() {
-        let silent = Member { facts: NodeFacts::default(), ..member("ap", "ap-0", &SECRET, "") };
-        let members = [
-            member("eu", "eu-1", &SECRET, STORE),
-            member("us", "us-0", &SECRET, OTHER_STORE),
-            silent,
-        ];
+        let silent = Member { facts: NodeFacts::default(), ..member("ap", "ap-0", "") };
+        let members = [member("eu", "eu-1", STORE), member("us", "us-0", OTHER_STORE), silent];
         let mut mismatches = Mismatches::default();
         for second in [0, 60] {
             assert_eq!(reported(&mut mismatches, second, STORE, &members), []);
@@ -258,18 +227,8 @@ mod tests {
     }
 
     #[test]
-    fn another_secret_is_reported_for_as_long_as_that_node_lives() {
-        let other = member("us", "us-0", &Secret([2; 16]), OTHER_STORE);
-        let expected = [("us/us-0".to_owned(), Mismatch::OtherSecret)];
-        let mut mismatches = Mismatches::default();
-        assert_eq!(reported(&mut mismatches, 0, STORE, std::slice::from_ref(&other)), expected);
-        let dead = Member { live: false, ..other };
-        assert_eq!(reported(&mut mismatches, 1, STORE, &[dead]), []);
-    }
-
-    #[test]
     fn a_store_that_two_regions_use_is_reported_through_a_failover() {
-        let us = |store| [member("us", "us-0", &SECRET, store)];
+        let us = |store| [member("us", "us-0", store)];
         let expected = [("us/us-0".to_owned(), Mismatch::SharedStore)];
         let mut mismatches = Mismatches::default();
         assert_eq!(reported(&mut mismatches, 0, STORE, &us(STORE)), expected);
@@ -284,7 +243,7 @@ mod tests {
 
     #[test]
     fn several_stores_in_one_region_are_reported_unless_it_is_a_failover() {
-        let sibling = |store| [member("eu", "eu-1", &SECRET, store)];
+        let sibling = |store| [member("eu", "eu-1", store)];
         let expected = [("eu/eu-1".to_owned(), Mismatch::SplitRegion)];
         let mut mismatches = Mismatches::default();
         for (second, theirs) in
@@ -297,27 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_of_one_secret_and_one_session() {
-        let session =
-            |node, boot| Session { id: NodeId::new("eu", node).unwrap(), boot: Boot(boot) };
-        let proofs = [
-            secret_proof(&SECRET, &session("a", 1)),
-            secret_proof(&SECRET, &session("a", 2)),
-            secret_proof(&SECRET, &session("b", 1)),
-            secret_proof(&Secret([2; 16]), &session("a", 1)),
-        ];
-        assert_eq!(proofs.iter().collect::<BTreeSet<_>>().len(), proofs.len());
-        assert_eq!(proofs[0], secret_proof(&SECRET, &session("a", 1)));
-    }
-
-    #[test]
     fn every_reason_names_the_node_and_the_setting() {
         let node = NodeId::new("us", "us-0").unwrap();
-        for (mismatch, setting) in [
-            (Mismatch::OtherSecret, "`cluster.secret_file`"),
-            (Mismatch::SharedStore, "`store.namespace`"),
-            (Mismatch::SplitRegion, "`store.url`"),
-        ] {
+        for (mismatch, setting) in
+            [(Mismatch::SharedStore, "`store.namespace`"), (Mismatch::SplitRegion, "`store.url`")]
+        {
             let reason = mismatch.reason(&node);
             assert!(reason.starts_with("us/us-0 ") && reason.contains(setting), "{reason}");
         }

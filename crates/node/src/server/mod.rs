@@ -213,6 +213,7 @@ impl Server {
             let (transport, events) = Transport::start(transport::TransportSettings {
                 identity: config.id.clone(),
                 boot,
+                secret: settings.secret,
                 socket,
                 advertise,
                 ca_pem: read("cluster.ca", &settings.ca)?,

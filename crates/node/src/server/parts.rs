@@ -13,7 +13,7 @@ use tidegate_core::{
 };
 
 use super::{
-    ServerError, WanLinks, mismatch,
+    ServerError, WanLinks,
     snapshots::{self, InitialStore},
 };
 use crate::{
@@ -130,11 +130,7 @@ pub(super) fn membership_config(
         advertise,
         seeds: cluster.seeds.iter().map(NodeAddress::to_string).collect(),
         regions: cluster.regions.clone(),
-        facts: NodeFacts {
-            policy_hash: policies.hash.to_string(),
-            secret_proof: mismatch::secret_proof(&cluster.secret, session),
-            ..NodeFacts::default()
-        },
+        facts: NodeFacts { policy_hash: policies.hash.to_string(), ..NodeFacts::default() },
     }
 }
 

@@ -356,6 +356,13 @@ impl Admin for View {
             );
             add(ProblemKind::PolicyDrift, why);
         }
+        if let Some(peer) = self.network.other_secret_at() {
+            let why = format!(
+                "the node at {peer} has a different secret, so the two do not connect: give both the same \
+                 `cluster.secret_file`, or check `cluster.seeds` if it belongs to another installation"
+            );
+            add(ProblemKind::Mismatch, why);
+        }
         for (node, mismatch) in self.mismatches.lock().reported() {
             add(ProblemKind::Mismatch, mismatch.reason(node));
         }

@@ -177,12 +177,17 @@ fn proven_identity(
     Ok(proven)
 }
 
-/// Checks that the peer is the node in its certificate, and not this node itself.
+/// Checks that the peer is the node in its certificate, belongs to this cluster, and is not this node itself.
 fn check(inner: &TransportInner, proven: &NodeId, theirs: &Hello) -> Result<(), ConnectError> {
     let Session { id, boot } = &theirs.session;
     if id != proven {
         let detail = format!("it identifies itself as {id}, but its certificate is for {proven}");
         return Err(ConnectError::refused(Refusal::IdentityMismatch, detail));
+    }
+    // Before any check of its name: another installation may use the same authority, and the same names.
+    if !theirs.proves(&inner.secret) {
+        let detail = format!("{id} and {} have different secrets", inner.session.id);
+        return Err(ConnectError::refused(Refusal::OtherSecret, detail));
     }
     inner.quarantine.check(id)?;
     let own = &inner.session;

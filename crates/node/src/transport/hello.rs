@@ -120,13 +120,13 @@ async fn read_step(stream: &mut RecvStream, expected: u8) -> Result<(), ConnectE
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidegate_core::ids::{Boot, NodeId, Session};
+    use tidegate_core::ids::{Boot, NodeId, Secret, Session};
 
     use super::*;
 
     fn hello(region: &str, node: &str) -> Hello {
         let session = Session { id: NodeId::new(region, node).unwrap(), boot: Boot(u64::MAX) };
-        Hello { session, advertise: "[2001:db8::1]:65535".parse().unwrap() }
+        Hello::new(session, "[2001:db8::1]:65535".parse().unwrap(), &Secret([1; 16]))
     }
 
     #[test]

@@ -9,11 +9,11 @@ mod admission;
 mod connection;
 mod credentials;
 mod dialer;
-mod duplicate_name;
 mod handshake;
 mod hello;
 mod quarantine;
 mod received;
+mod recent_refusals;
 mod refusal;
 mod registry;
 mod stats;
@@ -37,7 +37,7 @@ use quinn::{
 };
 use tidegate_core::{
     Hello,
-    ids::{Boot, NodeId, RegionName, Session},
+    ids::{Boot, NodeId, RegionName, Secret, Session},
 };
 use tokio::time::Instant;
 
@@ -54,9 +54,9 @@ use crate::{
 use connection::{Channel, PeerConnection};
 use credentials::{Credentials, NewCredentials};
 use dialer::Dialer;
-use duplicate_name::DuplicateName;
 use quarantine::QuarantineList;
 use received::{InboxSender, ReceiveBudget, ReceivePermit};
+use recent_refusals::RecentRefusals;
 use refusal::{CODE_GOODBYE, ConnectError, FailureLog};
 use registry::Registry;
 use stats::Counters;
@@ -97,6 +97,8 @@ pub struct TransportSettings {
     pub identity: NodeId,
     /// The boot number of this run.
     pub boot: Boot,
+    /// The cluster's secret. Nodes with another one are refused.
+    pub secret: Secret,
     /// The UDP socket, bound already.
     pub socket: UdpSocket,
     /// Where peers can dial this node.
@@ -180,6 +182,7 @@ pub struct Transport {
 
 struct TransportInner {
     session: Session,
+    secret: Secret,
     advertise: SocketAddr,
     local: SocketAddr,
     endpoint: Endpoint,
@@ -194,7 +197,7 @@ struct TransportInner {
     received: ReceiveBudget,
     counters: Counters,
     failures: FailureLog,
-    duplicate_name: DuplicateName,
+    refusals: RecentRefusals,
 }
 
 impl Transport {
@@ -208,6 +211,7 @@ impl Transport {
         let TransportSettings {
             identity,
             boot,
+            secret,
             socket,
             advertise,
             ca_pem,
@@ -237,6 +241,7 @@ impl Transport {
         let inner = Arc::new(TransportInner {
             registry: Registry::new(identity.clone()),
             session: Session { id: identity, boot },
+            secret,
             advertise,
             local,
             endpoint,
@@ -249,7 +254,7 @@ impl Transport {
             received: ReceiveBudget::default(),
             counters: Counters::default(),
             failures: FailureLog::default(),
-            duplicate_name: DuplicateName::default(),
+            refusals: RecentRefusals::default(),
         });
         let accepting = SupervisedTask::spawn(handshake::accept(inner.clone()));
         Ok((Self { inner, accepting }, receiver))
@@ -375,7 +380,12 @@ impl Transport {
     /// A peer that refused this node in the last few seconds, since it is connected with another process of
     /// the same name.
     pub fn refused_as_duplicate(&self) -> Option<SocketAddr> {
-        self.inner.duplicate_name.reported_by(Instant::now())
+        self.inner.refusals.duplicate_name.peer(Instant::now())
+    }
+
+    /// A node with another secret that refused this node, or was refused by it, in the last few seconds.
+    pub fn other_secret_at(&self) -> Option<SocketAddr> {
+        self.inner.refusals.other_secret.peer(Instant::now())
     }
 
     /// What was sent, received, dropped and refused since the start.
@@ -418,7 +428,7 @@ impl Transport {
 
 impl TransportInner {
     fn hello(&self) -> Hello {
-        Hello { session: self.session.clone(), advertise: self.advertise }
+        Hello::new(self.session.clone(), self.advertise, &self.secret)
     }
 
     /// Counts and logs a failed attempt to connect.
@@ -426,7 +436,7 @@ impl TransportInner {
         if let ConnectError::Refused { reason, .. } = failure {
             self.counters.refuse(*reason);
         }
-        self.duplicate_name.note(canonical(peer), failure, Instant::now());
+        self.refusals.note(canonical(peer), failure, Instant::now());
         self.failures.log(canonical(peer), failure);
     }
 

@@ -53,11 +53,13 @@ pub enum Refusal {
     Limit,
     /// It has reported impossible values too often, and must wait.
     Quarantined,
+    /// It has another secret, as a node of another installation has.
+    OtherSecret,
 }
 
 impl Refusal {
     /// All reasons.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::NoCertificate,
         Self::ForeignCertificate,
         Self::IdentityMismatch,
@@ -67,6 +69,7 @@ impl Refusal {
         Self::Timeout,
         Self::Limit,
         Self::Quarantined,
+        Self::OtherSecret,
     ];
 
     /// Its name in metrics.
@@ -81,6 +84,7 @@ impl Refusal {
             Self::Timeout => "timeout",
             Self::Limit => "limit",
             Self::Quarantined => "quarantined",
+            Self::OtherSecret => "other_secret",
         }
     }
 
@@ -111,6 +115,10 @@ impl Refusal {
             Self::Quarantined => {
                 "it is accepted again after its quarantine. Find the cause in the log of the node that refuses it, \
                  check which process uses its certificate, and run the same release on both nodes"
+            }
+            Self::OtherSecret => {
+                "give both nodes the same `cluster.secret_file`, or check `cluster.seeds` if they belong to \
+                 different installations"
             }
         }
     }

@@ -90,6 +90,11 @@ impl ClusterNetwork {
         self.0.as_ref().and_then(|(transport, _)| transport.refused_as_duplicate())
     }
 
+    /// A node that is not connected, since it has another secret.
+    pub(super) fn other_secret_at(&self) -> Option<SocketAddr> {
+        self.0.as_ref().and_then(|(transport, _)| transport.other_secret_at())
+    }
+
     pub(super) fn stats(&self) -> TransportStats {
         self.0.as_ref().map(|(transport, _)| transport.stats()).unwrap_or_default()
     }

@@ -15,13 +15,16 @@ use std::{
 
 use bytes::Bytes;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
-use tidegate_core::ids::{Boot, NodeId, Session};
+use tidegate_core::ids::{Boot, NodeId, Secret, Session};
 
 use super::{Inbox, Transport, TransportEvent, TransportSettings};
 use crate::{certs::Authority, faults::FaultInjector};
 
 /// Far longer than anything here takes, also on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+/// The secret of all transports, unless a test sets another.
+const SECRET: Secret = Secret([1; 16]);
 
 /// A transport and its events.
 pub(crate) struct TransportNode {
@@ -51,6 +54,7 @@ pub(crate) fn config(authority: &Authority, region: &str, boot: u64) -> Transpor
         advertise: socket.local_addr().unwrap(),
         identity,
         boot: Boot(boot),
+        secret: SECRET,
         socket,
         ca_pem: authority.cert_pem().into(),
         cert_pem: cert.cert_pem.into(),

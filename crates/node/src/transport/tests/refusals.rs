@@ -104,7 +104,7 @@ async fn closed(connection: &Connection) -> ConnectionError {
 
 fn hello_of(region: &str, boot: u64) -> Hello {
     let session = Session { id: id(region), boot: Boot(boot) };
-    Hello { session, advertise: "127.0.0.1:1".parse().unwrap() }
+    Hello::new(session, "127.0.0.1:1".parse().unwrap(), &SECRET)
 }
 
 fn assert_refused(end: &ConnectionError, reason: Refusal) {
@@ -156,6 +156,29 @@ async fn nodes_of_two_authorities_refuse_each_other() {
     assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end:?}");
     assert_eq!(eu.refused("foreign_certificate"), 1);
     assert!(eu.events.try_recv().is_err());
+}
+
+#[tokio::test]
+async fn a_node_with_another_secret_is_refused_whichever_dials_and_whatever_its_name() {
+    let authority = Authority::generate().unwrap();
+    for (region, is_dialled) in [("staging", true), ("staging", false), ("eu", true)] {
+        let mut eu = TransportNode::start(config(&authority, "eu", 1));
+        let settings =
+            TransportSettings { secret: Secret([2; 16]), ..config(&authority, region, 2) };
+        let mut stranger = TransportNode::start(settings);
+        let (dialler, acceptor) = if is_dialled { (&eu, &stranger) } else { (&stranger, &eu) };
+        dialler.keep(&[acceptor]);
+        let refused = async {
+            while [dialler, acceptor].iter().any(|node| node.transport.other_secret_at().is_none())
+            {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, refused).await.unwrap();
+        assert_ne!(acceptor.refused("other_secret"), 0);
+        assert_eq!(eu.transport.refused_as_duplicate(), None);
+        assert!(eu.events.try_recv().is_err() && stranger.events.try_recv().is_err());
+    }
 }
 
 #[tokio::test]
