@@ -16,7 +16,7 @@ from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-# A stream is settled after this many tokens. If the gateway dies, no more than these go uncounted.
+# A stream is settled after this many tokens.
 SETTLE_EVERY = 400
 # A reservation ends after this time without a settlement.
 TTL_MS = 5_000
@@ -61,11 +61,11 @@ class Tidegate:
 class Reserving:
     """Reserves the largest possible answer, and settles while it streams."""
 
-    def __init__(self, tidegate, caller, max_tokens, on_expiry):
-        self.tidegate, self.caller, self.settled = tidegate, caller, 0
-        terms = {"cost": max_tokens, "ttl_ms": TTL_MS, "on_expiry": on_expiry}
+    def __init__(self, tidegate, caller, max_tokens):
+        self.tidegate, self.settled = tidegate, 0
+        terms = {"cost": max_tokens, "ttl_ms": TTL_MS, "on_expiry": "charge"}
         self.answer = tidegate.admit("/v1/reserve", caller | terms)
-        self.reservation, self.on_expiry = self.answer["reservation"], on_expiry
+        self.reservation = self.answer["reservation"]
 
     def update(self, used, final):
         """Returns whether the stream may go on."""
@@ -75,8 +75,6 @@ class Reserving:
             answer = self.tidegate.call("/v1/settle", {"reservation": self.reservation, "actual": used, "final": final})
         except LookupError:
             # The model was silent for so long that the reservation has expired.
-            if self.on_expiry == "refund":
-                self.tidegate.call("/v1/report", self.caller | {"cost": used - self.settled})
             self.reservation = None
             return False
         self.reservation, self.settled = answer["reservation"], used
@@ -114,13 +112,12 @@ class Handler(BaseHTTPRequestHandler):
 
     def open_budget(self, request, contract):
         caller = {
-            "attributes": {"customer": request["customer"], "plan": contract["plan"]},
+            "attributes": {"customer": request["customer"]},
             "limits": [{"name": "monthly", "quantity": contract["budget"]}],
         }
         if contract["plan"] == "metered":
             return Reporting(self.server.tidegate, caller)
-        on_expiry = "charge" if contract["plan"] == "prepaid" else "refund"
-        return Reserving(self.server.tidegate, caller, request["max_tokens"], on_expiry)
+        return Reserving(self.server.tidegate, caller, request["max_tokens"])
 
     def stream(self, request, budget):
         used = 0

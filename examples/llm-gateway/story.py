@@ -23,19 +23,18 @@ from pathlib import Path
 from urllib.parse import urlparse
 
 sys.dont_write_bytecode = True
-from gateway import SETTLE_EVERY, TTL_MS, Tidegate
+from gateway import TTL_MS, Tidegate
 
 HERE = Path(__file__).parent
 REGIONS = ["eu", "us", "ap"]
 MAX_TOKENS = 4_000
 # Streams at a time in each region. A customer has at most one of them.
-STREAMS = 30
+STREAMS = 15
 # Streams at a time of the one customer whose gateways only report.
 METERED_STREAMS = 50
 # The most tokens that a customer may receive beyond the budget, by plan.
 BOUNDS = {
     "prepaid": 0,
-    "postpaid": len(REGIONS) * MAX_TOKENS + SETTLE_EVERY,
     "metered": METERED_STREAMS * MAX_TOKENS,
 }
 
@@ -121,7 +120,7 @@ class World:
         tidegate = Tidegate(self.addresses("eu", "http"), (self.home / "token").read_text())
         contract = self.contracts[customer]
         check = {
-            "attributes": {"customer": customer, "plan": contract["plan"]},
+            "attributes": {"customer": customer},
             "limits": [{"name": "monthly", "quantity": contract["budget"]}],
             "cost": 0,
         }
@@ -193,13 +192,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tidegate", required=True, help="the executable")
     parser.add_argument("--base-port", type=int, default=18000)
-    parser.add_argument("--short", action="store_true", help="with 20 customers instead of 100")
+    parser.add_argument("--short", action="store_true", help="with 10 customers instead of 50")
     arguments = parser.parse_args()
     # The nodes would warn of every failure in the story.
     os.environ.setdefault("RUST_LOG", "off")
     contracts = {
-        f"customer-{number}": {"plan": ["prepaid", "postpaid"][number % 2], "budget": 40_000 + 10_000 * (number % 5)}
-        for number in range(20 if arguments.short else 100)
+        f"customer-{number}": {"plan": "prepaid", "budget": 40_000 + 10_000 * (number % 5)}
+        for number in range(10 if arguments.short else 50)
     }
     metered = {"plan": "metered", "budget": 300_000 if arguments.short else 1_000_000}
     with ExitStack() as stack:

@@ -90,7 +90,7 @@ pub struct Check {
     /// `None` for a check, a refused request, a request without a policy, and one that was admitted without the store.
     #[serde(default)]
     pub reservation: Option<String>,
-    /// Units that the reservation holds: less than the cost if a policy has `reserve = "expected"`.
+    /// Units that the reservation holds.
     #[serde(default)]
     pub reserved: Option<u64>,
 }

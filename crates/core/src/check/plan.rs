@@ -250,9 +250,7 @@ pub(crate) struct PlannedLimit {
     subjects: Vec<usize>,
     /// Whether the request has none of the attributes that would name its caller.
     pub(crate) is_anonymous: bool,
-    /// The cost in the request.
-    pub(crate) requested: u64,
-    /// What is charged: less than that, if only the expected use is reserved.
+    /// What is charged.
     pub(crate) cost: u64,
     pub(crate) key: Key,
     pub(crate) label: WindowId,
@@ -288,7 +286,6 @@ impl PlannedLimit {
             index,
             subjects: Vec::new(),
             is_anonymous,
-            requested: cost,
             cost,
             key: Key { caller, limit: policy.limit(index).id },
             label: WindowId(0),
@@ -397,7 +394,6 @@ impl PlannedLimit {
         };
         same.subjects.push(subject);
         same.cost = same.cost.max(self.cost);
-        same.requested = same.cost;
         if self.limit().quantity < same.limit().quantity {
             (same.policy, same.index) = (self.policy, self.index);
         }
@@ -423,7 +419,7 @@ impl PlannedLimit {
 
     /// The most that the caller's reservations may hold in the region.
     pub(crate) fn max_held(&self) -> u64 {
-        match self.policy.reserve.max_per_million {
+        match self.policy.reserve_max {
             Some(part) if self.limit().algorithm != Algorithm::Concurrency => {
                 (u128::from(self.limit().capacity()) * u128::from(part)).div_ceil(1_000_000) as u64
             }

@@ -40,7 +40,7 @@ pub(crate) fn with_holds(
 
 /// The reason for a refusal by the policy's `reserve_max`, if it is one.
 fn over_cap(plan: &PlannedLimit, reply: &OperationReply) -> Option<Reason> {
-    plan.hold.and(plan.policy.reserve.max_per_million)?;
+    plan.hold.and(plan.policy.reserve_max)?;
     let held = reply.holds.as_ref().map_or(0, |holds| holds.amount);
     if plan.cost > plan.max_held() {
         return Some(Reason::CostExceedsLimit);

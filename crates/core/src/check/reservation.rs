@@ -224,11 +224,6 @@ impl Reservation {
         excess.map_or(COUNT_MAX, |excess| self.cost().saturating_add(excess))
     }
 
-    /// The least that any limit was charged.
-    pub fn least_cost(&self) -> u64 {
-        self.charged.iter().map(|charged| charged.cost).min().unwrap_or(0)
-    }
-
     /// The most that any limit was charged.
     pub fn cost(&self) -> u64 {
         self.charged.iter().map(|charged| charged.cost).max().unwrap_or(0).min(COUNT_MAX)

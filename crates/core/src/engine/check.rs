@@ -94,7 +94,6 @@ impl<G: GuardFamily> Engine<G> {
         }
         let mut ticket =
             CheckTicket { reserve: options.reserve, ..CheckTicket::new(purpose, planned, now) };
-        self.hold_expected(&mut ticket);
         if let Some(name) = options.idempotency_key {
             let says = ticket.reserve.map_or_else(|| self.hold_id(), |reserve| reserve.id);
             let once = idempotency_of(name, says.0, secret, subjects, &ticket);

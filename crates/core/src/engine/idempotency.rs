@@ -142,7 +142,9 @@ impl<G: GuardFamily> Engine<G> {
                 plan.set_known(&known);
             }
         }
-        ticket.set_hold_id(HoldId(first.nonce));
+        if let Some(reserve) = &mut ticket.reserve {
+            reserve.id = HoldId(first.nonce);
+        }
         let replies = || first.answer.operations.iter().map(|(_, reply)| reply);
         let reservation = self.reservation(&ticket, first.at, replies().map(|op| op.passes));
         let reservation = reservation.filter(|_| first.answer.admitted).map(Box::new);

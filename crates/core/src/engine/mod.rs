@@ -42,7 +42,6 @@ mod check;
 #[cfg(test)]
 mod clock_tests;
 mod config;
-mod expected;
 mod fallback;
 mod gossip_pacing;
 #[cfg(test)]
@@ -246,7 +245,6 @@ pub struct Engine<G: GuardFamily> {
     transfers: G::GuardOf<tasks::PendingTransfers>,
     reserved: G::GuardOf<tasks::OpenReservations>,
     updates: G::GuardOf<update::UpdateQueue>,
-    used_parts: G::GuardOf<expected::UsedParts>,
     debts: G::GuardOf<tasks::Debts>,
     resets: G::GuardOf<tasks::Resets>,
     named: Box<[G::GuardOf<idempotency::LocalAnswers>]>,
@@ -422,7 +420,6 @@ impl<G: GuardFamily> Engine<G> {
             transfers: Guard::new(tasks::PendingTransfers::new()),
             reserved: Guard::new(tasks::OpenReservations::default()),
             updates: Guard::new(update::UpdateQueue::default()),
-            used_parts: Guard::new(expected::UsedParts::new()),
             debts: Guard::new(tasks::Debts::default()),
             resets: Guard::new(tasks::Resets::default()),
             named: idempotency::parts::<G>(),
@@ -495,7 +492,6 @@ impl<G: GuardFamily> Engine<G> {
         }
         memory.reserved = self.reserved.with(|reserved| reserved.memory_bytes())
             + self.updates.with(|updates| updates.memory_bytes())
-            + self.used_parts.with(|parts| parts.memory_bytes())
             + self.debts.with(|debts| debts.memory_bytes())
             + self.named.iter().map(|part| part.with(|named| named.memory_bytes())).sum::<usize>();
         let (exchange, sessions) = self.exchange.with(|exchange| {

@@ -2,9 +2,7 @@
 
 use alloc::{boxed::Box, format, sync::Arc};
 
-use super::{
-    Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, ReserveRules, ValuePattern,
-};
+use super::{Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, ValuePattern};
 use crate::ids::{CallerHasher, Secret};
 
 /// 16 hex digits over everything that decides.
@@ -27,7 +25,7 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         key,
         on_store_failure,
         shadow,
-        reserve,
+        reserve_max,
         request_limits,
         of_request: _,
         limits,
@@ -43,13 +41,9 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     let mut hash = hash.part(name).part(on_store_failure.as_str());
     hash = hash.part(if *shadow { "shadow" } else { "enforced" }).number(u64::from(*ipv6_prefix));
     // Without these settings, the fingerprint is that of earlier versions.
-    if *request_limits || *reserve != ReserveRules::default() {
-        let max = reserve.max_per_million.map_or(0, u64::from);
-        hash = hash
-            .part("budget")
-            .number((*request_limits).into())
-            .number(reserve.is_expected.into())
-            .number(max);
+    if *request_limits || reserve_max.is_some() {
+        let max = reserve_max.map_or(0, u64::from);
+        hash = hash.part("budget").number((*request_limits).into()).number(max);
     }
     if let Some(cohort) = cohort {
         hash = hash.part(if cohort.is_new { "new" } else { "old" }).number(cohort.share.into());

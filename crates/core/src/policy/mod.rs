@@ -209,15 +209,6 @@ impl OnStoreFailure {
     }
 }
 
-/// How much of reservations a policy holds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ReserveRules {
-    /// Whether only the expected use and a margin are held.
-    pub is_expected: bool,
-    /// The most that a caller's reservations may hold in one region, in millionths of each limit's capacity.
-    pub max_per_million: Option<u32>,
-}
-
 /// A quantity per window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limit {
@@ -318,8 +309,8 @@ pub struct Policy {
     pub on_store_failure: OnStoreFailure,
     /// Decide, count and log, but admit.
     pub shadow: bool,
-    /// How much of reservations is held.
-    pub reserve: ReserveRules,
+    /// The most that a caller's reservations may hold in one region, in millionths of each limit's capacity.
+    pub reserve_max: Option<u32>,
     /// Whether requests may bring limits.
     pub request_limits: bool,
     /// Set if this is the form of a policy for one limit of one request.
@@ -357,7 +348,7 @@ impl Policy {
             key: Vec::new(),
             on_store_failure: OnStoreFailure::Degrade,
             shadow: false,
-            reserve: ReserveRules::default(),
+            reserve_max: None,
             request_limits: false,
             of_request: None,
             limits,

@@ -145,7 +145,7 @@ impl Policy {
             key: self.key.clone(),
             on_store_failure: self.on_store_failure,
             shadow: self.shadow,
-            reserve: self.reserve,
+            reserve_max: self.reserve_max,
             ipv6_prefix: self.ipv6_prefix,
             of_request: Some(source.into()),
             ..Self::new(&self.name, [wanted.with_burst(limit)?].into())

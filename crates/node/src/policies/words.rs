@@ -98,14 +98,12 @@ fn differences(old: &Policy, new: &Policy) -> Vec<String> {
 fn settings(policy: &Policy) -> SettingTexts {
     let key =
         policy.key.iter().map(|names| names.join(" and ")).collect::<Vec<_>>().join(", else ");
-    let reserve_max =
-        policy.reserve.max_per_million.map(|max| format!("{}%", f64::from(max) / 1e4));
+    let reserve_max = policy.reserve_max.map(|max| format!("{}%", f64::from(max) / 1e4));
     let own = [
         ("match", conditions_text(&policy.matches)),
         ("key", if key.is_empty() { "all requests together".into() } else { key }),
         ("on_store_failure", policy.on_store_failure.as_str().into()),
         ("shadow", policy.shadow.to_string()),
-        ("reserve", if policy.reserve.is_expected { "expected" } else { "full" }.into()),
         ("reserve_max", reserve_max.unwrap_or_else(|| "none".into())),
         ("request_limits", policy.request_limits.to_string()),
     ];

@@ -73,16 +73,9 @@ fn changed_limits(policies: &str, limits: &Table, place: &str) -> Result<String,
 }
 
 /// The policies with some keys of every global limit replaced; `None` if there is none. A new mode removes the
-/// overdraft of the old one. `reserve` is set for every policy.
+/// overdraft of the old one.
 fn change_limits(policies: &str, given: &Table) -> Option<String> {
     let mut table: Table = policies.parse().ok()?;
-    let mut given = given.clone();
-    let reserve = given.remove("reserve");
-    for policy in
-        table.get_mut("policy")?.as_array_mut()?.iter_mut().filter_map(Value::as_table_mut)
-    {
-        policy.extend(reserve.clone().map(|reserve| ("reserve".to_owned(), reserve)));
-    }
     let mut changed = given.is_empty();
     let lists = table.get_mut("policy").and_then(Value::as_array_mut).into_iter().flatten();
     let limits = lists
@@ -102,7 +95,7 @@ fn change_limits(policies: &str, given: &Table) -> Option<String> {
         {
             limit.remove("burst");
         }
-        for (key, value) in &given {
+        for (key, value) in given {
             limit.insert(key.clone(), value.clone());
         }
     }

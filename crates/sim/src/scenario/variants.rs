@@ -17,8 +17,8 @@ const VARIANTS_MAX: usize = 16;
 /// Keys that no variant may set: the requests and their times.
 const SAME_FOR_ALL: [&str; 8] =
     ["seed", "load", "windows", "duration", "begin", "warm_up", "tail", "variant"];
-/// Keys of a variant that change every global limit, or every policy.
-const OF_LIMITS: [&str; 5] = ["reserve", "consistency", "overdraft", "algorithm", "burst"];
+/// Keys of a variant that change every global limit.
+const OF_LIMITS: [&str; 4] = ["consistency", "overdraft", "algorithm", "burst"];
 
 /// One variant of a scenario.
 #[derive(Debug, Clone)]

@@ -158,9 +158,6 @@ impl RandomWorld {
             let reserved = &reserved[using.below(3) as usize];
             streams =
                 format!("streams = {{ lasts = \"1s\", update_every = \"400ms\"{reserved} }}\n");
-            if using.below(2) == 0 {
-                policies = policies.replace("[[policy]]\n", "[[policy]]\nreserve = \"expected\"\n");
-            }
         }
         let mut loads = String::new();
         let mut load = |callers: u64, per_second: u64, split: &str| {

@@ -1,26 +1,11 @@
-//! Use that is known only afterwards: reports, partial settlements, and expected reservations.
+//! Use that is known only afterwards: reports and partial settlements.
 
 use std::path::{Path, PathBuf};
 
-use tidegate_sim::{
-    compare::compare,
-    explore::explore,
-    run,
-    scenario::{Scenario, Variants},
-    source::ScenarioSource,
-};
+use tidegate_sim::{explore::explore, run, scenario::Scenario, source::ScenarioSource};
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios").join(name)
-}
-
-#[test]
-fn expected_reservations_leave_less_of_a_budget_unused() {
-    let comparison =
-        compare(&Variants::load(&file("budgets.toml")).unwrap(), 1, 2, |_| {}).unwrap();
-    let [full, expected] = [0, 1].map(|at| &comparison.variants[at].report);
-    assert!(comparison.holds() && full.over.worst_pct == 0.0, "{comparison}");
-    assert!(expected.under.mean_pct < full.under.mean_pct / 2.0, "{comparison}");
 }
 
 #[test]

@@ -180,7 +180,7 @@ fn every_shipped_scenario_is_good() {
         if name == "advise.toml" {
             AdviceInput::load(&path).unwrap_or_else(|error| panic!("{error}"));
             names.push(name);
-        } else if ["compare.toml", "customers.toml", "budgets.toml"].contains(&&*name) {
+        } else if ["compare.toml", "customers.toml"].contains(&&*name) {
             let variants = Variants::load(&path).unwrap_or_else(|error| panic!("{error}"));
             assert!(variants.all.len() >= 2);
             names.push(name);

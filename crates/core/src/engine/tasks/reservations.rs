@@ -17,7 +17,6 @@ use alloc::{
 use super::{Engine, StoreResult, TaskState};
 use crate::{
     check::{CheckTicket, LimitCharge, Reservation, ReservationTerms, plan::PlannedLimit},
-    engine::expected::ExpectedRequest,
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
@@ -96,8 +95,6 @@ pub(super) struct OpenReservation {
     due: MonoTime,
     /// When its time is over for certain, as far as renewals are known.
     over: MonoTime,
-    /// Set if only its expected use is held.
-    expected: Option<ExpectedRequest>,
     unsettled: IfUnsettled,
     /// Whether it has only places of concurrency limits, which expire by themselves.
     places_only: bool,
@@ -238,8 +235,7 @@ impl<G: GuardFamily> Engine<G> {
                 if Some(bucket) == first { Some(epoch) } else { self.epoch_of(bucket) }
             });
             let epochs = in_force.collect();
-            let expected = ticket.expected_request();
-            OpenReservation { reservation, epochs, due, over, expected, places_only, unsettled }
+            OpenReservation { reservation, epochs, due, over, places_only, unsettled }
         };
         if let Some(reservation) = reservation {
             let of_places = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
@@ -273,7 +269,6 @@ impl<G: GuardFamily> Engine<G> {
             epochs,
             due: now,
             over: now + lasts,
-            expected: None,
             places_only: false,
             unsettled: IfUnsettled::SettleInFull,
         };
@@ -312,10 +307,6 @@ impl<G: GuardFamily> Engine<G> {
             return;
         };
         self.refund_unkept(now, &open.reservation, progress.kept);
-        // A cancelled request says nothing about the size of answers.
-        if let Some(request) = open.expected.filter(|_| progress.used > 0) {
-            self.used_parts.with(|parts| parts.learn(now, request, progress.used));
-        }
     }
 
     /// Handles the result of a query, whose epoch and clock reading are noted already.

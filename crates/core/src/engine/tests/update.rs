@@ -218,16 +218,14 @@ fn a_stream_goes_on_after_the_store_has_lost_it() {
 }
 
 #[test]
-fn the_expected_use_is_held_and_a_repeated_request_holds_the_same() {
-    let mut world = world("reserve = 'expected'");
+fn small_settlements_do_not_shrink_later_holds_and_a_repeated_request_holds_the_same() {
+    let mut world = world("");
     let first = world.try_reserve(200, Some("a")).reservation.unwrap();
-    assert_eq!(first.cost(), 200);
-    for used in [10, 30].repeat(15) {
+    for _ in 0..30 {
         let reservation = world.reserve(0, 200).unwrap();
-        world.written(0, &reservation, used, true);
+        world.written(0, &reservation, 1, true);
     }
-    let held = world.reserve(0, 200).unwrap().cost();
-    assert!((30..40).contains(&held), "{held}");
+    assert_eq!(world.reserve(0, 200).unwrap().cost(), 200);
     assert_eq!(world.try_reserve(200, Some("a")).reservation, Some(first));
 }
 

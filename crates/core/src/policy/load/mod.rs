@@ -4,7 +4,7 @@ use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc
 
 use super::{
     AdjustedLimit, Algorithm, Consistency, Draft, GlobalMeter, Limit, OnStoreFailure, Overrides,
-    Policy, PolicySet, QUANTITY_MAX, ReserveRules, Scope, TextPosition,
+    Policy, PolicySet, QUANTITY_MAX, Scope, TextPosition,
     error::{ErrorCollector, PolicyError, QuotedText},
     fields::{Field, Fields},
 };
@@ -93,7 +93,9 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
         .and_then(|field| key(&field));
     let on_store_failure = on_store_failure(fields);
     let shadow = fields.get("shadow").map_or(Some(false), |field| field.boolean());
-    let reserve = reserve(fields);
+    check_reserve(fields);
+    let reserve_max =
+        fields.get("reserve_max").map_or(Some(None), |field| percent(&field).map(Some));
     let request_limits = fields.get("request_limits").map_or(Some(false), |field| field.boolean());
     let mistakes = fields.notes.count();
     let limits = if request_limits == Some(true) && fields.get("limit").is_none() {
@@ -118,7 +120,7 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
         key: key?,
         on_store_failure: on_store_failure?,
         shadow: shadow?,
-        reserve: reserve?,
+        reserve_max: reserve_max?,
         request_limits: request_limits?,
         tiers: adjustments.tiers,
         overrides: Overrides::new(adjustments.overrides),
@@ -135,13 +137,15 @@ pub(super) fn on_store_failure(fields: &Fields<'_>) -> Option<OnStoreFailure> {
     })
 }
 
-fn reserve(fields: &Fields<'_>) -> Option<ReserveRules> {
-    let is_expected = fields
-        .get("reserve")
-        .map_or(Some(false), |field| field.choice(&[("full", false), ("expected", true)]));
-    let max_per_million =
-        fields.get("reserve_max").map_or(Some(None), |field| percent(&field).map(Some));
-    Some(ReserveRules { is_expected: is_expected?, max_per_million: max_per_million? })
+/// Notes a mistake unless `reserve` is left out or `"full"`.
+fn check_reserve(fields: &Fields<'_>) {
+    let Some(field) = fields.get("reserve") else { return };
+    if field.text().is_some_and(|text| text != "full") {
+        field.refuse::<()>(
+            "must be \"full\" or left out. \"expected\" was removed, because a caller could train it to \
+             exceed a budget. To hold less, reserve a smaller cost and settle the actual one",
+        );
+    }
 }
 
 /// Returns what is wrong with the name of a policy or a limit.

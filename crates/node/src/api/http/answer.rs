@@ -197,8 +197,7 @@ fn body_with(decision: &Decision, cost: u64, more: impl FnOnce(&mut JsonWriter<'
 /// The JSON that answers a request for a reservation. `token` is that of the reservation, if there is one.
 pub(crate) fn of_reservation(decision: &Decision, cost: u64, token: Option<&str>) -> Vec<u8> {
     body_with(decision, cost, |out| {
-        out.raw(r#","reserved":"#)
-            .number(decision.reservation.as_deref().map(Reservation::least_cost));
+        out.raw(r#","reserved":"#).number(decision.reservation.as_deref().map(Reservation::cost));
         out.raw(r#","reservation":"#).text(token);
     })
 }

@@ -79,13 +79,6 @@ pub(super) fn build(
         };
         if files.iter().any(|file| file.streams.is_some()) {
             check_streams(notes, &place, &load, &matched_limits(&load, policies));
-        } else if (file.reserve > 0.0 || file.leases.is_some())
-            && policies.policies.iter().any(|policy| policy.reserve.is_expected)
-        {
-            notes.add(
-                &place,
-                "a policy has `reserve = \"expected\"`, which is simulated with `streams` only",
-            );
         }
         if let Some(LeasingClients { clients, .. }) = load.leases {
             if !(1..=1_000).contains(&clients) {

@@ -330,8 +330,9 @@ fn what_cannot_be_global_says_why_and_what_to_take_instead() {
 }
 
 #[test]
-fn what_is_not_built_yet_is_refused_by_name() {
-    assert!(of_policy("key = []\nreserve = 'some'").contains("expected"));
+fn a_reservation_always_holds_its_whole_cost() {
+    assert!(of_policy("key = []\nreserve = 'expected'").contains("\"expected\" was removed"));
+    assert!(PolicySet::parse(&file("key = []\nreserve = 'full'", "window = '1s'")).is_ok());
 }
 
 #[test]
