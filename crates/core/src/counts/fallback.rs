@@ -5,7 +5,8 @@
 //! admissions that were not replicated before can exceed it.
 //!
 //! The share of a token bucket is a bucket too. It starts with the known usage, as if none of that had drained, and
-//! charges each admission once for every node.
+//! charges each admission once for every node. It also charges all further usage that becomes known, such as what the
+//! store admits between two failures.
 //!
 //! A share ends once the store has replied for the key and the nodes had time to replicate what they took. Otherwise a
 //! store that replies now and then would give every node a new share each time.
@@ -28,8 +29,48 @@ struct FallbackShare {
     at: MonoTime,
     /// When the window ends.
     ends: ClusterTime,
-    /// The level of a token bucket as of `at`, as if every node of the region had admitted as much.
-    level: Option<Level>,
+    /// The state of a token bucket as of `at`.
+    bucket: Option<BucketShare>,
+}
+
+/// A node's estimate of its region's token bucket.
+#[derive(Debug, Clone, Copy)]
+struct BucketShare {
+    /// The level, as if every node of the region had admitted as much as this one.
+    level: Level,
+    /// The newest window of a request.
+    window: WindowId,
+    /// The region's known usage in that window that the level includes.
+    counted: u64,
+    /// Units that the level includes for other nodes, and that are not in the known usage yet.
+    assumed: u64,
+}
+
+impl BucketShare {
+    /// Takes the known usage of a window and of the one before it. Returns the units that the level lacks.
+    fn count(&mut self, window: WindowId, used: u64, before: u64) -> u64 {
+        let growth = if window < self.window {
+            0
+        } else if window == self.window {
+            let growth = used.saturating_sub(self.counted);
+            self.counted += growth;
+            growth
+        } else {
+            let counted = if window == self.window.next() { self.counted } else { 0 };
+            (self.window, self.counted) = (window, used);
+            before.saturating_sub(counted).saturating_add(used)
+        };
+        // The other nodes' admissions are in the level already.
+        let foreseen = growth.min(self.assumed);
+        self.assumed -= foreseen;
+        growth - foreseen
+    }
+
+    /// Notes that the level was charged a request's cost once for every node.
+    fn note_charge(&mut self, request: &FallbackRequest) {
+        self.counted = self.counted.saturating_add(request.cost);
+        self.assumed = self.assumed.saturating_add(request.cost_for_all() - request.cost);
+    }
 }
 
 /// A request to be decided without the store.
@@ -48,16 +89,31 @@ pub(crate) struct FallbackRequest {
 }
 
 impl FallbackShare {
-    /// The bucket's level at a time. `used` is the known usage, from which an unused share starts.
-    fn level(&self, at: MonoTime, bucket: &Bucket, used: u64) -> Level {
-        let mut level = self.level.unwrap_or_else(|| {
-            // Possibly none of it has drained yet.
-            let mut level = Level::empty(bucket);
-            level.add_floor_use(bucket, used, node_time(at), node_time(at));
-            level
-        });
-        level.drain(bucket, node_time(self.at), node_time(at));
-        level
+    /// The bucket at a time. `used` and `before` are the known usage in `window` and in the one before it.
+    fn bucket_at(
+        &self,
+        at: MonoTime,
+        (bucket, before): (Bucket, u64),
+        window: WindowId,
+        used: u64,
+    ) -> BucketShare {
+        let (mut state, unseen) = match self.bucket {
+            Some(mut state) => {
+                state.level.drain(&bucket, node_time(self.at), node_time(at));
+                // Assumed units that have drained must not hide new usage.
+                state.assumed = state.assumed.min(state.level.used(&bucket));
+                let unseen = state.count(window, used, before);
+                (state, unseen)
+            }
+            None => {
+                let level = Level::empty(&bucket);
+                let state = BucketShare { level, window, counted: used, assumed: 0 };
+                (state, used.saturating_add(before))
+            }
+        };
+        // Possibly none of it has drained yet.
+        state.level.add_floor_use(&bucket, unseen, node_time(at), node_time(at));
+        state
     }
 }
 
@@ -67,6 +123,11 @@ const fn node_time(at: MonoTime) -> StoreTime {
 }
 
 impl FallbackRequest {
+    /// Its cost, once for every node.
+    fn cost_for_all(&self) -> u64 {
+        self.cost.saturating_mul(self.nodes.max(1))
+    }
+
     /// The key of its share; a token bucket has one share for all windows.
     fn share_key(&self) -> (Key, WindowId) {
         share_key(self.key, self.label, self.bucket.is_some())
@@ -102,19 +163,22 @@ impl FallbackShares {
         let FallbackRequest { ends, cost, ceiling, nodes, bucket, .. } = *wanted;
         let known = self.shares.get(&wanted.share_key()).copied();
         let mut share =
-            known.unwrap_or(FallbackShare { base: used, taken: 0, at, ends, level: None });
+            known.unwrap_or(FallbackShare { base: used, taken: 0, at, ends, bucket: None });
         let mut has_room = true;
         if let Some((bucket, before)) = bucket {
-            let mut level = share.level(at, &bucket, used.saturating_add(before));
-            let cost = cost.saturating_mul(nodes.max(1));
-            has_room = level.has_room(&bucket, cost.max(1));
+            let mut state = share.bucket_at(at, (bucket, before), wanted.label, used);
+            let is_same =
+                |old: BucketShare| (old.window, old.counted) == (state.window, state.counted);
+            let is_unchanged = share.bucket.is_some_and(is_same);
+            has_room = state.level.has_room(&bucket, wanted.cost_for_all().max(1));
             if has_room {
-                level.charge(&bucket, cost);
-            } else if known.is_some() {
+                state.level.charge(&bucket, wanted.cost_for_all());
+                state.note_charge(wanted);
+            } else if is_unchanged {
                 return false;
             }
-            // A level that refuses the first request is kept too: it drains from now on.
-            (share.level, share.ends) = (Some(level), ends);
+            // After a refusal, a level with new usage is kept too: it drains from now on.
+            (share.bucket, share.ends) = (Some(state), ends);
         } else {
             let part = ceiling.saturating_sub(share.base) / nodes.max(1);
             let needed = cost.max(1);
@@ -146,10 +210,11 @@ impl FallbackShares {
         // This begins the share, unless nothing is left of it.
         self.take(at, now, &FallbackRequest { cost: 0, ..*report }, used);
         let Some(share) = self.shares.get_mut(&report.share_key()) else { return };
-        if let Some((bucket, _)) = &report.bucket {
-            let mut level = share.level(at, bucket, used);
-            level.report(bucket, report.cost.saturating_mul(report.nodes.max(1)));
-            share.level = Some(level);
+        if let Some((bucket, before)) = report.bucket {
+            let mut state = share.bucket_at(at, (bucket, before), report.label, used);
+            state.level.report(&bucket, report.cost_for_all());
+            state.note_charge(report);
+            share.bucket = Some(state);
         }
         (share.taken, share.at) = (share.taken.saturating_add(report.cost), at);
     }
@@ -163,10 +228,10 @@ impl FallbackShares {
         used: u64,
     ) -> Option<LimitStatus> {
         let (bucket, before) = wanted.bucket?;
-        let unknown = FallbackShare { base: used, taken: 0, at, ends: wanted.ends, level: None };
+        let unknown = FallbackShare { base: used, taken: 0, at, ends: wanted.ends, bucket: None };
         let share = self.shares.get(&wanted.share_key()).unwrap_or(&unknown);
-        let level = share.level(at, &bucket, used.saturating_add(before));
-        let cost = wanted.cost.saturating_mul(wanted.nodes.max(1));
+        let level = share.bucket_at(at, (bucket, before), wanted.label, used).level;
+        let cost = wanted.cost_for_all();
         Some(LimitStatus {
             used: level.used(&bucket),
             wait: level.wait(&bucket, node_time(at), cost.max(1)),
@@ -197,9 +262,11 @@ impl FallbackShares {
     pub(crate) fn release(&mut self, wanted: &FallbackRequest) {
         if let Some(share) = self.shares.get_mut(&wanted.share_key()) {
             share.taken = share.taken.saturating_sub(wanted.cost);
-            if let (Some(level), Some((bucket, _))) = (&mut share.level, &wanted.bucket) {
-                let cost = wanted.cost.saturating_mul(wanted.nodes.max(1));
-                level.refund(bucket, cost, node_time(share.at), node_time(share.at));
+            if let (Some(state), Some((bucket, _))) = (&mut share.bucket, &wanted.bucket) {
+                let cost = wanted.cost_for_all();
+                state.level.refund(bucket, cost, node_time(share.at), node_time(share.at));
+                state.counted = state.counted.saturating_sub(wanted.cost);
+                state.assumed = state.assumed.saturating_sub(cost - wanted.cost);
             }
         }
     }
@@ -290,6 +357,20 @@ mod tests {
         // Ten a second drain, five for each node, whatever the window and the usage in it.
         assert!(!take(199, 6) && take(200, 6) && !take(201, 7));
         assert!((0..5).all(|_| take(1_200, 0)) && !take(1_200, 0));
+    }
+
+    #[test]
+    fn a_share_of_a_bucket_counts_what_the_store_has_admitted_for_a_sibling() {
+        let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
+        let bucket = Bucket::new(10, window, 10).expect("it fits");
+        let mut degraded = FallbackShares::new(8);
+        let wanted = FallbackRequest { bucket: Some((bucket, 0)), ..wanted(KEY, 1, 2) };
+        let mut take = |millis: u64, used| {
+            degraded.take(MonoTime(millis * 1_000), ClusterTime(0), &wanted, used)
+        };
+        assert!(take(0, 0));
+        assert!(!take(0, 10), "the sibling has used the other nine");
+        assert!(!take(199, 10) && take(200, 10), "they are counted once, and drain");
     }
 
     #[test]

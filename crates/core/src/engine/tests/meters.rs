@@ -53,6 +53,14 @@ fn what_was_admitted_without_the_store_weighs_when_it_is_back() {
 }
 
 #[test]
+fn a_store_that_fails_answers_and_fails_again_adds_no_units() {
+    each(|algorithm, mut world| {
+        let admitted = [world.passing(1, false), world.passing(6, true), world.passing(20, false)];
+        assert_eq!(admitted, [1, 6, 3], "{algorithm}");
+    });
+}
+
+#[test]
 fn what_was_admitted_without_the_store_weighs_in_the_next_label_too() {
     each(|algorithm, mut world| {
         let wait = world.until_next_label() - 1_000;
