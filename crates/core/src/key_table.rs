@@ -62,6 +62,16 @@ impl<T> KeyTable<T> {
         Some(&mut self.slab.get_mut(at)?.1)
     }
 
+    /// Removes the entry of a key, if it has one that meets a condition.
+    pub(crate) fn remove_if(&mut self, key: &Key, condition: impl FnOnce(&T) -> bool) {
+        if let Some(at) = self.find(key)
+            && self.slab.get(at).is_some_and(|(_, entry)| condition(entry))
+            && self.slab.remove(at).is_some()
+        {
+            self.index.remove(key_hash(key), at);
+        }
+    }
+
     /// Removes the entries that are over from the next [part](Slab::sweep_length) of the table.
     pub(crate) fn sweep(&mut self, is_over: impl Fn(&T) -> bool) {
         self.sweep_places(self.slab.sweep_length(), is_over);

@@ -119,7 +119,7 @@ groups:
         annotations:
           summary: Nodes in region {{ $labels.tidegate_region }} have no room for new callers
           description: >-
-            New callers are refused, or admitted without a limit: that depends on `on_store_failure`. Known callers are
+            New callers are limited in each region alone, or `on_store_failure` answers for them. Known callers are
             limited as usual. Look for a policy that counts callers by a value that clients can make up.
           runbook_url: docs/runbook.md#tidegatetablefull
 

@@ -266,7 +266,7 @@ pub(crate) struct PlannedLimit {
     pub(crate) rights: Option<Box<RightsRequest>>,
     /// The own region's level in the reply to a usage query, if its rights renew. It is for the answer only.
     pub(crate) peeked: Option<Box<RegionLevel>>,
-    /// Whether there was room to count it when it was planned.
+    /// Whether the node had room to count it when it was planned. If not, only the store counts it.
     pub(crate) countable: bool,
     /// Whether it is a limit under rights that must not be spent, since the store is not reliable now.
     pub(crate) suspended: bool,
@@ -429,7 +429,7 @@ impl PlannedLimit {
 
     /// Whether the node has room to count it in a window.
     pub(crate) fn can_be_counted(&self, shard: &Shard, label: WindowId) -> bool {
-        shard.has_room(self.key.caller, self.shape(), label)
+        shard.has_room(self.key.caller, self.shape(), label, self.policy.is_ad_hoc)
             && (!self.has_rights() || shard.accounts.has_room(&self.key, label))
     }
 

@@ -174,7 +174,7 @@ impl FallbackShares {
             if has_room {
                 state.level.charge(&bucket, wanted.cost_for_all());
                 state.note_charge(wanted);
-            } else if is_unchanged {
+            } else if is_unchanged || state.level.units == 0 {
                 return false;
             }
             // After a refusal, a level with new usage is kept too: it drains from now on.
@@ -267,6 +267,11 @@ impl FallbackShares {
                 state.level.refund(bucket, cost, node_time(share.at), node_time(share.at));
                 state.counted = state.counted.saturating_sub(wanted.cost);
                 state.assumed = state.assumed.saturating_sub(cost - wanted.cost);
+            }
+            // A refused request of a new caller takes no room.
+            let is_empty = share.bucket.is_none_or(|state| state.level.units == 0);
+            if is_empty && share.taken == 0 && share.base == 0 {
+                self.shares.remove(&wanted.share_key());
             }
         }
     }
@@ -401,6 +406,15 @@ mod tests {
         assert!(!take(&mut degraded, 0, 0, 1, 2));
         degraded.release(&wanted(KEY, 5, 2));
         assert!(take(&mut degraded, 0, 0, 1, 2));
+    }
+
+    #[test]
+    fn a_request_that_another_limit_refuses_leaves_no_share() {
+        let mut degraded = FallbackShares::new(2);
+        for caller in 0..10 {
+            assert!(degraded.take(MonoTime(0), ClusterTime(0), &wanted(caller, 1, 1), 0));
+            degraded.release(&wanted(caller, 1, 1));
+        }
     }
 
     #[test]

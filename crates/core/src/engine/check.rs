@@ -113,7 +113,8 @@ impl<G: GuardFamily> Engine<G> {
             plan.hold = terms.map(|terms| HoldTerms { id: id.unwrap_or(terms.id), ..terms });
         }
         let command = self.build_command(&mut ticket, now, None);
-        if ticket.planned.iter().all(|plan| plan.countable) {
+        // The store decides without the node's counts. But spent rights need them, to be restored after a loss.
+        if ticket.planned.iter().all(|plan| plan.countable || !plan.has_rights()) {
             CheckPlan::Send(command, ticket)
         } else {
             CheckPlan::Full(ticket)
@@ -603,9 +604,9 @@ impl<G: GuardFamily> Engine<G> {
         why
     }
 
-    /// Adds a check's demand and charge to this session's own slots. Limits without room in the plan are skipped, so
-    /// that a flood of new keys cannot grow the tables without bound. `passes` has, for each limit, whether it alone
-    /// admits the check, and the region's use by its store.
+    /// Adds a check's demand and charge to this session's own slots. Limits without room in the plan are skipped, and
+    /// so are refusals of callers without usage. `passes` has, for each limit, whether it alone admits the check, and
+    /// the region's use by its store.
     pub(super) fn count_check(
         &self,
         now: MonoTime,
@@ -622,10 +623,20 @@ impl<G: GuardFamily> Engine<G> {
                 self.pace.note_change(now, self.settings.gossip);
                 continue;
             }
-            if plan.cost == 0 || !plan.countable {
+            let is_charged = admitted && passes;
+            // A client that is refused could otherwise fill the tables with invented keys.
+            let is_unknown_and_refused = !is_charged
+                && region.is_none_or(|counts| counts.used == 0)
+                && !self.with_shard(plan.key, |shard| shard.has_counts(plan.key, plan.label));
+            if is_unknown_and_refused || !plan.countable {
+                self.with_shard(plan.key, |shard| release_plan(shard, plan, now));
+                self.pace.note_change(now, self.settings.gossip);
                 continue;
             }
-            let used = if admitted && passes { plan.cost } else { 0 };
+            if plan.cost == 0 {
+                continue;
+            }
+            let used = if is_charged { plan.cost } else { 0 };
             // The slot of a window that is over may be deleted. A zero charge must not create it again, below the count
             // that peers have received (INV-2).
             let is_over =
@@ -784,6 +795,14 @@ impl<G: GuardFamily> Engine<G> {
         }
         condition
     }
+}
+
+/// Releases what the plan of a limit has taken, if its check is not counted: units of a forecast, and an empty mirror.
+fn release_plan(shard: &mut Shard, plan: &PlannedLimit, now: MonoTime) {
+    if let Some(forecast) = shard.hot_keys.touch(&plan.key, now) {
+        forecast.release(plan.label, plan.ceiling);
+    }
+    shard.mirrors.remove_if(&plan.key, |mirror| mirror.level(now) == 0.0);
 }
 
 /// The replies to a ticket's operations under rights, with their keys and windows.

@@ -70,7 +70,7 @@ impl<G: GuardFamily> Engine<G> {
                 let size = BucketSize { quantity: limit.quantity, window, burst: capacity };
                 let mirror = shard.mirror(now, (key, label), size);
                 plan.countable &= mirror.is_some();
-                mirror.map_or(0, |mirror| {
+                mirror.map_or(capacity, |mirror| {
                     (mirror.pace, mirror.sized_until) = (1.0, now + window);
                     mirror.ceiling(now, label, 0.0)
                 })
@@ -225,6 +225,10 @@ impl<G: GuardFamily> Engine<G> {
         verdict: &mut LimitVerdict,
     ) {
         let (limit, cluster) = (plan.limit(), self.cluster_time(now));
+        // No mirror follows a key that the node cannot count, so the store's numbers stay.
+        if !plan.countable && limit.meter == Some(GlobalMeter::Mirror) {
+            return;
+        }
         let status = self.with_shard(plan.key, |shard| match limit.meter? {
             GlobalMeter::Mirror => Some(shard.mirrors.get(&plan.key)?.status(now, plan.needed())),
             GlobalMeter::WeightedCounts => {

@@ -85,7 +85,7 @@ pub struct EngineSettings {
     /// several servers. A power of two, 1 to 1,024.
     pub buckets: usize,
     /// Most counters that the node holds, one per key and live window, besides those of checks under way. Beyond that,
-    /// `on_store_failure` answers for new keys, and `degrade` refuses them.
+    /// only the store counts new keys, and limits under rights refuse them.
     pub cells_max: usize,
     /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
     /// timeout.
@@ -154,7 +154,7 @@ pub enum CheckPlan {
     Unlimited,
     /// Send the command to the store, then [`Engine::complete`] the ticket.
     Send(StoreCommand, CheckTicket),
-    /// No room to count: do not call the store, complete the ticket with [`StoreFailure::Full`].
+    /// No room to count a limit under rights: do not call the store, complete the ticket with [`StoreFailure::Full`].
     Full(CheckTicket),
     /// A check with this idempotency key was answered before, without the store. This is the same answer.
     Replayed(Box<Decision>),

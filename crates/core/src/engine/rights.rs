@@ -120,6 +120,14 @@ impl<G: GuardFamily> Engine<G> {
                 // Under the shard's lock: either the healing scan of the accounts has not come here yet, or the epoch
                 // is known.
                 let is_current = self.epoch_of(bucket).is_none_or(|newest| rights.epoch >= newest);
+                // An empty record has nothing to restore, and refused clients can invent any number of them.
+                if reply.counts == Counts::default()
+                    && rights.account.is_empty()
+                    && shard.accounts.get(&key, label).is_none()
+                    && shard.levels.get(&key).is_none()
+                {
+                    return is_current;
+                }
                 if is_current {
                     shard.accounts.merge(key, (window, label), reply.counts, &rights.account);
                 }

@@ -148,6 +148,7 @@ impl Policy {
             reserve_max: self.reserve_max,
             ipv6_prefix: self.ipv6_prefix,
             of_request: Some(source.into()),
+            is_ad_hoc: self.place_of(&wanted.name).is_none(),
             ..Self::new(&self.name, [wanted.with_burst(limit)?].into())
         }))
     }

@@ -255,14 +255,29 @@ impl Shard {
         Cursor { walk: Some(0), log: self.log.head() }
     }
 
-    /// Whether this node's own usage of a caller in one window has a cell, or would get one.
-    pub(crate) fn has_room(&self, caller: Caller, shape: LimitShape, label: WindowId) -> bool {
+    /// Whether this node's own usage of a caller in one window has a cell, or would get one. `is_ad_hoc`: no file has
+    /// the limit.
+    pub(crate) fn has_room(
+        &self,
+        caller: Caller,
+        shape: LimitShape,
+        label: WindowId,
+        is_ad_hoc: bool,
+    ) -> bool {
+        // Clients can invent any number of limits, so the last quarter is for those of the files.
+        let usable = |max: usize| if is_ad_hoc { max - max / 4 } else { max };
         let fits = match self.by_limit.get(&shape.limit) {
             Some(index) => self.is_shape(*index, shape),
-            None => self.shapes.len() < SHAPES_MAX || self.shapes.iter().any(Option::is_none),
+            None => self.by_limit.len() < usable(SHAPES_MAX),
         };
         let key = Key { caller, limit: shape.limit };
-        fits && (self.cells.len() < self.cells_max || self.find(key, label).is_some())
+        fits && (self.cells.len() < usable(self.cells_max) || self.find(key, label).is_some())
+    }
+
+    /// Whether a key has a cell in a window, or usage in the window before.
+    pub(crate) fn has_counts(&self, key: Key, label: WindowId) -> bool {
+        self.find(key, label).is_some()
+            || self.known(key, label.previous()) != KnownUsage::default()
     }
 
     pub(super) fn find(&self, key: Key, label: WindowId) -> Option<u32> {
@@ -380,6 +395,11 @@ impl Shard {
         }
         // The last sixteenth is reserved for this node's own admissions.
         let bound = self.cells_max - self.cells_max / 16;
+        if self.by_limit.len() >= SHAPES_MAX - SHAPES_MAX / 16
+            && !self.by_limit.contains_key(&entry.shape.limit)
+        {
+            return Err(ShardFull);
+        }
         let empty = SessionSlot::new(entry.session, region);
         let new = || self.new_cell(entry.caller, entry.shape, entry.label, empty, bound);
         let at = found.map_or_else(new, Ok)?;

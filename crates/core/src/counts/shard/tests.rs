@@ -57,3 +57,27 @@ fn all_slots_are_bounded_and_each_cell_has_room_for_its_own() {
     assert_eq!(shard.slots, 0);
     assert_eq!(taken(&mut shard, 1, 10), 10);
 }
+
+#[test]
+fn limits_of_requests_and_of_peers_leave_shapes_for_those_of_the_files() {
+    let mut shard = Shard::new(100_000);
+    let of_limit = |limit: u32| {
+        let usual = entry(0, 1);
+        TallyEntry { shape: LimitShape { limit: LimitId(limit), ..usual.shape }, ..usual }
+    };
+    for limit in 1..=5_000 {
+        let _ = shard.merge(&of_limit(limit), RegionIndex(1), false, Tick::default());
+    }
+    let TallyEntry { caller, shape, label, .. } = of_limit(0);
+    assert!(shard.has_room(caller, shape, label, false));
+    assert!(!shard.has_room(caller, shape, label, true));
+}
+
+#[test]
+fn limits_of_requests_leave_cells_for_those_of_the_files() {
+    let mut shard = Shard::new(64);
+    (0..48).for_each(|caller| add_own(&mut shard, caller));
+    let TallyEntry { caller, shape, label, .. } = entry(48, 0);
+    assert!(shard.has_room(caller, shape, label, false));
+    assert!(!shard.has_room(caller, shape, label, true));
+}

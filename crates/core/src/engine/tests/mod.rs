@@ -656,32 +656,39 @@ fn new_keys_beyond_the_bound_take_no_place() {
     let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
     let mut world = World::new(vec![session("eu", "eu-0", 1)]);
     world.nodes[0].0 = Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
-    let policies = world.policies.clone();
-    let mut ask = |key: &str| {
-        let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", key)];
-        let subject = [CheckSubject { attributes, cost: 1 }];
-        let (engine, store) = &mut world.nodes[0];
-        let plan = engine.plan(&policies, &SECRET, MonoTime(0), &subject, Purpose::Charge);
-        let (ticket, outcome) = match plan.expect("planned") {
-            CheckPlan::Send(command, ticket) => {
-                (ticket, Ok(store.apply(&command, wall(MonoTime(0))).expect("room")))
-            }
-            CheckPlan::Full(ticket) => (ticket, Err(StoreFailure::Record)),
-            other => panic!("{other:?}"),
-        };
-        let Completion::Decided(decision) = engine.complete(MonoTime(0), ticket, outcome) else {
-            panic!("the clocks agree")
-        };
-        (decision, engine.stats().cells)
-    };
     for n in 0..100 {
-        let (decision, cells) = ask(&alloc::format!("key-{n}"));
+        let key = alloc::format!("key-{n}");
+        assert!(world.ask(0, &key, 50) && !world.ask(0, &key, 1), "the store limits {key}");
+        let cells = world.nodes[0].0.stats().cells;
         assert!(cells <= 17, "{cells} cells after {n} keys");
-        // What could not be counted is not admitted: `degrade` limits by what is counted.
-        assert_eq!(decision.allowed, n < 8, "key {n}");
-        assert_eq!(decision.degraded, n >= 8);
     }
-    assert!(ask("key-0").0.allowed, "a key that has a place goes on");
+    let without_store = world.ask_with(0, "new", 1, Purpose::Charge, false);
+    assert!(!without_store.allowed, "`degrade` cannot limit what it cannot count");
+}
+
+#[test]
+fn refused_requests_of_invented_keys_take_no_room() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let mut world = World::new(vec![session("eu", "eu-0", 1)]);
+        let text = alloc::format!(
+            "[[policy]]\nname = 'each'\nkey = ['api_key']\n\
+             [[policy.limit]]\nname = 'l'\nquantity = 100\nwindow = '1h'\nalgorithm = '{algorithm}'\n\
+             scope = 'global'\nconsistency = 'plain'\n\
+             [[policy]]\nname = 'all'\nkey = []\n\
+             [[policy.limit]]\nname = 'l'\nquantity = 1\nwindow = '1h'\nscope = 'region'\n"
+        );
+        world.policies = PolicySet::parse(&text).expect("the policies are right");
+        assert!(world.ask(0, "first", 1), "{algorithm}");
+        for n in 0..100 {
+            let name = alloc::format!("key-{n}");
+            assert!(!world.ask_with(0, &name, 1, Purpose::Charge, n % 2 == 0).allowed);
+            let policy = &world.policies.policies[0];
+            let caller = policy.caller(&SECRET, &[("api_key", name.as_str())]);
+            let key = Key { caller, limit: policy.limits[0].id };
+            assert!(world.nodes[0].0.with_shard(key, |shard| shard.mirrors.get(&key).is_none()));
+        }
+        assert_eq!(world.nodes[0].0.stats().cells, 2, "{algorithm}");
+    }
 }
 
 #[test]
@@ -852,7 +859,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
 }
 
 #[test]
-fn a_limit_whose_number_another_shape_holds_is_not_charged_uncounted() {
+fn a_limit_whose_number_another_shape_holds_is_decided_by_the_store() {
     use crate::wire::{Frame, FrameHeader, Section, SlotBatch, SlotEntry};
     let mut world = three_regions();
     world.run(500, |_, _| true);
@@ -873,14 +880,8 @@ fn a_limit_whose_number_another_shape_holds_is_not_charged_uncounted() {
         FrameHeader { number: 1_000, open: 1, acknowledged: 0, unmerged: 0, sent: 0, echo: None };
     let bytes = Frame { header, sections: vec![Section::Slots(slots)] }.encode();
     assert_eq!(eu.handle_frame(world.now, &us, &bytes), Ok(()));
-    let subject = [CheckSubject { attributes, cost: 1 }];
-    let plan = eu.plan(&world.policies, &SECRET, world.now, &subject, Purpose::Charge);
-    let Ok(CheckPlan::Full(ticket)) = plan else { panic!("{plan:?}") };
-    let Completion::Decided(decision) = eu.complete(world.now, ticket, Err(StoreFailure::Record))
-    else {
-        panic!("nothing to ask again")
-    };
-    assert!(!decision.allowed && decision.degraded);
+    assert!(world.ask(0, "k", 7));
+    assert_eq!(world.used(0, "k"), 7);
 }
 
 proptest! {

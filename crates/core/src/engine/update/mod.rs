@@ -61,7 +61,7 @@ pub enum UpdateError {
     Expired,
     /// The idempotency key was used before for another request.
     IdempotencyMismatch,
-    /// The node has no room to queue the update, or to count its caller.
+    /// The node has no room to queue the update, or to count its caller under rights.
     Full,
 }
 
@@ -226,13 +226,14 @@ impl<G: GuardFamily> Engine<G> {
         Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
     }
 
-    fn begin_report(&self, now: MonoTime, ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
-        let has_room = |plan: &PlannedLimit| {
+    fn begin_report(&self, now: MonoTime, mut ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
+        for plan in ticket.parts.iter_mut().flat_map(|part| &mut part.check.planned) {
             let label = plan.limit().term().id_at(self.cluster_time(now));
-            self.with_shard(plan.key, |shard| plan.can_be_counted(shard, label))
-        };
-        if !ticket.parts.iter().flat_map(|part| &part.check.planned).all(has_room) {
-            return UpdateStep::Done(Err(UpdateError::Full));
+            plan.countable = self.with_shard(plan.key, |shard| plan.can_be_counted(shard, label));
+            // As for a check, only spent rights must be counted in the node too.
+            if !plan.countable && plan.has_rights() {
+                return UpdateStep::Done(Err(UpdateError::Full));
+            }
         }
         self.begin_update(now, ticket, cost, true)
     }

@@ -235,7 +235,8 @@ impl Domain {
         let policy = self.settings.policy(&self.name, rate, refuses)?;
         let limit = policy.limit(0);
         let is_known = self.policy.limits.iter().any(|known| known.id == limit.id);
-        (is_known || !limit.has_rights()).then(|| policy.into())
+        (is_known || !limit.has_rights())
+            .then(|| Arc::new(Policy { is_ad_hoc: !is_known, ..policy }))
     }
 
     fn hasher(&self, secret: &Secret) -> CallerHasher {
