@@ -96,6 +96,7 @@ test("a caller is looked up, freed after a confirmation, and admitted again", ()
     await page.getByRole("button", { name: "Cancel" }).click();
     await page.getByRole("button", { name: "Free this caller" }).click();
     assert.equal(resets.length, 0);
+    assert.equal(await page.getByRole("checkbox", { name: /quota: 3 of 3 used/ }).isChecked(), true);
     await page.getByRole("button", { name: "Free", exact: true }).click();
     await heading(`${name} passes`);
     await page.locator(".limit").getByText("0 of 3").waitFor();

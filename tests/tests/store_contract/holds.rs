@@ -1,6 +1,6 @@
 //! Holds, concurrency limits and idempotency keys, on every store.
 
-use tidegate_core::store::{HOLDS_MAX, Idempotency, IdempotencyRecord, RequestId};
+use tidegate_core::store::{COUNT_MAX, HOLDS_MAX, Idempotency, IdempotencyRecord, RequestId};
 
 use super::*;
 
@@ -117,6 +117,23 @@ async fn reservations(s: &StoreFixture) {
     assert!(admitted(&s.outcome(vec![s.charge(76, 8, 10, 10)]).await));
     assert!(admitted(&s.outcome(vec![s.settle(76, 7, 0)]).await));
     assert_eq!(s.used(76, 8).await, 10);
+}
+
+async fn resets(s: &StoreFixture) {
+    let reset = |operation| Operation { work: Work::Refund { amount: COUNT_MAX }, ..operation };
+    assert!(admitted(&s.outcome(vec![s.hold(60, 8, 1, LONG, OnExpiry::Refund)]).await));
+    assert!(admitted(&s.outcome(vec![reset(s.charge(60, 5, 1, 10))]).await));
+    assert!(admitted(&s.outcome(vec![s.charge(60, 5, 10, 10)]).await));
+    assert!(admitted(&s.outcome(vec![s.settle(60, 1, 0)]).await));
+    assert_eq!(s.counts(60).await.net(), 10, "the old reservation refunds no later use");
+
+    for id in 1..=8 {
+        assert!(admitted(&s.outcome(vec![s.a_place(61, id, LONG)]).await), "place {id}");
+        if id == 4 {
+            assert!(admitted(&s.outcome(vec![reset(s.a_place(61, id, LONG))]).await));
+        }
+    }
+    assert!(!admitted(&s.outcome(vec![s.a_place(61, 9, LONG)]).await));
 }
 
 async fn places(s: &StoreFixture) {
@@ -237,6 +254,7 @@ async fn every_store_holds() {
             subject = subject.in_bucket(*bucket);
             reservations(&subject).await;
             places(&subject).await;
+            resets(&subject).await;
             many_holds(&subject).await;
             idempotency_keys(&subject).await;
         }

@@ -73,11 +73,12 @@ impl PolicySet {
         self.policies.iter().find(|policy| &*policy.name == name)
     }
 
-    /// The limits of the policy that has the limit `id`. In a canary, those of both its versions.
-    pub(crate) fn limits_beside(&self, id: LimitId) -> impl Iterator<Item = &Limit> {
-        let name = self.limit(id).map(|(policy, _)| &policy.name);
-        let versions = self.policies.iter().filter(move |policy| Some(&policy.name) == name);
-        versions.flat_map(|policy| &policy.limits)
+    /// The limit `id`. In a canary, also the limit of that name in the policy's other version.
+    pub(crate) fn versions_of_limit(&self, id: LimitId) -> impl Iterator<Item = &Limit> {
+        let (policy, limit) =
+            self.limit(id).map(|(policy, limit)| (&policy.name, &limit.name)).unzip();
+        let versions = self.policies.iter().filter(move |version| Some(&version.name) == policy);
+        versions.flat_map(|version| &version.limits).filter(move |other| Some(&other.name) == limit)
     }
 
     /// The old policies that would apply to a request, if the canary did not. `None` if the canary changes nothing for

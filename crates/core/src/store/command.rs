@@ -77,7 +77,7 @@ pub enum Work {
     /// Refund a charge, up to what is used; under rights in the record's newest window only. If the window does not
     /// fit, it is skipped, like [`Lift`](Self::Lift).
     Refund {
-        /// 1 or more.
+        /// 1 or more. [`COUNT_MAX`] resets the caller, and also empties its reservations and places.
         amount: u64,
     },
     /// Transfer units that are left to a region. Only a limit under rights can.

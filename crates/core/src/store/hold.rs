@@ -125,6 +125,20 @@ impl Holds {
         self.0.sort_unstable();
     }
 
+    /// Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
+    ///
+    /// They stay until they are settled: a settlement that misses one hold would fail under its other limits too.
+    pub(super) fn empty_through(&mut self, label: WindowId) -> bool {
+        let mut has_emptied = false;
+        for hold in &mut self.0 {
+            if hold.label <= label && hold.on_expiry != OnExpiry::Rollback && hold.amount > 0 {
+                (hold.amount, has_emptied) = (0, true);
+            }
+        }
+        self.0.sort_unstable();
+        has_emptied
+    }
+
     pub(super) fn sum(&self) -> u64 {
         self.0.iter().fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }

@@ -215,7 +215,9 @@ impl Record {
                     Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
                 }
             }
-            Work::Peek | Work::Lift => Outcome::with_wait(true, Micros::ZERO),
+            Work::Peek | Work::Lift | Work::Refund { amount: COUNT_MAX } => {
+                Outcome::with_wait(true, Micros::ZERO)
+            }
             _ => Outcome::with_wait(false, Micros::ZERO),
         }
     }
@@ -337,6 +339,7 @@ pub fn step<R: Records>(
     let mut replies = Vec::with_capacity(command.operations.len());
     let mut left_out = Vec::new();
     let mut admitted = true;
+    let mut has_emptied_holds = false;
 
     for operation in &command.operations {
         let Some(draft) = draft_for(&mut drafts, records, operation, now) else {
@@ -394,8 +397,17 @@ pub fn step<R: Records>(
             | Work::Restore { .. } => {
                 draft.moved |= passes;
             }
-            Work::Refund { .. } => {
-                reply.refund = draft.charged.counts_of(operation.label).refunded - refunded;
+            Work::Refund { amount } => {
+                let counts = *draft.charged.counts_of(operation.label);
+                reply.refund = counts.refunded - refunded;
+                // A reset has refunded what is held. The end of a hold must not refund later use.
+                if passes
+                    && amount == COUNT_MAX
+                    && counts.net() == 0
+                    && let Some(holds) = &mut draft.charged.holds
+                {
+                    has_emptied_holds |= holds.empty_through(operation.label);
+                }
             }
             _ => {}
         }
@@ -423,8 +435,9 @@ pub fn step<R: Records>(
             matches!(operation.work, Work::Refund { .. } | Work::Charge { cost: 0, hold: None });
         reply.passes && (reply.refund > 0 || !may_do_nothing)
     };
-    let acted =
-        command.answer.is_some() || command.operations.iter().zip(&replies).any(changed_something);
+    let acted = has_emptied_holds
+        || command.answer.is_some()
+        || command.operations.iter().zip(&replies).any(changed_something);
     let is_remembered =
         |once: &Idempotency| once.ttl > Micros::ZERO && (admitted && acted || once.refusals);
     let wanted = once.filter(|(once, _)| is_remembered(once));

@@ -174,8 +174,17 @@ pub(crate) struct Reset {
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) access: AdminAccess,
+    /// Reset only this policy. One that other callers share must be named.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<String>,
+    /// Reset only limits of this name. Without it, all limits of the caller start anew, also a monthly one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) limit: Option<String>,
+    /// List the limits that would be reset, and reset none.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     /// Attributes of the caller's requests, such as `api_key=k route=/x`.
-    #[arg(value_name = "NAME=VALUE", value_parser = attribute, required = true)]
+    #[arg(value_name = "NAME=VALUE", value_parser = attribute, required_unless_present = "policy")]
     pub(crate) attributes: Vec<(String, String)>,
 }
 

@@ -50,7 +50,7 @@ pub(crate) async fn usage(asked: &Usage) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Frees a caller in all regions.
+/// Frees a caller in all regions, and lists the limits.
 pub(crate) async fn reset(asked: &Reset) -> Result<Exit, CliError> {
     let attributes: serde_json::Map<_, _> =
         asked.attributes.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
@@ -59,28 +59,50 @@ pub(crate) async fn reset(asked: &Reset) -> Result<Exit, CliError> {
         url: &asked.url,
         listener: "listen.admin",
         path: "/v1/reset".to_owned(),
-        body: json!({ "attributes": attributes }).to_string(),
+        body: json!({
+            "attributes": attributes,
+            "policy": asked.policy,
+            "limit": asked.limit,
+            "dry_run": asked.dry_run,
+        })
+        .to_string(),
         token_file: asked.access.token_file.as_deref(),
         tls: &asked.access.tls,
     };
     let answer = request.send().await?;
-    let policies = answer["policies"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let names: Vec<_> = policies.iter().filter_map(Value::as_str).collect();
-    output::line(&format!("the caller starts anew under {}", names.join(", ")));
+    let verb = if asked.dry_run { "would reset" } else { "resetting" };
+    for limit in answer["limits"].as_array().into_iter().flatten() {
+        let name = |field: &str| limit[field].as_str().unwrap_or_default().to_owned();
+        let whom = key_text(&limit["key"]).unwrap_or_else(|| "all callers".to_owned());
+        output::line(&format!(
+            "{verb} limit {} of policy {} for {whom}",
+            name("limit"),
+            name("policy")
+        ));
+    }
+    if asked.dry_run {
+        return Ok(Exit::Done);
+    }
     super::print_error(
         &"regions follow in about a second, or in a minute if their store has just lost its counts: do not repeat this",
     );
     Ok(Exit::Done)
 }
 
+/// The attributes that identify a caller, such as `api_key=k, route=/x`; `None` without any.
+fn key_text(key: &Value) -> Option<String> {
+    let pairs = key.as_object().into_iter().flatten();
+    let pairs: Vec<_> = pairs
+        .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
+        .collect();
+    (!pairs.is_empty()).then(|| pairs.join(", "))
+}
+
 /// One policy: its caller, each limit on a line, and the recent checks.
 fn policy_text(policy: &Value, now_ms: u64) -> String {
     let mut text = policy["policy"].as_str().unwrap_or_default().to_owned();
-    let key = policy["key"].as_object().into_iter().flatten();
-    let key: Vec<_> =
-        key.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
-    if !key.is_empty() {
-        text = format!("{text}, {}", key.join(", "));
+    if let Some(key) = key_text(&policy["key"]) {
+        text = format!("{text}, {key}");
     }
     text.push('\n');
     for limit in policy["limits"].as_array().into_iter().flatten() {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tidegate_core::{
     engine::CallerReset,
     ids::{Caller, LimitId},
-    policy::Attributes,
+    policy::{Attributes, Limit, Policy},
     time::{ClusterTime, Micros, MonoTime},
 };
 use tracing::info;
@@ -40,32 +40,29 @@ impl AnnouncedResets {
     }
 }
 
-/// Resets the caller of a request under every policy that applies to it. Returns the names of the policies, or `None`
-/// if there are too many resets at a time.
-pub(super) fn begin(view: &View, attributes: &Attributes<'_>) -> Option<Vec<String>> {
-    let (policies, secret) = (view.limiter.policies(), view.limiter.secret());
-    let now = view.clock.now();
+/// Resets a caller under some limits. Returns false if there are too many resets at a time.
+pub(super) fn begin(
+    view: &View,
+    attributes: &Attributes<'_>,
+    limits: &[(&Policy, &Limit)],
+) -> bool {
+    let (secret, now) = (view.limiter.secret(), view.clock.now());
     let at = view.engine.cluster_time(now);
     let (mut names, mut resets) = (Vec::new(), Vec::new());
-    // Without an identity, the request would reset all others without one.
-    let with_identity = policies.matching(attributes).filter(|p| !p.is_anonymous(attributes));
-    for policy in with_identity {
+    for (policy, limit) in limits {
         let caller = policy.caller(&secret, attributes);
-        let (id, limit) = (rand::random(), policy.limits[0].id);
-        resets.push(CallerReset { id, at, caller, limit });
-        names.push(policy.name.to_string());
+        resets.push(CallerReset { id: rand::random(), at, caller, limit: limit.id });
+        names.push(format!("{}/{}", policy.name, limit.name));
     }
-    let announced = view.announced_resets.add(now, &resets)?;
+    let Some(announced) = view.announced_resets.add(now, &resets) else { return false };
     if !resets.into_iter().all(|reset| view.engine.reset_caller(now, reset)) {
-        return None;
+        return false;
     }
     view.network.announce(|facts| facts.resets = announced);
     // The task that calls the store carries them out.
     view.limiter.wake_transfers();
-    if !names.is_empty() {
-        info!(policies = names.join(", "), "an operator has reset a caller");
-    }
-    Some(names)
+    info!(limits = names.join(", "), "an operator has reset a caller");
+    true
 }
 
 /// Carries out the resets that other nodes announce. Returns at once without a cluster.

@@ -10,7 +10,7 @@ use tidegate_core::{
     check::Decision,
     engine::Engine,
     ids,
-    policy::{Attributes, PolicySet},
+    policy::{Attributes, Limit, Policy, PolicySet},
     store_guard::{self, StoreFailure},
     time::Micros,
 };
@@ -276,8 +276,8 @@ impl Admin for View {
         self.engine.force_open();
     }
 
-    fn reset(&self, attributes: &Attributes<'_>) -> Option<Vec<String>> {
-        resets::begin(self, attributes)
+    fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
+        resets::begin(self, attributes, limits)
     }
 
     fn rights_are_open(&self) -> bool {

@@ -18,13 +18,13 @@ use super::{Engine, StoreResult, TaskState};
 use crate::{
     check::{CheckTicket, LimitCharge, Reservation, ReservationTerms, plan::PlannedLimit},
     guard::{Guard, GuardFamily},
-    ids::StoreEpoch,
+    ids::{Key, StoreEpoch},
     memory,
     policy::{Algorithm, PolicySet},
     store::{
         COUNT_MAX, HoldId, HoldTerms, OnExpiry, Operation, Progress, StoreCommand, StoreReply, Work,
     },
-    time::{Micros, MonoTime, StoreTime},
+    time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
 /// Most reservations that this node tracks. Others stay charged until their window ends, unless this node settles them
@@ -133,6 +133,15 @@ impl OpenReservations {
         self.due.remove(&(open.due, reservation.id));
         self.places -= usize::from(open.places_only);
         Some(open)
+    }
+
+    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So their end
+    /// refunds no later use, and no place is restored.
+    pub(super) fn empty_through(&mut self, key: Key, window: WindowId) {
+        let charges = self.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
+        for charge in charges.filter(|charge| charge.key == key && charge.label <= window) {
+            charge.cost = 0;
+        }
     }
 
     fn forget(&mut self, id: HoldId) {

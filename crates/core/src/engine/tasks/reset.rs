@@ -1,4 +1,5 @@
 //! Resets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
+//! Its reservations and places then hold nothing.
 //!
 //! Every node of every region is told of a reset, and carries it out once. In a region, the first call to the store
 //! refunds the region's records. It has an idempotency key, so that the other nodes' calls change nothing. Each node
@@ -30,7 +31,7 @@ const AHEAD_MAX: Micros = Micros::from_secs(60);
 /// Time between two tries.
 const RETRY_AFTER: Micros = Micros::from_secs(1);
 
-/// The reset of a caller, under all limits of one policy.
+/// The reset of a caller, under one limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallerReset {
     /// A random number that no other reset has.
@@ -39,15 +40,15 @@ pub struct CallerReset {
     pub at: ClusterTime,
     /// The caller.
     pub caller: Caller,
-    /// Any limit of the policy.
+    /// The limit.
     pub limit: LimitId,
 }
 
-/// A part of a reset: one limit in one window. Each has a command of its own, so that one without effect can be
+/// A part of a reset: one version of its limit in one window. Each has a command of its own, so that one without effect can be
 /// repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ResetStep {
-    /// The place of the limit in its policy.
+    /// Which version of the limit; a canary has two.
     limit: usize,
     /// The window before the current one, which still counts in a sliding window.
     is_previous: bool,
@@ -63,9 +64,8 @@ impl ResetStep {
     /// Whether a limit has something to refund in this window.
     fn applies_to(self, limit: &Limit) -> bool {
         match limit.algorithm {
-            Algorithm::Concurrency => false,
             Algorithm::SlidingWindow if limit.renewal().is_none() => true,
-            // A refund of everything also empties the meters of buckets and logs.
+            // A refund of everything also empties the meters of buckets and logs, and places.
             _ => !self.is_previous,
         }
     }
@@ -140,7 +140,7 @@ impl<G: GuardFamily> Engine<G> {
                 known.is_under_way = true;
                 Some((known.reset, known.next?))
             })?;
-            let Some(limit) = policies.limits_beside(reset.limit).nth(step.limit) else {
+            let Some(limit) = policies.versions_of_limit(reset.limit).nth(step.limit) else {
                 self.end_reset_step(reset.id, None, now);
                 continue;
             };
@@ -220,6 +220,7 @@ impl<G: GuardFamily> Engine<G> {
     fn refund_slots(&self, now: MonoTime, ticket: &ResetTicket, departed: bool) {
         let live = self.exchange.with(|exchange| exchange.live());
         let (key, window_id) = (ticket.key, ticket.window_id);
+        self.reserved.with(|reserved| reserved.empty_through(key, window_id));
         self.with_shard(key, |shard| {
             let tick = Tick::of(now);
             let refunded = shard.refund_own(key, window_id, COUNT_MAX, tick);

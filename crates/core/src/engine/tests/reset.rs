@@ -3,7 +3,7 @@
 use super::*;
 use crate::engine::CallerReset;
 
-/// The reset of `k` with this number, requested now.
+/// The reset of `k` under the first limit, with this number, requested now.
 fn request(world: &World, id: u64) -> CallerReset {
     let policy = &world.policies.policies[0];
     let caller = policy.caller(&SECRET, &[("api_key", "k")]);
@@ -38,7 +38,11 @@ fn a_reset_frees_a_caller_in_every_region_that_has_heard_of_it() {
     carry_out(&mut world, 2, reset);
     world.settle();
     assert_eq!([0, 1, 2].map(|at| world.used(at, "k")), [0; 3]);
-    assert!(world.ask(1, "k", 50), "also the limit of the region is free again");
+    assert!(!world.ask(1, "k", 50), "the other limit keeps its count");
+    let limit = world.policies.policies[0].limits[1].id;
+    let other = CallerReset { limit, ..request(&world, 8) };
+    carry_out(&mut world, 1, other);
+    assert!(world.ask(1, "k", 50));
     world.settle();
     carry_out(&mut world, 1, reset);
     world.settle();
@@ -82,4 +86,18 @@ fn a_store_that_does_not_answer_is_called_again() {
     assert!(engine.poll_command(&policies, now).is_none(), "not at once");
     assert!(engine.next_store(now) <= now + Micros::from_secs(1));
     assert!(engine.poll_command(&policies, now + Micros::from_secs(1)).is_some());
+}
+
+#[test]
+fn a_reservation_from_before_a_reset_refunds_no_later_use() {
+    let mut world = three_regions();
+    let reservation = world.reserve(0, 20).expect("there is room");
+    let reset = request(&world, 7);
+    carry_out(&mut world, 0, reset);
+    assert!(world.ask(0, "k", 30));
+    let settlement = world.nodes[0].0.settle(&world.policies, world.now, reservation, 0, true);
+    world.run_update(0, 0, settlement).expect("it is still settled");
+    world.settle();
+    assert_eq!([0, 1].map(|at| world.used(at, "k")), [30; 2]);
+    assert!(world.ask(0, "k", 20), "the limit that was not reset has its refund");
 }

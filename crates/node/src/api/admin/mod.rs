@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use tidegate_core::{
     check::Decision,
     ids::Caller,
-    policy::{Attributes, PolicySet},
+    policy::{Attributes, Limit, Policy, PolicySet},
 };
 
 use super::{
@@ -75,9 +75,8 @@ pub trait Admin: Send + Sync + 'static {
     /// Whether the store lets this node spend rights in all windows.
     fn rights_are_open(&self) -> bool;
 
-    /// Frees the caller of a request in all regions. Returns the names of the policies that apply to it; `None`: there
-    /// are too many resets.
-    fn reset(&self, attributes: &Attributes<'_>) -> Option<Vec<String>>;
+    /// Frees the caller of a request under these limits, in all regions. Returns false if there are too many resets.
+    fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool;
 
     /// The policies in force.
     fn policies(&self) -> Arc<PolicySet>;

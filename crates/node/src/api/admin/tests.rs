@@ -13,6 +13,7 @@ struct FakeAdmin {
     faults: Option<Faults>,
     token: Option<BearerToken>,
     metrics: Metrics,
+    resets: Arc<Mutex<Vec<String>>>,
 }
 
 const POLICIES: &str = r#"
@@ -74,9 +75,10 @@ impl Admin for FakeAdmin {
         None
     }
 
-    fn reset(&self, attributes: &Attributes<'_>) -> Option<Vec<String>> {
-        let names = attributes.iter().filter(|(name, _)| *name == "api_key");
-        Some(names.map(|_| "api".to_owned()).collect())
+    fn reset(&self, _: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
+        let names = limits.iter().map(|(policy, limit)| format!("{}/{}", policy.name, limit.name));
+        self.resets.lock().extend(names);
+        true
     }
 
     fn rights_are_open(&self) -> bool {
@@ -175,6 +177,21 @@ fn front(node: FakeAdmin) -> HttpService {
 async fn put(front: &HttpService, body: &str) -> Reply {
     let request = Request::put("/v1/faults").body(Body::from(body.to_owned())).unwrap();
     send(front.clone(), request).await
+}
+
+#[tokio::test]
+async fn a_reset_lists_its_limits_and_a_dry_run_resets_none() {
+    let resets: Arc<Mutex<Vec<String>>> = Arc::default();
+    let node = front(FakeAdmin { resets: Arc::clone(&resets), ..FakeAdmin::default() });
+    for dry_run in [true, false] {
+        assert!(resets.lock().is_empty());
+        let body =
+            json!({ "attributes": { "api_key": "k" }, "limit": "daily", "dry_run": dry_run });
+        let limit = json!({ "policy": "api", "limit": "daily", "key": { "api_key": "k" } });
+        let reply = post(&node, "/v1/reset", body.to_string()).await;
+        assert_eq!(reply.json(), json!({ "policies": ["api"], "limits": [limit] }));
+    }
+    assert_eq!(*resets.lock(), ["api/daily"]);
 }
 
 #[tokio::test]

@@ -111,7 +111,7 @@ for i, start in ipairs(starts) do
       passes = passes or hold_by(d, o, terms, cost)
       d.moved = d.moved or passes
     elseif places then
-      passes = work == PEEK or work == LIFT
+      passes = work == PEEK or work == LIFT or (work == REFUND and cost == COUNT_MAX)
       local waits = 0
       if work == CHARGE then
         passes = (terms ~= nil or cost == 0) and has_place and sum_of(d.h.c) + needed <= o[7]
@@ -140,6 +140,15 @@ for i, start in ipairs(starts) do
       d.c[a + 1] = d.c[a + 1] + math.min(cost, math.max(d.c[a] - d.c[a + 1], 0))
     else
       passes = false
+    end
+    if passes and work == REFUND and cost == COUNT_MAX and d.c[a] <= d.c[a + 1] then
+      -- A reset has refunded what is held: `Holds::empty_through`. Both outcomes share a hold, so it is replaced.
+      for at_hold, hold in ipairs(d.h.c) do
+        if hold[4] <= label and hold[6] ~= EXPIRY_ROLLBACK and hold[5] > 0 then
+          d.h.c[at_hold], acted = {hold[1], hold[2], hold[3], hold[4], 0, hold[6]}, true
+        end
+      end
+      table.sort(d.h.c, is_before)
     end
     if passes and work == CHARGE and terms then hold_by(d, o, terms, cost) end
     if not passes and work == CHARGE and #d.h.c > 0 and not places and (d.account or not request) then

@@ -97,41 +97,62 @@ byId("free").onclick = async () => {
   const policies = policiesOf(caller.answer);
   const cut = status.cluster.regions.filter(isCut).map((region) => region.region);
   show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
-  show(
-    byId("confirm-text"),
-    html("p", "This sets the usage of these limits back to 0, in every region:"),
-    html("ul.rows", policies.filter((policy) => !policy.anonymous).map(resetRow)),
-    cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the cut heals.`),
-    html("p", "The caller can then use the whole quantity again. The limits themselves do not change."),
-    html("p", "You cannot undo this."),
+  const choices = resetChoices(policies.filter((policy) => !policy.anonymous));
+  // Not by `show`, which would keep the boxes of an earlier question.
+  byId("confirm-text").replaceChildren(
+    html(
+      "div",
+      html("p", "This sets the usage of the ticked limits back to 0, in every region:"),
+      html("ul.rows", choices.map(resetRow)),
+      cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the cut heals.`),
+      html("p", "The caller can then use the whole quantity again. The limits themselves do not change."),
+      html("p", "You cannot undo this."),
+    ),
   );
   if (!(await ask(byId("confirm")))) return;
+  const freed = [];
+  let failure = "No limit was ticked.";
   try {
-    const { policies } = await operatorRequest("v1/reset", { attributes: caller.attributes });
-    caller.reset = { at: performance.now(), text: [html("b.ok", "Freed"), ` under ${list(policies)}.`] };
+    for (const { limit } of choices.filter(({ box }) => box.checked)) {
+      const names = { policy: limit.policy.policy, limit: limit.name };
+      await operatorRequest("v1/reset", { attributes: caller.attributes, ...names });
+      freed.push(`${names.limit} of ${names.policy}`);
+      failure = undefined;
+    }
   } catch (error) {
-    caller.reset = { at: performance.now(), text: [html("b.bad", "Not freed. "), sentence(error.message)] };
+    failure = sentence(error.message);
   }
+  const text = [
+    freed.length > 0 && [html("b.ok", "Freed"), ` under ${list(freed)}.`],
+    failure !== undefined && [html("b.bad", freed.length ? " The rest is not freed. " : "Not freed. "), failure],
+  ];
+  caller.reset = { at: performance.now(), text };
   read(caller, request);
 };
 
-/** What a reset does to one policy. */
-function resetRow(policy) {
-  const isKept = (limit) => limit.use?.algorithm === "concurrency";
-  const usage = (limit) =>
-    html(
-      "span.small",
-      `${limit.name}: ${number(limit.use.used)} of ${number(limit.capacity)} used`,
-      isKept(limit) && ". Running requests keep their places.",
-    );
+/** Each limit with a box. Those that are used up are ticked, unless other callers may share their counts. */
+function resetChoices(policies) {
+  const identity = (policy) => Object.keys(policy.key).sort().join();
+  const isOneCaller = new Set(policies.map(identity).filter(Boolean)).size === 1;
+  const limits = policies.flatMap((policy) => policy.limits).filter((limit) => limit.use);
+  return limits.map((limit) => {
+    const checked = isOneCaller && identity(limit.policy) !== "" && limit.use.remaining === 0;
+    return { limit, box: Object.assign(html("input"), { type: "checkbox", checked }) };
+  });
+}
+
+/** What a reset does to one limit. */
+function resetRow({ limit, box }) {
+  const { policy } = limit;
   const isShared = !Object.keys(policy.key).length;
-  return html(
-    "li",
+  const text = html(
+    "span",
     html("b", policy.policy),
     " for ",
     isShared ? html("b.warn", "all callers, who share this policy") : whom(policy),
-    policy.limits.filter((limit) => limit.use).map(usage),
+    html("span.small", `${limit.name}: ${number(limit.use.used)} of ${number(limit.capacity)} used`),
   );
+  return html("li", html("label.choice", box, text));
 }
 
 /** The policies that apply, each limit with its use. An unlimited limit has no use. */
