@@ -235,15 +235,24 @@ impl WebhookNode {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
-    let all: usize = env::var("DELIVERIES").map_or(900, |text| text.parse().unwrap());
+    storm(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ordered_storm_keeps_its_order_while_a_node_and_redis_are_killed() {
+    storm(true).await;
+}
+
+async fn storm(ordered: bool) {
+    let all: usize = env::var("DELIVERIES").map_or(450, |text| text.parse().unwrap());
     let limit =
         "{ name = 'l', quantity = 200, window = '1s', algorithm = 'token-bucket', burst = 20 }";
     let (world, mut redis) = World::new(&format!(
         "[[policy]]\nname = 'p'\nmatch.webhook = '*'\nkey = ['webhook']\nlimit = [{limit}]"
     ))
     .await;
-    let (mut one, other) =
-        (world.start("one", "timeout = '3s'").await, world.start("other", "timeout = '3s'").await);
+    let start = async |name| world.start_with_order(name, "timeout = '3s'", ordered).await;
+    let (mut one, other) = (start("one").await, start("other").await);
     let (ports, began) = ([one.place.cluster, other.place.cluster], Instant::now());
     let (posted, unanswered) = (AtomicUsize::new(0), AtomicUsize::new(0));
 
@@ -300,9 +309,9 @@ async fn a_storm_loses_nothing_while_a_node_and_redis_are_killed() {
         times.len(),
         began.elapsed()
     );
-    // Each fault may repeat the one delivery of each sender that is under way.
-    assert!(twice <= 2 * SENDERS.len(), "{twice}");
-    for sender in SENDERS {
+    // Each fault may repeat the deliveries that are under way: one of each sender, or 16 at each node.
+    assert!(twice <= 2 * SENDERS.len() * if ordered { 1 } else { 32 }, "{twice}");
+    for sender in SENDERS.into_iter().filter(|_| ordered) {
         let taken = world.receiver.taken.lock().clone();
         let mut numbers: Vec<usize> =
             taken.iter().filter_map(|id| id.strip_prefix(sender)?[1..].parse().ok()).collect();
@@ -414,7 +423,7 @@ async fn deliveries_run_side_by_side_and_each_arrives_once() {
 }
 
 #[tokio::test]
-async fn an_outage_fails_no_delivery_and_a_bad_delivery_fails_alone() {
+async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
     for ordered in [false, true] {
         let (world, _redis) = World::new("policy = []").await;
         let node = world.start_with_order("one", "attempts_max = 2", ordered).await;
@@ -437,9 +446,10 @@ async fn an_outage_fails_no_delivery_and_a_bad_delivery_fails_alone() {
 
         // The receiver is back, and only the first delivery crashes it.
         *world.receiver.refuses.lock() = Some(("-0", StatusCode::BAD_GATEWAY));
+        // Without order it holds up no other, so it stays in the queue.
         eventually(SOON, "the bad one has failed", async || {
             post_next().await;
-            ensure(node.command("discard").await == 1, String::new)
+            ensure(node.command("discard").await == u64::from(ordered), String::new)
         })
         .await;
         eventually(SOON, "all others are delivered", async || {

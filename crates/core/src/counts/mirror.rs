@@ -9,6 +9,7 @@ use crate::{
     algorithm::LimitStatus,
     amount::Counts,
     ids::{Key, RegionIndex},
+    policy::Limit,
     rights::REGIONS_MAX,
     time::{Micros, MonoTime, WindowId},
 };
@@ -29,6 +30,15 @@ pub(crate) struct BucketSize {
 }
 
 impl BucketSize {
+    /// The size of a limit's bucket.
+    pub(crate) fn of(limit: &Limit) -> Self {
+        Self {
+            quantity: limit.quantity,
+            window: limit.window.usual_length(),
+            burst: limit.capacity(),
+        }
+    }
+
     /// Tokens that come back in a time.
     pub(crate) fn refill(self, time: Micros) -> f64 {
         self.quantity as f64 * time.0 as f64 / self.window.0 as f64

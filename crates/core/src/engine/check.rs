@@ -14,7 +14,7 @@ use crate::{
         plan::{self, PlannedLimit},
         refusal,
     },
-    counts::{CountSource, KnownUsage, OwnUsage, Shard, Tally, Tick},
+    counts::{BucketSize, CountSource, KnownUsage, OwnUsage, Shard, Tally, Tick},
     forecast::{Ceiling, ForecastQuery, GossipUrgency, RequestResult},
     guard::{Guard, GuardFamily},
     ids::{Key, RegionIndex, RegionNumber, Secret},
@@ -655,6 +655,11 @@ impl<G: GuardFamily> Engine<G> {
                     let place = (plan.key, plan.label);
                     shard.degraded.handle_answer(now, place, has_bucket, self.settling_time());
                 }
+                let is_mirrored = plan.limit().meter == Some(GlobalMeter::Mirror);
+                if is_mirrored && used > 0 && shard.mirrors.get(&plan.key).is_none() {
+                    // A refused check has removed the empty mirror meanwhile. A later one would not see this charge.
+                    shard.mirror(now, (plan.key, plan.label), BucketSize::of(plan.limit()));
+                }
                 let watched = shard.hot_keys.get(&plan.key).is_some();
                 shard.add_own(
                     &OwnUsage {
@@ -668,7 +673,7 @@ impl<G: GuardFamily> Engine<G> {
                     },
                     Tick::of(now),
                 );
-                if plan.limit().meter == Some(GlobalMeter::Mirror) {
+                if is_mirrored {
                     for source in
                         [CountSource::OWN].into_iter().chain(region.map(CountSource::Store))
                     {

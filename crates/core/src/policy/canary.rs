@@ -152,7 +152,7 @@ impl Policy {
     fn names_callers(&self, conditions: &[Condition]) -> bool {
         let is_name = |pattern: &ValuePattern| match pattern {
             ValuePattern::Glob(glob) => glob.literal().is_some(),
-            ValuePattern::Network(_) => true,
+            ValuePattern::Network(network) => network.is_of_one_site(),
         };
         conditions.iter().any(|condition| {
             let name = &*condition.attribute;

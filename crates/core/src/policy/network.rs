@@ -33,6 +33,11 @@ pub struct IpNetwork {
 }
 
 impl IpNetwork {
+    /// Whether one customer may have the whole network: at most a /24, or a /48 of IPv6.
+    pub(super) const fn is_of_one_site(self) -> bool {
+        self.prefix >= if self.address.is_ipv4() { 24 } else { 48 }
+    }
+
     /// Whether an address belongs to the network. An IPv4 address may be mapped into IPv6.
     pub fn contains(self, address: IpAddr) -> bool {
         let address = address.to_canonical();
@@ -47,7 +52,10 @@ pub fn parse_address(text: &str) -> Option<IpAddr> {
         .parse::<IpAddr>()
         .or_else(|_| text.parse::<SocketAddr>().map(|with_port| with_port.ip()))
         .or_else(|_| text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>());
-    address.ok().map(|address| address.to_canonical())
+    // CloudFront appends the port to an IPv6 address without brackets.
+    let with_bare_port = || text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let address = address.ok().or_else(|| Some(IpAddr::V6(with_bare_port()?.0.parse().ok()?)));
+    address.map(|address| address.to_canonical())
 }
 
 /// The text that an address is counted by: of IPv6 the network with this prefix, 1 to 128, of IPv4 each address. `None`

@@ -55,8 +55,10 @@ impl Webhooks {
             if end.result != AttemptResult::Delivered && !sender.config.ordered {
                 // The polling worker has not seen when this delivery is due again.
                 sender.arrived.notify_one();
-                // Without a rest, a long queue would flood a receiver that fails fast.
-                time::sleep(self.config.backoff.min(REST_MAX)).await;
+                // Without a rest, a long queue would flood a receiver that is down. One that rejects is not down.
+                if end.result != AttemptResult::Rejected {
+                    time::sleep(self.config.backoff.min(REST_MAX)).await;
+                }
             }
         }
     }

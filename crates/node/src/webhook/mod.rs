@@ -206,7 +206,12 @@ impl Webhooks {
                 WebhookError::Invalid(why)
             },
         )?;
-        let delivery = Delivery { id, headers: passed_headers(headers), body: body.into() };
+        let delivery = Delivery {
+            id,
+            headers: passed_headers(headers),
+            body: body.into(),
+            scheme: sender.config.scheme,
+        };
         let (admission, dropped) =
             self.queues.add(name, &delivery, &self.config).await.map_err(|error| {
                 sender.count("store_unavailable", 1);

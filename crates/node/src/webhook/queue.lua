@@ -200,11 +200,11 @@ local function note_success(entry)
 end
 
 -- Counts an attempt without success. Returns whether the delivery has failed for good.
-local function note_failure(entry, record, result, reason, attempts_max)
+local function note_failure(entry, record, result, reason, attempts_max, is_ordered)
   -- An outage and a bad delivery cause the same errors. The delivery is at fault only if it has failed before, and the
-  -- receiver has taken another one just now.
+  -- receiver has taken another one just now. Even that may be a partial outage, so it counts only if others wait.
   local is_at_fault = result == 'rejected'
-    or (result == 'error' and record.attempts > 0 and redis.call('HEXISTS', state, 'error') == 0)
+    or (is_ordered and result == 'error' and record.attempts > 0 and redis.call('HEXISTS', state, 'error') == 0)
   redis.call('HSET', state, 'error', reason)
   record.owner, record.attempts = nil, record.attempts + 1
   if is_at_fault then
@@ -235,7 +235,7 @@ function operations.finish(node, position, result, reason, pause, queue_pause, a
     redis.call('HDEL', state, 'suspect')
     -- The next probe takes another delivery, since this one may be bad too.
     redis.call('ZADD', due, is_probe and now or now + pause, position)
-    has_failed = note_failure(entry, record, result, reason, tonumber(attempts_max))
+    has_failed = note_failure(entry, record, result, reason, tonumber(attempts_max), ordered == '1')
     if is_probe then
       resume = math.max(resume, tonumber(redis.call('ZSCORE', due, suspect) or 0))
     elseif ordered == '1' and not has_failed then

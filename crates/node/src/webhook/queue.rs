@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use tidegate_core::store_guard::StoreFailure;
 
 use crate::{
-    config::{SenderConfig, WEBHOOK_BYTES_MAX, WebhookConfig},
+    config::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig},
     store::{SideConnection, Store, StoreError},
 };
 
@@ -37,13 +37,16 @@ pub(super) struct Delivery {
     /// The headers for the receiver: a JSON list of names and values.
     pub(super) headers: String,
     pub(super) body: Vec<u8>,
+    pub(super) scheme: SignatureScheme,
 }
 
 impl Delivery {
     /// A hash that only a true repeat shares. GitHub sends different bodies under one id.
     fn fingerprint(&self) -> Vec<u8> {
+        // Stripe's id is that of the event, and the body of a repeat may differ.
+        let body = if self.scheme == SignatureScheme::Stripe { &[][..] } else { &self.body };
         // No id contains a line break.
-        let hash = Sha256::new().chain_update(&self.id).chain_update("\n").chain_update(&self.body);
+        let hash = Sha256::new().chain_update(&self.id).chain_update("\n").chain_update(body);
         hash.finalize().to_vec()
     }
 }

@@ -151,3 +151,22 @@ fn a_healed_store_keeps_the_debt_of_a_bucket() {
         assert!((8_900..9_200).contains(&world.used(0, "k")), "{is_checked_first}");
     }
 }
+
+#[test]
+fn a_refused_check_does_not_hide_the_charge_of_one_under_way() {
+    let mut world = one_region("plain");
+    let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", "k")];
+    let (engine, store) = &mut world.nodes[0];
+    let plans = [101, 100].map(|cost| {
+        let subjects = [CheckSubject { attributes, cost }];
+        engine
+            .plan(&world.policies, &SECRET, world.now, &subjects, Purpose::Charge)
+            .expect("planned")
+    });
+    for plan in plans {
+        let CheckPlan::Send(command, ticket) = plan else { panic!("it needs the store") };
+        let reply = store.apply(&command, wall(world.now)).expect("room");
+        let _ = engine.complete(world.now, ticket, Ok(reply));
+    }
+    assert!(!world.ask_with(0, "k", 50, Purpose::Charge, true).allowed);
+}

@@ -7,7 +7,7 @@ fn world(lines: &str) -> World {
     let mut world = World::new(vec![session("eu", "eu-0", 1)]);
     let text = alloc::format!(
         "[[policy]]\nname = \"api\"\nmatch = {{ route = \"/api/**\" }}\nkey = [\"api_key\"]\n\
-         [[policy.limit]]\nname = \"l\"\nquantity = 10\nwindow = \"10s\"\n{lines}\n"
+         [[policy.limit]]\nname = \"l\"\nquantity = 10\nwindow = \"10s\"\nscope = 'region'\n{lines}\n"
     );
     world.policies = PolicySet::parse(&text).expect("the policies are right");
     world

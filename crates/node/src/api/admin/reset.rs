@@ -42,7 +42,7 @@ struct ResetLimit<'a> {
 #[derive(Debug, PartialEq, Eq)]
 enum ChoiceError {
     NoLimit,
-    /// The attributes identify several callers, such as a user and its organisation. The text lists the policies.
+    /// The attributes identify several callers, such as an organisation and an address. The text lists the policies.
     SeveralCallers(String),
 }
 
@@ -51,7 +51,7 @@ impl From<ChoiceError> for HttpProblem {
         match error {
             ChoiceError::NoLimit => {
                 let detail = "no limit fits these attributes and names, and identifies the caller by them. A policy \
-                              that all callers share must be named by `policy`. `tidegate policy explain` shows \
+                              that other callers share must be named by `policy`. `tidegate policy explain` shows \
                               which policies apply";
                 Self::new(StatusCode::NOT_FOUND, detail)
             }
@@ -100,8 +100,8 @@ fn choose<'a>(
     let (mut chosen, mut callers, mut described) = (Vec::new(), Vec::new(), Vec::new());
     for policy in in_force.matching(attributes) {
         let policy: &Policy = policy;
-        // All callers share a policy without a key, so it must be named.
-        let is_meant = policy_name.map_or(!policy.key.is_empty(), |name| *name == *policy.name);
+        let is_meant = policy_name
+            .map_or_else(|| !is_shared(policy, attributes), |name| *name == *policy.name);
         let has_name = |limit: &&Limit| limit_name.is_none_or(|name| *name == *limit.name);
         let limits: Vec<_> = policy.limits.iter().filter(has_name).collect();
         // Without an identity, the request would reset all others without one.
@@ -124,6 +124,16 @@ fn choose<'a>(
     }
 }
 
+/// Whether other callers share the count of a request under a policy. The policy must then be named.
+fn is_shared<'a>(policy: &'a Policy, attributes: &Attributes<'a>) -> bool {
+    let identity = policy.identity(attributes);
+    let is_of_request = |(name, _): &(&str, &str)| matches!(*name, "route" | "method" | "tier");
+    let is_personal = |(name, _): &(&str, &str)| matches!(*name, "api_key" | "user");
+    // Beside a key or a user, all other attributes name a group, such as its organisation.
+    identity.iter().all(is_of_request)
+        || (attributes.iter().any(is_personal) && !identity.iter().any(is_personal))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,6 +147,11 @@ limit = [{ name = "hourly", quantity = 5, window = "1h" }, { name = "monthly", q
 [[policy]]
 name = "org"
 key = ["org"]
+limit = [{ name = "monthly", quantity = 99, window = "month" }]
+
+[[policy]]
+name = "address"
+key = ["ip", "route"]
 limit = [{ name = "monthly", quantity = 99, window = "month" }]
 
 [[policy]]
@@ -166,7 +181,15 @@ limit = [{ name = "monthly", quantity = 999, window = "month" }]
         assert_eq!(chosen(&key, Some("service"), None).unwrap(), "service/monthly");
         assert_eq!(chosen(&key, Some("org"), None), Err(ChoiceError::NoLimit));
         assert_eq!(chosen(&key, None, Some("daily")), Err(ChoiceError::NoLimit));
-        assert!(matches!(chosen(&both, None, None), Err(ChoiceError::SeveralCallers(_))));
+        assert_eq!(chosen(&both, None, None).unwrap(), "key/hourly key/monthly");
+        assert_eq!(chosen(&[("org", "acme")], None, None).unwrap(), "org/monthly");
+        assert_eq!(
+            chosen(&[("user", "u"), ("org", "acme")], None, None),
+            Err(ChoiceError::NoLimit)
+        );
+        assert_eq!(chosen(&[("route", "/")], None, None), Err(ChoiceError::NoLimit));
+        let groups = chosen(&[("org", "acme"), ("ip", "192.0.2.1")], None, None);
+        assert!(matches!(groups, Err(ChoiceError::SeveralCallers(_))));
         assert_eq!(chosen(&both, None, Some("hourly")).unwrap(), "key/hourly");
         assert_eq!(chosen(&both, Some("org"), None).unwrap(), "org/monthly");
     }

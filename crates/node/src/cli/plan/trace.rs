@@ -161,8 +161,22 @@ impl Trace {
                 // The first request decides, since a message before it has other fields.
                 if self.requests.is_empty() {
                     columns = columns_of(&line);
+                    if columns.attributes.is_empty() {
+                        return Err(
+                            "it has no column with an attribute: name one by --column".into()
+                        );
+                    }
+                    return self.add(&columns, |name| line.column(name));
                 }
-                self.add(&columns, |name| line.column(name))
+                // JSON logs leave out what a request does not have, such as its key.
+                let is_optional = |name: &str| {
+                    name != columns.time
+                        && columns.attributes.iter().any(|(_, source)| line.column(source).is_ok())
+                };
+                self.add(&columns, |name| match line.column(name) {
+                    Err(_) if is_optional(name) => Ok("-".into()),
+                    found => found,
+                })
             });
             tally.count(index + 1, added);
         }

@@ -43,8 +43,11 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
         return Vec::new();
     }
     if path.len() > AMBIGUOUS_BYTES_MAX {
+        let has_slash = settings.decode_slashes && (path.contains("%2f") || path.contains("%2F"));
+        let is_ambiguous =
+            has_slash || path.contains('\\') || has_dot_segment(&path::unresolved(path));
         // `choose_route` refuses a route of this length, so its readings are not built.
-        return vec![path.to_owned()];
+        return Vec::from_iter(is_ambiguous.then(|| path.to_owned()));
     }
     let mut spellings = vec![path.to_owned(), path.replace('\\', "/")];
     if settings.decode_slashes {
