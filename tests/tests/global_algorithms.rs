@@ -4,7 +4,7 @@ use tidegate_tests::{
     SOON,
     cluster::ClusterBuilder,
     ensure, eventually,
-    load::CheckLoad,
+    load::{CheckLoad, LoadResults},
     node::NodeClient,
     redis_cluster::RedisCluster,
     redis_server::RedisServer,
@@ -33,22 +33,23 @@ fn file(policies: &[GlobalPolicy]) -> String {
     policies.iter().map(|policy| &*policy.text).collect()
 }
 
-/// Requests twice each limit for some windows, most of it at the first node.
-async fn admits_what_one_limiter_would(nodes: &[&NodeClient], policies: &[GlobalPolicy]) {
+/// Requests twice each limit, most of it at the first node, until each has been renewed twice.
+///
+/// How close limits come to their quantity depends on the machine's speed. The simulator measures it.
+async fn limits_renew(nodes: &[&NodeClient], policies: &[GlobalPolicy]) {
     for node in nodes {
         node.admits(&[("route", &policies[1].route)], SOON).await;
     }
     let flows: Vec<_> = policies.iter().map(|policy| policy.flow(CALLER.1, 2.0)).collect();
     let load = CheckLoad::open_with_shares(nodes.iter().copied().zip([0.8, 0.1, 0.1]), &flows, 1);
-    load.wait_for_answers(500 * flows.len() as u64).await;
+    let is_reached = |results: &LoadResults| {
+        policies.iter().all(|policy| results.admitted_of(&policy.route, CALLER.1) >= 3 * 60)
+    };
+    load.wait_until("every limit is renewed twice", is_reached).await;
     let results = load.stop().await;
     assert_eq!(results.errors, 0, "{:?}", results.first_error);
     for policy in policies {
         let (route, answers) = (&policy.route, &results.answers[&policy.route]);
-        let admitted = answers.iter().filter(|answer| answer.allowed).count();
-        let ratio = admitted as f64 / policy.central(answers) as f64;
-        // Regions that do not share the limit admit 1.4 times as much. With fixed shares it is 0.7.
-        assert!((0.8..1.15).contains(&ratio), "{route}: {ratio}");
         if route.contains("strict") {
             assert_eq!(policy.over_admissions(answers), [], "{route}");
         }
@@ -56,23 +57,23 @@ async fn admits_what_one_limiter_would(nodes: &[&NodeClient], policies: &[Global
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_admit_what_one_limiter_would_in_memory_and_on_redis() {
+async fn global_limits_renew_and_strict_ones_hold_in_memory_and_on_redis() {
     let policies = policies(2);
     let builder = || ClusterBuilder::new(&REGIONS, &file(&policies));
     for builder in [builder(), builder().redis(1)] {
         let cluster = builder.start().await;
-        admits_what_one_limiter_would(&cluster.nodes().collect::<Vec<_>>(), &policies).await;
+        limits_renew(&cluster.nodes().collect::<Vec<_>>(), &policies).await;
         cluster.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_admit_what_one_limiter_would_on_redis_clusters() {
+async fn global_limits_renew_and_strict_ones_hold_on_redis_clusters() {
     let policies = policies(2);
     let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
     let cluster = crate::rights_in_cluster::regions_on(&eu, &us, &file(&policies)).start().await;
     let nodes = ["us-0", "eu-0", "eu-1"].map(|name| cluster.node(name));
-    admits_what_one_limiter_would(&nodes, &policies).await;
+    limits_renew(&nodes, &policies).await;
     cluster.stop().await;
 }
 

@@ -26,15 +26,16 @@ pub use self::{
 mod checks;
 mod idempotency;
 
-/// How many requests of an open-loop client may be under way. Further ones are counted, and not sent.
-const UNDER_WAY_MAX: usize = 512;
+/// An open-loop client has the requests of this many seconds under way at most. Further ones are counted, and not sent.
+/// Otherwise a busy machine would never catch up.
+const UNDER_WAY_SECONDS: f64 = 0.5;
 
 /// When a client sends its requests.
 #[derive(Debug, Clone, Copy)]
 pub enum Arrivals {
     /// Closed loop: one request at a time, and at most one in each such period.
     Every(Duration),
-    /// Open loop: requests are a Poisson process, and do not wait for answers. A slow node gets as many as a fast one.
+    /// Open loop: requests are a Poisson process, and do not wait for answers. A slow node gets as many as a fast one, until it is half a second behind.
     Poisson {
         /// The mean number of requests per second.
         per_second: f64,
@@ -116,7 +117,7 @@ async fn open_loop<F: Future<Output = ()> + Send + 'static>(
         while let Some(ended) = under_way.try_join_next() {
             ended.expect("no request panics");
         }
-        if under_way.len() < UNDER_WAY_MAX {
+        if under_way.len() < 4 + (per_second * UNDER_WAY_SECONDS) as usize {
             under_way.spawn(request(Tick { number, due }));
         } else {
             unsent += 1;
