@@ -118,7 +118,7 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
         "{text}"
     );
 
-    assert!(text.contains("100 in 400d (global, eventual) → 10 in 400d"), "{text}");
+    assert!(text.contains("100 in 400d → 10 in 400d"), "{text}");
 
     // The source still has the mistake, and a restart must not bring it back.
     world.0.kill_and_restart(NODES[1]).await;

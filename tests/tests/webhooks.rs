@@ -244,7 +244,7 @@ async fn an_ordered_storm_keeps_its_order_while_a_node_and_redis_are_killed() {
 }
 
 async fn storm(ordered: bool) {
-    let all: usize = env::var("DELIVERIES").map_or(450, |text| text.parse().unwrap());
+    let all: usize = env::var("DELIVERIES").map_or(450, |text| text.parse().expect("a number"));
     let limit =
         "{ name = 'l', quantity = 200, window = '1s', algorithm = 'token-bucket', burst = 20 }";
     let (world, mut redis) = World::new(&format!(
@@ -286,8 +286,8 @@ async fn storm(ordered: bool) {
         one.running.process.kill().await;
         has_posted(all / 2).await;
         one.running = world.site.serve_webhooks(&one.place, &one.config);
-        redis.kill().unwrap();
-        redis.restart().await.unwrap();
+        redis.kill().expect("killed");
+        redis.restart().await.expect("restarted");
     };
     tokio::join!(join_all(senders), faults);
 
@@ -304,7 +304,7 @@ async fn storm(ordered: bool) {
     })
     .await;
     let twice = times.values().filter(|times| **times > 1).count();
-    println!(
+    eprintln!(
         "{} delivered in {:?}, {twice} twice; {unanswered:?} posts were repeated",
         times.len(),
         began.elapsed()

@@ -67,10 +67,11 @@ impl<G: GuardFamily> Engine<G> {
                 shard.mirrors.get(&key).map_or(capacity, |mirror| mirror.ceiling(now, label, 0.0))
             }
             Some(GlobalMeter::Mirror) if capacity > 0 => {
-                let mirror = shard.mirror(now, (key, label), BucketSize::of(limit));
+                let size = BucketSize::of(limit);
+                let mirror = shard.mirror(now, (key, label), size);
                 plan.countable &= mirror.is_some();
                 // Without a mirror the store counts fixed windows, which keep the rate.
-                mirror.map_or(limit.quantity, |mirror| {
+                mirror.map_or(size.quantity, |mirror| {
                     (mirror.pace, mirror.sized_until) = (1.0, now + window);
                     mirror.ceiling(now, label, 0.0)
                 })

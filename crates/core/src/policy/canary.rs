@@ -242,7 +242,8 @@ mod tests {
         let attributes = [("user", "ann"), ("ip", "10.0.0.1"), ("route", "/a")];
         for (old, new, is_named) in [
             (&plain, of_ann.clone(), true),
-            (&plain, with_override("ip = '10.0.0.0/8'", 0), true),
+            (&plain, with_override("ip = '10.0.0.0/24'", 0), true),
+            (&plain, with_override("ip = '10.0.0.0/8'", 0), false),
             (&plain, policy("ann", "match = { user = 'ann' }"), true),
             (&of_ann, with_override("user = 'ann'", 0), true),
             (&of_ann, with_override("user = 'ann'", 1), false),

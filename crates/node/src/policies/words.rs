@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidegate_core::{
-    policy::{Adjustment, Adjustments, Condition, Limit, Policy, PolicySet, Scope, ValuePattern},
+    policy::{
+        Adjustment, Adjustments, Condition, Consistency, Limit, Policy, PolicySet, Scope,
+        ValuePattern,
+    },
     time::Window,
 };
 
@@ -138,14 +141,16 @@ fn conditions_text(conditions: &[Condition]) -> String {
     if texts.is_empty() { "all requests".into() } else { texts.join(" and ") }
 }
 
-/// `100 in 1m (token-bucket, burst 20, global, eventual)`; defaults are left out.
+/// `100 in 1m (token-bucket, burst 20, strict)`; defaults are left out.
 fn limit_text(limit: &Limit) -> String {
     let mut details = Vec::new();
     details.extend(Some(limit.algorithm.as_str().to_owned()).filter(|name| name != "fixed-window"));
     details.extend(limit.bucket().map(|bucket| format!("burst {}", bucket.capacity)));
     details.extend(limit.shapes().then(|| "shaper".into()));
-    if limit.scope == Scope::Global {
-        details.push(format!("global, {}", limit.consistency.as_str()));
+    match (limit.scope, limit.consistency) {
+        (Scope::Global, Consistency::Eventual) => {}
+        (Scope::Global, consistency) => details.push(consistency.as_str().into()),
+        (Scope::Region, _) => details.push("in each region".into()),
     }
     let overdraft = limit.consistency.overdraft();
     details.extend((overdraft > 0).then(|| format!("overdraft {}%", f64::from(overdraft) / 1e4)));

@@ -193,7 +193,7 @@ impl WebhookQueues {
         delivery: &Delivery,
         config: &WebhookConfig,
     ) -> Result<(Admission, u64), StoreError> {
-        let Delivery { id, headers, body } = delivery;
+        let Delivery { id, headers, body, .. } = delivery;
         let bounds = [millis(config.remember), IDS_MAX, config.queue_max, config.queue_bytes_max];
         let fingerprint = delivery.fingerprint();
         let arguments = ("add", id, headers, body, &fingerprint, &bounds, config.drops_oldest);
@@ -217,7 +217,7 @@ impl WebhookQueues {
         let (wait, expired, entry): (_, _, Option<_>) = self.run(&sender.name, arguments).await?;
         let leased = entry.map(|(position, id, headers, body, attempts)| LeasedDelivery {
             position,
-            delivery: Delivery { id, headers, body },
+            delivery: Delivery { id, headers, body, scheme: sender.scheme },
             attempts,
         });
         Ok(QueueHead { leased, wait: Duration::from_millis(wait), expired })

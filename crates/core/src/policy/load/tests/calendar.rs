@@ -58,7 +58,7 @@ fn a_calendar_without_a_zone_is_that_of_utc() {
 fn unit_and_zone_are_part_of_a_limits_number_and_a_length_is_another() {
     let of = |lines: &str| limit(lines).id;
     let day = of("window = \"day\"\ntime_zone = \"Europe/Zurich\"");
-    assert_eq!(day, LimitId::of(&["p", "l", "fixed-window", "day Europe/Zurich", "region"]));
+    assert_eq!(day, LimitId::of(&["p", "l", "fixed-window", "day Europe/Zurich", "global"]));
     assert_ne!(day, of("window = \"day\"\ntime_zone = \"Europe/Berlin\""));
     assert_ne!(day, of("window = \"week\"\ntime_zone = \"Europe/Zurich\""));
     assert_ne!(of("window = \"day\""), of("window = \"24h\""));

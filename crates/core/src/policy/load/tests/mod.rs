@@ -426,7 +426,7 @@ fn two_limits_with_one_number_are_told() {
     let mut names: BTreeMap<LimitId, u32> = BTreeMap::new();
     let (first, second) = (0..)
         .find_map(|n: u32| {
-            let id = LimitId::of(&["p", &n.to_string(), "fixed-window", "1000000", "region"]);
+            let id = LimitId::of(&["p", &n.to_string(), "fixed-window", "1000000", "global"]);
             names.insert(id, n).map(|first| (first, n))
         })
         .expect("32 bits are soon used up");
@@ -538,7 +538,7 @@ fn each_algorithm_has_its_fields() {
     // A shaper is the same key as a meter.
     let shaper = of("leaky-bucket", "shaper = true");
     assert!(shaper.shapes() && !of("leaky-bucket", "shaper = false").shapes());
-    assert_eq!(shaper.id, of("leaky-bucket", "").id);
+    assert_eq!(shaper.id, of("leaky-bucket", "scope = 'region'").id);
     // Another burst is the same key, and another policy.
     assert_eq!(bucket.id, of("token-bucket", "").id);
     assert_ne!(bucket.id, of("leaky-bucket", "").id);
