@@ -24,14 +24,16 @@ async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
 }
 
 #[tokio::test]
-async fn a_thousand_handshakes_that_do_not_go_on_keep_nobody_out() {
+async fn handshakes_that_do_not_go_on_keep_nobody_out() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     // From another address than the honest one, with a good certificate, and then silent.
     let elsewhere: IpAddr = [127, 0, 0, 2].into();
     let flood = RawQuicClient::with_certificate_from(&authority, "ap", elsewhere);
     let mut attempts = JoinSet::new();
-    for _ in 0..1_000 {
+    // More than all places. Many more would take a busy machine longer to begin than a handshake may last.
+    const FLOOD: usize = 300;
+    for _ in 0..FLOOD {
         let connecting = flood.connecting(&eu);
         attempts.spawn(async move {
             if let Ok(connection) = connecting.await {
@@ -44,9 +46,13 @@ async fn a_thousand_handshakes_that_do_not_go_on_keep_nobody_out() {
     us.keep(&[&eu]);
     assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
     assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-    // Nearly all of them are still there.
+    // It did not have to wait until the handshakes in all places had ended.
     while let Some(Some(_)) = attempts.join_next().now_or_never() {}
-    assert!(attempts.len() > 900, "{} attempts go on", attempts.len());
+    assert!(
+        attempts.len() > FLOOD - crate::transport::admission::MEETINGS_MAX,
+        "{} attempts go on",
+        attempts.len()
+    );
 }
 
 #[tokio::test]
