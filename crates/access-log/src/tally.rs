@@ -30,13 +30,14 @@ impl LineTally {
     ///
     /// # Errors
     ///
-    /// All lines were skipped, so the format or a column is wrong.
+    /// More than nine lines in ten were skipped, so the format or a column is wrong.
     pub fn warning(&self) -> Result<Option<String>, String> {
         let Some(first) = &self.first else { return Ok(None) };
         if self.read == 0 {
             return Err(format!("{first}. No other line can be read either"));
         }
         let (skipped, all) = (self.skipped, self.skipped + self.read);
-        Ok(Some(format!("skipped {skipped} of {all} lines as unreadable. The first is {first}")))
+        let text = format!("skipped {skipped} of {all} lines as unreadable. The first is {first}");
+        if skipped > 9 * self.read { Err(text) } else { Ok(Some(text)) }
     }
 }

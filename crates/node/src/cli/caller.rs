@@ -84,7 +84,7 @@ pub(crate) async fn reset(asked: &Reset) -> Result<Exit, CliError> {
         return Ok(Exit::Done);
     }
     super::print_error(
-        &"regions follow in about a second, or in a minute if their store has just lost its counts: do not repeat this",
+        &"regions follow in about a second, or later if their store is down or has just lost its counts: `tidegate usage` shows it",
     );
     Ok(Exit::Done)
 }

@@ -150,6 +150,9 @@ impl Trace {
             )
         };
         let (mut columns, mut tally) = (TraceColumns::new(Vec::new()), LineTally::default());
+        // The named columns that no line has had so far, each with its error.
+        let mut unseen: Vec<_> =
+            named.iter().map(|(_, source)| (source.as_str(), String::new())).collect();
         for (index, bytes) in BufReader::new(file).split(b'\n').enumerate() {
             let bytes = bytes.map_err(|error| error.to_string())?;
             let text = String::from_utf8_lossy(bytes.trim_ascii_end());
@@ -166,15 +169,16 @@ impl Trace {
                             "it has no column with an attribute: name one by --column".into()
                         );
                     }
-                    return self.add(&columns, |name| line.column(name));
                 }
                 // JSON logs leave out what a request does not have, such as its key.
-                let is_optional = |name: &str| {
-                    name != columns.time
-                        && columns.attributes.iter().any(|(_, source)| line.column(source).is_ok())
-                };
+                let is_request =
+                    columns.attributes.iter().any(|(_, source)| line.column(source).is_ok());
+                unseen.retain(|(source, _)| line.column(source).is_err());
+                for (source, why) in unseen.iter_mut().filter(|(_, why)| why.is_empty()) {
+                    *why = line.column(source).err().unwrap_or_default();
+                }
                 self.add(&columns, |name| match line.column(name) {
-                    Err(_) if is_optional(name) => Ok("-".into()),
+                    Err(_) if is_request && name != columns.time => Ok("-".into()),
                     found => found,
                 })
             });
@@ -182,7 +186,7 @@ impl Trace {
         }
         self.skipped_lines = tally.skipped();
         self.warning = tally.warning()?;
-        Ok(())
+        unseen.into_iter().map(|(_, why)| why).find(|why| !why.is_empty()).map_or(Ok(()), Err)
     }
 
     fn check_room(&self) -> Result<(), String> {
@@ -310,6 +314,19 @@ mod tests {
         let warning = trace.warning.unwrap();
         assert!(warning.contains("2 of 4 lines") && warning.contains("line 1: "), "{warning}");
         assert!(read(&log, Some("envoy"), &[]).unwrap_err().contains("line 1: it does not fit"));
+    }
+
+    #[test]
+    fn a_json_line_may_lack_a_column_that_another_line_has() {
+        let log = [r#"{"time": 1, "a": "x"}"#, r#"{"time": 2, "a": "y", "b": "k"}"#].join("\n");
+        let found = read(&log, Some("json"), &[("user", "a"), ("api_key", "b")]).unwrap();
+        assert!(found[0] == "1 1 user=x" && found[1].contains("api_key=k"), "{found:?}");
+        let mistyped = read(&log, Some("json"), &[("user", "a"), ("api_key", "c")]).unwrap_err();
+        assert!(mistyped.contains("no column is called `c`"), "{mistyped}");
+        let mostly_wrong = log + &"\n?".repeat(19);
+        assert!(
+            read(&mostly_wrong, Some("json"), &[("user", "a")]).unwrap_err().contains("19 of 21")
+        );
     }
 
     #[test]

@@ -112,6 +112,9 @@ impl VariableNames {
             let word = piece.trim_end_matches(ends_word);
             format!("{}{}", self.of(word).unwrap_or(word), &piece[word.len()..])
         };
+        // The node's one URL is made of several variables.
+        let error =
+            error.replace("password in `store.url`", "password in `REDIS_AUTH` or `store.url`");
         error.split_inclusive(ends_word).map(translate).collect()
     }
 }
