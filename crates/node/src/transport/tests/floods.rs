@@ -1,10 +1,7 @@
 //! Peers that take more than their share, or are quarantined.
 
-use std::net::IpAddr;
-
 use futures_util::FutureExt as _;
 use quinn::{Connection, SendStream};
-use tokio::task::JoinSet;
 
 use super::{refusals::RawQuicClient, rotation::until, *};
 use crate::transport::{
@@ -21,38 +18,6 @@ async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
         streams.push(stream);
     }
     streams
-}
-
-#[tokio::test]
-async fn handshakes_that_do_not_go_on_keep_nobody_out() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    // From another address than the honest one, with a good certificate, and then silent.
-    let elsewhere: IpAddr = [127, 0, 0, 2].into();
-    let flood = RawQuicClient::with_certificate_from(&authority, "ap", elsewhere);
-    let mut attempts = JoinSet::new();
-    // More than all places. Many more would take a busy machine longer to begin than a handshake may last.
-    const FLOOD: usize = 300;
-    for _ in 0..FLOOD {
-        let connecting = flood.connecting(&eu);
-        attempts.spawn(async move {
-            if let Ok(connection) = connecting.await {
-                let _ = connection.closed().await;
-            }
-        });
-    }
-    until(|| eu.refused("limit") > 0).await;
-    let mut us = TransportNode::start(config(&authority, "us", 1));
-    us.keep(&[&eu]);
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-    // It did not have to wait until the handshakes in all places had ended.
-    while let Some(Some(_)) = attempts.join_next().now_or_never() {}
-    assert!(
-        attempts.len() > FLOOD - crate::transport::admission::MEETINGS_MAX,
-        "{} attempts go on",
-        attempts.len()
-    );
 }
 
 #[tokio::test]

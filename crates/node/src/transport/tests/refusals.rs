@@ -1,9 +1,9 @@
 //! Peers that are refused, and malformed bytes.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use quinn::{
-    ClientConfig, Connecting, Connection, ConnectionError, Endpoint, RecvStream, SendStream,
+    ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream,
     crypto::rustls::QuicClientConfig,
 };
 use rand::{Rng, RngExt};
@@ -26,29 +26,17 @@ pub(super) struct RawQuicClient {
 
 impl RawQuicClient {
     fn new(crypto: QuicClientConfig) -> Self {
-        Self::new_from(crypto, Ipv4Addr::LOCALHOST.into())
-    }
-
-    fn new_from(crypto: QuicClientConfig, address: IpAddr) -> Self {
-        let mut endpoint = Endpoint::client(SocketAddr::new(address, 0)).unwrap();
+        let mut endpoint =
+            Endpoint::client(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0)).unwrap();
         endpoint.set_default_client_config(ClientConfig::new(Arc::new(crypto)));
         Self { endpoint }
     }
 
     /// With the certificate of a node.
     pub(super) fn with_certificate(authority: &Authority, region: &str) -> Self {
-        Self::with_certificate_from(authority, region, Ipv4Addr::LOCALHOST.into())
-    }
-
-    /// With the certificate of a node, sending from this address.
-    pub(super) fn with_certificate_from(
-        authority: &Authority,
-        region: &str,
-        address: IpAddr,
-    ) -> Self {
         let config = config(authority, region, 1);
         let built = tls::build(&id(region), &config.ca_pem, &config.cert_pem, &config.key_pem);
-        Self::new_from(built.unwrap().client, address)
+        Self::new(built.unwrap().client)
     }
 
     fn without_certificate(authority: &Authority) -> Self {
@@ -66,12 +54,8 @@ impl RawQuicClient {
         Self::new(crypto.try_into().unwrap())
     }
 
-    pub(super) fn connecting(&self, to: &TransportNode) -> Connecting {
-        self.endpoint.connect(to.address(), SERVER_NAME).unwrap()
-    }
-
     async fn connect(&self, to: &TransportNode) -> Connection {
-        self.connecting(to).await.unwrap()
+        self.endpoint.connect(to.address(), SERVER_NAME).unwrap().await.unwrap()
     }
 
     /// Connects and is admitted.
