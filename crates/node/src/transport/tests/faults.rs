@@ -82,21 +82,27 @@ const HEAL_MAX: Duration = Duration::from_secs(1);
 #[tokio::test]
 async fn a_short_cut_heals_at_once() {
     // Shorter than the idle timeout: the connections still stand, with doubled pauses.
-    let took = heal_time(Duration::from_millis(2500), Duration::ZERO).await;
-    assert!(took < HEAL_MAX, "{took:?}");
+    assert_fastest_below(HEAL_MAX, async || {
+        heal_time(Duration::from_millis(2500), Duration::ZERO).await
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_long_cut_heals_at_once() {
-    let took = heal_time(Duration::from_secs(10), Duration::ZERO).await;
-    assert!(took < HEAL_MAX, "{took:?}");
+    assert_fastest_below(HEAL_MAX, async || {
+        heal_time(Duration::from_secs(10), Duration::ZERO).await
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_cut_across_the_world_heals_within_a_few_round_trips() {
     let delay = Duration::from_millis(90);
-    let took = heal_time(Duration::from_secs(5), delay).await;
-    assert!(took < HEAL_MAX + 6 * delay, "{took:?}");
+    assert_fastest_below(HEAL_MAX + 6 * delay, async || {
+        heal_time(Duration::from_secs(5), delay).await
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -139,15 +145,14 @@ async fn delay_is_felt() {
     until(|| faults.delayed_bytes() > 0).await;
     assert_eq!(us.next_frame().await, "late");
     assert!(start.elapsed() >= delay, "{:?}", start.elapsed());
-    // The other way has no delay. A busy machine may add one to some frames.
-    let mut fastest = Duration::MAX;
-    for _ in 0..5 {
+    // The other way has no delay.
+    assert_fastest_below(delay, async || {
         let start = Instant::now();
         us.send(&eu, "soon").await;
         assert_eq!(eu.next_frame().await, "soon");
-        fastest = fastest.min(start.elapsed());
-    }
-    assert!(fastest < delay, "{fastest:?}");
+        start.elapsed()
+    })
+    .await;
     faults.clear();
     until(|| faults.delayed_bytes() == 0).await;
 }

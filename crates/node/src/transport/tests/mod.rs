@@ -23,6 +23,18 @@ use crate::{certs::Authority, faults::FaultInjector};
 /// Far longer than anything here takes, also on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Asserts that one of several trials takes less than `limit`. A busy machine delays some, and a wrong timer all.
+pub(crate) async fn assert_fastest_below(
+    limit: Duration,
+    mut trial: impl AsyncFnMut() -> Duration,
+) {
+    let mut times = Vec::new();
+    while times.last().is_none_or(|took| *took >= limit) {
+        assert!(times.len() < 6, "none of {times:?} is below {limit:?}");
+        times.push(trial().await);
+    }
+}
+
 /// The secret of all transports, unless a test sets another.
 const SECRET: Secret = Secret([1; 16]);
 
