@@ -238,8 +238,7 @@ pub(super) fn check_times(
     for (n, load) in loads.iter().enumerate() {
         let place = format!("load {}", n + 1);
         if load.end.unwrap_or(load.start) > all {
-            let message =
-                format_args!("it begins or ends after all load, at {} ms", all.as_millis());
+            let message = format!("it begins or ends after all load, at {} ms", all.as_millis());
             notes.add(&place, message);
         }
         if let (RequestSource::Recorded(recording), None) = (&load.requests, load.end)
