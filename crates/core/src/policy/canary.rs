@@ -148,7 +148,7 @@ impl Policy {
         self.cohort.is_some()
     }
 
-    /// Whether conditions select callers by their names or networks, and not by a wildcard or by what they request.
+    /// Whether conditions select callers by name or by a small network. Wildcards and routes do not count.
     fn names_callers(&self, conditions: &[Condition]) -> bool {
         let is_name = |pattern: &ValuePattern| match pattern {
             ValuePattern::Glob(glob) => glob.literal().is_some(),

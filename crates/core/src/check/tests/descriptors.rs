@@ -273,7 +273,7 @@ fn hit(key: &'static str, cost: u64) -> CallDescriptor<'static> {
     CallDescriptor { entries: [(key, &b"ann"[..])].into(), cost, ..CallDescriptor::default() }
 }
 
-/// Whether a call is refused, and for each descriptor whether it is over its limit, and what is left.
+/// Whether a call is refused, and the status and remaining units of each descriptor.
 fn outcome((is_over, statuses): (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
     (is_over, statuses.into_iter().flatten().map(|(_, is_over, left)| (is_over, left)).collect())
 }

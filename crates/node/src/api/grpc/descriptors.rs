@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn headers_show_the_last_refusal_or_the_first_of_the_tightest_limits() {
-        // The quantity tells the limits apart.
+        // Each limit has a different quantity.
         let limit = |quantity, remaining, is_over, is_quota| {
             DescriptorStatus::Limited(DescriptorUse {
                 name: "".into(),

@@ -170,7 +170,7 @@ impl Connections {
         Some(ConnectionPlace(Arc::clone(self)))
     }
 
-    /// The connection that should make room, if any may. Of equally idle ones it is the first, usually the oldest.
+    /// The connection that should make room, if any may. A tie goes to the first, usually the oldest.
     fn idlest(&self) -> Option<Arc<Progress>> {
         let mut watched = self.watched.lock();
         let mut idlest: Option<(u32, Arc<Progress>)> = None;

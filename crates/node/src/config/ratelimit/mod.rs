@@ -202,7 +202,7 @@ fn descriptors(
     } else if envoy.folder.is_none() || is_folder_set {
         let root = environment.text_or("RUNTIME_ROOT", "/srv/runtime_data/current");
         let middle = environment.text_or("RUNTIME_SUBDIRECTORY", "");
-        // An empty value is how envoyproxy/ratelimit is told to read the subdirectory itself.
+        // With an empty value, envoyproxy/ratelimit reads the subdirectory itself.
         let default = if environment.is_empty("RUNTIME_APPDIRECTORY") { "" } else { "config" };
         let last = environment.text_or("RUNTIME_APPDIRECTORY", default);
         let parts = [&*root, middle.trim_start_matches('/'), last.trim_start_matches('/')];

@@ -74,7 +74,7 @@ impl PostgresSource {
             Some(session) if !session.client.is_closed() => session,
             _ => self.connect().await?,
         };
-        // The configuration has checked the name. Of two rows of a client, all nodes must take the same.
+        // The configuration has checked the name. If a client has two rows, all nodes must choose the same one.
         let query = format!(
             "SELECT policy, client, tier, quantities FROM {} ORDER BY 1, 2, 3, quantities::text LIMIT {}",
             self.address.table,
