@@ -531,6 +531,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegatePolicySourceDown", severity="ticket"}', value: 1}
 
+  - name: rows of clients are wrong, and then corrected
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_policy_rows_ignored{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '2x30 0x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TidegatePolicyRowsIgnored", severity="ticket"}', value: 1}
+      - expr: *firing
+        eval_time: 17m
+        exp_samples: []
+
   - name: a canary is rolled back
     interval: 30s
     input_series:

@@ -349,6 +349,18 @@ groups:
             `policies.cache`. /readyz has the error.
           runbook_url: docs/runbook.md#tidegatepolicysourcedown
 
+      - alert: TidegatePolicyRowsIgnored
+        expr: max(tidegate_policy_rows_ignored) > 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Wrong rows in the table of clients are ignored, {{ $value }} in all
+          description: >-
+            Their clients have the usual quantities, also those that a row should block. /readyz names the first rows
+            and their mistakes.
+          runbook_url: docs/runbook.md#tidegatepolicyrowsignored
+
       - alert: TidegateCanaryRolledBack
         expr: max(tidegate_canary_rolled_back) == 1
         labels:

@@ -90,13 +90,16 @@ test("a caller is looked up, freed after a confirmation, and admitted again", ()
     await page.getByText("quota of api had no room").waitFor();
 
     const resets = [];
-    page.on("request", (request) => request.url().endsWith("/v1/reset") && resets.push(request));
+    const isReset = (request) => request.url().endsWith("/v1/reset") && !request.postDataJSON().dry_run;
+    page.on("request", (request) => isReset(request) && resets.push(request));
     await page.getByRole("button", { name: "Free this caller" }).click();
-    await page.getByText("quota: 3 of 3 used").waitFor();
+    const box = page.getByRole("checkbox", { name: /quota of api 3 of 3, used up/ });
+    await box.uncheck();
+    assert.equal(await page.getByRole("button", { name: "Free", exact: true }).isDisabled(), true);
     await page.getByRole("button", { name: "Cancel" }).click();
     await page.getByRole("button", { name: "Free this caller" }).click();
     assert.equal(resets.length, 0);
-    assert.equal(await page.getByRole("checkbox", { name: /quota: 3 of 3 used/ }).isChecked(), true);
+    assert.equal(await box.isChecked(), true);
     await page.getByRole("button", { name: "Free", exact: true }).click();
     await heading(`${name} passes`);
     await page.locator(".limit").getByText("0 of 3").waitFor();

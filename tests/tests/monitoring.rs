@@ -492,6 +492,7 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
     let only_with_made_up_series = [
         "TidegateBrokenInvariant",
         "TidegatePolicySourceDown",
+        "TidegatePolicyRowsIgnored",
         "TidegateCanaryRolledBack",
         "TidegateWebhooksLate",
         "TidegateWebhooksFailed",

@@ -17,7 +17,7 @@ use crate::{
     forecast::Ceiling,
     ids::{Caller, Key, Secret},
     policy::{
-        Algorithm, Attributes, Consistency, Limit, MatchBudget, OnStoreFailure, Policy, PolicySet,
+        Algorithm, Attributes, CheckBudget, Consistency, Limit, OnStoreFailure, Policy, PolicySet,
         RequestLimit, RequestLimitError, Scope,
     },
     store::{
@@ -191,7 +191,7 @@ pub enum PlanError {
         "more than {CALL_LIMITS_MAX} limits apply to the descriptors of this call: send fewer descriptors"
     )]
     TooManyInCall,
-    /// The values of the attributes have spent the [`MatchBudget`].
+    /// The values of the attributes have spent the [`CheckBudget`] of the enforced policies.
     #[error(
         "the values are too long for the number of patterns that must read them: send shorter values, or begin the patterns in `match` with different texts"
     )]
@@ -230,7 +230,24 @@ impl CheckLimits {
         subjects: &[CheckSubject<'_>],
         options: &CheckOptions<'_>,
     ) -> Result<Self, PlanError> {
-        let (planned, has_matched) = PlannedLimit::all(policies, secret, subjects, options)?;
+        Self::find_within(policies, secret, subjects, options, &mut CheckBudget::default())
+    }
+
+    /// Like [`find`](Self::find), with a budget that shows the steps of matching afterwards.
+    ///
+    /// # Errors
+    ///
+    /// As for [`find`](Self::find).
+    #[inline]
+    pub fn find_within(
+        policies: &PolicySet,
+        secret: &Secret,
+        subjects: &[CheckSubject<'_>],
+        options: &CheckOptions<'_>,
+        budget: &mut CheckBudget,
+    ) -> Result<Self, PlanError> {
+        let (planned, has_matched) =
+            PlannedLimit::all_within(policies, secret, subjects, options, budget)?;
         Ok(Self { planned, has_matched })
     }
 
@@ -309,13 +326,24 @@ impl PlannedLimit {
         subjects: &[CheckSubject<'_>],
         options: &CheckOptions<'_>,
     ) -> Result<(Vec<Self>, bool), PlanError> {
+        Self::all_within(policies, secret, subjects, options, &mut CheckBudget::default())
+    }
+
+    #[inline]
+    fn all_within(
+        policies: &PolicySet,
+        secret: &Secret,
+        subjects: &[CheckSubject<'_>],
+        options: &CheckOptions<'_>,
+        budget: &mut CheckBudget,
+    ) -> Result<(Vec<Self>, bool), PlanError> {
         if !options.matched.is_empty() {
             return Ok((options.matched.iter().map(MatchedLimit::plan).collect(), true));
         }
-        let mut budget = policies.budget();
         let mut of_subject = |subject: &CheckSubject<'_>| {
-            let (planned, has_matched) =
-                Self::of_subject(policies, secret, *subject, options.limits, &mut budget)?;
+            let (mut planned, has_matched) =
+                Self::of_subject(policies, secret, *subject, options.limits, budget)?;
+            Self::drop_shadow_beyond(&mut planned, LIMITS_MAX);
             match planned.len() {
                 ..=LIMITS_MAX => Ok((planned, has_matched)),
                 found => Err(PlanError::TooManyLimits { found }),
@@ -329,11 +357,22 @@ impl PlannedLimit {
             let (own, matches) = of_subject(subject)?;
             has_matched |= matches;
             own.into_iter().for_each(|plan| plan.merge_into(&mut planned, place));
+            Self::drop_shadow_beyond(&mut planned, CALL_LIMITS_MAX);
             if planned.len() > CALL_LIMITS_MAX {
                 return Err(PlanError::TooManyInCall);
             }
         }
         Ok((planned, has_matched))
+    }
+
+    /// Drops the last limits in shadow mode while there are more than `max` limits. They must not get a check refused.
+    #[inline]
+    fn drop_shadow_beyond(planned: &mut Vec<Self>, max: usize) {
+        while planned.len() > max
+            && let Some(last) = planned.iter().rposition(|plan| plan.policy.shadow)
+        {
+            planned.remove(last);
+        }
     }
 
     /// Every limit that applies to one subject, and whether any policy does.
@@ -343,12 +382,18 @@ impl PlannedLimit {
         secret: &Secret,
         CheckSubject { attributes, cost }: CheckSubject<'_>,
         of_request: &[RequestLimit],
-        budget: &mut MatchBudget,
+        budgets: &mut CheckBudget,
     ) -> Result<(Vec<Self>, bool), PlanError> {
         let (mut planned, mut has_matched) = (Vec::new(), false);
         let mut found = 0;
         for policy in policies.candidates(attributes).map(|place| &policies.policies[place]) {
-            if !policy.applies_within(attributes, budget) {
+            let budget = if policy.shadow { &mut budgets.shadow } else { &mut budgets.enforced };
+            if budget.is_spent() || !policy.applies_within(attributes, budget) {
+                continue;
+            }
+            let limits = policy.limits_within(attributes, budget);
+            // Matching has stopped early, so the policy or its override may be the wrong one.
+            if budget.is_spent() {
                 continue;
             }
             has_matched = true;
@@ -356,16 +401,18 @@ impl PlannedLimit {
             planned.reserve_exact(policy.limits.len());
             // Hashing reads the whole of a long value. So it is done only for limits that the check may have.
             let mut identity = None;
-            for index in policy.limits_within(attributes, budget) {
-                found += 1;
-                if found <= LIMITS_MAX {
+            for index in limits {
+                found += usize::from(!policy.shadow);
+                let has_room =
+                    if policy.shadow { planned.len() < LIMITS_MAX } else { found <= LIMITS_MAX };
+                if has_room {
                     let caller =
                         *identity.get_or_insert_with(|| policy.identify(secret, attributes));
                     planned.push(Self::new(policy, index, caller, cost));
                 }
             }
         }
-        if budget.is_spent() {
+        if budgets.enforced.is_spent() {
             return Err(PlanError::TooLongToMatch);
         }
         if found > LIMITS_MAX {

@@ -67,7 +67,10 @@ impl<G: GuardFamily> Engine<G> {
         let cluster = self.cluster_time(now);
         let cost = subject.cost;
         let (mut charged, mut windows, mut operations) = (Vec::new(), Vec::new(), Vec::new());
-        for policy in policies.matching(subject.attributes) {
+        // Shadow limits come last, so that they take no enforced limit's place.
+        let mut matching: Vec<_> = policies.matching(subject.attributes).collect();
+        matching.sort_by_key(|policy| policy.shadow);
+        for policy in matching {
             let caller = policy.caller(secret, subject.attributes);
             for limit in policy.limits_for(subject.attributes).map(|index| policy.limit(index)) {
                 let current = limit.term().id_at(cluster);

@@ -1,38 +1,31 @@
 //! A bound on the work of matching one request (a step budget).
 //!
 //! That work is the length of a value times the number of patterns, and a client chooses the length. The steps are
-//! counted and not estimated, since patterns read little of most values.
+//! counted and not estimated, since patterns read little of most values. A step takes up to about 5 ns.
 
-use alloc::sync::Arc;
-
-use super::{Policy, ValuePattern};
-
-/// The steps that one request may take. A step takes up to about 5 ns.
+/// The steps of one check for enforced policies. Comparing the readings of its path may take as many.
 const STEPS_MAX: u64 = 150_000;
-/// The steps for each pattern, if that is more in all. So the number of patterns alone refuses no usual request.
-const STEPS_PER_PATTERN: u64 = 150;
+/// The steps of one check for policies in shadow mode.
+const SHADOW_STEPS_MAX: u64 = 50_000;
+
+const _: () =
+    assert!((2 * STEPS_MAX + SHADOW_STEPS_MAX) * 5 < 2_000_000, "matching fits into 2 ms");
 
 /// The steps that the matching of a request may still take.
 ///
-/// Once it [is spent](Self::is_spent), the results of matching are wrong, and the request must be refused.
+/// Once it [is spent](Self::is_spent), the results of matching are wrong, and must not be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MatchBudget(u64);
 
 impl MatchBudget {
+    /// The budget of one request for enforced policies. A request that spends it must be refused.
+    pub const ENFORCED: Self = Self(STEPS_MAX);
+    /// The budget of one request for policies in shadow mode. They are skipped once it is spent.
+    pub(super) const SHADOW: Self = Self(SHADOW_STEPS_MAX);
+
     /// A budget for input that an operator has chosen, or that has passed a budget already.
     pub(super) const fn unlimited() -> Self {
         Self(u64::MAX)
-    }
-
-    /// The budget of one request under these policies.
-    pub(super) fn of(policies: &[Arc<Policy>]) -> Self {
-        let of_overrides =
-            policies.iter().flat_map(|policy| policy.overrides.iter()).flat_map(|one| &one.matches);
-        let conditions = policies.iter().flat_map(|policy| &policy.matches).chain(of_overrides);
-        let patterns = conditions.flat_map(|condition| &condition.patterns);
-        let complex = patterns
-            .filter(|one| matches!(one, ValuePattern::Glob(glob) if glob.has_several_wildcards()));
-        Self(STEPS_MAX.max(STEPS_PER_PATTERN * complex.count() as u64))
     }
 
     /// Takes steps. Returns whether any are left.
@@ -46,5 +39,99 @@ impl MatchBudget {
     #[inline]
     pub const fn is_spent(&self) -> bool {
         self.0 == 0
+    }
+}
+
+/// The budgets of one check. Policies in shadow mode have their own, so that they cannot get it refused.
+#[derive(Debug)]
+pub struct CheckBudget {
+    pub(crate) enforced: MatchBudget,
+    pub(crate) shadow: MatchBudget,
+}
+
+impl Default for CheckBudget {
+    fn default() -> Self {
+        Self { enforced: MatchBudget::ENFORCED, shadow: MatchBudget::SHADOW }
+    }
+}
+
+impl CheckBudget {
+    /// The steps that matching has taken so far.
+    pub const fn steps_taken(&self) -> u64 {
+        (STEPS_MAX - self.enforced.0) + (SHADOW_STEPS_MAX - self.shadow.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{format, string::String, vec::Vec};
+
+    use super::*;
+    use crate::{
+        check::{CheckLimits, CheckOptions, CheckSubject, PlanError},
+        ids::Secret,
+        policy::PolicySet,
+    };
+
+    /// `count` policies with `each` patterns. `#` in `shape` stands for the number of a pattern.
+    fn policies(count: usize, shape: &str, each: usize, shadow: bool) -> String {
+        let policy = |number: usize| {
+            let pattern = |at| format!("'{}'", shape.replace('#', &format!("{at}")));
+            let patterns: Vec<_> = (number * each..(number + 1) * each).map(pattern).collect();
+            format!(
+                "[[policy]]\nname = 'p{number}-{shadow}'\nkey = []\nshadow = {shadow}\n\
+                 match = {{ route = {{ in = [{}] }} }}\n\
+                 limit = [{{ name = 'l', quantity = 1, window = '1h' }}]\n",
+                patterns.join(", ")
+            )
+        };
+        (0..count).map(policy).collect()
+    }
+
+    /// The number of limits that apply to a route, and the steps of finding them.
+    fn check(file: &str, route: &str) -> (Result<usize, PlanError>, u64) {
+        let policies = PolicySet::parse(file).expect("a policy file");
+        let attributes = [("route", route)];
+        let subjects = [CheckSubject { attributes: &attributes, cost: 1 }];
+        let (options, mut budget) = (CheckOptions::default(), CheckBudget::default());
+        let found =
+            CheckLimits::find_within(&policies, &Secret([0; 16]), &subjects, &options, &mut budget);
+        (found.map(|found| found.keys().count()), budget.steps_taken())
+    }
+
+    #[test]
+    fn a_path_of_200_bytes_fits_a_thousand_route_policies() {
+        let flat = format!("/api/{}/r999/x", "a".repeat(188));
+        let deep = format!("/api{}/r999/x", "/0123456789abcdef".repeat(11));
+        for (shape, route, steps_max) in [
+            ("/api/*/r#/**", &flat, 20_000),
+            ("/api/*/r#/*", &flat, 20_000),
+            ("**/r#/x", &deep, 2_000),
+            // Each pattern reads the whole path, at 7 steps for each segment.
+            ("/**/r#/**", &deep, 110_000),
+        ] {
+            let (found, steps) = check(&policies(1_000, shape, 1, false), route);
+            assert_eq!(found, Ok(1), "{shape}");
+            assert!(steps <= steps_max, "{shape}: {steps}");
+        }
+    }
+
+    #[test]
+    fn more_patterns_get_no_more_steps() {
+        let route = format!("/api/{}/x", "a".repeat(2_000));
+        let found = check(&policies(1_000, "/api/*/r#/**", 20, false), &route);
+        assert_eq!(found, (Err(PlanError::TooLongToMatch), STEPS_MAX));
+    }
+
+    #[test]
+    fn policies_in_shadow_mode_are_skipped_and_refuse_nothing() {
+        let file =
+            policies(500, "/api/*/r#/**", 1, true) + &policies(500, "/api/*/r#/**", 1, false);
+        let limits = |bytes| check(&file, &format!("/api/{}/r499/x", "a".repeat(bytes))).0;
+        assert_eq!(limits(200), Ok(2));
+        assert_eq!(limits(6_000), Ok(1), "both kinds together would spend the enforced budget");
+
+        let file = policies(500, "/**", 1, true) + &policies(500, "/r#", 1, false);
+        assert_eq!(check(&file, "/r7").0, Ok(16), "they only fill the room that is left");
     }
 }

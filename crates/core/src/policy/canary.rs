@@ -82,14 +82,17 @@ impl PolicySet {
     }
 
     /// The old policies that would apply to a request, if the canary did not. `None` if the canary changes nothing for
-    /// this request.
+    /// this request. Policies in shadow mode do not count.
     pub fn replaced_by_canary(&self, attributes: &Attributes<'_>) -> Option<Vec<&Arc<Policy>>> {
         let mut replaced = None;
         // The check has tried the same candidates within its budget.
         let mut budget = MatchBudget::unlimited();
         for policy in self.candidates(attributes).map(|place| &self.policies[place]) {
             let Some(cohort) = &policy.cohort else { continue };
-            if policy.fits(attributes, &mut budget) && cohort.is_in_share(attributes) {
+            if !policy.shadow
+                && policy.fits(attributes, &mut budget)
+                && cohort.is_in_share(attributes)
+            {
                 replaced.get_or_insert_with(Vec::new).extend((!cohort.is_new).then_some(policy));
             }
         }
@@ -98,8 +101,8 @@ impl PolicySet {
 
     /// Whether a canary's change names the caller of a request, whom the limit at `place` of `new` refuses.
     ///
-    /// It does by a new override or a new policy for this caller, or by an override that blocks it. An override that
-    /// only gets another quantity names no caller: those of a table's rows follow their tier.
+    /// It does by a new override or a new policy for this caller, by an override that blocks it, or by another quantity
+    /// in its override.
     pub fn canary_names_caller(
         &self,
         new: &Policy,
@@ -118,7 +121,14 @@ impl PolicySet {
         let Some((_, found)) = new.overrides.find(attributes) else { return false };
         let before = old.and_then(|old| old.overrides.find(attributes));
         let is_added = before.is_none_or(|(_, before)| before.matches != found.matches);
-        new.names_callers(&found.matches) && (is_added || new.limit(place).quantity == 0)
+        let limit = new.limit(place);
+        // The overrides of a table's rows follow their tier. So a change of the tiers or limits singles out no caller.
+        let is_changed_alone = |old: &Arc<Policy>| {
+            old.has_same_limits_and_tiers(new)
+                && old.limits_for(attributes).all(|before| old.limit(before) != limit)
+        };
+        new.names_callers(&found.matches)
+            && (is_added || limit.quantity == 0 || old.is_some_and(is_changed_alone))
     }
 
     /// These policies for the replay of a trace in one region, where every consistency is exact. A trace does not show
@@ -146,6 +156,14 @@ impl Policy {
     /// Whether this is the old or the new version of a policy that a canary changes.
     pub const fn is_in_canary(&self) -> bool {
         self.cohort.is_some()
+    }
+
+    /// Whether both policies have the same quantities for requests without an override.
+    fn has_same_limits_and_tiers(&self, other: &Self) -> bool {
+        // The limits of tiers come before those of overrides, of which there may be thousands.
+        let [own, others] = [self, other]
+            .map(|policy| policy.adjusted.iter().take_while(|one| !one.tier.is_empty()));
+        self.limits == other.limits && self.tiers == other.tiers && own.eq(others)
     }
 
     /// Whether conditions select callers by name or by a small network. Wildcards and routes do not count.
@@ -239,6 +257,9 @@ mod tests {
             policy("api", &format!("override = [{one}]"))
         };
         let (plain, of_ann) = (policy("api", ""), with_override("user = 'ann'", 5));
+        let in_tier = |of_tier: u64, own: u64| {
+            format!("{}tier.gold.quantity.l = {of_tier}\n", with_override("user = 'ann'", own))
+        };
         let attributes = [("user", "ann"), ("ip", "10.0.0.1"), ("route", "/a")];
         for (old, new, is_named) in [
             (&plain, of_ann.clone(), true),
@@ -246,7 +267,11 @@ mod tests {
             (&plain, with_override("ip = '10.0.0.0/8'", 0), false),
             (&plain, policy("ann", "match = { user = 'ann' }"), true),
             (&of_ann, with_override("user = 'ann'", 0), true),
-            (&of_ann, with_override("user = 'ann'", 1), false),
+            (&of_ann, with_override("user = 'ann'", 1), true),
+            (&of_ann, of_ann.replace("'1h'", "'1d'"), false),
+            (&of_ann, of_ann.replace("key =", "on_store_failure = 'closed'\nkey ="), false),
+            (&in_tier(5, 5), in_tier(5, 1), true),
+            (&in_tier(5, 5), in_tier(1, 1), false),
             (&plain, with_override("user = 'bob'", 0), false),
             (&plain, with_override("user = '*'", 0), false),
             (&plain, with_override("route = '/a'", 0), false),

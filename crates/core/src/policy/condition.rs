@@ -5,6 +5,9 @@ use core::net::IpAddr;
 
 use super::{Attributes, Glob, IpNetwork, MatchBudget, attribute};
 
+/// The steps of parsing an address and comparing it with a network.
+const NETWORK_STEPS: usize = 4;
+
 /// One condition on one attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
@@ -51,7 +54,8 @@ impl ValuePattern {
         match self {
             Self::Glob(glob) => glob.matches_within(value, budget),
             Self::Network(network) => {
-                value.parse::<IpAddr>().is_ok_and(|address| network.contains(address))
+                budget.spend(NETWORK_STEPS)
+                    && value.parse::<IpAddr>().is_ok_and(|address| network.contains(address))
             }
         }
     }

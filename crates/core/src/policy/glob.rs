@@ -92,11 +92,6 @@ impl Glob {
         &self.prefix
     }
 
-    /// Whether the pattern has more than one wildcard.
-    pub(super) fn has_several_wildcards(&self) -> bool {
-        self.middle.len() > 1
-    }
-
     /// Whether the whole of `value` fits.
     pub fn matches(&self, value: &str) -> bool {
         self.matches_within(value, &mut MatchBudget::unlimited())
@@ -104,6 +99,9 @@ impl Glob {
 
     /// Like [`matches`](Self::matches), but it stops when the budget is spent.
     pub(super) fn matches_within(&self, mut value: &str, budget: &mut MatchBudget) -> bool {
+        if !budget.spend(1 + (self.prefix.len() + self.suffix.len()) / SEARCHED_BYTES_PER_STEP) {
+            return false;
+        }
         // An empty text points to no memory, and comparing with that can take longer than all the rest.
         if !self.prefix.is_empty() {
             let Some(rest) = value.strip_prefix(&*self.prefix) else { return false };

@@ -9,7 +9,7 @@ use crate::{
     time::{StoreTime, Window},
 };
 
-pub use budget::MatchBudget;
+pub use budget::{CheckBudget, MatchBudget};
 pub use canary::SHARE_ALL;
 pub use condition::{Condition, ValuePattern};
 pub use descriptors::{
@@ -483,8 +483,6 @@ pub struct PolicySet {
     places: Box<[LimitPlace]>,
     /// The index of the policies' conditions.
     index: MatchIndex,
-    /// The budget that each request begins with.
-    budget: MatchBudget,
 }
 
 /// Where one limit is in a [`PolicySet`], with the quantity of the policy, a tier or an override.
@@ -536,8 +534,7 @@ impl PolicySet {
         }
         places.sort_unstable();
         let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
-        let budget = MatchBudget::of(&policies);
-        Self { policies, descriptors, hash, places: places.into(), index, budget }
+        Self { policies, descriptors, hash, places: places.into(), index }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -597,14 +594,25 @@ impl PolicySet {
         self.policies.get(place.policy).or_else(of_domain)
     }
 
-    /// The policies that apply to a request, in file order.
+    /// The policies that apply to a request, in file order. Those in shadow mode have a budget, as in a check.
     #[inline]
     pub fn matching<'a>(
         &'a self,
         attributes: &'a Attributes<'_>,
     ) -> impl Iterator<Item = &'a Arc<Policy>> {
         let candidates = self.candidates(attributes).map(move |place| &self.policies[place]);
-        candidates.filter(move |policy| policy.applies_to(attributes))
+        let mut budget = MatchBudget::SHADOW;
+        candidates.filter(move |policy| {
+            if !policy.shadow {
+                return policy.applies_to(attributes);
+            }
+            let applies = policy.applies_within(attributes, &mut budget);
+            if applies {
+                // Callers go on to find the override, without a budget.
+                policy.overrides.find_within(attributes, &mut budget);
+            }
+            applies && !budget.is_spent()
+        })
     }
 
     /// The places of the [policies](Self::policies) that may apply to a request, in ascending order.
@@ -615,11 +623,5 @@ impl PolicySet {
             _ => (0, self.index.candidates(attributes)),
         };
         (0..few).chain(indexed.into_iter().map(|place| place as usize))
-    }
-
-    /// The budget for matching one request of a client.
-    #[inline]
-    pub fn budget(&self) -> MatchBudget {
-        self.budget.clone()
     }
 }

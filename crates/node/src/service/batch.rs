@@ -16,6 +16,17 @@ use tidegate_core::ids::Caller;
 const IN_FLIGHT_MAX: usize = 64;
 /// After this many checks that did not wait, other tasks get their turn.
 pub(super) const TURN: usize = 128;
+/// The steps of matching that count as one unit of Tokio's cooperative budget. A task has 128 units in each turn.
+const STEPS_PER_UNIT: u64 = 256;
+
+/// Gives other tasks their turns, in proportion to the steps that matching a check takes.
+///
+/// Tokio's budget belongs to the task. So unlike `yield_now`, this also holds up the concurrent checks of the batch.
+pub(super) async fn yield_for_steps(steps: u64) {
+    for _ in 0..steps / STEPS_PER_UNIT {
+        tokio::task::coop::consume_budget().await;
+    }
+}
 
 /// Runs `count` checks, and returns their results in order. `check` runs the check with an index, and `callers` returns
 /// the callers that it counts for.

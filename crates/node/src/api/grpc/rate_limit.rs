@@ -94,7 +94,7 @@ impl<L: RateLimiter> RateLimitService<L> {
     ) -> Result<RateLimitResponse, Status> {
         validate_for_policies(request)?;
         let descriptors = request.descriptors.iter();
-        let mut budget = self.http.limiter.policies().budget();
+        let mut budget = MatchBudget::ENFORCED;
         let read = |descriptor| attributes_of(&self.http, &request.domain, descriptor, &mut budget);
         let pairs: Vec<_> = match descriptors.clone().map(read).collect() {
             Ok(pairs) => pairs,

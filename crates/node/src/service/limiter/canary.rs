@@ -156,7 +156,7 @@ impl Limiter {
         for CheckSubject { attributes, cost } in subjects {
             let Some(replaced) = policies.replaced_by_canary(attributes) else { continue };
             is_changed = true;
-            for policy in replaced.into_iter().filter(|policy| !policy.shadow) {
+            for policy in replaced {
                 let caller = policy.caller(&secret, attributes);
                 for limit in policy.limits_for(attributes).map(|place| policy.limit(place)) {
                     match known_refusal(limit, caller, decision) {

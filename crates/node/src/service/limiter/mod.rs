@@ -16,7 +16,7 @@ use tidegate_core::{
     },
     engine::{Engine, UpdateAnswer},
     ids::{Caller, Secret},
-    policy::{Attributes, PolicySet},
+    policy::{Attributes, CheckBudget, PolicySet},
     store::{StoreCommand, StoreReply},
     time::{Micros, MonoTime},
 };
@@ -297,12 +297,13 @@ fn without_limits() -> Decision {
     }
 }
 
-/// The limits of each check of a batch, or the errors of all checks that cannot be planned.
-fn limits_of_batch(
+/// The limits of each check of a batch and the steps of matching it, or the errors of all checks that cannot be planned.
+async fn limits_of_batch(
     policies: &PolicySet,
     secret: &Secret,
     requests: &[CheckRequest<'_>],
-) -> Result<Vec<CheckLimits>, BatchError> {
+) -> Result<(Vec<CheckLimits>, Vec<u64>), BatchError> {
+    let mut steps = Vec::with_capacity(requests.len());
     let (mut all_limits, mut failed) = (Vec::with_capacity(requests.len()), Vec::new());
     for (index, request) in requests.iter().enumerate() {
         if request.idempotency_key.is_some() {
@@ -310,12 +311,16 @@ fn limits_of_batch(
             continue;
         }
         let options = CheckOptions { limits: request.limits, ..CheckOptions::default() };
-        match CheckLimits::find(policies, secret, &request.subjects(), &options) {
+        let mut budget = CheckBudget::default();
+        match CheckLimits::find_within(policies, secret, &request.subjects(), &options, &mut budget)
+        {
             Ok(limits) => all_limits.push(limits),
             Err(error) => failed.push(FailedCheck { index, error: error.into() }),
         }
+        steps.push(budget.steps_taken());
+        batch::yield_for_steps(budget.steps_taken()).await;
     }
-    if failed.is_empty() { Ok(all_limits) } else { Err(BatchError { failed }) }
+    if failed.is_empty() { Ok((all_limits, steps)) } else { Err(BatchError { failed }) }
 }
 
 impl RateLimiter for Limiter {
@@ -344,12 +349,20 @@ impl RateLimiter for Limiter {
         requests: &[CheckRequest<'_>],
     ) -> Result<Vec<Decision>, BatchError> {
         let secret = self.secret();
-        let limits = limits_of_batch(&self.policies(), &secret, requests)?;
+        let (limits, steps) = limits_of_batch(&self.policies(), &secret, requests).await?;
         let results = if let Store::Memory(store) = &*self.0.store {
             self.check_batch_in_memory(store, &secret, requests, limits).await
         } else {
             let callers = |index: usize| limits[index].keys().map(|key| key.caller).collect();
-            batch::run_in_order(requests.len(), callers, |index| self.check(requests[index])).await
+            let check = |index: usize| {
+                let (request, steps) = (requests[index], steps[index]);
+                async move {
+                    // The check is matched again.
+                    batch::yield_for_steps(steps).await;
+                    self.check(request).await
+                }
+            };
+            batch::run_in_order(requests.len(), callers, check).await
         };
         let mut decisions = Vec::with_capacity(requests.len());
         for (index, result) in results.into_iter().enumerate() {

@@ -116,3 +116,21 @@ async fn an_idempotency_key_charges_once_and_a_reservation_is_settled() {
     assert_eq!(settled.unwrap().charged, 1);
     assert_eq!(used(&limiter, "a").await, 1);
 }
+
+#[tokio::test]
+async fn other_tasks_run_while_a_batch_is_matched() {
+    let policy = |number: usize| {
+        format!(
+            "[[policy]]\nname = 'p{number}'\nkey = []\nmatch = {{ route = '/api/*/r{number}/**' }}\n\
+             limit = [{{ name = 'l', quantity = 1, window = '1h' }}]\n"
+        )
+    };
+    let policies = PolicySet::parse(&(0..1_000).map(policy).collect::<String>()).unwrap();
+    let route = format!("/api/{}/x", "a".repeat(2_000));
+    let attributes = [("route", route.as_str())];
+    let requests = [CheckRequest::new(&attributes, 1); 8];
+    let other = tokio::spawn(async {});
+    let (limits, _) = limits_of_batch(&policies, &Secret([1; 16]), &requests).await.unwrap();
+    assert_eq!(limits.len(), 8);
+    assert!(other.is_finished());
+}

@@ -9,7 +9,7 @@
 use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 
 use axum::extract::{Request, State};
-use tidegate_core::check::Decision;
+use tidegate_core::{check::Decision, policy::MatchBudget};
 
 use super::{
     Api, answer,
@@ -171,12 +171,9 @@ fn read_attributes<'a, L: RateLimiter>(
     pairs.extend(proven.into_iter().map(|(name, value)| (name.into(), value.into())));
     if !facts.other_routes.is_empty() {
         let policies = api.limiter.policies();
-        let chosen = readings::choose_route(
-            &policies,
-            &mut pairs,
-            &facts.other_routes,
-            &mut policies.budget(),
-        );
+        let mut budget = MatchBudget::ENFORCED;
+        let chosen =
+            readings::choose_route(&policies, &mut pairs, &facts.other_routes, &mut budget);
         if let Err(error) = chosen {
             headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
             gateway.check_headers(&mut headers)?;

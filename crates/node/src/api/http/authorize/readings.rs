@@ -146,7 +146,8 @@ mod tests {
         let mut pairs = AttributePairs::with_capacity(1);
         pairs.push(("route".into(), path::route_of(uri, &settings)));
         let policies = PolicySet::parse(&file).unwrap();
-        choose_route(&policies, &mut pairs, &other_routes(uri, &settings), &mut policies.budget())?;
+        let mut budget = MatchBudget::ENFORCED;
+        choose_route(&policies, &mut pairs, &other_routes(uri, &settings), &mut budget)?;
         Ok(pairs[0].1.to_string())
     }
 

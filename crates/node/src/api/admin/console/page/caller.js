@@ -95,9 +95,16 @@ byId("cost").oninput = () => draw();
 byId("free").onclick = async () => {
   const caller = current;
   const policies = policiesOf(caller.answer);
+  const own = await ownPolicies(caller);
   const cut = status.cluster.regions.filter(isCut).map((region) => region.region);
   show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
-  const choices = resetChoices(policies.filter((policy) => !policy.anonymous));
+  const choices = resetChoices(
+    policies.filter((policy) => !policy.anonymous),
+    own,
+  );
+  const ticked = () => choices.filter(({ box }) => box.checked);
+  byId("confirm").onchange = () => (byId("confirm").querySelector(".main").disabled = !ticked().length);
+  byId("confirm").onchange();
   // Not by `show`, which would keep the boxes of an earlier question.
   byId("confirm-text").replaceChildren(
     html(
@@ -105,19 +112,17 @@ byId("free").onclick = async () => {
       html("p", "This sets the usage of the ticked limits back to 0, in every region:"),
       html("ul.rows", choices.map(resetRow)),
       cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the cut heals.`),
-      html("p", "The caller can then use the whole quantity again. The limits themselves do not change."),
-      html("p", "You cannot undo this."),
+      html("p", "The limits themselves do not change. You cannot undo this."),
     ),
   );
   if (!(await ask(byId("confirm")))) return;
   const freed = [];
-  let failure = "No limit was ticked.";
+  let failure;
   try {
-    for (const { limit } of choices.filter(({ box }) => box.checked)) {
+    for (const { limit } of ticked()) {
       const names = { policy: limit.policy.policy, limit: limit.name };
       await operatorRequest("v1/reset", { attributes: caller.attributes, ...names });
       freed.push(`${names.limit} of ${names.policy}`);
-      failure = undefined;
     }
   } catch (error) {
     failure = sentence(error.message);
@@ -130,28 +135,36 @@ byId("free").onclick = async () => {
   read(caller, request);
 };
 
+/** The names of the policies that count only this caller, as the node judges it. None if it cannot tell. */
+async function ownPolicies({ attributes }) {
+  try {
+    return (await request("v1/reset", { attributes, dry_run: true })).policies;
+  } catch {
+    return [];
+  }
+}
+
 /** Each limit with a box. Those that are used up are ticked, unless other callers may share their counts. */
-function resetChoices(policies) {
-  const identity = (policy) => Object.keys(policy.key).sort().join();
-  const isOneCaller = new Set(policies.map(identity).filter(Boolean)).size === 1;
+function resetChoices(policies, own) {
   const limits = policies.flatMap((policy) => policy.limits).filter((limit) => limit.use);
   return limits.map((limit) => {
-    const checked = isOneCaller && identity(limit.policy) !== "" && limit.use.remaining === 0;
-    return { limit, box: Object.assign(html("input"), { type: "checkbox", checked }) };
+    const isOwn = own.includes(limit.policy.policy);
+    const checked = isOwn && limit.use.remaining === 0;
+    return { limit, isOwn, box: Object.assign(html("input"), { type: "checkbox", checked }) };
   });
 }
 
 /** What a reset does to one limit. */
-function resetRow({ limit, box }) {
-  const { policy } = limit;
-  const isShared = !Object.keys(policy.key).length;
-  const text = html(
-    "span",
-    html("b", policy.policy),
-    " for ",
-    isShared ? html("b.warn", "all callers, who share this policy") : whom(policy),
-    html("span.small", `${limit.name}: ${number(limit.use.used)} of ${number(limit.capacity)} used`),
-  );
+function resetRow({ limit, isOwn, box }) {
+  const { policy, use, capacity } = limit;
+  const amounts = [
+    `${number(use.used)} of ${number(capacity)}`,
+    use.remaining === 0 && [", ", html("b.bad", "used up")],
+  ];
+  const sharing = Object.keys(policy.key).length
+    ? [whom(policy), !isOwn && [" · ", html("b.warn", "other callers may share it")]]
+    : html("b.warn", "all callers share it");
+  const text = html("span", html("span", limitName(limit)), " ", html("span", amounts), html("span.small", sharing));
   return html("li", html("label.choice", box, text));
 }
 
