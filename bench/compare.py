@@ -139,11 +139,11 @@ class Server:
 class Node(Server):
     """A node without peers."""
 
-    def __init__(self, tidegate, directory, policies, redis=None, settings="", store="", core=SERVER_CORE):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE):
         http, self.admin = free_port(), free_port()
         config = directory / f"node-{http}.toml"
         config.write_text(
-            f'{settings}policies = "{policies}"\n'
+            f'policies = "{policies}"\n'
             f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\ndeadline = "10s"\n'
             + (self.store(redis, http) if redis else store)
         )

@@ -145,15 +145,12 @@ def fill(callers, node, cluster):
 
 def expire(arguments, node, cluster, window_seconds):
     """Sends the other checks until the callers have expired. Returns the rows with hardly any expiry, and the rest."""
-    # Redis deletes its records later than the node deletes its counts, so the run waits for Redis.
-    stored = cluster.records if cluster else lambda: metric(node, "tidegate_keys")
+    stored = cluster.records if cluster else lambda: metric(node, "tidegate_store_records ")
     print(f"\n2 of 3: {arguments.rate:,} other checks per second, until the callers expire; a row every {ROW_SECONDS} s")
-    print(f"  {'records' if cluster else 'counts':>12} {'p50 ms':>8} {'p99 ms':>8} {'failed':>8}", flush=True)
+    print(f"  {'records':>12} {'p50 ms':>8} {'p99 ms':>8} {'failed':>8}", flush=True)
     quiet, expiring, left = [], [], stored()
-    # The node has a count for each of two windows, and Redis one record for both.
-    of_others = OTHER_CALLERS if cluster else 2 * OTHER_CALLERS
     deadline = time.monotonic() + EXPIRY_WINDOWS_MAX * window_seconds
-    while left > 0.01 * arguments.callers + of_others:
+    while left > 0.01 * arguments.callers + OTHER_CALLERS:
         if time.monotonic() > deadline:
             print(f"  not all have expired after {EXPIRY_WINDOWS_MAX} windows")
             break
@@ -201,7 +198,7 @@ def measure(arguments, directory):
     store = f"[store]\nrecords_max = {room}\n"
     if cluster:
         store = f'[store]\nkind = "redis"\nurl = "{cluster.url}"\ntimeout = "1s"\n'
-    node = Node(arguments.tidegate, directory, policies, settings=f"counts_max = {room}\n", store=store)
+    node = Node(arguments.tidegate, directory, policies, store=store)
     try:
         admitted = fill(arguments.callers, node, cluster)
         quiet, expiring = expire(arguments, node, cluster, seconds)

@@ -17,7 +17,7 @@ x-node: &node
   # Compose only shows the result. The image has no health check, since a node is not ready while Redis is down: Docker
   # Swarm would then replace all nodes at once.
   healthcheck: { test: ["CMD", "tidegate", "ready"], interval: 10s, timeout: 3s, start_period: 5s }
-  stop_grace_period: 30s # longer than `listen.drain` and the 10 s for current requests
+  stop_grace_period: 30s # longer than `listen.drain`, the 10 s for current requests, and 5 s to hand over counts
   depends_on:
     certificates:
       condition: service_completed_successfully
@@ -25,6 +25,11 @@ x-node: &node
     # The folder, and not single files: otherwise a node does not see a file that an editor has replaced.
     - ./compose/node:/etc/tidegate:ro
     - certificates:/certificates:ro
+
+# Redis holds the counts, so it writes them to its disk. With `maxmemory`, an alert fires before it has no room.
+x-redis: &redis
+  image: redis:7.4
+  command: ["--appendonly", "yes", "--maxmemory", "256mb"]
 
 services:
   eu:
@@ -44,13 +49,13 @@ services:
     ports: ["127.0.0.1:8082:8080"]
 
   redis-eu:
-    image: redis:7.4
+    <<: *redis
     networks: [eu]
   redis-us:
-    image: redis:7.4
+    <<: *redis
     networks: [us]
   redis-ap:
-    image: redis:7.4
+    <<: *redis
     networks: [ap]
 
   # Makes the certificates and the secret of the nodes, and ends. The nodes' image has no shell, so this runs in another

@@ -170,7 +170,7 @@ tests:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_store_errors_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="full"}', values: '0x4 1+5x60'}
       - {series: 'tidegate_store_errors_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="timeout"}', values: '0+5x60'}
-      - {series: 'tidegate_slots_refused_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
+      - {series: 'tidegate_merges_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",result="refused"}', values: '0x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 7m
@@ -179,6 +179,52 @@ tests:
         eval_time: 8m
         exp_samples:
           - {labels: '{alertname="TidegateTableFull", severity="page"}', value: 1}
+
+  - name: a client invents keys, and Redis would be full after 50 minutes
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_store_used_bytes{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0+10x100'}
+      - {series: 'tidegate_store_max_bytes{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1000x100'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 28m
+        exp_samples:
+          - {labels: '{alertname="TidegateStoreFilling", severity="page"}', value: 1}
+
+  - name: the memory store fills slowly
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_store_records{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '7900+10x200'}
+      - {series: 'tidegate_store_records_max{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '10000x200'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="TidegateStoreFilling", severity="ticket"}', value: 1}
+      - expr: *firing
+        eval_time: 85m
+        exp_samples:
+          - {labels: '{alertname="TidegateStoreFilling", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateStoreFilling", severity="page"}', value: 1}
+
+  - name: Redis stays at three quarters of its memory
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_store_used_bytes{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '750x60'}
+      - {series: 'tidegate_store_max_bytes{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1000x60'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
 
   - name: a broken invariant
     interval: 30s
@@ -398,13 +444,12 @@ tests:
       - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '0x9 3x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="public-api",limit="hourly"}', values: '0x9 3x60'}
-      - {series: 'tidegate_over_admission_possible{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '0x60'}
+      - {series: 'tidegate_rights_overdraft{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '0x60'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '0+1000x60'}
       - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '500x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '0x9 3x60'}
-      - {series: 'tidegate_over_admission_possible{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '20x60'}
+      - {series: 'tidegate_rights_overdraft{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '20x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="eventual",limit="l"}', values: '0x9 3x60'}
-      - {series: 'tidegate_over_admission_possible{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="eventual",limit="l"}', values: '0x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 4m

@@ -39,8 +39,8 @@ class Project:
                 assert self.up(before).wait(timeout=20) == 0, self.containers.log(before)
 
         ours = service["image"] == "tidegate"
-        other = OTHER_IMAGES.get(service["image"].split(":")[0])
-        command = image.ENTRYPOINT + service.get("command", image.COMMAND) if ours else other
+        program = image.ENTRYPOINT if ours else OTHER_IMAGES[service["image"].split(":")[0]]
+        command = program + service.get("command", image.COMMAND if ours else [])
         return self.containers.start(
             name,
             self.files if ours else None,

@@ -9,6 +9,17 @@ use std::{
     sync::OnceLock,
 };
 
+static PATH: OnceLock<PathBuf> = OnceLock::new();
+
+/// Chooses another executable for all nodes that this process starts.
+///
+/// # Panics
+///
+/// If one was used already.
+pub fn choose(path: PathBuf) {
+    PATH.set(path).expect("it is chosen before the first use");
+}
+
 /// The path of the executable of the same build profile. The first call of a process builds it if it is missing or
 /// older than its sources.
 ///
@@ -16,7 +27,6 @@ use std::{
 ///
 /// If it cannot be built.
 pub fn tidegate() -> &'static Path {
-    static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         // target/<profile>/deps/<this test>, or target/<profile>/examples/<this example>
         let this = env::current_exe().expect("the system reports the executable");

@@ -317,6 +317,11 @@ impl Cluster {
 
     /// Stops all nodes by SIGTERM, and checks that each exits with 0 and that none has panicked.
     pub async fn stop(mut self) {
+        self.stop_all().await;
+    }
+
+    /// Like [`stop`](Self::stop), but the stores go on, and nodes can be started again.
+    pub async fn stop_all(&mut self) {
         let mut nodes: Vec<_> =
             self.members.values_mut().filter_map(|member| member.running.take()).collect();
         nodes.iter().for_each(|node| node.process.terminate());
@@ -397,8 +402,8 @@ impl Cluster {
         wait_for_usage(self.nodes(), attributes, by_region).await;
     }
 
-    /// Waits until each running node of a region has the current counts of its siblings.
-    pub async fn wait_for_replication(&self, region: &str) {
+    /// Waits until each running node of a region has received current frames of its siblings.
+    pub async fn wait_for_siblings(&self, region: &str) {
         let nodes = self.nodes_in(region);
         let pairs = nodes.iter().flat_map(|to| nodes.iter().map(move |from| (*to, &from.name)));
         for (to, from) in pairs.filter(|(to, from)| to.name != **from) {
@@ -417,6 +422,13 @@ impl Cluster {
                 ensure(now >= before + 2.0, || format!("{now} frames after {before}"))
             })
             .await;
+        }
+    }
+
+    /// Waits until each running node of a region has noticed that its store has begun a new epoch.
+    pub async fn wait_for_new_epoch(&self, region: &str) {
+        for node in self.nodes_in(region) {
+            node.metric_reaches("tidegate_store_epochs_total", 1.0).await;
         }
     }
 

@@ -5,6 +5,7 @@
 //! its nodes are shown.
 
 pub mod binary;
+pub mod callers;
 pub mod child;
 pub mod cluster;
 pub mod forwarder;

@@ -172,6 +172,21 @@ impl NodeClient {
         .await;
     }
 
+    /// Waits until its store and the other regions have all its changes, and no fast sweep is due in its region.
+    pub async fn replicated(&self, within: Duration) {
+        const WAITING: [&str; 3] =
+            ["tidegate_unwritten_sums", "tidegate_outbox_changes", "tidegate_sweep_needed"];
+        eventually(within, &format!("{} has replicated everything", self.name), async || {
+            let metrics = self.metrics().await?;
+            let waiting = metrics.lines().filter(|line| {
+                WAITING.iter().any(|family| line.starts_with(family)) && !line.ends_with(" 0")
+            });
+            let waiting: Vec<_> = waiting.collect();
+            ensure(waiting.is_empty(), || format!("{waiting:?}"))
+        })
+        .await;
+    }
+
     /// Waits until its store admits a check. Under rights, all regions must have answered each other before.
     pub async fn admits(&self, attributes: &Attributes<'_>, within: Duration) {
         eventually(within, &format!("{} admits", self.name), async || {

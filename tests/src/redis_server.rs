@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time;
 
-use crate::{SOON, ports::RedisPort, programs};
+use crate::{SOON, ensure, eventually, ports::RedisPort, programs};
 
 /// A `redis-server` on a free loopback port, by default without persistence. It is killed when this is dropped.
 #[derive(Debug)]
@@ -114,6 +114,23 @@ impl RedisServer {
             command.arg(word.as_ref());
         });
         command.query_async(&mut connection).await
+    }
+
+    /// The memory of all its keys, in bytes. Unlike `INFO`, it leaves out the server's own buffers.
+    pub async fn key_bytes(&self) -> redis::RedisResult<u64> {
+        const SUM: &str = "local sum = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
+                           sum = sum + redis.call('MEMORY', 'USAGE', key) end return sum";
+        self.command(&["EVAL", SUM, "0"]).await
+    }
+
+    /// Waits until `INFO replication` has this line.
+    pub async fn wait_for_replication_info(&self, line: &str) {
+        eventually(SOON, line, async || {
+            let info = self.command::<String>(&["INFO", "replication"]).await;
+            let info = info.map_err(|error| error.to_string())?;
+            ensure(info.contains(line), || info)
+        })
+        .await;
     }
 
     /// A connection for the test's own commands.

@@ -49,6 +49,11 @@ impl SkewedRedis {
         Ok(Self { server, address, task })
     }
 
+    /// The server behind the proxy.
+    pub const fn server(&self) -> &RedisServer {
+        &self.server
+    }
+
     /// Its URL, for a node's store.
     pub fn url(&self) -> String {
         format!("redis://{}/0", self.address)

@@ -277,7 +277,7 @@ const METRICS: [&str; 25] = [
     "tidegate_peer_refused_total{",
     "tidegate_clock_offset_seconds{",
     "tidegate_policy_info{",
-    "tidegate_keys",
+    "tidegate_cached_records",
     "tidegate_memory_bytes",
     "tidegate_table_bytes",
     "tidegate_allocated_bytes",

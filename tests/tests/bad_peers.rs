@@ -16,6 +16,14 @@ use tokio::net::UdpSocket;
 const FRAME: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 const NEITHER: u8 = 0;
+
+/// A frame with changes for a region that does not exist, written by hand as specified in `docs/wire.md`.
+fn misdirected_frame() -> Vec<u8> {
+    let (version, number, sent, no_echo, changes) = (3, 1, 0, 0, 1);
+    let (region, time, caller) = (7, 0, [0; 17]);
+    let header = [version, number, sent, no_echo];
+    [&header[..], &[changes, 2 + caller.len() as u8, region, time], &caller].concat()
+}
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -152,9 +160,7 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
     let client = RawClient::with_certificate(&pair.ca, &place.certificate);
     let connection = client.connect(pair.port).await.unwrap();
     let _hello = introduce(&connection, "us", "us-1").await;
-    // It belongs to `us`, and sends counts of `ap`.
-    let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/frame/another-region");
-    let frame = [&[FRAME], &*std::fs::read(corpus).unwrap()].concat();
+    let frame = [vec![FRAME], misdirected_frame()].concat();
     for _ in 0..5 {
         let mut stream = connection.open_uni().await.unwrap();
         stream.write_all(&frame).await.unwrap();
@@ -165,9 +171,8 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
     pair.refused("quarantined").await;
     let series = r#"tidegate_peer_quarantined{region="us",node="us-1"}"#;
     assert_eq!(pair.eu.node.metric(series).await, Ok(1.0));
-    let series = r#"tidegate_frames_dropped_total{reason="speaks_for_another"}"#;
+    let series = r#"tidegate_frames_dropped_total{reason="misdirected"}"#;
     assert_eq!(pair.eu.node.metric(series).await, Ok(5.0));
-    // It may still be waiting for its seeds' counts.
     eventually(SOON, "the node is ready, and names the quarantined peer", async || {
         let (status, ready) = pair.eu.node.readyz().await?;
         let reasons = ready["reasons"].to_string();
@@ -232,8 +237,7 @@ async fn random_bytes_of_a_peer_break_nothing() {
     // Random bytes as messages, after a valid hello: in place of frames, of membership, and of neither. Each name
     // commits fewer offences than quarantine takes, so that all is read.
     const NAMES: usize = 10;
-    let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/frame/hearsay");
-    let frame = std::fs::read(corpus).unwrap();
+    let frame = misdirected_frame();
     for name in 0..NAMES {
         let node = format!("us-{}", 10 + name);
         let place = pair.site.place("us", &node);

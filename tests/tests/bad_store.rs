@@ -128,25 +128,23 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
     let store = store_with_long_timeout(&redis.url());
     let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
     redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
-    eventually(SOON, "the reason is shown", async || {
-        served.node.check(&[("api_key", "k"), ("route", "/open")], 1).await;
+    let is_shown = async || {
         let (_, body) = served.node.readyz().await?;
         ensure(body["reasons"].to_string().contains("maxmemory"), || body.to_string())
-    })
-    .await;
+    };
+    // A full Redis still refuses a caller whose limit is used up. So each check is of a new one.
+    let mut callers = 0;
     eventually(SOON, "the circuit breaker opens", async || {
-        served.node.check(&[("api_key", "k"), ("route", "/open")], 1).await;
+        callers += 1;
+        served.node.check(&[("api_key", &format!("k{callers}")), ("route", "/open")], 1).await;
         let state = served.node.metric("tidegate_breaker_state").await?;
         ensure(state == 2.0, || state.to_string())
     })
     .await;
-    eventually(SOON, "the reason stays without traffic", async || {
-        let is_half_open = served.node.metric("tidegate_breaker_state").await? == 1.0;
-        let (_, body) = served.node.readyz().await?;
-        let is_shown = body["reasons"].to_string().contains("maxmemory");
-        ensure(is_half_open && is_shown, || body.to_string())
-    })
-    .await;
+    eventually(SOON, "the reason is shown", is_shown).await;
+    // Without traffic, the writes of what was admitted meanwhile are the breaker's trial calls.
+    served.node.metric_reaches(r#"tidegate_breaker_opened_total{reason="probe"}"#, 1.0).await;
+    eventually(SOON, "the reason stays", is_shown).await;
 }
 
 /// Otherwise no node of a region would be used if its Redis and all nodes restart together.
@@ -198,11 +196,11 @@ async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears()
     node.ready(SOON).await;
     // Admissions in the meantime are charged once.
     for (route, used) in [("/degrade", 5), ("/open", 8), ("/closed", 0)] {
-        assert_eq!(
-            node.used(&[("api_key", "k"), ("route", route)]).await.unwrap(),
-            used,
-            "{route}"
-        );
+        eventually(SOON, "the node has written its sums", async || {
+            let written = node.used(&[("api_key", "k"), ("route", route)]).await?;
+            ensure(written == used, || format!("{written} on {route}"))
+        })
+        .await;
     }
     let check = node.check(&[("api_key", "k"), ("route", "/degrade")], 1).await;
     assert!(!check.allowed && !check.degraded, "{check:?}");

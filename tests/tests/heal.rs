@@ -1,11 +1,6 @@
-//! Counts that any node still has are not lost: killed nodes, healed cuts.
+//! Counts that any store still has are not lost: killed nodes, healed cuts.
 
-use tidegate_tests::{
-    SOON,
-    cluster::{Cluster, ClusterBuilder},
-    ensure, eventually,
-    node::NodeClient,
-};
+use tidegate_tests::{SOON, cluster::ClusterBuilder, ensure, eventually, node::NodeClient};
 
 const QUOTA: u64 = 60;
 /// A quota over all regions, in a window that no test outlasts.
@@ -77,8 +72,9 @@ async fn a_healed_cut_converges_to_the_exact_sum() {
     cluster.stop().await;
 }
 
-/// Kills a node of `eu` once the others have its counts, and checks that its region's count is restored.
-async fn killed_and_restarted(mut cluster: Cluster) {
+#[tokio::test]
+async fn a_killed_node_on_the_memory_store_gets_its_counts_from_another_region() {
+    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).start().await;
     let eu = cluster.nodes_in("eu");
     assert_eq!(spend(&eu, &GLOBAL, 30).await, 30);
     assert_eq!(cluster.node("us-0").spend(&GLOBAL, 10).await, 10);
@@ -86,20 +82,9 @@ async fn killed_and_restarted(mut cluster: Cluster) {
 
     cluster.kill_and_restart("eu-0").await;
 
-    // From its first answer on, the count is what it was.
-    assert_eq!(cluster.node("eu-0").used(&GLOBAL).await, Ok(40));
+    cluster.wait_for_usage(&GLOBAL, &[("eu", 30), ("us", 10)]).await;
     assert_eq!(cluster.node("eu-0").spend(&GLOBAL, 30).await, QUOTA - 40);
     cluster.wait_for_usage(&GLOBAL, &[("eu", 50), ("us", 10)]).await;
     cluster.wait_connected().await;
     cluster.stop().await;
-}
-
-#[tokio::test]
-async fn a_killed_node_finds_its_count_with_its_peers() {
-    killed_and_restarted(ClusterBuilder::new(&["eu", "us"], POLICIES).start().await).await;
-}
-
-#[tokio::test]
-async fn a_killed_node_finds_its_count_in_its_redis() {
-    killed_and_restarted(ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).start().await).await;
 }

@@ -271,6 +271,23 @@ impl Lab {
         self.fires("TidegateStrictLimitsClosed", &eu, fault, since).await;
     }
 
+    /// Other data fills most of a Redis, which still takes checks.
+    async fn a_redis_fills(&self) {
+        let since = Instant::now();
+        let redis = self.us_redis.server();
+        // In small steps, since a command times out after half a second.
+        for key in (0..25).map(|number| format!("other-{number}")) {
+            redis.command::<()>(&["SETRANGE", &key, "1000000", "x"]).await.expect("it is set");
+        }
+        let info: String = redis.command(&["INFO", "memory"]).await.expect("it answers");
+        let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
+        let used: u64 = used.expect("it is there").parse().expect("a number");
+        let max = (used * 10 / 9).to_string();
+        redis.command::<()>(&["CONFIG", "SET", "maxmemory", &max]).await.expect("it is set");
+        let us = [("tidegate_region", "us"), ("severity", "ticket")];
+        self.fires("TidegateStoreFilling", &us, "Redis uses 90 % of its memory", since).await;
+    }
+
     async fn a_clock_is_wrong(&self) {
         let since = Instant::now();
         self.us_redis.set_ahead(400).await;
@@ -326,8 +343,8 @@ impl Lab {
             RawClient::with_certificate(&self.site.home().join("ca/ca.pem"), &place.certificate);
         let connection = client.connect(self.eu_place.cluster).await.expect("it is accepted");
         let _hello = introduce(&connection, "us", "us-9").await;
-        // Its certificate is of `us`, and it sends counts of `ap`.
-        let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/frame/another-region");
+        // Its frame refunds more than was used.
+        let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/frame/unsound-refund");
         const FRAME: u8 = 1;
         let frame = [&[FRAME], &*fs::read(corpus).expect("it is there")].concat();
         for _ in 0..5 {
@@ -336,7 +353,8 @@ impl Lab {
             stream.finish().expect("it is open");
         }
         let labels = [("region", "us"), ("node", "us-9")];
-        self.fires("TidegatePeerQuarantined", &labels, "a peer reports for others", since).await;
+        self.fires("TidegatePeerQuarantined", &labels, "a peer sends impossible counts", since)
+            .await;
     }
 
     async fn a_redis_hangs(&self) {
@@ -357,6 +375,7 @@ impl Lab {
         let check = |key: String| json!({ "attributes": { "route": "/api", "api_key": key } });
         let many: Vec<_> = (0..500).map(|key| check(key.to_string())).collect();
         assert_eq!(self.alone.node.batch(&json!(many)).await.status, 200);
+        self.fires("TidegateStoreFilling", &alone, "500 callers, and room for 64", since).await;
         self.fires("TidegateTableFull", &alone, "500 callers, and room for 64", since).await;
 
         let since = Instant::now();
@@ -401,8 +420,8 @@ impl Lab {
         }
     }
 
-    /// The region `ap` has used its part of a strict limit. It is lost, returns without its counts, and an operator
-    /// opens it: so its part is spent twice.
+    /// The region `ap` has transferred its part of a strict limit to `eu`. It is lost, returns without its counts, and
+    /// an operator opens it: so its part is spent twice.
     async fn a_region_is_lost(&self, mut ap: RegionToLose) -> TestNode {
         let region = [("tidegate_region", "ap")];
         let since = Instant::now();
@@ -423,8 +442,7 @@ impl Lab {
         let opened = binary::run(["cluster", "open", "--region", "ap", "--url", &url]);
         assert!(opened.status.success(), "{}", String::from_utf8_lossy(&opened.stderr));
         eventually(SOON, "the region spends its part again", async || {
-            let spent = ap.node.spend(&PAID, 10).await;
-            ensure(spent > 0, || "nothing".into())
+            ensure(ap.node.check(&PAID, 10).await.allowed, || "refused".into())
         })
         .await;
         let fault = "an operator opens the region, and the window ends";
@@ -448,13 +466,13 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
     let (lab, ap) = Lab::start().await;
     lab.is_quiet().await;
     lab.use_limits().await;
-    eventually(SOON, "ap has used up the strict limit", async || {
-        let spent = ap.node.node.spend(&PAID, 40).await;
-        let used = ap.node.node.used(&PAID).await?;
+    eventually(SOON, "eu has used up the strict limit", async || {
+        let spent = lab.eu.node.spend(&PAID, 40).await;
+        let used = lab.eu.node.used(&PAID).await?;
         ensure(used >= 37, || format!("{spent} more, {used}"))
     })
     .await;
-    let left = ap.node.node.metric(r#"tidegate_rights_left{policy="paid",limit="quota"}"#).await;
+    let left = lab.eu.node.metric(r#"tidegate_rights_left{policy="paid",limit="quota"}"#).await;
     assert!(left.as_ref().is_ok_and(|left| *left <= 3.0), "{left:?}");
     lab.dashboard_has_data().await;
 
@@ -462,6 +480,7 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         lab.a_region_is_lost(ap),
         lab.a_node_is_misconfigured(),
         lab.redis_may_evict(),
+        lab.a_redis_fills(),
         lab.a_clock_is_wrong(),
         lab.files_are_wrong(),
         lab.a_peer_lies(),

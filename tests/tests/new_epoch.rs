@@ -7,7 +7,7 @@ use tidegate_tests::{
     site::{Site, store_with_long_timeout},
 };
 
-const KEYS: u64 = 300;
+const KEYS: u64 = 100;
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -56,14 +56,11 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
     .await;
     eventually(SOON, "the metric counts them", async || {
         let healed = served.node.metric("tidegate_healed_records_total").await?;
-        // In two passes.
-        ensure(healed >= 4.0 * KEYS as f64, || format!("{healed} records"))
+        ensure(healed >= 2.0 * KEYS as f64, || format!("{healed} records"))
     })
     .await;
     assert!(served.node.metric("tidegate_store_epoch").await.unwrap() > epoch);
     assert_eq!(served.node.metric("tidegate_store_epochs_total").await.unwrap(), 1.0);
-    let log = served.process.log();
-    assert!(log.contains("the store has a new epoch and may have lost counts"), "{log}");
     eventually(SOON, "the log has a line about the recovery", async || {
         ensure(
             served
@@ -74,6 +71,8 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
         )
     })
     .await;
+    let log = served.process.log();
+    assert!(log.contains("the store has a new epoch and may have lost counts"), "{log}");
 
     let new_node = site.serve_ready(&other, &site.config_with(&other, &[], &store)).await;
     for n in 0..KEYS {

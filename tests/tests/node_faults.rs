@@ -1,4 +1,4 @@
-//! Nodes that pause, die, or never return, and links that flap. Counts that any living node has are not lost.
+//! Nodes that pause or share a name, and links that flap. No count is lost.
 
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ async fn a_paused_node_receives_the_counts_that_it_missed() {
     child::pause(stopped);
     wait_disconnected(eu, "us").await;
     wait_disconnected(ap, "us").await;
+    // A missing peer makes no node unready.
+    assert_eq!(eu.readyz().await.map(|(status, _)| status), Ok(200));
     assert_eq!((eu.spend(&KEY, 7).await, ap.spend(&KEY, 6).await), (7, 6));
     child::resume(stopped);
     assert_eq!(us.spend(&KEY, 4).await, 4);
@@ -76,43 +78,6 @@ async fn links_that_flap_lose_nothing() {
     }
     cluster.heal().await;
     cluster.wait_for_usage(&KEY, &[("eu", spent), ("us", spent), ("ap", spent)]).await;
-    cluster.stop().await;
-}
-
-#[tokio::test]
-async fn a_region_whose_nodes_all_die_comes_back_with_its_counts() {
-    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).start().await;
-    {
-        let (eu, us) = (cluster.nodes_in("eu"), cluster.nodes_in("us"));
-        assert_eq!((eu[0].spend(&KEY, 5).await, us[0].spend(&KEY, 3).await), (5, 3));
-        assert_eq!(us[1].spend(&KEY, 4).await, 4);
-        cluster.wait_for_usage(&KEY, &[("eu", 5), ("us", 7)]).await;
-        cluster.wait_for_replication("us").await;
-    }
-    cluster.kill_region("us").await;
-    assert_eq!(cluster.node("eu-1").spend(&KEY, 8).await, 8);
-    cluster.start_regions(&["us"]).await;
-    cluster.wait_for_usage(&KEY, &[("eu", 13), ("us", 7)]).await;
-    assert_eq!(cluster.node("us-1").spend(&KEY, 2).await, 2);
-    cluster.wait_for_usage(&KEY, &[("eu", 13), ("us", 9)]).await;
-    cluster.stop().await;
-}
-
-#[tokio::test]
-async fn counts_of_a_dead_node_stay_on_the_others() {
-    let mut cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await;
-    assert_eq!(cluster.node("us-0").spend(&KEY, 9).await, 9);
-    cluster.wait_for_usage(&KEY, &[("eu", 0), ("us", 9), ("ap", 0)]).await;
-
-    cluster.kill("us-0").await;
-    let [eu, ap] = ["eu-0", "ap-0"].map(|name| cluster.node(name));
-    assert_eq!((eu.spend(&KEY, 7).await, ap.spend(&KEY, 6).await), (7, 6));
-    wait_disconnected(eu, "us").await;
-    wait_for_usage([eu, ap], &KEY, &[("eu", 7), ("us", 9), ("ap", 6)]).await;
-    // A missing peer makes no node unready.
-    assert_eq!(eu.readyz().await.map(|(status, _)| status), Ok(200));
-    // The dead node's use is not admitted again.
-    assert_eq!(eu.spend(&KEY, 1_000).await, 1_000 - 7 - 9 - 6);
     cluster.stop().await;
 }
 

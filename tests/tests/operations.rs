@@ -167,7 +167,7 @@ async fn nodes_are_restarted_one_after_the_other_and_then_the_stores_forget() {
     lab.0.start_regions(&["eu"]).await;
     sum += lab.admits(0, "k").await;
     // They read the records before the store is wiped.
-    lab.0.wait_for_replication("eu").await;
+    lab.0.wait_for_siblings("eu").await;
     for (at, region) in REGIONS.into_iter().enumerate() {
         lab.0.redis(region).wipe().await;
         sum += lab.admits(at, "k").await;

@@ -1,10 +1,15 @@
 //! A region whose store is a Redis Cluster: exact under load, while slots move, and while servers die.
 
+use std::time::Duration;
+
+use hyper::Method;
 use tidegate_tests::{
     SOON,
+    callers::Callers,
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     load::{CheckLoad, IdempotentLoad, LoadResults},
+    node::NodeClient,
     redis_cluster::RedisCluster,
     redis_server::RedisServer,
     site::{Site, redis_store, store_with_long_timeout},
@@ -70,17 +75,18 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     let region = region_on(&redis, POLICIES).await;
     let (load, mut moves) = (load(&region), 0);
     let is_spent = || load.read(LoadResults::admitted) >= QUANTITY * CALLERS as u64;
+    load.wait_until("there are records", |results| results.admitted() >= CALLERS as u64).await;
     eventually(SOON, "all is spent", async || {
         for from in 0..3 {
             for slot in redis.slots_of("tidegate", from).await {
-                redis.move_slot(slot, from, (from + 1) % 3).await;
                 moves += usize::from(!is_spent());
+                redis.move_slot(slot, from, (from + 1) % 3).await;
             }
         }
         ensure(is_spent(), || format!("{moves} moves"))
     })
     .await;
-    assert!(moves > 0, "all was spent before a slot had moved");
+    assert!(moves > 0, "all was spent before a slot began to move");
     let results = stop_when_spent(load).await;
     assert_eq!(results.degraded.0, 0);
     // Every move began a new epoch, in which the nodes restored their counts: that changed nothing.
@@ -116,6 +122,66 @@ async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
         assert!((QUANTITY - 4..=QUANTITY).contains(&admitted), "{key}: {admitted}");
     }
     region.stop().await;
+}
+
+/// Merges, refreshes and the sweep, on callers of all servers.
+#[tokio::test]
+async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
+    /// Shorter than the pause of the slow sweep, which must not be what heals.
+    const WITHIN: Duration = Duration::from_secs(40);
+    let policies = "[[policy]]\nname = 'all'\nkey = ['api_key']\n\
+        limit = [{ name = 'quota', quantity = 90, window = '400d', scope = 'global' }]";
+    let redis = RedisCluster::start(3, 0).await;
+    let store = store_with_long_timeout(&redis.url());
+    let builder = ClusterBuilder::new(&["eu", "us"], policies).redis(1).store("eu", 1, &store);
+    let mut cluster = builder.start().await;
+    cluster.wait_for_stores().await;
+    let callers = Callers::new("/", 0..300);
+    // A new node sheds load beyond 64 calls at a time.
+    let charge = async |node: &NodeClient, cost| {
+        for first in (0..300).step_by(30) {
+            assert_eq!(Callers::new("/", first..first + 30).charge(node, cost).await, 30);
+        }
+    };
+    charge(cluster.node("eu-0"), 1).await;
+    charge(cluster.node("us-0"), 2).await;
+    for node in cluster.nodes() {
+        callers.wait_for_use(node, 3, WITHIN).await;
+        node.replicated(WITHIN).await;
+    }
+
+    // No request follows this reservation in `eu`, so only a refresh ends it.
+    let body = r#"{"attributes":{"api_key":"quiet"},"cost":7,"ttl_ms":1000}"#;
+    let reserved = cluster.node("eu-0").request(Method::POST, "/v1/reserve", &[], body.to_owned());
+    assert_eq!(reserved.await.status, 200);
+    eventually(WITHIN, "the other region has the refund", async || {
+        let usage = cluster.node("us-0").usage(&[("api_key", "quiet")]).await?;
+        let is_refunded = usage["used"] == 0 && usage["regions"]["eu"]["refunded"] == 7;
+        ensure(is_refunded, || usage.to_string())
+    })
+    .await;
+
+    // First the cluster loses a server's records, and then the other region loses all of its own.
+    for (name, used) in [("eu-0", 4), ("us-0", 5)] {
+        // With empty caches, only a sweep of the other store brings the counts back.
+        cluster.kill_and_restart(name).await;
+        cluster.wait_connected().await;
+        cluster.wait_for_stores().await;
+        for node in cluster.nodes() {
+            node.replicated(WITHIN).await;
+        }
+        match name {
+            "eu-0" => redis.server(1).wipe().await,
+            _ => cluster.redis("us").wipe().await,
+        }
+        callers.wait_for_use(cluster.node(name), used - 1, WITHIN).await;
+        charge(cluster.node(name), 1).await;
+        for node in cluster.nodes() {
+            callers.wait_for_use(node, used, WITHIN).await;
+        }
+    }
+    cluster.wait_for_usage(&[("api_key", "c0")], &[("eu", 2), ("us", 3)]).await;
+    cluster.stop().await;
 }
 
 /// Limits that a cluster cannot serve are refused by name, at the start and on reload.

@@ -187,7 +187,11 @@ async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_n
         ensure(body["peers"] == serde_json::json!({ "us": "missing" }), || body.to_string())
     })
     .await;
-    assert!(!node.metrics().await.unwrap().contains("region=\"ap\""));
+    eventually(Duration::from_secs(10), "its outbox is dropped", async || {
+        let metrics = node.metrics().await?;
+        ensure(!metrics.contains("region=\"ap\""), || metrics.clone())
+    })
+    .await;
     assert!(is_dialled(us.cluster).await, "it is only down");
     assert!(!is_dialled(ap.cluster).await, "it was removed");
     eu_node.stop().await;

@@ -4,6 +4,7 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 use tidegate_tests::{
+    cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::NodeClient,
     site::{Site, TestNode, TestNodeSpec},
@@ -161,6 +162,34 @@ async fn a_node_in_a_cluster_keeps_regional_counts_over_its_own_restart() {
     let served = site.serve_ready(&place, &config).await;
     assert_eq!(served.node.used(&CALLER).await, Ok(9));
     served.stop().await;
+}
+
+#[tokio::test]
+async fn orderly_restarts_add_no_entry_and_keep_the_counts_of_other_regions() {
+    let policies = POLICIES.replace("\"region\"", "\"global\"");
+    let builder = ClusterBuilder::new(&["eu", "us"], &policies);
+    let store = "kind = \"memory\"\nsnapshot = \"counts\"";
+    let mut cluster = builder.store("eu", 1, store).start().await;
+    assert_eq!(cluster.node("us-0").spend(&CALLER, 5).await, 5);
+    // Returns the size of the other region's store, which grows with each entry.
+    let spend = async |cluster: &Cluster, used| {
+        assert_eq!(cluster.node("eu-0").spend(&CALLER, 1).await, 1);
+        cluster.wait_for_usage(&CALLER, &[("eu", used), ("us", 5)]).await;
+        cluster.node("us-0").metric(r#"tidegate_table_bytes{table="records"}"#).await.unwrap()
+    };
+    let size = spend(&cluster, 1).await;
+    for used in 2..=3 {
+        cluster.restart("eu-0").await;
+        assert_eq!(spend(&cluster, used).await, size);
+    }
+    // A killed node may have sent more than its snapshot has, so it counts on in a new entry.
+    cluster.kill_and_restart("eu-0").await;
+    assert!(spend(&cluster, 4).await > size);
+
+    cluster.stop_all().await;
+    cluster.start_regions(&["eu"]).await;
+    assert_eq!(cluster.node("eu-0").spend(&CALLER, 60).await, 60 - 9);
+    cluster.stop().await;
 }
 
 #[tokio::test]

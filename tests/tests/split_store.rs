@@ -59,9 +59,10 @@ async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
     for _ in 0..TIMES {
         let next = RedisServer::start().await.unwrap();
         prompt.forward_to(next.port());
-        eventually(SOON, "the new server has records", async || {
+        // The fence begins with the epoch. Records may come only after it, when the limit is open again.
+        eventually(SOON, "the new server has begun an epoch", async || {
             let keys: u64 = next.command(&["DBSIZE"]).await.map_err(|e| e.to_string())?;
-            ensure(keys > 1, || format!("{keys} keys"))
+            ensure(keys > 0, || format!("{keys} keys"))
         })
         .await;
         // A whole window goes by in which both servers are in use.

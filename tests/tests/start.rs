@@ -79,7 +79,7 @@ async fn a_node_accepts_no_connection_before_it_can_decide() {
     let store = store_with_long_timeout(&redis.url());
     let site = Site::new(&without_store("closed"));
     let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
-    // Without a cluster, and with a seed that does not run: the initial sync waits for it.
+    // Without a cluster, and with a seed that does not run.
     for config in [site.config_alone(&eu, &store), site.config_with(&eu, &[&us], &store)] {
         let served = site.serve(&eu, &config);
         let check = first_answer(&served).await;

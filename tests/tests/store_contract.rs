@@ -4,12 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
-    algorithm::Renewal,
+    breaker::BreakerSettings,
     ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
     rights::RosterChange,
     store::{
-        Basis, CallerBucket, Counts, HoldId, HoldTerms, OnExpiry, Operation, OperationReply,
-        RightsState, StoreCommand, StoreReply, Work,
+        Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
+        Operation, OperationReply, RightsState, StoreCommand, StoreReply, Work,
     },
     store_guard::{CallAdmissionSettings, StoreFailure},
     time::{Micros, StoreTime, WindowId},
@@ -39,8 +39,12 @@ mod cluster;
 mod epochs;
 #[path = "store_contract/holds.rs"]
 mod holds;
+#[path = "store_contract/merges.rs"]
+mod merges;
 #[path = "store_contract/meters.rs"]
 mod meters;
+#[path = "store_contract/model.rs"]
+mod model;
 
 /// A store, the task that keeps it connected, and its servers.
 struct StoreFixture {
@@ -139,6 +143,8 @@ impl StoreFixture {
             namespace: "test".into(),
             calls: CallAdmissionSettings {
                 timeout: Micros::from_secs(2),
+                // Slow calls on a busy machine must not open the breaker.
+                breaker: BreakerSettings { p95: None, ..BreakerSettings::default() },
                 ..CallAdmissionSettings::default()
             },
         };
@@ -162,10 +168,16 @@ impl StoreFixture {
         self.apply(vec![self.charge(77, 5, 1, 1_000)]).await.epoch()
     }
 
-    fn heal(&self, caller: u64, label: u64, used: u64) -> Operation {
-        let floor = Counts { used, refunded: 0 };
-        let charge = self.charge(caller, label, 1, 0);
-        Operation { work: Work::Lift, floor, enforce: false, ..charge }
+    /// A merge of entries, in the window of the first.
+    fn merge(&self, caller: u64, entries: &[Entry]) -> Operation {
+        let merge = Merge { entries: entries.to_vec(), ..Merge::default() };
+        self.charge(caller, entries[0].label.0, 0, 0).merging(merge)
+    }
+
+    /// A merge of what another region has used in window 5.
+    fn used_elsewhere(&self, caller: u64, used: u64) -> Operation {
+        let counts = Counts { used, refunded: 0 };
+        self.merge(caller, &[Entry::new(RegionNumber(7), EpochTag(1), WindowId(5), counts)])
     }
 
     async fn until_reachable(&self) {
@@ -216,9 +228,9 @@ impl StoreFixture {
 
     async fn used(&self, caller: u64, label: u64) -> u64 {
         let peek = Operation { work: Work::Peek, ..self.charge(caller, label, 1, 0) };
-        match self.outcome(vec![peek]).await {
-            CommandOutcome::Done { operations, .. } => operations[0].1.net(),
-            CommandOutcome::Relabel(_) => panic!("relabel"),
+        match self.apply(vec![peek]).await {
+            StoreReply::Done { operations, .. } => operations[0].total(),
+            other => panic!("{other:?}"),
         }
     }
 }
@@ -229,11 +241,6 @@ impl Drop for StoreFixture {
             keeper.abort();
         }
     }
-}
-
-/// Removes the epoch, which differs between stores.
-fn of_any_epoch(state: RightsState) -> RightsState {
-    RightsState { epoch: StoreEpoch(0), ..state }
 }
 
 #[derive(Debug, PartialEq)]
@@ -249,10 +256,7 @@ impl CommandOutcome {
             StoreReply::Done { admitted, operations, .. } => Self::Done {
                 admitted,
                 operations: operations.iter().map(|o| (o.passes, o.counts)).collect(),
-                rights: operations
-                    .into_iter()
-                    .map(|o| o.rights.map(|s| of_any_epoch(*s)))
-                    .collect(),
+                rights: operations.into_iter().map(|o| o.rights.map(|state| *state)).collect(),
             },
             other => panic!("the command has no idempotency key: {other:?}"),
         }
@@ -325,26 +329,6 @@ async fn contract(s: &StoreFixture) {
     assert!(!admitted(&s.outcome(vec![s.charge(4, 5, 6, 10), s.charge(4, 5, 6, 10)]).await));
     assert_eq!(s.used(4, 5).await, 0);
 
-    // A floor raises the record, even if the command is refused.
-    let floor = Counts { used: 9, refunded: 1 };
-    let lifting = Operation { floor, ..s.charge(5, 5, 3, 10) };
-    assert!(!admitted(&s.outcome(vec![lifting]).await));
-    assert_eq!(s.used(5, 5).await, 8);
-
-    // Healing raises a record, charges nothing, refuses nothing, and skips windows that are over.
-    assert!(admitted(&s.outcome(vec![s.charge(10, 8, 4, 10)]).await));
-    let ended =
-        Operation { not_after: s.clock.store_time() - Micros::from_secs(60), ..s.heal(12, 5, 9) };
-    let heal = vec![s.heal(10, 7, 5), s.heal(10, 8, 3), s.heal(10, 6, 9), s.heal(11, 5, 6), ended];
-    let CommandOutcome::Done { admitted: true, operations, .. } = s.outcome(heal).await else {
-        panic!("a heal was refused")
-    };
-    let results: Vec<_> =
-        operations.iter().map(|(passes, counts)| (*passes, counts.used)).collect();
-    assert_eq!(results, [(true, 5), (true, 4), (false, 0), (true, 6), (false, 0)]);
-    assert_eq!((s.used(10, 7).await, s.used(10, 8).await, s.used(11, 5).await), (5, 4, 6));
-    assert_eq!(s.used(12, 5).await, 0);
-
     // Every answer has its epoch, which stays the same while nothing is lost.
     let epoch = s.epoch().await;
     assert!(epoch > StoreEpoch(0));
@@ -354,7 +338,7 @@ async fn contract(s: &StoreFixture) {
     };
     // A command without callers belongs to the first bucket.
     let is_first_bucket = s.bucket == 0 || s.cluster.is_none();
-    for operations in [vec![], vec![late], vec![s.heal(11, 5, 6)]] {
+    for operations in [vec![], vec![late], vec![s.used_elsewhere(11, 6)]] {
         if operations.is_empty() && !is_first_bucket {
             continue;
         }
@@ -420,145 +404,10 @@ async fn every_store_keeps_the_contract() {
             contract(&subject).await;
             accounts::contract_of_rights(&subject).await;
             accounts::contract_of_renewal(&subject).await;
+            accounts::contract_of_overdrafts(&subject).await;
             accounts::contract_of_renewed_holds(&subject).await;
         }
     }
-}
-
-/// Random commands over few keys and windows, so that they collide.
-fn random_command(
-    s: &StoreFixture,
-    random: &mut Xoshiro256PlusPlus,
-    base: u64,
-    epoch: StoreEpoch,
-) -> Vec<Operation> {
-    let operations = random.random_range(1..=4);
-    (0..operations)
-        .map(|_| {
-            let label = base + random.random_range(0..4);
-            let caller = random.random_range(0..9);
-            let charge = s.charge(caller, label, 1, 20);
-            let rule = match caller {
-                0 | 1 => Some(Renewal::Bucket(Micros(7))),
-                2 | 3 => Some(Renewal::SlidingWindow(Micros(5))),
-                _ => None,
-            };
-            // Records have another format from some thousands on.
-            let used = random.random_range(0..6) * if random.random_bool(0.05) { 4_000 } else { 1 };
-            let hold = HoldTerms {
-                id: HoldId(random.random_range(1..20)),
-                lasts: Micros::from_secs(3_600),
-                on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
-                    [random.random_range(0..3)],
-            };
-            Operation {
-                work: match random.random_range(0..18) {
-                    0 => Work::Peek,
-                    1 | 2 => Work::Lift,
-                    3 | 4 => Work::Transfer {
-                        to: RegionNumber(random.random_range(1..4)),
-                        total: random.random_range(0..12),
-                    },
-                    5 => Work::Refund { amount: random.random_range(1..8) },
-                    6 => Work::Settle { hold, keep: random.random_range(0..8) },
-                    7 => Work::Confirm { hold },
-                    8 => Work::Extend { hold, keep: random.random_range(0..8) },
-                    9 | 10 => Work::Report { cost: random.random_range(0..20) },
-                    _ => Work::Charge {
-                        cost: random.random_range(0..8),
-                        hold: random.random_bool(0.3).then_some(hold),
-                    },
-                },
-                basis: if rule.is_some() || random.random_bool(0.5) {
-                    Basis::Rights(accounts::random_request(random, label, epoch, rule).into())
-                } else {
-                    Basis::Count
-                },
-                max_used: random.random_range(0..40)
-                    * if random.random_bool(0.1) { 1_000 } else { 1 },
-                floor: if random.random_bool(0.2) {
-                    Counts { used, refunded: random.random_range(0..=used) }
-                } else {
-                    Counts::default()
-                },
-                max_held: random.random_range(0..100),
-                enforce: random.random_bool(0.8),
-                not_before: if random.random_bool(0.02) {
-                    charge.not_after
-                } else {
-                    charge.not_before
-                },
-                ..charge
-            }
-        })
-        .collect()
-}
-
-#[tokio::test]
-async fn redis_answers_as_memory_does() {
-    answers_as_memory_does(&StoreFixture::redis().await).await;
-}
-
-#[tokio::test]
-async fn a_cluster_answers_as_memory_does() {
-    answers_as_memory_does(&StoreFixture::cluster().await.in_bucket(700)).await;
-}
-
-/// The number of random commands: `usual`, or as many as the environment variable `RANDOM_OPERATIONS` has.
-fn random_rounds(usual: u64) -> u64 {
-    std::env::var("RANDOM_OPERATIONS").ok().and_then(|n| n.parse().ok()).unwrap_or(usual)
-}
-
-async fn answers_as_memory_does(redis: &StoreFixture) {
-    let memory = StoreFixture::memory().in_bucket(redis.bucket);
-    let seed = rand::random::<u64>();
-    let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let epochs = [memory.epoch().await, redis.epoch().await];
-    // Windows from some point on are open, and from the second half on all are.
-    for store in [&memory, redis] {
-        assert!(store.change(&accounts::begin(None, 1_250)).await.0);
-    }
-    for round in 0..random_rounds(5_000) {
-        let base = 100 + round / 40;
-        let change = match round {
-            2_000 => Some(RosterChange::Open),
-            _ => random.random_bool(0.02).then(|| accounts::random_change(&mut random, base)),
-        };
-        if let Some(change) = change {
-            let expected = memory.change(&change).await;
-            assert_eq!(redis.change(&change).await, expected, "seed {seed}, {change:?}");
-        }
-        let mut operations = random_command(&memory, &mut random, base, epochs[0]);
-        if random.random_bool(0.25) {
-            as_usual_charges(&mut operations, &mut random);
-        }
-        let story = format!("seed {seed}, round {round}: {operations:?}");
-        let expected = memory.outcome(operations.clone()).await;
-        let found = redis.outcome(of_epoch(operations, epochs)).await;
-        assert_eq!(found, expected, "{story}");
-    }
-}
-
-/// Makes all operations charges of fixed windows, for which the script has a path of its own. Most get records that
-/// never have more than counts.
-fn as_usual_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
-    for operation in operations {
-        operation.basis = Basis::Count;
-        operation.work = Work::Charge { cost: random.random_range(0..8), hold: None };
-        if random.random_bool(0.8) {
-            operation.key.limit = LimitId(u32::MAX);
-        }
-    }
-}
-
-/// The same operations for a store in the second epoch.
-fn of_epoch(mut operations: Vec<Operation>, [from, to]: [StoreEpoch; 2]) -> Vec<Operation> {
-    for operation in &mut operations {
-        if let Basis::Rights(request) = &mut operation.basis {
-            request.epoch = StoreEpoch(request.epoch.0 + to.0 - from.0);
-        }
-    }
-    operations
 }
 
 #[tokio::test]
@@ -668,7 +517,7 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
     // Records of a later version, of none, and of ours with other content: each is an error of one record, also where
     // the answer would have been another window.
     for foreign in
-        [&b"\x02\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x01\x01", b"\x01\xa1x\x01\x01\x01\x01"]
+        [&b"\x08\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x07\xcd", b"\x07\xa1x\x01\x01\x01\x01"]
     {
         let set =
             redis::cmd("SET").arg(&keys[0]).arg(foreign).query_async::<()>(&mut connection).await;
@@ -677,8 +526,9 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
             not_after: s.clock.store_time() - Micros::from_secs(60),
             ..s.charge(1, 5, 1, 10)
         };
-        for wrong in [s.charge(1, 5, 1, 10), s.heal(1, 5, 3), late] {
-            let both = vec![s.charge(2, 5, 1, 10), wrong];
+        let charges = [s.charge(1, 5, 1, 10), late].map(|wrong| vec![s.charge(2, 5, 1, 10), wrong]);
+        let merges = vec![s.used_elsewhere(2, 3), s.used_elsewhere(1, 3)];
+        for both in charges.into_iter().chain([merges]) {
             let error = s.store.apply(&StoreCommand::new(both)).await.expect_err("not ours");
             assert!(error.kind == StoreFailure::Record && error.detail.contains(&shown), "{error}");
         }
@@ -718,5 +568,4 @@ async fn a_full_memory_store_takes_no_new_key() {
         full += usize::from(answer.is_err_and(|error| error.kind == StoreFailure::Full));
     }
     assert_eq!(full, 1_000 - 64);
-    let _: StoreTime = clock.store_time();
 }

@@ -1,6 +1,7 @@
 //! A region's store fails under load. The store is one Redis, a Redis Cluster, or a primary with sentinels.
 //!
 //! After each fault, a spent quota has admitted nothing, every check was decided, and each admission is charged once.
+//! Only a check that was under way when Redis stopped may be charged twice.
 //! Each test prints a line of JSON with its figures.
 
 use std::time::Duration;
@@ -72,7 +73,7 @@ impl LoadedRegion {
                 .await;
             }
         }
-        cluster.wait_for_replication("eu").await;
+        cluster.wait_for_siblings("eu").await;
         // Most checks write, so that a Redis which refuses writes opens the breaker.
         let clients = callers
             .iter()
@@ -117,6 +118,13 @@ impl LoadedRegion {
     ///
     /// The printed time until everything is normal counts from `since`.
     async fn settle(self, fault: &str, since: Instant) {
+        self.settle_after_stops(0, fault, since).await;
+    }
+
+    /// Like [`settle`](Self::settle), after Redis was killed or paused this number of times.
+    ///
+    /// It may have charged one check of each client without a reply. The node then charges that check again.
+    async fn settle_after_stops(self, stops: u64, fault: &str, since: Instant) {
         let normal_after = self.load.wait_until_normal().await.saturating_duration_since(since);
         let results = self.load.stop().await;
         let LoadResults { unreachable, interrupted, errors, ref first_error, .. } = results;
@@ -132,13 +140,16 @@ impl LoadedRegion {
                 "a spent quota has admitted checks"
             );
             let admitted = results.admitted_of("/wide", caller);
+            let clients = results.clients.iter();
+            let clients = clients.filter(|one| one.route == "/wide" && one.api_key == *caller);
+            let most = admitted + stops * clients.count() as u64;
             for node in self.cluster.nodes() {
                 let used = eventually(SOON, "every admission is counted", async || {
                     let used = node.used(&[("api_key", caller), ("route", "/wide")]).await?;
                     ensure(used >= admitted, || format!("{used} of {admitted}")).map(|()| used)
                 })
                 .await;
-                assert_eq!(used, admitted, "each admission is charged exactly once");
+                assert!(used <= most, "{used} are charged for {admitted} admissions");
             }
         }
         let answers: u64 = results.clients.iter().map(|client| client.answers).sum();
@@ -151,16 +162,6 @@ impl LoadedRegion {
     }
 }
 
-/// Waits until `INFO replication` of a server has this line.
-async fn wait_for_replication_info(server: &RedisServer, line: &str) {
-    eventually(SOON, line, async || {
-        let info = server.command::<String>(&["INFO", "replication"]).await;
-        let info = info.map_err(|error| error.to_string())?;
-        ensure(info.contains(line), || info)
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn killed_and_restarted_empty() {
     let mut redis = RedisServer::start().await.unwrap();
@@ -171,7 +172,7 @@ async fn killed_and_restarted_empty() {
     region.wait_for_report(503, "unreachable").await;
     let healed = Instant::now();
     redis.restart().await.unwrap();
-    region.settle("killed, restarted empty", healed).await;
+    region.settle_after_stops(1, "killed, restarted empty", healed).await;
 }
 
 #[tokio::test]
@@ -183,7 +184,7 @@ async fn killed_and_restarted_with_its_data() {
     region.wait_for_degraded(20).await;
     let healed = Instant::now();
     redis.restart().await.unwrap();
-    region.settle("killed, restarted with its data", healed).await;
+    region.settle_after_stops(1, "killed, restarted with its data", healed).await;
 }
 
 /// Calls under way when it pauses are ambiguous: a paused Redis carries them out when it resumes, long after they were
@@ -199,7 +200,7 @@ async fn paused() {
     region.wait_for_degraded(200).await;
     let healed = Instant::now();
     redis.resume().unwrap();
-    region.settle("paused (SIGSTOP)", healed).await;
+    region.settle_after_stops(1, "paused (SIGSTOP)", healed).await;
 }
 
 /// Pauses without a circuit breaker. When Redis resumes, it finds late calls of one node beside calls of the other,
@@ -218,7 +219,7 @@ async fn paused_again_and_again_without_a_breaker() {
         redis.resume().unwrap();
         region.load.wait_until_normal().await;
     }
-    region.settle("paused five times for three deadlines, no breaker", healed).await;
+    region.settle_after_stops(5, "paused five times for three deadlines, no breaker", healed).await;
 }
 
 #[tokio::test]
@@ -246,7 +247,7 @@ async fn failed_over_to_a_replica_that_is_behind() {
     let forwarder = Forwarder::start(primary.port()).await.unwrap();
     let region = LoadedRegion::on_server(&forwarder.url(), LONG_TIMEOUT).await;
     replica.command::<()>(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]).await.unwrap();
-    wait_for_replication_info(&replica, "master_link_status:up").await;
+    replica.wait_for_replication_info("master_link_status:up").await;
     // It falls behind: it never receives the admissions from now on.
     replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await.unwrap();
     region.load.wait_for_more("further admissions", 400, LoadResults::admitted).await;
@@ -254,7 +255,7 @@ async fn failed_over_to_a_replica_that_is_behind() {
     region.wait_for_degraded(20).await;
     let healed = Instant::now();
     forwarder.forward_to(replica.port());
-    region.settle("failed over to a lagging replica", healed).await;
+    region.settle_after_stops(1, "failed over to a lagging replica", healed).await;
 }
 
 /// Breaks Redis by one command, so that it refuses calls, and heals it by another.
@@ -322,11 +323,15 @@ async fn one_key_of_a_wrong_type() {
     assert!(region.cluster.process("eu-0").log().contains("remove it"));
     redis.command::<()>(&[b"DEL", &of_other[..]]).await.unwrap();
     let healed = Instant::now();
-    eventually(SOON, "the store decides again, from the floor", async || {
-        let check = node.check(&OTHER, 1).await;
-        let lifted = check.remaining.is_some_and(|left| left < 100_000_000 - 6);
-        ensure(!check.degraded && lifted, || format!("{check:?}"))
-    })
+    eventually(
+        SOON,
+        "the store decides again, with the use that the node has cached",
+        async || {
+            let check = node.check(&OTHER, 1).await;
+            let lifted = check.remaining.is_some_and(|left| left < 100_000_000 - 6);
+            ensure(!check.degraded && lifted, || format!("{check:?}"))
+        },
+    )
     .await;
     region.settle("one key of a wrong type", healed).await;
 }
@@ -360,8 +365,10 @@ async fn a_clusters_primary_is_replaced_by_its_replica() {
     let began = Instant::now();
     redis.server_mut(0).kill().unwrap();
     region.wait_for_degraded(1).await;
-    wait_for_replication_info(redis.server(3), "role:master").await;
-    region.settle("a cluster's primary is killed, its replica promoted", began).await;
+    redis.server(3).wait_for_replication_info("role:master").await;
+    region
+        .settle_after_stops(1, "a cluster's primary is killed, its replica promoted", began)
+        .await;
 }
 
 /// The resumed primary reads the commands that were sent to it meanwhile, and then learns that it is a replica.
@@ -372,11 +379,13 @@ async fn a_clusters_primary_goes_on_after_it_was_replaced() {
     let began = Instant::now();
     redis.server(0).pause().unwrap();
     region.wait_for_degraded(1).await;
-    wait_for_replication_info(redis.server(3), "role:master").await;
+    redis.server(3).wait_for_replication_info("role:master").await;
     region.load.wait_until_normal().await;
     redis.server(0).resume().unwrap();
-    wait_for_replication_info(redis.server(0), "role:slave").await;
-    region.settle("a cluster's primary stands still, is replaced, and goes on", began).await;
+    redis.server(0).wait_for_replication_info("role:slave").await;
+    region
+        .settle_after_stops(1, "a cluster's primary stands still, is replaced, and goes on", began)
+        .await;
 }
 
 #[tokio::test]
@@ -387,7 +396,13 @@ async fn a_clusters_primary_comes_back_empty() {
     redis.server_mut(0).kill().unwrap();
     region.wait_for_degraded(1).await;
     redis.server_mut(0).restart().await.unwrap();
-    region.settle("a cluster's primary without replica is killed, restarted empty", began).await;
+    region
+        .settle_after_stops(
+            1,
+            "a cluster's primary without replica is killed, restarted empty",
+            began,
+        )
+        .await;
 }
 
 #[tokio::test]
@@ -399,7 +414,7 @@ async fn slots_of_a_lost_primary_get_a_new_owner() {
     region.wait_for_degraded(1).await;
     redis.reassign_slots(0, 1).await;
     let fault = "a cluster's primary without replica is killed, its slots given to another";
-    region.settle(fault, began).await;
+    region.settle_after_stops(1, fault, began).await;
 }
 
 #[tokio::test]
@@ -407,7 +422,7 @@ async fn sentinels_replace_a_lost_primary() {
     let mut first = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await.unwrap();
     let port = first.port().to_string();
     let second = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await.unwrap();
-    wait_for_replication_info(&second, "master_link_status:up").await;
+    second.wait_for_replication_info("master_link_status:up").await;
     let sentinel = Sentinel::of(first.port());
     eventually(SOON, "the sentinel has found the replica", async || {
         let replicas =
@@ -419,5 +434,5 @@ async fn sentinels_replace_a_lost_primary() {
     let began = Instant::now();
     first.kill().unwrap();
     region.wait_for_degraded(1).await;
-    region.settle("sentinels' primary is killed, its replica promoted", began).await;
+    region.settle_after_stops(1, "sentinels' primary is killed, its replica promoted", began).await;
 }

@@ -93,7 +93,7 @@ impl fmt::Display for NodeId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Boot(pub u64);
 
-/// One run of one node. Each session writes its own counts and numbers its own frames.
+/// One run of one node. It numbers its own frames, and is one member of its store's roster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Session {
     /// The node.
@@ -278,13 +278,16 @@ impl LimitId {
 
 /// A region's name as a 32-bit number, equal on every node, for records and rights accounts. Two configured regions
 /// with the same number are a configuration error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RegionNumber(pub u32);
 
 impl RegionNumber {
+    /// In a store and its nodes: their own region. Frames have its real number instead.
+    pub const OWN: Self = Self(0);
+
     /// The number of a region.
     pub fn of(name: &RegionName) -> Self {
-        Self(LimitId::of(&["region", name.as_str()]).0)
+        Self(LimitId::of(&["region", name.as_str()]).0.max(1))
     }
 }
 
@@ -314,26 +317,6 @@ pub struct Key {
     pub caller: Caller,
     /// Under which limit.
     pub limit: LimitId,
-}
-
-/// A session as a small number, within one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct SessionIndex(pub(crate) u16);
-
-impl SessionIndex {
-    /// This node's own session.
-    pub(crate) const OWN: Self = Self(0);
-}
-
-/// A region as a small number, within one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct RegionIndex(pub(crate) u16);
-
-impl RegionIndex {
-    /// This node's own region.
-    pub(crate) const OWN: Self = Self(0);
-    /// Stands for regions from which no peer was ever connected. No session belongs to it.
-    pub(crate) const UNMET: Self = Self(u16::MAX);
 }
 
 #[cfg(test)]

@@ -8,21 +8,21 @@ use core::fmt;
 /// An invariant; see `docs/proofs.md` for the reasons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
-    /// INV-1: the cost of an admitted check enters exactly one slot, exactly once.
+    /// INV-1: the cost of an admitted check enters exactly one entry, exactly once.
     Counted,
-    /// INV-2: a slot never falls; a merge takes the maximum.
+    /// INV-2: no count of an entry ever falls; a merge takes the maximum.
     Monotone,
-    /// INV-3: refunded ≤ used ≤ offered, in every slot and record.
+    /// INV-3: refunded ≤ used, in every entry.
     Sound,
     /// INV-4: a command is admitted whole, or charges nothing.
     AllOrNothing,
     /// INV-5: counts outlive their window by no more than one window and the grace period.
     Forgotten,
-    /// INV-6: a frame reports for its sender's region only, or at the start for earlier sessions of this region.
+    /// INV-6: only the nodes of a region report its transfers of rights.
     SpeaksForItself,
-    /// INV-7: after a step, a record is at least its floor.
+    /// INV-7: after a step, a record under rights is at least its floor.
     Floored,
-    /// INV-8: a node acknowledges only what it has merged.
+    /// INV-8: a node acknowledges only what its store has merged.
     Acknowledged,
     /// INV-9: once a window is in use, cluster time never runs backwards on a node.
     Forward,

@@ -2,6 +2,9 @@
 
 use crate::{ids::Key, index::Index, partition::key_hash, slab::Slab};
 
+/// Places that one eviction looks at.
+const EVICTION_PLACES: u32 = 64;
+
 /// Entries by key. A sweep goes round and removes those that are over.
 #[derive(Debug)]
 pub(crate) struct KeyTable<T> {
@@ -10,12 +13,28 @@ pub(crate) struct KeyTable<T> {
     entries_max: usize,
     /// Where the next sweep begins.
     hand: u32,
+    /// Where the next eviction begins.
+    victim: u32,
 }
 
 impl<T> KeyTable<T> {
     /// An empty table.
     pub(crate) const fn new(entries_max: usize) -> Self {
-        Self { slab: Slab::new(), index: Index::new(), entries_max, hand: 0 }
+        Self { slab: Slab::new(), index: Index::new(), entries_max, hand: 0, victim: 0 }
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.slab.len()
+    }
+
+    /// The number of places, free ones included: scans go from 0 to here.
+    pub(crate) fn places(&self) -> u32 {
+        self.slab.places()
+    }
+
+    /// The entry at a place.
+    pub(crate) fn at(&self, place: u32) -> Option<&(Key, T)> {
+        self.slab.get(place)
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -62,28 +81,40 @@ impl<T> KeyTable<T> {
         Some(&mut self.slab.get_mut(at)?.1)
     }
 
-    /// Removes the entry of a key, if it has one that meets a condition.
-    pub(crate) fn remove_if(&mut self, key: &Key, condition: impl FnOnce(&T) -> bool) {
-        if let Some(at) = self.find(key)
-            && self.slab.get(at).is_some_and(|(_, entry)| condition(entry))
-            && self.slab.remove(at).is_some()
+    /// Removes the next entry whose `worth` is 0, or else the least worth of the few that it was shown.
+    pub(crate) fn evict(&mut self, mut worth: impl FnMut(&mut T) -> u8) {
+        let (places, mut least) = (self.slab.places(), None);
+        for _ in 0..EVICTION_PLACES.min(places) {
+            let at = self.victim % places;
+            self.victim = at + 1;
+            let Some((_, entry)) = self.slab.get_mut(at) else { continue };
+            let worth = worth(entry);
+            if least.is_none_or(|(least, _)| worth <= least) {
+                least = Some((worth, at));
+            }
+            if worth == 0 {
+                break;
+            }
+        }
+        if let Some((_, at)) = least
+            && let Some((key, _)) = self.slab.remove(at)
         {
-            self.index.remove(key_hash(key), at);
+            self.index.remove(key_hash(&key), at);
         }
     }
 
     /// Removes the entries that are over from the next [part](Slab::sweep_length) of the table.
-    pub(crate) fn sweep(&mut self, is_over: impl Fn(&T) -> bool) {
+    pub(crate) fn sweep(&mut self, is_over: impl FnMut(&mut T) -> bool) {
         self.sweep_places(self.slab.sweep_length(), is_over);
     }
 
     /// Removes the entries that are over from the next `count` places.
-    pub(crate) fn sweep_places(&mut self, count: u32, is_over: impl Fn(&T) -> bool) {
+    pub(crate) fn sweep_places(&mut self, count: u32, mut is_over: impl FnMut(&mut T) -> bool) {
         let places = self.slab.places();
         for _ in 0..count.min(places) {
             let at = self.hand % places;
             self.hand = at + 1;
-            if self.slab.get(at).is_some_and(|(_, entry)| is_over(entry))
+            if self.slab.get_mut(at).is_some_and(|(_, entry)| is_over(entry))
                 && let Some((key, _)) = self.slab.remove(at)
             {
                 self.index.remove(key_hash(&key), at);

@@ -36,16 +36,17 @@
 //!
 //! # How a check runs
 //!
-//! 1. [`engine::Engine::plan`] turns the policies that apply and the known usage of other regions into a
-//!    [`store::StoreCommand`].
-//! 2. The regional store runs the command as one atomic step: [`store::step`], or its translation.
-//! 3. [`engine::Engine::complete`] turns the reply into a [`check::Decision`], and adds what was admitted to this
-//!    session's own slots.
+//! 1. [`engine::Engine::plan`] turns the policies that apply into a [`store::StoreCommand`].
+//! 2. The regional store runs the command as one atomic step: [`store::step`], or its translation. Its records have
+//!    the counts of all regions.
+//! 3. [`engine::Engine::complete`] turns the reply into a [`check::Decision`], and notes the record's change for the
+//!    other regions.
 //!
 //! # How a count replicates
 //!
-//! [`engine::Engine::poll_frame`] builds frames of changed counts for peers. [`engine::Engine::handle_frame`] merges
-//! the frames of peers. The counts are a CRDT: a merge takes the maximum of each field ([`counts::Tally::merge`]).
+//! [`engine::Engine::poll_frame`] sends changes to one node of each other region. There
+//! [`engine::Engine::handle_frame`] queues them, and [`engine::Engine::poll_store`] merges them into the store. The
+//! counts are a CRDT: a merge takes the maximum of each number ([`store::Entry::merge`]).
 //!
 //! # Driving an engine
 //!
@@ -91,6 +92,6 @@ pub use clock::ClockStatus;
 pub use memory::MemoryUsage;
 pub use prefetch::PrefetchStep;
 pub use replication::{
-    AntiEntropyStats, PeerStatus, QuarantineNotice, ReplicationStats, TrafficTotals,
+    PeerStatus, QuarantineNotice, RegionStatus, ReplicationStats, TrafficTotals,
 };
 pub use wire::{FRAME_BYTES_MAX, FrameError, Hello, HelloError};

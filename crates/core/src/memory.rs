@@ -12,11 +12,9 @@ use crate::ids::Session;
 /// Memory usage of a node's tables, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MemoryUsage {
-    /// Counts: cells and their slots, change logs, hot keys and rights accounts.
+    /// Cached records, hot keys, sums that wait for the store, and rights accounts.
     pub counts: usize,
-    /// Sessions and regions, and departed sessions whose counts this node still replicates.
-    pub sessions: usize,
-    /// State of each peer: replication progress, what waits to be sent, and recorded offences.
+    /// Peers, the outboxes, and changes that wait for the store.
     pub peers: usize,
     /// Open reservations, and local answers to requests with an idempotency key.
     pub reserved: usize,

@@ -19,24 +19,19 @@ pub(crate) const fn key_hash(key: &Key) -> u32 {
     Index::neighbour(key.caller.0[0], key.limit.0 as u64)
 }
 
-/// A caller's position among all callers. Its lowest bits choose the shard, the bucket, and the range of a digest.
-pub(crate) const fn caller_position(caller: Caller) -> u32 {
+/// A caller's position among all callers. Its lowest bits choose the shard and the bucket.
+const fn caller_position(caller: Caller) -> u32 {
     (caller.0[0] >> 32) as u32
 }
 
 /// Which shard holds a caller's counts, of `count`, a power of two.
 pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
-    shard_at(caller_position(caller), count)
-}
-
-/// Which shard holds the callers at a position, or in a range that is named by at least as many bits.
-pub(crate) const fn shard_at(position: u32, count: usize) -> usize {
-    position as usize & (count - 1)
+    caller_position(caller) as usize & (count - 1)
 }
 
 /// Buckets of a store that lies on several servers.
 ///
-/// There are as many as an engine may have shards, and the same bits choose both. So the cells of a bucket are in one
+/// There are as many as an engine may have shards, and the same bits choose both. So the records of a bucket are in one
 /// shard, and healing a bucket reads one shard only. Up to a thousand servers have a bucket each, as many as a Redis
 /// Cluster may have. Of three servers each has a third to within two percent. The markers that are lost with a server
 /// can be checked in a few milliseconds.
@@ -61,7 +56,7 @@ impl CallerBucket {
         self.0 as usize
     }
 
-    /// The shards, out of `shards`, that have its cells, if there are `count` buckets. Both are powers of two.
+    /// The shards, out of `shards`, that have its records, if there are `count` buckets. Both are powers of two.
     pub(crate) fn shards(self, count: usize, shards: usize) -> impl Iterator<Item = usize> {
         (self.index() & (shards - 1)..shards).step_by(count)
     }

@@ -33,7 +33,7 @@ impl<T> Slab<T> {
         self.len
     }
 
-    /// One past the last place ever used: scans go from 0 to here.
+    /// The number of places, free ones included: scans go from 0 to here.
     pub(crate) fn places(&self) -> u32 {
         (self.chunks.len() * CHUNK) as u32
     }

@@ -1,6 +1,6 @@
-//! How many bytes a live key takes: in a node's counts, in the memory store, and in Redis.
+//! How many bytes a live key takes: in the memory store, and in Redis.
 //!
-//! Counts and memory store are measured twice: by their own figures, and by the allocator's, which include its
+//! The memory store is measured twice: by its own figures, and by the allocator's, which include its
 //! rounding. Each measurement has a process of its own.
 
 #![allow(clippy::disallowed_methods, reason = "awaits a server of its own")]
@@ -19,11 +19,11 @@ use futures_util::{StreamExt as _, stream};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     check::{CheckSubject, CheckTicket, Purpose},
-    engine::{CheckPlan, Completion, Engine, EngineSettings},
+    engine::{CheckPlan, Engine, EngineSettings},
     guard::OneThread,
     ids::{Boot, NodeId, Secret, Session, StoreEpoch},
     policy::PolicySet,
-    store::{OperationReply, RecordTable, StoreCommand, StoreReply, Work},
+    store::{RecordTable, StoreCommand, StoreReply},
     store_guard::CallAdmissionSettings,
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
@@ -40,9 +40,6 @@ const POLICIES: &str = include_str!("../../../bench/one-limit.toml");
 const SECRET: Secret = Secret([7; 16]);
 /// Half past some hour, so that no window ends meanwhile.
 const START: ClusterTime = ClusterTime(1_700_001_000_000_000);
-const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// Keys that each region admits between two rounds of frames.
-const KEYS_AT_A_TIME: u64 = 10_000;
 
 /// Measures bytes per key.
 #[derive(Debug, Parser)]
@@ -50,7 +47,7 @@ struct Arguments {
     /// Measure one of them in this process; without it, each in a process of its own.
     #[arg(value_enum)]
     what: Option<What>,
-    /// Keys in the counts and in the memory store.
+    /// Keys in the memory store.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
     /// Keys in Redis.
@@ -60,7 +57,6 @@ struct Arguments {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum What {
-    Counts,
     MemoryStore,
     Redis,
 }
@@ -68,11 +64,10 @@ enum What {
 fn main() -> Result<(), Failed> {
     let arguments = Arguments::parse();
     match arguments.what {
-        Some(What::Counts) => counts(arguments.keys),
         Some(What::MemoryStore) => memory_store(arguments.keys),
         Some(What::Redis) => tokio::runtime::Runtime::new()?.block_on(redis(arguments.redis_keys)),
         None => {
-            for what in ["counts", "memory-store", "redis"] {
+            for what in ["memory-store", "redis"] {
                 let keys = ["--keys".into(), arguments.keys.to_string()];
                 let redis_keys = ["--redis-keys".into(), arguments.redis_keys.to_string()];
                 let own = std::env::current_exe()?;
@@ -86,54 +81,10 @@ fn main() -> Result<(), Failed> {
     }
 }
 
-/// Three single-node regions that each admit every key, and replicate their counts.
-fn counts(keys: u64) -> Result<(), Failed> {
-    let policies = PolicySet::parse(POLICIES).map_err(|mistakes| format!("{mistakes:?}"))?;
-    let engines: Vec<Engine<OneThread>> =
-        REGIONS.iter().map(|region| engine(region)).collect::<Result<_, _>>()?;
-    for engine in &engines {
-        for peer in engines.iter().filter(|peer| peer.session() != engine.session()) {
-            engine.handle_connected(MonoTime(0), peer.session())?;
-        }
-    }
-    let empty = ProcessMemory::now()?.allocated;
-    let mut now = MonoTime(0);
-    for first in (0..keys).step_by(KEYS_AT_A_TIME as usize) {
-        for engine in &engines {
-            for key in first..keys.min(first + KEYS_AT_A_TIME) {
-                let (command, ticket) = plan(engine, &policies, now, key)?;
-                let reply = Ok(always_admitted(&command));
-                let Completion::Decided(_) = engine.complete(now, ticket, reply) else {
-                    return Err("the clocks do not agree".into());
-                };
-            }
-        }
-        now += Micros::from_millis(50);
-        exchange(&engines, now)?;
-    }
-    // Everything is replicated and acknowledged, and logs are trimmed.
-    for _ in 0..200 {
-        now += Micros::from_millis(50);
-        exchange(&engines, now)?;
-    }
-    let grown = ProcessMemory::now()?.allocated - empty;
-    let all = (keys * engines.len() as u64) as f64;
-    let own: usize = engines.iter().map(|engine| engine.stats().memory.counts).sum();
-    if engines.iter().any(|engine| engine.stats().cells as u64 != keys) {
-        return Err("a region does not know every key".into());
-    }
-    say(&format!(
-        "counts, one global limit, three single-node regions, {keys} keys: {:.0} bytes per key by the \
-         allocator, {:.0} by the engine's own account",
-        grown as f64 / all,
-        own as f64 / all,
-    ))
-}
-
-fn engine(region: &str) -> Result<Engine<OneThread>, Failed> {
-    let session = Session { id: NodeId::new(region, &format!("{region}-0"))?, boot: Boot(1) };
+fn engine(clock: ClusterTime) -> Result<Engine<OneThread>, Failed> {
+    let session = Session { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
     let random = Box::new(StdRng::seed_from_u64(1));
-    Ok(Engine::new(EngineSettings::new(session), MonoTime(0), START, random)?)
+    Ok(Engine::new(EngineSettings::new(session), MonoTime(0), clock, random)?)
 }
 
 fn plan(
@@ -151,39 +102,14 @@ fn plan(
     }
 }
 
-/// The answer of an empty store that has room: only the counts are measured here.
-fn always_admitted(command: &StoreCommand) -> StoreReply {
-    let operations = command.operations.iter().map(|operation| {
-        let mut counts = operation.floor;
-        if let Work::Charge { cost, .. } = operation.work {
-            counts.used += cost;
-        }
-        OperationReply::new(true, counts)
-    });
-    let now = StoreTime(START.0);
-    StoreReply::Done { admitted: true, now, epoch: StoreEpoch(1), operations: operations.collect() }
-}
-
-/// Delivers every frame that is due.
-fn exchange(engines: &[Engine<OneThread>], now: MonoTime) -> Result<(), Failed> {
-    for engine in engines {
-        engine.handle_timeout(now);
-        while let Some((to, frame)) = engine.poll_frame(now) {
-            let peer = engines.iter().find(|peer| *peer.session() == to).ok_or("a stranger")?;
-            peer.handle_frame(now, engine.session(), &frame)?;
-        }
-    }
-    Ok(())
-}
-
 /// The memory store's table, which takes one record per key.
 fn memory_store(keys: u64) -> Result<(), Failed> {
     let policies = PolicySet::parse(POLICIES).map_err(|mistakes| format!("{mistakes:?}"))?;
-    let engine = engine(REGIONS[0])?;
+    let engine = engine(START)?;
     let mut table = RecordTable::new(keys as usize, StoreEpoch(1));
     let empty = ProcessMemory::now()?.allocated;
     for key in 0..keys {
-        // The ticket is dropped, so that the counts stay empty.
+        // The ticket is dropped, so that the node's cache stays empty.
         let (command, _) = plan(&engine, &policies, MonoTime(0), key)?;
         table.apply(&command, StoreTime(START.0))?;
     }
@@ -218,10 +144,7 @@ async fn redis(keys: u64) -> Result<(), Failed> {
     let mut connection = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
     let now = tidegate_node::clock::unix_time();
     let clock = ClusterTime(u64::try_from(now.as_micros())?);
-    let session = Session { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
-    let random = Box::new(StdRng::seed_from_u64(1));
-    let engine =
-        Engine::<OneThread>::new(EngineSettings::new(session), MonoTime(0), clock, random)?;
+    let engine = engine(clock)?;
 
     let empty = used_memory(&mut connection).await?;
     let mut answers = stream::iter(0..keys)

@@ -214,7 +214,8 @@ impl InProcess {
         let clock = SystemClock::start();
         let session = Session { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
         let random = Box::new(StdRng::seed_from_u64(1));
-        let settings = EngineSettings::new(session);
+        // A node with the memory store and without a cluster has no cache.
+        let settings = EngineSettings { cached_max: 0, ..EngineSettings::new(session) };
         let engine = Engine::<Mutexes>::new(settings, clock.now(), clock.cluster_guess(), random)?;
         let store = MemoryStore::new(4_000_000, clock);
         Ok(Self { policies, clock, engine, store })
@@ -228,7 +229,6 @@ impl Decides for InProcess {
         let (clock, engine) = (self.clock, &self.engine);
         let (now, options) = (clock.now(), CheckOptions::default());
         let limits = CheckLimits::find(&self.policies, &SECRET, &subject, &options)?;
-        engine.prefetch(now, slice::from_ref(&limits), PrefetchStep::Index);
         self.store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
         let plan = engine.plan_limits(limits, &SECRET, now, &subject, Purpose::Charge, &options);
         let CheckPlan::Send(command, ticket) = plan else { return Err("nothing to ask".into()) };

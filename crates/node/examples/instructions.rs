@@ -132,7 +132,8 @@ fn api() -> Result<Api<Limiter>, Failed> {
     let region = id.region.clone();
     let random = Box::new(StdRng::seed_from_u64(1));
     let engine = Engine::<Mutexes>::new(
-        EngineSettings::new(Session { id, boot: Boot(1) }),
+        // A node with the memory store and without a cluster has no cache.
+        EngineSettings { cached_max: 0, ..EngineSettings::new(Session { id, boot: Boot(1) }) },
         clock.now(),
         clock.cluster_guess(),
         random,

@@ -8,11 +8,13 @@ use std::sync::LazyLock;
 use rand::{SeedableRng, rngs::StdRng};
 use tidegate_core::{
     Hello,
-    engine::{Engine, EngineSettings},
+    engine::{Engine, EngineSettings, StoreAnswer, StoreCall, StoreRequest},
     guard::OneThread,
-    ids::{Boot, NodeId, Secret, Session},
+    ids::{Boot, NodeId, Secret, Session, StoreEpoch},
     policy::PolicySet,
-    time::{ClusterTime, Micros, MonoTime},
+    store::RecordTable,
+    store_guard::StoreFailure,
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 use crate::{api, certs, config::NodeConfig, membership, store, transport};
@@ -41,11 +43,17 @@ fn session(region: &str, node: &str, boot: u64) -> Session {
     Session { id: NodeId::new(region, node).expect("good names"), boot: Boot(boot) }
 }
 
-/// A frame from a peer of another region and from a sibling, twice; then the engine's follow-up work.
+/// A frame from a peer of another region and from a sibling, twice. Its changes are merged into a small store, and the
+/// engine answers.
 pub fn frame(bytes: &[u8]) {
+    receive_frame(bytes);
+}
+
+/// Like [`frame`]. Returns how many changes the store has merged.
+fn receive_frame(bytes: &[u8]) -> u64 {
     let settings = EngineSettings {
         shards: 2,
-        cells_max: 1_000,
+        cached_max: 1_000,
         strict_invariants: true,
         ..EngineSettings::new(session("eu", "eu-0", 9))
     };
@@ -53,6 +61,7 @@ pub fn frame(bytes: &[u8]) {
     let engine: Engine<OneThread> =
         Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
     let peers = [session("us", "us-0", 1), session("eu", "eu-1", 1)];
+    let (policies, mut table) = (PolicySet::default(), RecordTable::new(100, StoreEpoch(START.0)));
     let mut now = MonoTime(1);
     for peer in &peers {
         engine.handle_connected(now, peer).expect("a new peer is taken");
@@ -60,6 +69,19 @@ pub fn frame(bytes: &[u8]) {
     for _ in 0..2 {
         for peer in &peers {
             let _ = engine.handle_frame(now, peer, bytes);
+            while let Some(StoreCall { request, ticket }) = engine.poll_store(&policies, now) {
+                let answer = match request {
+                    StoreRequest::Command(command) => {
+                        let reply = table.apply(&command, StoreTime(START.0 + now.0));
+                        reply.map(StoreAnswer::Command).map_err(|_| StoreFailure::Full)
+                    }
+                    // Without policies there is no roster, and nothing to sweep.
+                    StoreRequest::Roster(..) | StoreRequest::Page(_) => {
+                        Err(StoreFailure::Unreachable)
+                    }
+                };
+                engine.handle_store(&policies, now, ticket, answer);
+            }
             now += Micros::from_millis(60);
             engine.handle_timeout(now);
             while let Some((_, frame)) = engine.poll_frame(now) {
@@ -68,11 +90,12 @@ pub fn frame(bytes: &[u8]) {
         }
     }
     let stats = engine.stats();
-    assert!(stats.cells <= 1_000, "{stats:?}");
+    assert!(stats.cached <= 1_000, "{stats:?}");
     let status = engine.status(now);
     assert!(status.broken.is_empty(), "{status:?}");
     assert!(engine.next_deadline(now) >= now);
     assert_eq!(status.quarantined.len(), std::iter::from_fn(|| engine.poll_quarantine()).count());
+    status.merges.merged
 }
 
 /// A hello behind its length, as it is sent on the stream.
@@ -174,6 +197,15 @@ mod tests {
                 println!("{}", file.display());
                 run(&fs::read(&file).unwrap());
             }
+        }
+    }
+
+    /// Frames of an older format would be rejected at their first bytes, and leave the fuzzer without a start.
+    #[test]
+    fn the_corpus_has_frames_that_reach_the_store() {
+        let frames = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/frame");
+        for name in ["own-use", "bucket", "entries", "calendar", "rights"] {
+            assert!(receive_frame(&fs::read(frames.join(name)).unwrap()) > 0, "{name}");
         }
     }
 

@@ -14,7 +14,7 @@ use tidegate_core::{
     ids::{Boot, NodeId, RegionNumber, Secret, Session, StoreEpoch},
     policy::PolicySet,
     rights::{RegionWeights, Regions},
-    store::{OperationReply, RecordTable, StoreCommand, StoreReply, Work},
+    store::{Counts, EpochTag, OperationReply, RecordTable, StoreCommand, StoreReply, Work},
     time::{ClusterTime, MonoTime, StoreTime},
 };
 use tidegate_node::memory::ProcessMemory;
@@ -54,11 +54,9 @@ fn plan(
 fn admit(engine: &Engine<OneThread>, policies: &PolicySet, key: usize) {
     let (command, ticket) = plan(engine, policies, key);
     let operations = command.operations.iter().map(|operation| {
-        let mut counts = operation.floor;
-        if let Work::Charge { cost, .. } = operation.work {
-            counts.used += cost;
-        }
-        OperationReply::new(true, counts)
+        let Work::Charge { cost, .. } = operation.work else { panic!("a check charges") };
+        let epoch = EpochTag::of(StoreEpoch(START.0));
+        OperationReply { epoch, ..OperationReply::new(true, Counts { used: cost, refunded: 0 }) }
     });
     let reply = StoreReply::Done {
         admitted: true,
@@ -129,7 +127,11 @@ fn records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts() {
     });
     assert_eq!(table.len(), 10_000);
     let records = table.memory_bytes() - bare;
-    close("records and counts", records + engine.stats().memory.counts - counts, allocated);
+    close(
+        "records, accounts and cache",
+        records + engine.stats().memory.counts - counts,
+        allocated,
+    );
     // Expired records are freed, accounts and all.
     let after = START.0 + 10 * 86_400_000_000;
     table.sweep(StoreTime(after), usize::MAX);
@@ -143,20 +145,21 @@ fn tables_count_what_the_allocator_counts() {
     let engine = engine();
     let empty = engine.stats().memory;
     let of_peers = allocated(|| {
-        for n in 1..200 {
+        // Peers connect in any order. Ascending names would leave each node of their tree half empty.
+        for n in (1..211).map(|n| n * n * n % 65_537) {
             engine.handle_connected(MonoTime(0), &session("us", n)).expect("a new peer is taken");
         }
     });
     let with_peers = engine.stats().memory;
-    let counted = with_peers.peers + with_peers.sessions - empty.peers - empty.sessions;
-    close("peers and sessions", counted, of_peers);
+    let counted = with_peers.peers - empty.peers;
+    close("peers", counted, of_peers);
 
     let of_counts = allocated(|| (0..20_000).for_each(|key| admit(&engine, &policies, key)));
     let with_counts = engine.stats().memory;
-    close("counts", with_counts.counts - with_peers.counts, of_counts);
-    assert_eq!(engine.stats().cells, 20_000);
+    close("cache", with_counts.counts - with_peers.counts, of_counts);
+    assert_eq!(engine.stats().cached, 20_000);
 
-    // Frames that wait, and what is kept of those under way.
+    // Changes in the outbox, and those under way.
     let mut frames = 0;
     let of_frames = allocated(|| {
         while let Some(frame) = engine.poll_frame(MonoTime(1_000_000)) {
@@ -165,5 +168,5 @@ fn tables_count_what_the_allocator_counts() {
         }
     });
     assert!(frames > 100, "{frames}");
-    close("frames", engine.stats().memory.peers - with_counts.peers, of_frames);
+    close("outbox", engine.stats().memory.peers - with_counts.peers, of_frames);
 }

@@ -68,13 +68,13 @@ pub struct Exploration {
     pub refunded: u64,
     /// Steps that replaced servers carried out.
     pub by_replaced: u64,
-    /// Units admitted that some node lacked at the end of its run.
+    /// Units admitted that some store lacked at the end of its run.
     pub lost: u64,
-    /// The part of it that some living node has.
+    /// The part of it that another store has.
     pub lost_though_known: u64,
     /// The longest time until everything was normal after the last fault.
     pub normal_ms: f64,
-    /// The longest time until all nodes had the same sums after the load.
+    /// The longest time until all stores had equal totals after the load.
     pub convergence_ms: f64,
     /// The most that any window of any seed was over, in percent.
     pub over_worst_pct: f64,
@@ -284,8 +284,8 @@ impl fmt::Display for Exploration {
             ("refunded units", self.refunded),
             ("commands carried out by replaced servers", self.by_replaced),
             ("admitted above the bound", self.wrong_admits),
-            ("missing on some node at the end", self.lost),
-            ("of which another node has", self.lost_though_known),
+            ("missing in some store at the end", self.lost),
+            ("of which another store has", self.lost_though_known),
             ("events", self.events),
         ];
         for (what, number) in rows {

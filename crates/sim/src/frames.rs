@@ -1,139 +1,123 @@
-//! Parses the slots of a frame, for the checkers; and adds false claims to one, for nodes that lie.
+//! Reads the sections of a frame, for the checkers; and forges frames with false claims, for nodes that lie.
 //!
-//! This is a second parser of the wire format, on purpose. The checkers judge what the engine encodes and parses, so
-//! they read the bytes independently. It reads only what they need and skips the rest by its length, as any parser of
-//! the format may.
+//! This is a second implementation of the wire format, on purpose: a node that lies does not use the engine's.
 
 use tidegate_core::{
-    counts::Tally,
-    ids::{Boot, Caller, Key, LimitId, NodeId, RegionNumber, Session},
-    store::Counts,
-    time::{CalendarUnit, Window, WindowId},
+    ids::RegionNumber,
+    store::{COUNT_MAX, EpochTag},
+    time::{CalendarUnit, WindowId},
 };
 
+use crate::{meter::MeterKind, scenario::Claims, subjects::CountedKey};
+
 /// The version of the format that it supports.
-const VERSION: u8 = 2;
-/// The sections of slots: the sender's own and those of its region, and third-party counts.
-const KIND_SLOTS: u8 = 1;
-const KIND_THIRD_PARTY: u8 = 4;
-/// The section of a region's transfers of rights.
-const KIND_RIGHTS: u8 = 10;
+const VERSION: u8 = 3;
+/// The section with changes.
+const KIND_CHANGES: u8 = 1;
+/// The items of that section.
+const ITEM_CALLER: u8 = 0;
+const ITEM_LIMIT: u8 = 1;
+const ITEM_ENTRIES: u8 = 5;
 
-/// The section of slots or rights in calendar windows: unit and zone stand before it.
-const KIND_CALENDAR: u8 = 13;
-
-/// One session's slot in a frame.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DecodedSlot {
-    /// Whose slot; `None`: the sender's own.
-    pub of: Option<Session>,
-    /// Of which key.
-    pub key: Key,
-    /// In which window.
-    pub window_id: WindowId,
-    /// How much.
-    pub tally: Tally,
-    /// Whether it was sent as third-party counts.
-    pub third_party: bool,
+/// What the simulator reads of a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FrameOutline {
+    /// The sender's stamp.
+    pub sent: u64,
+    /// Whether it has a section with changes.
+    pub has_changes: bool,
 }
 
-/// The slots of a frame, in order; `None` if the frame cannot be parsed.
-pub fn slots_of(bytes: &[u8]) -> Option<Vec<DecodedSlot>> {
-    slots_where(bytes, |_| true)
-}
-
-/// The slots of some keys in a frame, in order; `None` if the frame cannot be parsed.
-pub fn slots_where(bytes: &[u8], wanted: impl Fn(&Key) -> bool) -> Option<Vec<DecodedSlot>> {
-    let mut slots = Vec::new();
-    for (mut kind, mut section) in sections(bytes)? {
-        if kind == KIND_CALENDAR {
-            section.byte()?; // which unit
-            section.text()?; // in which zone
-            kind = section.byte()?;
-        }
-        if [KIND_SLOTS, KIND_THIRD_PARTY].contains(&kind) {
-            section.slots(kind == KIND_THIRD_PARTY, &wanted, &mut slots)?;
-        }
-    }
-    Some(slots)
-}
-
-/// The kinds and contents of a frame's sections, in order; `None` if the frame cannot be parsed.
-fn sections(bytes: &[u8]) -> Option<Vec<(u8, RawFrameReader<'_>)>> {
+/// Reads a frame's header and the kinds of its sections; `None` if they cannot be parsed.
+pub fn outline(bytes: &[u8]) -> Option<FrameOutline> {
     let mut frame = RawFrameReader(bytes);
-    if frame.byte()? != VERSION {
-        return None;
+    frame.byte().filter(|version| *version == VERSION)?;
+    let (_number, sent) = (frame.number()?, frame.number()?);
+    if frame.byte().filter(|has_echo| *has_echo <= 1)? == 1 {
+        frame.number()?;
+        frame.number()?;
     }
-    frame.header()?;
-    let mut sections = Vec::new();
-    while !frame.0.is_empty() {
-        let kind = frame.byte()?;
+    let mut has_changes = false;
+    while let Some(kind) = frame.byte() {
         let length = usize::try_from(frame.number()?).ok()?;
-        sections.push((kind, RawFrameReader(frame.take(length)?)));
+        frame.take(length)?;
+        has_changes |= kind == KIND_CHANGES;
     }
-    Some(sections)
+    Some(FrameOutline { sent, has_changes })
 }
 
-/// Appends to a frame a false count: the sender has used this much of a global limit.
-pub fn claim_used(frame: &mut Vec<u8>, key: &Key, window: Window, window_id: WindowId, used: u64) {
-    let mut section = vec![0]; // the sender's own slot
-    limit(&mut section, key, window);
-    section.push(1); // of all regions
-    number(&mut section, window_id.0);
-    section.push(1); // entry
-    section.extend(key.caller.to_bytes());
-    for part in [used, 0, 0, 0] {
-        number(&mut section, part); // used, refunded, refused, and nothing of demand
-    }
-    append(frame, KIND_SLOTS, window, &section);
+/// The sender and the receiver of a false claim.
+#[derive(Debug, Clone, Copy)]
+pub struct Forgery<'a> {
+    /// The stamp of the sender's last honest frame.
+    pub sent: u64,
+    /// The sender's region.
+    pub from: RegionNumber,
+    /// The epoch of its store.
+    pub epoch: EpochTag,
+    /// The receiver's region.
+    pub to: RegionNumber,
+    /// All regions.
+    pub regions: &'a [RegionNumber],
 }
 
-/// Appends to a frame false transfers: the sender's region has transferred this much of a limit to each of these
-/// regions, which are sorted.
-pub fn claim_transferred(
-    frame: &mut Vec<u8>,
-    key: &Key,
-    window: Window,
-    window_id: WindowId,
-    (regions, amount): (&[RegionNumber], u64),
-) {
-    let mut section = Vec::new();
-    limit(&mut section, key, window);
-    number(&mut section, window_id.0);
-    section.push(1); // entry
-    section.extend(key.caller.to_bytes());
-    number(&mut section, regions.len() as u64);
-    for region in regions {
-        number(&mut section, u64::from(region.0));
-        number(&mut section, amount);
+impl Forgery<'_> {
+    /// A frame which claims that the sender's region has used all of a global limit, or has given far too much to each
+    /// other region.
+    pub fn frame(&self, claims: Claims, facts: &CountedKey, window_id: WindowId) -> Vec<u8> {
+        let mut section = Vec::new();
+        numbers(&mut section, &[self.to.0.into(), 0]);
+        section.push(ITEM_CALLER);
+        section.extend(facts.key.caller.to_bytes());
+        section.push(ITEM_LIMIT);
+        limit(&mut section, facts, window_id);
+        let epoch = if facts.has_rights() { EpochTag::ALL } else { self.epoch };
+        let mut others: Vec<_> =
+            self.regions.iter().filter(|region| **region != self.from).collect();
+        others.sort_unstable();
+        let (used, given) = if claims == Claims::Used { (COUNT_MAX, 0) } else { (0, COUNT_MAX) };
+        // The first limit, fresh, its weight, no level, and one entry.
+        section.push(ITEM_ENTRIES);
+        numbers(&mut section, &[0, 1, used, 0, 1]);
+        numbers(&mut section, &[self.from.0.into(), epoch.0.into(), used, 0, 0, 0, given, 0, 0]);
+        number(&mut section, others.len() as u64);
+        for region in &others {
+            numbers(&mut section, &[region.0.into(), given / others.len() as u64]);
+        }
+
+        let mut frame = vec![VERSION];
+        // No number and no echo.
+        numbers(&mut frame, &[0, self.sent, 0, KIND_CHANGES.into(), section.len() as u64]);
+        frame.extend(section);
+        frame
     }
-    section.push(0); // has received nothing
-    append(frame, KIND_RIGHTS, window, &section);
 }
 
-fn limit(section: &mut Vec<u8>, key: &Key, window: Window) {
-    number(section, u64::from(key.limit.0));
-    number(section, window.length().map_or(0, |length| length.0));
+fn limit(section: &mut Vec<u8>, facts: &CountedKey, window_id: WindowId) {
+    number(section, facts.key.limit.0.into());
+    match facts.window.unit() {
+        None => numbers(section, &[0, facts.window.usual_length().0]),
+        Some((unit, zone)) => {
+            let unit = match unit {
+                CalendarUnit::Day => 1,
+                CalendarUnit::Week => 2,
+                CalendarUnit::Month => 3,
+            };
+            numbers(section, &[unit, zone.name().len() as u64]);
+            section.extend(zone.name().bytes());
+        }
+    }
+    let (counting, burst) = match facts.meters.first() {
+        _ if facts.has_rights() => (3 + u64::from(facts.renews()), 0),
+        None => (0, 0),
+        Some(meter) if meter.kind == MeterKind::Bucket => (2, meter.capacity),
+        Some(_) => (1, 0),
+    };
+    numbers(section, &[window_id.0, facts.quantity, counting, burst]);
 }
 
-fn append(frame: &mut Vec<u8>, mut kind: u8, window: Window, section: &[u8]) {
-    let mut calendar = Vec::new();
-    if let Some((unit, zone)) = window.unit() {
-        let unit = match unit {
-            CalendarUnit::Day => 1,
-            CalendarUnit::Week => 2,
-            CalendarUnit::Month => 3,
-        };
-        calendar.push(unit);
-        number(&mut calendar, zone.name().len() as u64);
-        calendar.extend(zone.name().bytes());
-        calendar.push(kind);
-        kind = KIND_CALENDAR;
-    }
-    frame.push(kind);
-    number(frame, (calendar.len() + section.len()) as u64);
-    frame.extend(calendar);
-    frame.extend(section);
+fn numbers(to: &mut Vec<u8>, all: &[u64]) {
+    all.iter().for_each(|each| number(to, *each));
 }
 
 /// Writes a variable-length number, as [`RawFrameReader::number`] reads it.
@@ -175,127 +159,21 @@ impl<'a> RawFrameReader<'a> {
         let bytes = self.take(width)?;
         Some(bytes.iter().rev().fold(0, |n, byte| (n << 8) | u64::from(*byte)))
     }
-
-    fn flag(&mut self) -> Option<bool> {
-        match self.byte()? {
-            0 => Some(false),
-            1 => Some(true),
-            _ => None,
-        }
-    }
-
-    fn text(&mut self) -> Option<&'a str> {
-        let length = usize::try_from(self.number()?).ok()?;
-        str::from_utf8(self.take(length)?).ok()
-    }
-
-    /// Number, open, acknowledged, unmerged, sent; then perhaps an echo of two numbers.
-    fn header(&mut self) -> Option<()> {
-        for _ in 0..5 {
-            self.number()?;
-        }
-        if self.flag()? {
-            self.number()?;
-            self.number()?;
-        }
-        Some(())
-    }
-
-    fn session(&mut self) -> Option<Session> {
-        let (region, node) = (self.text()?, self.text()?);
-        Some(Session { id: NodeId::new(region, node).ok()?, boot: Boot(self.number()?) })
-    }
-
-    fn slots(
-        &mut self,
-        third_party: bool,
-        wanted: impl Fn(&Key) -> bool,
-        slots: &mut Vec<DecodedSlot>,
-    ) -> Option<()> {
-        let of = if self.flag()? { Some(self.session()?) } else { None };
-        let limit = LimitId(u32::try_from(self.number()?).ok()?);
-        self.number()?; // the window's length
-        self.flag()?; // whether the limit is global
-        let window_id = WindowId(self.number()?);
-        for _ in 0..self.number()? {
-            let caller = Caller::from_bytes(self.take(16)?.try_into().ok()?);
-            let (used, refunded) = (self.number()?, self.number()?);
-            let offered = used.checked_add(self.number()?)?;
-            self.number()?; // the demand
-            if !wanted(&Key { caller, limit }) {
-                continue;
-            }
-            slots.push(DecodedSlot {
-                of: of.clone(),
-                key: Key { caller, limit },
-                window_id,
-                tally: Tally { counts: Counts { used, refunded }, offered },
-                third_party,
-            });
-        }
-        self.0.is_empty().then_some(())
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::time::{Micros, Zone};
-
     use super::*;
-
-    /// Version 2; header 7, 1, 5, 0, 300 and no echo; an unknown section; slots of an earlier session.
-    fn frame() -> Vec<u8> {
-        let mut bytes = vec![2, 7, 1, 5, 0, 251, 44, 1, 0, 99, 2, 0xff, 0xff];
-        let mut slots = vec![1, 2, b'e', b'u', 4, b'e', b'u', b'-', b'0', 9];
-        slots.extend([252, 1, 0, 0, 128, 252, 64, 66, 15, 0, 1, 3]);
-        slots.push(2);
-        for (id, used) in [(1_u8, 40), (2, 50)] {
-            slots.extend([id; 16]);
-            slots.extend([used, 4, 60, 3]);
-        }
-        bytes.extend([1, slots.len() as u8]);
-        bytes.extend(slots);
-        bytes
-    }
-
-    #[test]
-    fn slots_are_read_and_other_sections_skipped() {
-        let slots = slots_of(&frame()).expect("a frame");
-        assert_eq!(slots.len(), 2);
-        let slot = &slots[1];
-        assert_eq!(slot.of.as_ref().map(ToString::to_string).as_deref(), Some("eu/eu-0@9"));
-        assert_eq!(slot.key.limit, LimitId(0x8000_0001));
-        assert_eq!(slot.key.caller, Caller::from_bytes([2; 16]));
-        assert_eq!(slot.window_id, WindowId(3));
-        assert_eq!(slot.tally.counts, Counts { used: 50, refunded: 4 });
-        assert_eq!(slot.tally.offered, 110);
-    }
-
-    #[test]
-    fn a_lie_is_read_like_the_truth() {
-        let second = Window::new(Micros::from_secs(1)).expect("in range");
-        let month =
-            Window::calendar(CalendarUnit::Month, Zone::named("Asia/Tokyo").expect("a zone"));
-        let key = Key { caller: Caller::from_bytes([7; 16]), limit: LimitId(300) };
-        let lies = [0, 250, 251, 70_000, 1 << 40].map(|used| [(second, used), (month, used)]);
-        for (window, used) in lies.into_iter().flatten() {
-            let mut bytes = frame();
-            claim_used(&mut bytes, &key, window, WindowId(1 << 33), used);
-            let slots = slots_of(&bytes).expect("a frame");
-            let [.., lie] = &slots[..] else { panic!("no slots") };
-            assert_eq!((lie.of.clone(), lie.key, lie.window_id), (None, key, WindowId(1 << 33)));
-            assert_eq!(lie.tally, Tally { counts: Counts { used, refunded: 0 }, offered: used });
-        }
-    }
 
     #[test]
     fn a_frame_cut_short_is_none() {
-        let whole = frame();
-        let ends_of_sections = [8 + 1, 8 + 1 + 4];
+        // Number 7, stamp 300 and no echo; an unknown section; a section with changes.
+        let whole = [3, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
+        assert_eq!(outline(&whole), Some(FrameOutline { sent: 300, has_changes: true }));
         for length in 0..whole.len() {
-            let read = slots_of(&whole[..length]);
-            assert_eq!(read.is_some(), ends_of_sections.contains(&length), "{length}");
+            let expected =
+                [6, 10].contains(&length).then_some(FrameOutline { sent: 300, has_changes: false });
+            assert_eq!(outline(&whole[..length]), expected, "{length}");
         }
-        assert_eq!(slots_of(&[1]), None);
     }
 }

@@ -18,11 +18,9 @@ use crate::{
     subjects::{LoadSubject, SECRET},
 };
 
-/// How long a new node serves without its store at most, while it waits for counts from every peer.
-const SYNC_MAX: Micros = Micros::from_secs(2);
 /// The number of attributes that most requests do not exceed.
 const FEW: usize = 4;
-/// Anti-entropy reads a whole shard at a time, and each frame looks at every shard. So their number follows the callers,
+/// Each frame looks at every shard. So their number follows the callers,
 /// up to that of a server.
 const CALLERS_PER_SHARD: u64 = 625;
 const SHARDS_MAX: u64 = 64;
@@ -52,9 +50,19 @@ pub struct NodeLife {
     pub paused_until: SimTime,
     /// When it reads its store's clock next: checks bring it too, but may be rare.
     pub read_clock_at: SimTime,
-    /// The latest cluster time that was observed of it.
-    pub shown: ClusterTime,
-    synced: bool,
+    /// How far it is with an orderly stop, if that has begun. It then takes no more requests.
+    pub stop: Option<StopStage>,
+}
+
+/// The stages of an orderly stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopStage {
+    /// Its last checks end by this time, and it writes its sums.
+    Draining(SimTime),
+    /// It sends its last changes.
+    HandingOver,
+    /// Its last frames are under way.
+    Closing,
 }
 
 /// A node, alive or not.
@@ -105,6 +113,8 @@ impl SimNode {
                 .cloned()
                 .unwrap_or_else(|| Regions::first(topology.split())),
             fence: store.fence,
+            cached_max: scenario.node.cached_max,
+            outbox_max: scenario.node.outbox_max,
             ..EngineSettings::new(session.clone())
         };
         let random = Box::new(RandomStream::new(seed, "engine", number as u64).into_rng());
@@ -120,8 +130,7 @@ impl SimNode {
             wake_at: SimTime(u64::MAX),
             paused_until: SimTime(0),
             read_clock_at: now,
-            shown: ClusterTime(0),
-            synced: false,
+            stop: None,
         };
         self.life = Some(life);
         session
@@ -153,17 +162,6 @@ impl NodeLife {
         let late = Micros(u64::from(self.drift_ppm != 0));
         let deadline = self.started + Micros(true_age) + late;
         deadline.min(self.read_clock_at).max(now + TIMER_GRAIN)
-    }
-
-    /// Whether it uses its store already: once `peers` other nodes have sent all their counts of its region's earlier
-    /// runs, or after a while without them.
-    pub fn is_ready(&mut self, now: SimTime, peers: usize) -> bool {
-        if !self.synced {
-            let answered =
-                || self.engine.peers(self.mono(now)).iter().filter(|p| p.answered).count();
-            self.synced = now.since(self.started) >= SYNC_MAX || answered() >= peers;
-        }
-        self.synced
     }
 
     /// Plans one request of a subject.

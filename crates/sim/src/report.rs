@@ -57,7 +57,7 @@ pub struct MissedExpectation {
     pub message: String,
     /// The last decisions on that caller before `end`.
     pub story: Vec<String>,
-    /// The event that shows the miss; `None` if there was nothing to measure.
+    /// The event that shows the miss; `None` if no single event does.
     #[serde(skip)]
     pub end: Option<StoryEnd>,
 }
@@ -74,6 +74,13 @@ impl MissedExpectation {
             "`{key}` is {measured}, and {expected} % at most is expected. Most affected: {caller}."
         );
         Self { key, message, story: Vec::new(), end: Some(end) }
+    }
+
+    fn of_amount(key: &'static str, measured: f64, expected: Option<u64>) -> Option<Self> {
+        let expected = expected.filter(|expected| measured > *expected as f64)?;
+        let message =
+            format!("`{key}` is {}, and {expected} at most is expected.", libm::ceil(measured));
+        Some(Self { key, message, story: Vec::new(), end: None })
     }
 
     fn of_over_worst(run: &RunResult, measured: f64, expected: f64) -> Option<Self> {
@@ -148,7 +155,7 @@ pub struct RunReport {
     pub regions: BTreeMap<String, RegionReport>,
     /// How often circuit breakers of stores opened, by cause.
     pub breaker_opened: BTreeMap<&'static str, u64>,
-    /// From the end of the load until all nodes had the same exact sums; null if they never did.
+    /// From the end of the load until all stores had equal totals; null if they never did.
     pub convergence_ms: Option<f64>,
     /// From the end of the last fault until everything was normal; null if there was no fault that ends, or that never
     /// came.
@@ -161,9 +168,9 @@ pub struct RunReport {
     pub leased: u64,
     /// Steps that replaced servers carried out.
     pub by_replaced: u64,
-    /// Units admitted in the last windows that some node lacks at the end.
+    /// Units admitted in live windows that some store lacks at the end.
     pub lost: u64,
-    /// The part of it that some living node has.
+    /// The part of it that another store has.
     pub lost_though_known: u64,
     /// UDP payload between regions under load, per admitted request: frames and what QUIC adds to them.
     pub bytes_per_admitted: f64,
@@ -179,7 +186,7 @@ pub struct RunReport {
     /// Accuracy of each limit, in the order in which loads meet them.
     #[serde(skip)]
     pub limits: Vec<(String, Accuracy)>,
-    /// How many keys were followed through every frame, if not all.
+    /// How many keys were followed through every step, if not all.
     #[serde(skip)]
     pub followed: Option<usize>,
     /// Names in the scenario's order.
@@ -220,7 +227,16 @@ impl RunReport {
             }
         }
         let all = accuracy(&|key| keys[key].enforced);
+        let admitted = sum(|count| count.admitted);
+        let bytes = finished.bytes_between_regions as f64;
+        let bytes_per_admitted = if admitted == 0 { 0.0 } else { bytes / admitted as f64 };
         let missed = [
+            MissedExpectation::of_amount("lost", losses.lost as f64, scenario.expect.lost),
+            MissedExpectation::of_amount(
+                "bytes_per_admitted",
+                bytes_per_admitted,
+                scenario.expect.bytes_per_admitted,
+            ),
             scenario.expect.over_worst.and_then(|most| {
                 MissedExpectation::of_over_worst(finished, all.over.worst_pct, most)
             }),
@@ -228,8 +244,6 @@ impl RunReport {
                 MissedExpectation::of_honest_refused(finished, honest_refused_pct, most)
             }),
         ];
-        let admitted = sum(|count| count.admitted);
-        let bytes = finished.bytes_between_regions as f64;
         let load_s = scenario.schedule.seconds_of_load(scenario.schedule.load_end);
         Self {
             name: scenario.name.clone(),
@@ -263,7 +277,7 @@ impl RunReport {
             by_replaced: finished.by_replaced,
             lost: losses.lost,
             lost_though_known: losses.though_known,
-            bytes_per_admitted: if admitted == 0 { 0.0 } else { bytes / admitted as f64 },
+            bytes_per_admitted,
             checkers: checkers.collect(),
             limits,
             order,
@@ -351,15 +365,15 @@ impl fmt::Display for RunReport {
         table(f, &head, &groups.collect::<Vec<_>>())?;
 
         writeln!(f)?;
-        let convergence = match self.convergence_ms {
-            Some(ms) => format!("had the same exact counts within {ms:.0} ms"),
-            None if self.checkers.iter().any(|c| c.name == "convergence" && c.violations > 0) => {
-                "should have had the same exact counts in time, and did NOT".into()
+        match self.convergence_ms {
+            _ if self.followed == Some(0) => {}
+            Some(ms) => {
+                writeln!(f, "After the load all stores had equal totals within {ms:.0} ms.")?;
             }
-            None => "counted in different windows, since their clocks differed".into(),
-        };
-        if self.followed != Some(0) {
-            writeln!(f, "After the load every node {convergence}.")?;
+            None => writeln!(
+                f,
+                "After the load all stores should have had equal totals in time, and did NOT."
+            )?,
         }
         if let Some(ms) = self.normal_ms {
             writeln!(f, "After the last fault everything worked again within {ms:.0} ms.")?;
@@ -374,7 +388,7 @@ impl fmt::Display for RunReport {
         if let Some(followed @ 1..) = self.followed {
             writeln!(
                 f,
-                "This run is large, so only its first {followed} keys were followed through every step and frame."
+                "This run is large, so only its first {followed} keys were followed through every step."
             )?;
         }
         if self.refunded > 0 {
@@ -396,7 +410,7 @@ impl fmt::Display for RunReport {
         }
         writeln!(
             f,
-            "Admitted above the bound: {}. Missing on some node at the end: {}, of which another node has {}.",
+            "Admitted above the bound: {}. Missing in some store at the end: {}, of which another store has {}.",
             self.wrong_admits, self.lost, self.lost_though_known
         )?;
         writeln!(

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 
 use tidegate_core::{
-    ids::StoreEpoch,
-    store::{RecordTable, Records, RosterCall, RosterReply, StoreCommand, StoreReply, TableFull},
+    ids::{Key, StoreEpoch},
+    store::{
+        Record, RecordPage, RecordTable, Records, RosterCall, RosterReply, StoreCommand,
+        StoreReply, TableFull,
+    },
     time::{Micros, StoreTime},
 };
 
@@ -136,19 +139,35 @@ impl SimStore {
         command: &StoreCommand,
         now: StoreTime,
     ) -> Result<StoreReply, TableFull> {
-        let table = match (&mut self.replaced, server) {
+        self.table_of(server).apply(command, now)
+    }
+
+    fn table_of(&mut self, server: ServerChoice) -> &mut RecordTable {
+        match (&mut self.replaced, server) {
             (Some((replaced, _)), ServerChoice::Replaced) => replaced,
             _ => &mut self.table,
-        };
-        table.apply(command, now)
+        }
+    }
+
+    /// Reads a server's record of a key, unless it has expired.
+    pub fn read<T>(
+        &mut self,
+        server: ServerChoice,
+        key: &Key,
+        now: StoreTime,
+        read: impl FnOnce(&Record) -> T,
+    ) -> Option<T> {
+        self.table_of(server).change(key, now, |record| read(record))
+    }
+
+    /// Reads a page of a server's records, for the sweep.
+    pub fn read_page(&mut self, server: ServerChoice, cursor: u64, now: StoreTime) -> RecordPage {
+        self.table_of(server).read_page(cursor, now)
     }
 
     /// Answers a call about the roster on a server.
     pub fn answer_roster(&mut self, server: ServerChoice, call: &RosterCall) -> RosterReply {
-        match (&mut self.replaced, server) {
-            (Some((replaced, _)), ServerChoice::Replaced) => replaced.answer_roster(call),
-            _ => self.table.answer_roster(call),
-        }
+        self.table_of(server).answer_roster(call)
     }
 
     /// Removes some expired records.

@@ -234,7 +234,7 @@ impl Subjects {
                         window: limit.term(),
                         meters: MeterSpec::of(limit).into_iter().collect(),
                         region,
-                        consistency: limit.decided_as(),
+                        consistency: limit.consistency,
                         enforced: !policy.shadow,
                         on_store_failure: policy.on_store_failure,
                     };
@@ -251,7 +251,7 @@ impl Subjects {
         met
     }
 
-    /// The index of a key in a frame of a node of `region`.
+    /// The index of a key in the store of `region`.
     pub fn key_index(&self, key: &Key, region: usize) -> Option<usize> {
         match self.global.get(key) {
             Some(at) => Some(*at),

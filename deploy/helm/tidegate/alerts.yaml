@@ -27,6 +27,12 @@ groups:
         expr: |
           sum by (policy, limit) (rate(rate_limit_requests_total{result="refused"}[5m]))
             / (sum by (policy, limit) (rate(rate_limit_requests_total[5m])) > 0)
+      # Which part of its room the store of each region uses.
+      - record: tidegate:store_fill:ratio
+        expr: |
+          max by (tidegate_region) (
+            tidegate_store_used_bytes / tidegate_store_max_bytes or tidegate_store_records / tidegate_store_records_max
+          )
       # For how long each certificate is still valid.
       - record: tidegate:certificate_left:seconds
         expr: |
@@ -112,15 +118,15 @@ groups:
       - alert: TidegateTableFull
         expr: |
           sum by (tidegate_region) (increase(tidegate_store_errors_total{kind="full"}[5m]))
-            + sum by (tidegate_region) (increase(tidegate_slots_refused_total[5m])) > 0
+            + sum by (tidegate_region) (increase(tidegate_merges_total{result="refused"}[5m])) > 0
         for: 5m
         labels:
           severity: page
         annotations:
           summary: Nodes in region {{ $labels.tidegate_region }} have no room for new callers
           description: >-
-            New callers are limited in each region alone, or `on_store_failure` answers for them. Known callers are
-            limited as usual. Look for a policy that counts callers by a value that clients can make up.
+            `on_store_failure` answers for new callers, and their counts from other regions are missing. Known callers
+            are limited as usual. Look for a policy that counts callers by a value that clients can make up.
           runbook_url: docs/runbook.md#tidegatetablefull
 
       - alert: TidegateBrokenInvariant
@@ -148,6 +154,29 @@ groups:
             `strict` and `bounded` limits refuse everything. All others follow `on_store_failure`, and may admit too
             much. Check that Redis runs and is not overloaded. /readyz on a node has the error.
           runbook_url: docs/runbook.md#tidegatestoredown
+
+      - alert: TidegateStoreFilling
+        expr: tidegate:store_fill:ratio > 0.8
+        for: 5m
+        labels:
+          severity: ticket
+        annotations: &filling
+          summary: The store of region {{ $labels.tidegate_region }} is {{ $value | humanizePercentage }} full
+          description: >-
+            A full Redis fails for all callers, and a full memory store for new ones. Every region's store holds the
+            callers of all regions. Raise `maxmemory` or `store.records_max`. If it has grown suddenly, look for a
+            policy that counts callers by a value that clients can make up.
+          runbook_url: docs/runbook.md#tidegatestorefilling
+
+      - alert: TidegateStoreFilling
+        # Nearly full, or full within half an hour at the pace of the last ten minutes.
+        expr: |
+          tidegate:store_fill:ratio > 0.95
+            or tidegate:store_fill:ratio > 0.5 and predict_linear(tidegate:store_fill:ratio[10m], 1800) > 1
+        for: 1m
+        labels:
+          severity: page
+        annotations: *filling
 
       - alert: TidegateStoreMayEvict
         expr: max by (tidegate_region) (tidegate_store_may_evict) == 1
@@ -223,11 +252,10 @@ groups:
           runbook_url: docs/runbook.md#tidegatestrictlimitsclosed
 
       - alert: TidegateStrictLimitExceeded
-        # Only `strict` limits have rights and may never be exceeded. `bounded` ones may, by their overdraft.
+        # A `strict` limit has no overdraft. A `bounded` one may be exceeded by its own.
         expr: |
           max by (policy, limit) (increase(tidegate_over_admitted_total[1h])) > 0
-            and on (policy, limit) (max by (policy, limit) (tidegate_over_admission_possible) == 0)
-            and on (policy, limit) tidegate_rights_held
+            and on (policy, limit) (max by (policy, limit) (tidegate_rights_overdraft) == 0)
         labels:
           severity: page
         annotations:
@@ -239,7 +267,7 @@ groups:
           runbook_url: docs/runbook.md#tidegatestrictlimitexceeded
 
       - alert: TidegateLimitExceeded
-        # Every node measures the same excess. So the largest value counts, not the sum.
+        # Several nodes may measure the same excess. So the largest value counts, not the sum.
         expr: |
           max by (policy, limit) (increase(tidegate_over_admitted_total[1d]))
             / on (policy, limit) sum by (policy, limit) (increase(rate_limit_requests_total{result="allowed"}[1d]))

@@ -81,8 +81,8 @@ static GLOBAL_POLICIES: LazyLock<Vec<GlobalPolicy>> = LazyLock::new(|| {
     algorithms.into_iter().flat_map(in_every_consistency).collect()
 });
 
-/// The most cells that a node holds for these clients: 21 limits of one caller, each with eight windows or terms.
-pub(super) const CELLS_MAX: u64 = 21 * 8;
+/// The most records that a node caches for these clients: 21 limits of one caller.
+pub(super) const RECORDS_MAX: u64 = 21;
 
 /// Their part of the policy file.
 pub(super) fn policies() -> String {

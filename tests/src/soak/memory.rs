@@ -68,7 +68,7 @@ pub(super) struct Growth {
     rss_kib_by_quarter: Vec<u64>,
     /// By least squares over the second half of the faults.
     pub(super) rss_kib_per_minute: f64,
-    /// `tidegate_keys`.
+    /// `tidegate_cached_records`.
     pub(super) keys: Course,
     /// `tidegate_table_bytes` of these keys.
     pub(super) counts_bytes: Course,
@@ -138,7 +138,7 @@ pub(super) async fn table_sizes(node: &NodeClient) -> Result<TableSizes, String>
         value.ok_or_else(|| format!("{}: no {series}", node.name))
     };
     Ok(TableSizes {
-        keys: value("tidegate_keys ")?,
+        keys: value("tidegate_cached_records ")?,
         counts: value("tidegate_table_bytes{table=\"counts\"} ")?,
         tables: value("tidegate_memory_bytes ")?,
         allocated: value("tidegate_allocated_bytes ")?,

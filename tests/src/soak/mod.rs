@@ -7,7 +7,7 @@
 //!
 //! Then everything is healed, and the counts of every node must match the answers exactly (`verdict`). No process may
 //! panic, break an invariant, or leak memory or files. At the end, the load goes on without faults, until nodes have
-//! freed the memory for unreachable peers.
+//! freed the records of ended windows.
 //!
 //! Two limits get more requests than they allow, and the admissions of each window are added up from the answers
 //! (`strict`). No window of `strict` may exceed its quantity. The over-admission that nodes measured for `eventual`
@@ -18,12 +18,11 @@
 //!
 //! Some counts may be missing or added, as documented. The ledger bounds them:
 //!
-//! - `/exact` and `/local` are paused on a node from a second before it is killed, and its sibling has received its counts before.
-//!   Nothing may be missing.
+//! - `/exact` and `/local` are paused on a node from a second before it is killed. Nothing may be missing.
 //! - `/rough` is not paused: some of the node's admissions in its last second may be missing.
 //! - A request that a kill leaves without an answer may be counted or not.
-//! - A Redis that was paused may carry out steps after their callers had timed out and answered otherwise. Its own
-//!   region may count them in addition, the other regions must not.
+//! - A Redis that was paused may carry out steps after their callers had timed out and answered otherwise. They may
+//!   count in addition.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -70,19 +69,17 @@ const RECOVERY: Duration = Duration::from_secs(30);
 const LONG: Duration = Duration::from_secs(600);
 /// How often memory and files are sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// How soon nodes must have freed the counts that they kept for unreachable peers.
-///
-/// They keep them for 10 s after the last peer has returned, and the windows of 5 s for some seconds more. The rest is
-/// room for a busy machine.
+/// How soon nodes must have freed the records of ended windows: some seconds, and room for a busy machine.
 const QUIET_PHASE_MAX: Duration = Duration::from_secs(45);
-/// The most bytes that the tables of a node may take per key when they are largest. 183 bytes were measured.
-const KEY_BYTES_MAX: u64 = 256;
+/// The most bytes that the tables of a node may take per cached record when they are largest. A record takes about 200
+/// bytes, and 72 for each entry: up to three regions in two windows.
+const KEY_BYTES_MAX: u64 = 640;
 /// The most bytes that nearly empty tables may take. Each of their shards grows by chunks. 1 MiB was measured with 330
 /// keys of 30 limits.
 const EMPTY_BYTES_MAX: u64 = 2 * 1024 * 1024;
-/// The least that a node must free for each key it drops, in bytes. Healthy runs freed 29 to 62, depending on how many
-/// nodes had counted the key. A leak frees none. The key's entry in the tables stays, for reuse.
-const SLOT_BYTES_MIN: u64 = 16;
+/// The least that a node must free for each record that it drops, in bytes. A record has an entry of 72 bytes or more,
+/// and a leak frees none. The record's place in the table stays, for reuse.
+const FREED_BYTES_MIN: u64 = 16;
 /// Fewer removed keys than this show nothing. The node for webhooks has about five keys.
 const REMOVED_MIN: u64 = 20;
 /// The most that a node may allocate besides its tables for a moment, above its first value. After a cut, it dials its
@@ -143,8 +140,6 @@ pub struct SoakReport {
     windows_errors: u64,
     /// By policy and limit, the largest over-admission that a node measured.
     over_admitted: BTreeMap<String, u64>,
-    /// By policy and limit, the most windows that a node could not measure.
-    unmeasured: BTreeMap<String, u64>,
     broken_invariants: u64,
     panics: u64,
 }
@@ -227,7 +222,7 @@ impl Soak {
         cluster.wait_connected().await;
         let recovery = healed.elapsed();
         let comparison = verdict::converge(&load.targets, &REGIONS, &load.ledger).await;
-        let keys_explained = routes::cells_explained(u32::try_from(nodes.len()).expect("few"));
+        let keys_explained = routes::records_explained();
         let (freed_after, in_peace) = tokio::select! {
             done = quiet_phase(nodes, keys_explained, self.seed) => done,
             () = watch.sample_periodically(SAMPLE_EVERY) => unreachable!("it never ends"),
@@ -258,7 +253,6 @@ impl Soak {
             windows_ambiguous: windows.interrupted,
             windows_errors: windows.errors,
             over_admitted: BTreeMap::new(),
-            unmeasured: BTreeMap::new(),
             broken_invariants: 0,
             panics: panics_in(&webhooks.running.process.log()),
         };
@@ -328,13 +322,9 @@ impl SoakReport {
             self.broken_invariants += broken.map(|(_, value)| value).sum::<u64>();
             let tokens = series(r#"tidegate_tokens_total{result="valid"}"#);
             self.tokens += tokens.map(|(_, value)| value).sum::<u64>();
-            let over = ("tidegate_over_admitted_total", &mut self.over_admitted);
-            let unmeasured = ("tidegate_over_admitted_unmeasured_total", &mut self.unmeasured);
-            for (family, of_limits) in [over, unmeasured] {
-                for (limit, value) in series(family) {
-                    let most = of_limits.entry(limit).or_default();
-                    *most = value.max(*most);
-                }
+            for (limit, value) in series("tidegate_over_admitted_total") {
+                let most = self.over_admitted.entry(limit).or_default();
+                *most = value.max(*most);
             }
         }
         self.panics += panics_in(&cluster.logs());
@@ -401,7 +391,7 @@ impl SoakReport {
             );
             let removed = keys.highest.saturating_sub(keys.last);
             must(
-                removed < REMOVED_MIN || bytes.last + removed * SLOT_BYTES_MIN <= bytes.highest,
+                removed < REMOVED_MIN || bytes.last + removed * FREED_BYTES_MIN <= bytes.highest,
                 &format!("{node} frees the memory of removed keys"),
             );
             let tables_kib = tables_bytes.highest.saturating_sub(tables_bytes.first) / 1024;

@@ -94,20 +94,16 @@ impl ProcessFaults<'_> {
         for node in &nodes {
             node.ready(RETURN).await;
         }
-        // The sibling has the counts of the paused routes before the node dies. The other routes go on: there are
+        // The node writes and sends the counts of the paused routes before it dies. The other routes go on: there are
         // requests under way.
         let quiet = self.load.quiet(&name).await;
-        // Frames alone do not prove it: on a busy machine, several that were built earlier can still be under way.
         sleep(UNREPLICATED_MAX).await;
-        self.cluster.wait_for_replication(region).await;
         self.load.ledger.before_kill(&name);
         self.cluster.kill(&name).await;
         self.load.ledger.after_kill(&name);
         self.cluster.spawn(&name);
         self.cluster.node(&name).ready(RETURN).await;
         self.watch.restarted(&name);
-        // The sibling's counts of the dead node must have arrived before the sibling may die.
-        self.cluster.wait_for_replication(region).await;
         drop(quiet);
     }
 

@@ -17,7 +17,7 @@ pub(super) enum Route {
     Local,
     /// Short windows with far too many requests.
     Busy,
-    /// New callers all the time in a short window: cells and records come and go.
+    /// New callers all the time in a short window: records come and go.
     Churn,
 }
 
@@ -98,24 +98,16 @@ pub(super) fn meter_flows() -> [Flow; 2] {
     meters().map(|policy| policy.flow("k", MULTIPLE))
 }
 
-/// The most cells that a node can hold for the requests to this number of nodes in the quiet phase. There is one for
-/// each caller and window. It lives until the window has ended, another one has gone by, and the grace period for late
-/// counts is over. With fast gossip that is two seconds.
-pub(super) fn cells_explained(nodes: u32) -> u64 {
-    const GRACE: Duration = Duration::from_secs(2);
-    let cells = |callers: u64, window: u64| {
-        let kept = GRACE + Duration::from_secs(window);
-        callers * (kept.as_secs().div_ceil(window) + 1)
-    };
-    // The number of different callers in a window, drawn at random, and a tenth more.
-    let requests = 5_000.0 * f64::from(nodes) / Route::Churn.pause().as_millis() as f64;
+/// The most records that a node can cache for the requests in the quiet phase. A record stays
+/// until its window has ended and was measured.
+pub(super) fn records_explained() -> u64 {
+    // The different callers of three windows of 5 s, drawn at random, and a tenth more. Each node sees its own.
+    let requests = 15_000.0 / Route::Churn.pause().as_millis() as f64;
     let callers = f64::from(Route::Churn.callers());
-    let churn = cells((1.1 * callers * (1.0 - (-requests / callers).exp())) as u64, 5);
-    let busy = Route::Busy.callers().into();
+    let churn = (1.1 * callers * (1.0 - (-requests / callers).exp())) as u64;
     let booked: u32 = Route::BOOKED.map(Route::callers).into_iter().sum();
     // The limits that are added up window by window, and the policy that comes and goes, have one caller each.
-    let single = 5 * cells(1, 1);
-    churn + cells(busy, 1) + cells(busy, 60) + u64::from(booked) + single + features::CELLS_MAX
+    churn + u64::from(2 * Route::Busy.callers() + booked) + 5 + features::RECORDS_MAX
 }
 
 /// A quantity that no soak reaches, and two others for the same key.

@@ -16,8 +16,7 @@ use super::{
 };
 use crate::{ensure, eventually, node::NodeClient};
 
-/// How soon all nodes must have the exact sums after the last fault. Anti-entropy between two reconnected nodes takes
-/// up to 11 s, and other nodes then have to get the result from them.
+/// How soon all nodes must have the exact sums after the last fault.
 const CONVERGENCE: Duration = Duration::from_secs(30);
 
 /// The sums of answers and of counts, over all holders.
@@ -27,15 +26,14 @@ pub(super) struct Sums {
     pub(super) told: u64,
     /// Requests without an answer, which may be counted or not.
     pub(super) ambiguous: u64,
-    /// The counts on nodes of other regions.
+    /// The counts on the nodes.
     pub(super) counted: u64,
     /// Admissions within a second before their node was killed: their counts may be missing.
     pub(super) at_risk: u64,
     /// Admissions whose counts are missing.
     pub(super) lost: u64,
-    /// Charges of a region's own store above its nodes' admissions: steps that a paused store carried out after their
-    /// callers had timed out.
-    pub(super) surplus_in_stores: u64,
+    /// Counts above the admissions: steps that a store carried out although their callers got no reply.
+    pub(super) surplus: u64,
 }
 
 /// How the counts of all nodes compare with the answers.
@@ -113,7 +111,7 @@ fn used_in(node: &NodeClient, usage: &Value, region: &str) -> u64 {
     by_region.or(own).unwrap_or(0)
 }
 
-/// Checks that all nodes' counts of a region match the answers, and that nodes of other regions agree.
+/// Checks that all nodes' counts of a region match the answers, and that they agree.
 fn agree(
     targets: &[TargetNode],
     views: &[Vec<u64>],
@@ -122,22 +120,20 @@ fn agree(
     account: ClientAccount,
 ) -> Result<(), String> {
     let ClientAccount { admitted, ambiguous, degraded, unreplicated } = account;
-    let mut reported = [BTreeSet::new(), BTreeSet::new()];
+    let mut reported = BTreeSet::new();
     for (TargetNode { node, region: at, .. }, view) in targets.iter().zip(views) {
         let (used, own) = (view[index], *at == index);
         if !own && !route.is_global() {
             continue;
         }
-        reported[usize::from(own)].insert(used);
-        // Only the region's own store can have carried out steps that timed out.
-        let most = admitted + ambiguous + if own { degraded } else { 0 };
+        reported.insert(used);
+        // The store may have carried out steps that timed out.
+        let most = admitted + ambiguous + degraded;
         ensure(used + unreplicated >= admitted && used <= most, || {
             format!("{} reports {used} for {region}, and clients {account:?}", node.name)
         })?;
     }
-    ensure(reported.iter().all(|values| values.len() <= 1), || {
-        format!("nodes differ about {region}: {reported:?}")
-    })
+    ensure(reported.len() <= 1, || format!("nodes differ about {region}: {reported:?}"))
 }
 
 fn add(
@@ -147,18 +143,12 @@ fn add(
     index: usize,
     account: ClientAccount,
 ) {
-    let of = |own: bool| {
-        let mut views =
-            targets.iter().zip(views).filter(|(target, _)| (target.region == index) == own);
-        views.next().map_or(0, |(_, view)| view[index])
-    };
-    let (own, foreign) = (of(true), of(false));
-    // Other regions do not count a regional limit.
-    let counted = if foreign == 0 { own } else { foreign };
+    let mut own = targets.iter().zip(views).filter(|(target, _)| target.region == index);
+    let counted = own.next().map_or(0, |(_, view)| view[index]);
     sums.told += account.admitted;
     sums.ambiguous += account.ambiguous;
     sums.counted += counted;
     sums.at_risk += account.unreplicated;
     sums.lost += account.admitted.saturating_sub(counted);
-    sums.surplus_in_stores += own.saturating_sub(counted.max(account.admitted));
+    sums.surplus += counted.saturating_sub(account.admitted);
 }

@@ -1,6 +1,7 @@
 //! `strict` and `bounded` limits on every store: which sessions may spend rights, how much, and what is transferred.
 
 use tidegate_core::{
+    algorithm::Renewal,
     ids::{ConfigEpoch, RegionName, SessionNumber},
     rights::{
         RegionShares, RegionTotals, RegionWeights, Regions, RightsAccount, Roster, RosterChange,
@@ -41,11 +42,15 @@ pub(super) fn begin(founds: Option<StoreEpoch>, opens: u64) -> RosterChange {
 
 impl StoreFixture {
     /// Applies a change to the store's roster. Returns whether it was allowed, and the new roster.
-    pub(super) async fn change(&self, change: &RosterChange) -> (bool, Roster) {
+    async fn change(&self, change: &RosterChange) -> (bool, Roster) {
         self.change_in(self.epoch().await, change).await
     }
 
-    async fn change_in(&self, epoch: StoreEpoch, change: &RosterChange) -> (bool, Roster) {
+    pub(super) async fn change_in(
+        &self,
+        epoch: StoreEpoch,
+        change: &RosterChange,
+    ) -> (bool, Roster) {
         let bucket = CallerBucket(if self.cluster.is_some() { self.bucket } else { 0 });
         let call = RosterCall::Change(epoch, change.clone());
         match self.store.answer_roster(bucket, &call).await.expect("answered") {
@@ -196,6 +201,32 @@ pub(super) async fn contract_of_rights(s: &StoreFixture) {
     assert_eq!(apply(refund(101, 99)).await.only(), (true, Counts { used: 15, refunded: 15 }));
     assert!(!apply(refund(100, 1)).await.only().0);
     assert!(!apply(refund(98, 1)).await.only().0, "the window is too old");
+    // A floor raises the record, even if the command is refused.
+    let with_floor =
+        |used, operation| Operation { floor: Counts { used, refunded: 1 }, ..operation };
+    assert!(!admitted(&apply(with_floor(9, s.spend(24, 101, 3, epoch))).await));
+    assert_eq!(s.used(24, 101).await, 8);
+    // Healing raises a record, charges nothing, and skips windows that are over.
+    let lift = |label, used| Operation {
+        work: Work::Lift,
+        enforce: false,
+        ..with_floor(used, s.spend(24, label, 1, epoch))
+    };
+    let healed = s.outcome(vec![lift(100, 5), lift(101, 3), lift(99, 9)]).await;
+    let CommandOutcome::Done { admitted: true, operations, .. } = healed else {
+        panic!("{healed:?}")
+    };
+    let results = operations.iter().map(|(passes, counts)| (*passes, counts.used));
+    assert_eq!(results.collect::<Vec<_>>(), [(true, 5), (true, 9), (false, 0)]);
+    // The region has one entry for all epochs, which a copy raises. No copy ends the account's window.
+    let own = |tag, label, used, refunded| {
+        Entry::new(RegionNumber::OWN, tag, WindowId(label), Counts { used, refunded })
+    };
+    apply(s.merge(24, &[own(EpochTag(1), 101, 50, 0)])).await;
+    apply(s.merge(24, &[own(EpochTag::ALL, 102, 50, 0)])).await;
+    assert_eq!(s.used(24, 101).await, 8);
+    apply(s.merge(24, &[own(EpochTag::ALL, 101, 10, 1)])).await;
+    assert_eq!(s.used(24, 101).await, 9);
     // Requests must have the configuration that the store has adopted.
     let adopt =
         RosterChange::Adopt { regions: regions(1), own: own_region(), from: ClusterTime(1_020) };
@@ -235,6 +266,39 @@ pub(super) async fn contract_of_renewal(s: &StoreFixture) {
     assert!(has_exactly(2_008, 1).await);
     // They return as used when the term ends.
     assert!(has_exactly(2_010, 1).await && has_exactly(2_013, 3).await);
+}
+
+/// Continues [`contract_of_rights`]: an overdraft needs room beside the use of other regions, which only the store has.
+pub(super) async fn contract_of_overdrafts(s: &StoreFixture) {
+    let epoch = s.epoch().await;
+    let (bucket, sliding) = (Renewal::Bucket(Micros(10)), Renewal::SlidingWindow(Micros(10)));
+    // The other region's entry is as of 2 µs into its window, and the request comes 7 µs into window 300.
+    for (caller, (rule, label, given, still_used)) in (40..).zip([
+        (None, 300, 0, 20),
+        (None, 299, 0, 0),
+        (Some(bucket), 300, 0, 10),
+        (Some(bucket), 299, 6, 3),
+        (Some(sliding), 300, 0, 20),
+        (Some(sliding), 299, 0, 6),
+    ]) {
+        let counts = Counts { used: 20, refunded: 0 };
+        let there = Entry::new(THERE, EpochTag::ALL, WindowId(label), counts);
+        let there = Entry { at: ClusterTime(label * 10 + 2), given, ..there };
+        s.apply(vec![s.merge(caller, &[there])]).await;
+        let passes = async |cost, max_used| {
+            let charge = Operation { max_used, ..s.spend(caller, 300, cost, epoch) };
+            let charge = changed(charge, |request| {
+                let (term, at) = (Micros(10), ClusterTime(3_007));
+                (request.config, request.allowance) = (ConfigEpoch(1), 2);
+                request.renewal =
+                    rule.map(|rule| RenewalRequest { rule, term, at, kept: 0, in_debt: false });
+            });
+            admitted(&s.outcome(vec![charge]).await)
+        };
+        assert!(passes(10, 0).await, "the region's own rights need no room");
+        assert!(!passes(1, 10 + still_used).await, "{rule:?} in {label}");
+        assert!(passes(1, 11 + still_used).await, "{rule:?} in {label}");
+    }
 }
 
 /// Random transfers between few regions.

@@ -42,8 +42,9 @@ async fn refusal(s: &StoreFixture) -> String {
 async fn the_documented_permissions_are_enough() {
     let s = as_user(PERMISSIONS).await;
     s.until_reachable().await;
-    assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10), s.heal(2, 5, 3)]).await));
-    assert_eq!((s.used(1, 5).await, s.used(2, 5).await), (7, 3));
+    assert!(admitted(&s.outcome(vec![Operation { quantity: 10, ..s.charge(1, 5, 7, 10) }]).await));
+    assert!(admitted(&s.outcome(vec![s.used_elsewhere(1, 3)]).await));
+    assert_eq!((s.used(1, 5).await, s.swept().await.0.len()), (10, 1));
     let secret = tidegate_core::ids::Secret([1; 16]);
     assert!(s.store.agree_on_secret(secret).await.expect("agreed") == secret);
 }

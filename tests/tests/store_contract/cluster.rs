@@ -15,7 +15,7 @@ use super::*;
 const SEEN: Duration = Duration::from_secs(20);
 
 impl StoreFixture {
-    fn servers(&self) -> &redis_cluster::RedisCluster {
+    pub(super) fn servers(&self) -> &redis_cluster::RedisCluster {
         self.cluster.as_ref().expect("a cluster")
     }
 
@@ -24,7 +24,7 @@ impl StoreFixture {
     }
 
     /// The bucket's slot, and the index of its server.
-    async fn place(&self) -> (u16, usize) {
+    pub(super) async fn place(&self) -> (u16, usize) {
         let slot = self.servers().slot_of_bucket(self.bucket).await;
         (slot, self.servers().owner(slot).await)
     }
@@ -89,7 +89,7 @@ async fn a_command_over_several_servers_is_all_or_nothing() {
         panic!("35 and 8 of 40")
     };
     let results: Vec<_> =
-        operations.iter().map(|(passes, counts)| (*passes, counts.used)).collect();
+        operations.iter().map(|(passes, counts)| (*passes, counts.net())).collect();
     assert_eq!(results, [(true, 30), (true, 30), (false, 35)]);
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 35]);
     // A reservation is settled on each server.
@@ -148,7 +148,7 @@ async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
     s.outcome(vec![back(charges(&s, 5).remove(2))]).await;
     let again = apply(named(2, 0, 22, charges(&s, 8))).await;
     let StoreReply::Repeated { first, .. } = &again else { panic!("{again:?}") };
-    let results = first.answer.operations.iter().map(|(_, o)| (o.passes, o.counts.used));
+    let results = first.answer.operations.iter().map(|(_, o)| (o.passes, o.counts.net()));
     assert_eq!(results.collect::<Vec<_>>(), [(true, 30), (true, 30), (false, 35)]);
     assert_eq!(repeats(again), (false, 21));
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 30]);

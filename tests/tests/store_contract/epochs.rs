@@ -7,14 +7,14 @@ use super::*;
 /// How soon a probe must have noticed a change: probes are 250 ms apart.
 const SEEN: Duration = Duration::from_secs(10);
 
-async fn run<T: redis::FromRedisValue>(s: &StoreFixture, words: &[&str]) -> T {
+pub(super) async fn run<T: redis::FromRedisValue>(s: &StoreFixture, words: &[&str]) -> T {
     let mut connection = s.connection().await;
     let answer = redis::cmd(words[0]).arg(&words[1..]).query_async(&mut connection).await;
     answer.unwrap_or_else(|error| panic!("{words:?}: {error}"))
 }
 
 /// Kills and restarts the server, with its last saved data.
-async fn restart(s: &mut StoreFixture) {
+pub(super) async fn restart(s: &mut StoreFixture) {
     let mut redis = s.redis.take().expect("a server");
     redis.kill().expect("killed");
     redis.restart().await.expect("restarted");
@@ -177,7 +177,7 @@ async fn a_memory_store_is_of_one_epoch_and_a_later_one_of_a_later() {
 
 impl StoreFixture {
     /// The epoch of an answer to a peek, which a replica answers too.
-    async fn epoch_of_a_peek(&self) -> StoreEpoch {
+    pub(super) async fn epoch_of_a_peek(&self) -> StoreEpoch {
         let peek = Operation { work: Work::Peek, ..self.charge(1, 5, 1, 0) };
         eventually(SEEN, "the store answers a peek", async || {
             let answer = self.store.apply(&StoreCommand::new(vec![peek.clone()])).await;

@@ -91,8 +91,7 @@ async fn reservations(s: &StoreFixture) {
     assert!(admitted(&s.outcome(vec![s.settle(71, 3, 1), s.settle(72, 3, 9)]).await));
     assert_eq!((s.counts(71).await.net(), s.counts(72).await.net()), (1, 4));
 
-    // An unsettled hold expires, by a refund or a rollback. A floor restores what was rolled back, not what was
-    // refunded.
+    // An unsettled hold expires, by a refund or a rollback.
     let short = Micros::from_millis(150);
     assert!(admitted(&s.outcome(vec![s.hold(69, 6, 4, short, OnExpiry::Charge)]).await));
     assert!(admitted(&s.outcome(vec![s.hold(73, 6, 4, short, refund)]).await));
@@ -100,9 +99,8 @@ async fn reservations(s: &StoreFixture) {
     s.until_used(73, 0).await;
     s.until_used(74, 0).await;
     assert!(!admitted(&s.outcome(vec![s.settle(73, 4, 6)]).await), "its time is over");
-    s.outcome(vec![s.heal(73, 5, 0), s.heal(74, 5, 6)]).await;
     assert_eq!(s.counts(73).await, Counts { used: 6, refunded: 6 });
-    assert_eq!(s.counts(74).await, Counts { used: 6, refunded: 0 });
+    assert_eq!(s.counts(74).await, Counts { used: 6, refunded: 6 });
 
     // A hold that charges on expiry has ended meanwhile, without a refund.
     assert!(!admitted(&s.outcome(vec![s.settle(69, 4, 0)]).await), "its time is over");
@@ -200,14 +198,18 @@ async fn idempotency_keys(s: &StoreFixture) {
     let done = |reply: &StoreReply, whether| matches!(reply, StoreReply::Done { admitted, .. } if *admitted == whether);
     // Admitted and refused commands are answered as the first time and charged once.
     let charge = |cost| vec![s.charge(100, 5, cost, 10), s.charge(101, 5, cost, 10)];
+    s.apply(vec![s.used_elsewhere(101, 1)]).await;
     let first = s.once(1, 4, true, charge(6)).await;
     assert!(done(&first, true));
-    let StoreReply::Done { operations: replies, now, .. } = first else { panic!("{first:?}") };
+    let now = first.now();
+    let stored = |others| {
+        let reply = OperationReply::new(true, Counts { used: 6, refunded: 0 });
+        (WindowId(5), OperationReply { others, ..reply })
+    };
     for _ in 0..3 {
         let again = repeated(1, 4, charge(6)).await;
         assert!(again.answer.admitted && again.at == now && again.nonce == 2);
-        let parts = again.answer.operations.into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
-        assert_eq!(parts, (vec![WindowId(5), WindowId(5)], replies.clone()));
+        assert_eq!(again.answer.operations, [stored(0), stored(1)]);
     }
     assert!(done(&s.once(2, 4, true, charge(6)).await, false));
     assert!(!repeated(2, 4, charge(6)).await.answer.admitted);
@@ -220,7 +222,7 @@ async fn idempotency_keys(s: &StoreFixture) {
     assert!(matches!(s.once(1, 5, true, charge(6)).await, StoreReply::IdempotencyMismatch { .. }));
     // A refusal that is not recorded may be admitted later.
     assert!(done(&s.once(3, 4, false, charge(6)).await, false));
-    assert!(done(&s.once(3, 4, false, charge(4)).await, true));
+    assert!(done(&s.once(3, 4, false, charge(3)).await, true));
     // A check that passes only because its limit is in shadow is not recorded either: it charges nothing.
     let shadow = || vec![Operation { enforce: false, ..s.charge(104, 5, 11, 10) }];
     assert!(done(&s.once(5, 4, false, shadow()).await, true));

@@ -3,12 +3,15 @@
 use tidegate_core::{
     algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
     store::COUNT_MAX,
-    store::{CommandAnswer, Idempotency, Progress, ProgressChange, RecordTable, RequestId},
+    store::{CommandAnswer, Idempotency, Progress, ProgressChange, RequestId},
     time::Window,
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
 
-use super::*;
+use super::{
+    model::{Twins, random_rounds},
+    *,
+};
 
 const HOUR: Micros = Micros::from_secs(3_600);
 /// One operation's part of an answer.
@@ -22,7 +25,7 @@ impl StoreFixture {
     /// A charge of caller 1 by a rule, in a window of one hour that began a minute ago.
     fn metered(&self, rule: fn(WindowBounds) -> Rule, cost: u64) -> Operation {
         let starts = self.clock.store_time() - Micros::from_secs(60);
-        let label = WindowBounds { starts, length: HOUR, before: 0 };
+        let label = WindowBounds { starts, length: HOUR };
         Operation { basis: Basis::Meter(rule(label)), ..self.charge(1, 5, cost, 10) }
     }
 
@@ -80,25 +83,8 @@ async fn of_every_rule(s: &StoreFixture) {
         assert!(apply(with(1)).await.0, "{name}");
         assert!(!apply(with(1)).await.0, "{name}");
 
-        // A floor above the count raises the use now. One below it changes nothing.
-        let other = Key { limit: LimitId(77), ..key };
-        let floor = |used| Counts { used, refunded: 0 };
-        let heal = |used| Operation {
-            key: other,
-            work: Work::Lift,
-            enforce: false,
-            floor: floor(used),
-            ..with(1)
-        };
-        assert_eq!(apply(heal(8)).await.2.used, 8, "{name}");
-        assert_eq!(apply(heal(5)).await.2.used, 8, "{name}");
-        let lifting = Operation { key: other, floor: floor(9), ..with(2) };
-        let (passes, net, status) = apply(lifting).await;
-        assert_eq!((passes, net, status.used), (false, 9, 9), "{name}");
-        assert!(apply(Operation { key: other, ..with(1) }).await.0, "{name}");
-
         // Only a sliding window refuses a charge in an earlier window. A bucket and a log do not depend on windows.
-        let before = Operation { label: WindowId(4), key: other, ..with(1) };
+        let before = Operation { label: WindowId(4), ..with(1) };
         let relabels = matches!(s.outcome(vec![before]).await, CommandOutcome::Relabel(_));
         assert_eq!(relabels, name == "sliding window", "{name}");
     }
@@ -217,7 +203,11 @@ impl RandomCommands {
                 let counts = Counts { used, refunded: used / 3 };
                 let passes = random.random_bool(0.5);
                 let refund = if passes { random.random_range(0..3) } else { 0 };
-                let reply = OperationReply { refund, ..OperationReply::new(passes, counts) };
+                let reply = OperationReply {
+                    refund,
+                    others: used / 2,
+                    ..OperationReply::new(passes, counts)
+                };
                 let status = random.random_bool(0.5).then(|| LimitStatus {
                     used,
                     wait: Micros(random.random_range(0..9)),
@@ -234,8 +224,7 @@ impl RandomCommands {
         let (now, random) = (self.now, &mut self.random);
         let mut label = now.0 / WINDOW.0;
         label -= random.random_range(0..20) / 19;
-        let before = if random.random_bool(0.1) { random.random_range(0..40) } else { 0 };
-        let at = WindowBounds { starts: StoreTime(label * WINDOW.0), length: WINDOW, before };
+        let at = WindowBounds { starts: StoreTime(label * WINDOW.0), length: WINDOW };
         let kind = random.random_range(0..6);
         let (quantity, burst) = if random.random_bool(0.9) { (20, 20) } else { (7, 30) };
         let window = Window::new(WINDOW).expect("in range");
@@ -264,7 +253,8 @@ impl RandomCommands {
         };
         let work = match random.random_range(0..15) {
             0 => Work::Peek,
-            1 => Work::Lift,
+            1 if random.random_bool(0.2) => Work::Lift,
+            1 => Work::Refresh,
             2 if random.random_bool(0.1) => Work::Refund { amount: COUNT_MAX },
             2 => Work::Refund { amount },
             3 if random.random_bool(0.7) => Work::Settle { hold, keep: random.random_range(0..8) },
@@ -275,14 +265,16 @@ impl RandomCommands {
             6 => Work::Report { cost: random.random_range(0..60) },
             _ => Work::Charge { cost: amount - 1, hold: random.random_bool(0.5).then_some(hold) },
         };
-        let key = Key { caller: Caller([random.random_range(0..3), 0]), limit: LimitId(kind) };
+        // The script has a short path for records that never have a hold.
+        let caller = random.random_range(0..4);
+        let is_plain = caller == 3 && work.hold().is_some();
+        let work = if is_plain { Work::Charge { cost: amount, hold: None } } else { work };
+        let key = Key { caller: Caller([caller, 0]), limit: LimitId(kind) };
         Operation {
             max_used: random.random_range(10..25),
             max_held: random.random_range(0..60),
-            floor: Counts {
-                used: if random.random_bool(0.1) { random.random_range(0..40) } else { 0 },
-                refunded: 0,
-            },
+            quantity: random.random_range(0..3),
+            refused: random.random_range(0..9_u64).saturating_sub(6),
             enforce: random.random_bool(0.9),
             // Longer than the test: the server forgets by its own clock.
             expires: now + Micros::from_secs(100_000_000 + u64::from(kind)),
@@ -296,57 +288,35 @@ async fn redis_measures_as_memory_does() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
-    let (_, epoch) = redis.store.epochs().into_iter().next().expect("it was reached");
-    let mut table = RecordTable::new(1_000, epoch);
-    let seed = rand::random::<u64>();
+    let (mut twins, random) = Twins::new(&redis).await;
     // A hold from before the epoch is not refunded by itself.
-    let start = StoreTime(epoch.0) - Micros::from_secs(300);
     let mut traffic =
-        RandomCommands { random: Xoshiro256PlusPlus::seed_from_u64(seed), now: start };
+        RandomCommands { random, now: StoreTime(twins.epoch().0) - Micros::from_secs(100) };
     let mut clock = server.clock().await;
     let (mut admitted, mut refused, mut repeated, mut others) = (0, 0, 0, 0);
-    for round in 0..random_rounds(10_000) {
+    for _ in 0..random_rounds(10_000) {
         traffic.pass();
         clock.set_at(traffic.now.0).await;
+        match traffic.random.random_range(0..200) {
+            0 => twins.begin_epoch(&server.url()).await,
+            1..5 => twins.compare_pages().await,
+            _ => {}
+        }
         let operations = traffic.random.random_range(1..=3);
-        let operations: Vec<_> = (0..operations).map(|_| traffic.operation()).collect();
+        let mut operations: Vec<_> = (0..operations).map(|_| traffic.operation()).collect();
+        if traffic.random.random_bool(0.15) {
+            operations =
+                operations.into_iter().map(|o| twins.merging(&mut traffic.random, o)).collect();
+        }
         let once = traffic.once();
         let answer = traffic.answer();
         let progress = traffic.progress().filter(|_| once.is_some() && answer.is_none());
-        let command = StoreCommand { once, answer, progress, ..StoreCommand::new(operations) };
-        let story = format!("seed {seed}, round {round} at {:?}: {command:?}", traffic.now);
-        let expected = table.apply(&command, traffic.now).expect("room");
-        let found = redis.store.apply(&command).await.expect("answered");
-        match &expected {
+        match twins.apply(&StoreCommand { once, answer, progress, operations }).await {
             StoreReply::Done { admitted: true, .. } => admitted += 1,
-            _ => refused += 1,
+            StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => refused += 1,
+            StoreReply::Repeated { .. } => repeated += 1,
+            StoreReply::IdempotencyMismatch { .. } => others += 1,
         }
-        let mut measured = |reply: StoreReply| match reply {
-            StoreReply::Done { now, operations, .. } => (now, operations, None),
-            StoreReply::WrongWindow { now, newest, .. } => (now, Vec::new(), Some(newest)),
-            StoreReply::Repeated { now, first, .. } => {
-                repeated += 1;
-                let CommandAnswer { admitted, operations } = first.answer;
-                let (labels, replies): (Vec<_>, Vec<_>) = operations.into_iter().unzip();
-                let Progress { used, kept, is_final, writer } = first.progress.unwrap_or_default();
-                let record = [
-                    used,
-                    kept,
-                    is_final.into(),
-                    writer,
-                    first.nonce,
-                    first.at.0,
-                    u64::from(admitted),
-                ]
-                .map(WindowId);
-                (now, replies, Some([&labels[..], &record].concat()))
-            }
-            StoreReply::IdempotencyMismatch { now, .. } => {
-                others += 1;
-                (now, Vec::new(), None)
-            }
-        };
-        assert_eq!(measured(found), measured(expected), "{story}");
     }
     assert!(admitted > 1_000 && refused > 1_000, "{admitted} and {refused}");
     assert!(repeated > 100 && others > 100, "{repeated} and {others}");

@@ -106,6 +106,15 @@ impl Level {
         Self { units: 0, unit: bucket.unit, debt: 0 }
     }
 
+    /// The level that takes `time` to drain.
+    pub(crate) fn lasting(bucket: &Bucket, time: Micros) -> Self {
+        let all = u128::from(time.min(DRAINS_MAX).0 / bucket.tick) * u128::from(bucket.drain);
+        let unit = u128::from(bucket.unit);
+        let debt = all.saturating_sub(u128::from(bucket.full())).div_ceil(unit);
+        let units = all.saturating_sub(debt * unit) as u64;
+        Self { units, unit: bucket.unit, debt: debt.min(u128::from(COUNT_MAX)) as u64 }
+    }
+
     /// Drains what drains between two times. A level that was written under another quantity is first converted to
     /// this one's units. One that was written under a larger burst is first cut to the capacity: otherwise callers
     /// would wait for the old burst to drain at the new rate.
@@ -140,7 +149,7 @@ impl Level {
     }
 
     /// Adds tokens that were used at `used_by` or before, less what has drained since, up to the capacity.
-    pub(crate) fn add_floor_use(
+    pub(crate) fn add_past_use(
         &mut self,
         bucket: &Bucket,
         amount: u64,

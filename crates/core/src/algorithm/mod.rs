@@ -2,18 +2,14 @@
 //!
 //! Every record counts the usage of a window and of the one before. Fixed and sliding windows need no more. Buckets and
 //! logs also keep a [`Meter`], which the store's step reads and writes by the [`Rule`] in each command. So for all
-//! algorithms, nodes replicate the same counts and heal a store with them. When a floor raises the counts, the meter
-//! takes the added usage as of the last possible instant.
+//! algorithms, regions exchange the same counts. A bucket's level travels beside them.
 //!
 //! Times are the store's. A meter keeps the time when it was last read, and follows a clock that is set back. Windows
 //! do not need that, since their numbers only grow.
 //!
 //! All numbers are whole and stay below 2^53, where the script in Redis counts exactly.
 
-use crate::{
-    amount::Counts,
-    time::{Micros, StoreTime},
-};
+use crate::time::{Micros, StoreTime};
 
 pub use bucket::{Bucket, DRAINS_MAX, Level};
 pub use renewal::{Renewal, RenewalMark};
@@ -35,15 +31,13 @@ pub enum Rule {
     Bucket(WindowBounds, Bucket),
 }
 
-/// An operation's window in the store's time, and the usage in the one before.
+/// An operation's window in the store's time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WindowBounds {
     /// Its first instant.
     pub starts: StoreTime,
     /// How long a window is.
     pub length: Micros,
-    /// The region's usage in the window before, as known to the node that sends the operation: a floor as well.
-    pub before: u64,
 }
 
 impl WindowBounds {
@@ -82,16 +76,6 @@ impl Rule {
             }
         }
     }
-
-    /// This rule with a floor for the usage in the window before.
-    pub(crate) const fn with_floor(self, before: u64) -> Self {
-        let window = WindowBounds { before, ..*self.window() };
-        match self {
-            Self::SlidingWindow(_) => Self::SlidingWindow(window),
-            Self::SlidingLog(_) => Self::SlidingLog(window),
-            Self::Bucket(_, bucket) => Self::Bucket(window, bucket),
-        }
-    }
 }
 
 /// The state of a limit after an operation.
@@ -112,8 +96,8 @@ pub(crate) struct MeterReading<'a> {
     /// The store's clock.
     now: StoreTime,
     held: Option<&'a mut MeterState>,
-    /// Counts of the record's newest window and of the one before it.
-    counts: [Counts; 2],
+    /// Net use of all entries in the record's newest window and in the one before it.
+    totals: [u64; 2],
 }
 
 impl Meter {
@@ -165,25 +149,37 @@ impl<'a> MeterReading<'a> {
         rule: &'a Rule,
         now: StoreTime,
         meter: Option<&'a mut Meter>,
-        counts: [Counts; 2],
+        totals: [u64; 2],
     ) -> Self {
         let held = meter.map(|meter| {
             meter.move_to(rule, now);
             &mut meter.held
         });
-        Self { rule, now, held, counts }
+        Self { rule, now, held, totals }
     }
 
-    /// Adds usage by which a floor raised the counts. It happened at `used_by` or before, and counts as of then.
-    pub(crate) fn add_floor_use(&mut self, amount: u64, used_by: StoreTime) {
+    /// Takes `growth` units by which a merge has raised the counts; they were used at `used_by` or before. `sent` and
+    /// `is_recent` are those of a [`Merge`](crate::store::Merge).
+    pub(crate) fn merge(
+        &mut self,
+        growth: u64,
+        used_by: StoreTime,
+        sent: Option<Level>,
+        is_recent: bool,
+    ) {
         let now = self.now;
-        match (self.rule, self.held.as_deref_mut()) {
-            (Rule::SlidingLog(label), Some(MeterState::Log(log))) => {
-                log.add(used_by, amount);
+        match (self.rule, self.held.as_deref_mut(), sent) {
+            (Rule::SlidingLog(label), Some(MeterState::Log(log)), _) if growth > 0 => {
+                log.report(used_by, growth);
                 log.forget(now, label.length);
             }
-            (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => {
-                level.add_floor_use(bucket, amount, used_by, now);
+            (Rule::Bucket(_, bucket), Some(MeterState::Level(level)), Some(sent)) => {
+                if is_recent {
+                    // A store that has lost the entry takes all of it for new. The sender's level has what is left.
+                    level.report(bucket, growth.min(sent.used(bucket)));
+                } else if (sent.debt, sent.units) > (level.debt, level.units) {
+                    *level = sent;
+                }
             }
             _ => {}
         }
@@ -200,23 +196,23 @@ impl<'a> MeterReading<'a> {
 
     /// What counts as used, rounded up.
     pub(crate) fn used(&self) -> u64 {
-        let [current, previous] = self.counts;
+        let [current, previous] = self.totals;
         match (self.rule, self.held.as_deref()) {
             (Rule::SlidingWindow(label), _) => {
-                let weight = sliding_window::weight(previous.net(), *label, self.now);
-                current.net().saturating_add(weight)
+                let weight = sliding_window::weight(previous, *label, self.now);
+                current.saturating_add(weight)
             }
             (Rule::SlidingLog(_), Some(MeterState::Log(log))) => log.sum(),
             (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => level.used(bucket),
-            _ => current.net(),
+            _ => current,
         }
     }
 
-    /// Whether there is room for `cost`. For a bucket the ceiling is its capacity, and `ceiling` is ignored.
+    /// Whether there is room for `cost` under `ceiling`.
     pub(crate) fn has_room(&self, cost: u64, ceiling: u64) -> bool {
         match (self.rule, self.held.as_deref()) {
             (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => {
-                level.has_room(bucket, cost)
+                level.has_room(bucket, cost.saturating_add(bucket.capacity.saturating_sub(ceiling)))
             }
             _ => self.used().saturating_add(cost) <= ceiling,
         }
@@ -273,7 +269,7 @@ impl<'a> MeterReading<'a> {
 
     /// Time until there is room for `cost`, without other requests.
     pub(crate) fn wait(&self, cost: u64, ceiling: u64) -> Micros {
-        let counts = self.counts.map(Counts::net);
+        let counts = self.totals;
         match (self.rule, self.held.as_deref()) {
             (Rule::SlidingWindow(label), _) => {
                 sliding_window::wait(counts, *label, self.now, cost, ceiling)
@@ -281,16 +277,18 @@ impl<'a> MeterReading<'a> {
             (Rule::SlidingLog(label), Some(MeterState::Log(log))) => {
                 log.wait(self.now, label.length, cost, ceiling)
             }
-            (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => {
-                level.wait(bucket, self.now, cost)
-            }
+            (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => level.wait(
+                bucket,
+                self.now,
+                cost.saturating_add(bucket.capacity.saturating_sub(ceiling)),
+            ),
             _ => Micros::ZERO,
         }
     }
 
     /// Time until nothing counts as used any more, without further requests.
     pub(crate) fn reset(&self) -> Micros {
-        let counts = self.counts.map(Counts::net);
+        let counts = self.totals;
         match (self.rule, self.held.as_deref()) {
             (Rule::SlidingWindow(label), _) => sliding_window::reset(counts, *label, self.now),
             (Rule::SlidingLog(label), Some(MeterState::Log(log))) => {

@@ -126,7 +126,7 @@ pub(crate) fn still_counts(previous: u64, length: Micros, at: ClusterTime) -> u6
 
 /// The window around a cluster time, and that time, in the form that [`sliding_window`] computes with.
 pub(crate) const fn window_at(length: Micros, at: ClusterTime) -> (WindowBounds, StoreTime) {
-    (WindowBounds { starts: StoreTime(0), length, before: 0 }, StoreTime(at.0 % length.0))
+    (WindowBounds { starts: StoreTime(0), length }, StoreTime(at.0 % length.0))
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ use crate::{
     time::{Micros, StoreTime},
 };
 
-/// The largest quantity that may be logged: a record never has more entries than that, and one more for each floor that
-/// raised it.
+/// The largest quantity that may be logged: a record never has more entries than that.
 pub const QUANTITY_MAX: u64 = 1_000;
 
 /// Times and costs, the oldest first.

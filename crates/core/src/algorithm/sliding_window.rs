@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     fn label(length: u64) -> WindowBounds {
-        WindowBounds { starts: StoreTime(1_000_000_000), length: Micros(length), before: 0 }
+        WindowBounds { starts: StoreTime(1_000_000_000), length: Micros(length) }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use core::sync::atomic::{AtomicU8, Ordering};
 const WAITING: u8 = 0;
 /// The store's reply is being evaluated, or has answered the client.
 const REPLIED: u8 = 1;
-/// The client was answered without the store. The request is admitted and counted, or that is being decided.
+/// The client was answered without the store. The request is admitted, or that is being decided.
 const ADMITTED: u8 = 2;
 /// The client was answered without the store: refused, and not counted.
 const REFUSED: u8 = 3;
@@ -25,8 +25,7 @@ impl EarlyAnswer {
         self.replace(WAITING, ADMITTED).is_ok()
     }
 
-    /// Records that the early answer was a refusal, which counted nothing. If the store has charged the request all the
-    /// same, its reply is counted.
+    /// Records that the early answer was a refusal, which counted nothing.
     pub fn note_refusal(&self) {
         self.0.store(REFUSED, Ordering::Release);
     }
@@ -36,13 +35,11 @@ impl EarlyAnswer {
         self.0.load(Ordering::Acquire) >= ADMITTED
     }
 
-    /// Takes note of the store's reply. Returns whether the reply is to be counted. `was_carried_out`: the store may have
-    /// charged the request.
-    pub(crate) fn handle_reply(&self, was_carried_out: bool) -> bool {
+    /// Takes note of the store's reply. Returns whether the client was admitted, if it was answered before.
+    pub(crate) fn handle_reply(&self) -> Option<bool> {
         match self.replace(WAITING, REPLIED) {
-            Ok(_) | Err(REPLIED) => true,
-            Err(REFUSED) => was_carried_out,
-            Err(_) => false,
+            Ok(_) | Err(REPLIED) => None,
+            Err(answer) => Some(answer == ADMITTED),
         }
     }
 

@@ -1,7 +1,6 @@
 //! From subjects to a store command, and from the store's reply to a decision.
 //!
-//! Everything here is a function of its arguments. Known usage comes in as [`KnownUsage`], and usage to be counted goes
-//! out as [`PlannedLimit`] operations with their outcome.
+//! Everything here is a function of its arguments.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
@@ -13,12 +12,11 @@ use super::{
 use crate::{
     algorithm::LimitStatus,
     clock::StoreClockOffset,
-    counts::{KnownUsage, LimitShape, RegionLevel, Shard},
-    forecast::Ceiling,
+    counts::RegionLevel,
     ids::{Caller, Key, Secret},
     policy::{
-        Algorithm, Attributes, CheckBudget, Consistency, Limit, OnStoreFailure, Policy, PolicySet,
-        RequestLimit, RequestLimitError, Scope,
+        Algorithm, Attributes, CheckBudget, Limit, OnStoreFailure, Policy, PolicySet, RequestLimit,
+        RequestLimitError, Scope,
     },
     store::{
         Basis, COUNT_MAX, Counts, HoldId, HoldTerms, Idempotency, Operation, RightsRequest, Work,
@@ -37,17 +35,6 @@ const RIGHTS_KEPT: Micros = Micros::from_secs(600);
 
 /// How far a store's clock may be outside the planned window before the store requests another one.
 pub(crate) const WINDOW_TOLERANCE: Micros = Micros::from_millis(500);
-
-/// The floor of a limit's record in the store: the net usage of the region, as known to this node. A floor has no
-/// refunds, since nodes know different parts of them, which do not add up.
-///
-/// Usage reported by siblings counts up to the limit's maximum only. More would change no decision, and a false report
-/// does not outlive its window.
-pub(crate) fn floor(policy: &Policy, limit: &Limit, known: &KnownUsage) -> Counts {
-    let most = limit.max_per_window();
-    let told = if policy.shadow { known.siblings } else { known.siblings.min(most) };
-    Counts { used: known.own_session.saturating_add(told).min(COUNT_MAX), refunded: 0 }
-}
 
 /// One subject of a check: a caller's attributes, and the cost.
 #[derive(Debug, Clone, Copy)]
@@ -80,8 +67,8 @@ impl WindowValidity {
     }
 
     /// Extends the expiry for a limit whose records are kept longer.
-    pub(crate) fn of_limit(self, limit: &Limit) -> Self {
-        let kept = if limit.has_rights() { RIGHTS_KEPT } else { Micros::ZERO };
+    pub(crate) fn with_rights(self, has_rights: bool) -> Self {
+        let kept = if has_rights { RIGHTS_KEPT } else { Micros::ZERO };
         Self { expires: self.expires + kept, ..self }
     }
 
@@ -90,10 +77,9 @@ impl WindowValidity {
         Self { not_after: self.not_after.min(deadline), ..self }
     }
 
-    /// How a limit counts in this window, unless it does so by rights. `before` is the region's known usage in the
-    /// previous window.
-    pub(crate) fn basis(self, limit: &Limit, before: u64) -> Basis {
-        match limit.rule(self.starts, before) {
+    /// How a limit counts in this window, unless it does so by rights.
+    pub(crate) fn basis(self, limit: &Limit) -> Basis {
+        match limit.rule(self.starts) {
             Some(rule) => Basis::Meter(rule),
             None if limit.algorithm == Algorithm::Concurrency => Basis::Places,
             None => Basis::Count,
@@ -271,22 +257,22 @@ pub(crate) struct PlannedLimit {
     pub(crate) cost: u64,
     pub(crate) key: Key,
     pub(crate) label: WindowId,
-    /// Net use of all other regions, as known when it was planned; zero for a regional limit.
-    pub(crate) others: u64,
-    /// The region's known usage: the command's floor.
+    /// Under rights: the record's counts from an earlier reply.
     pub(crate) floor: Counts,
-    /// The region's known usage in the window before, if it still counts: a floor as well.
-    pub(crate) before: u64,
-    /// The most that the region may have used in the window, as far as is known and expected.
-    pub(crate) ceiling: Ceiling,
+    /// The most that may count as used after the request: [`Operation::max_used`].
+    pub(crate) ceiling: u64,
+    /// Earlier refusals of a hot caller that the operation takes to the store.
+    pub(crate) refused: u64,
     /// The rights request to the store, for a limit under rights.
     pub(crate) rights: Option<Box<RightsRequest>>,
     /// The own region's level in the reply to a usage query, if its rights renew. It is for the answer only.
     pub(crate) peeked: Option<Box<RegionLevel>>,
-    /// Whether the node had room to count it when it was planned. If not, only the store counts it.
+    /// Whether the node had room for its account when it was planned, if it is under rights.
     pub(crate) countable: bool,
     /// Whether it is a limit under rights that must not be spent, since the store is not reliable now.
     pub(crate) suspended: bool,
+    /// Whether the node's cache shows its fixed window as spent. The store then refuses, also if it has lost the record.
+    pub(crate) is_spent: bool,
     /// The terms under which its charge is held, if it is.
     pub(crate) hold: Option<HoldTerms>,
 }
@@ -306,14 +292,14 @@ impl PlannedLimit {
             cost,
             key: Key { caller, limit: policy.limit(index).id },
             label: WindowId(0),
-            others: 0,
             floor: Counts::default(),
-            before: 0,
-            ceiling: Ceiling::default(),
+            ceiling: 0,
+            refused: 0,
             rights: None,
             peeked: None,
             countable: true,
             suspended: false,
+            is_spent: false,
             hold: None,
         }
     }
@@ -474,12 +460,6 @@ impl PlannedLimit {
         }
     }
 
-    /// Whether the node has room to count it in a window.
-    pub(crate) fn can_be_counted(&self, shard: &Shard, label: WindowId) -> bool {
-        shard.has_room(self.key.caller, self.shape(), label, self.policy.is_ad_hoc)
-            && (!self.has_rights() || shard.accounts.has_room(&self.key, label))
-    }
-
     pub(crate) fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
     }
@@ -488,26 +468,6 @@ impl PlannedLimit {
     pub(crate) fn charge(&self) -> LimitCharge {
         let (key, label, cost) = (self.key, self.label, self.cost);
         LimitCharge { key, label, cost, quantity: self.limit().quantity }
-    }
-
-    pub(crate) fn shape(&self) -> LimitShape {
-        let limit = self.limit();
-        LimitShape { limit: limit.id, window: limit.term(), scope: limit.scope }
-    }
-
-    /// Sets the known usage of its window.
-    pub(crate) fn set_known(&mut self, known: &KnownUsage) {
-        self.floor = floor(&self.policy, self.limit(), known);
-        self.others = match self.limit().scope {
-            Scope::Global => known.others,
-            Scope::Region => 0,
-        };
-        self.ceiling = Ceiling::certain(self.limit().capacity().saturating_sub(self.others));
-    }
-
-    /// Whether its demand is tracked, if there is enough of it.
-    pub(crate) fn has_forecast(&self) -> bool {
-        self.limit().scope == Scope::Global && self.limit().decided_as() != Consistency::Plain
     }
 
     /// Whether it is a limit under rights.
@@ -523,17 +483,20 @@ impl PlannedLimit {
         until: StoreTime,
     ) -> Operation {
         let limit = self.limit();
-        let bounds = WindowValidity::of(limit.term(), self.label, clock).of_limit(limit);
+        let bounds =
+            WindowValidity::of(limit.term(), self.label, clock).with_rights(limit.has_rights());
         let rights = self.rights.clone().filter(|_| !self.suspended);
-        let basis = rights.map_or_else(|| bounds.basis(limit, self.before), Basis::Rights);
+        let basis = rights.map_or_else(|| bounds.basis(limit), Basis::Rights);
         let work = match purpose {
             Purpose::Charge => Work::Charge { cost: self.cost, hold: self.hold },
             Purpose::Report if basis != Basis::Places => Work::Report { cost: self.cost },
             Purpose::Report | Purpose::Usage => Work::Peek,
         };
         Operation {
-            max_used: if self.suspended { 0 } else { self.ceiling.net },
+            max_used: if self.suspended || self.is_spent { 0 } else { self.ceiling },
             floor: self.floor,
+            quantity: if limit.scope == Scope::Global { limit.quantity } else { 0 },
+            refused: self.refused,
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
             // A settlement without further use needs no open store.
@@ -542,25 +505,24 @@ impl PlannedLimit {
         }
     }
 
-    /// The limit's verdict, from this region's counts after the check, and from the store's status where the counts do
+    /// The limit's verdict, from the net use of all entries after the check, and from the store's status where the counts do
     /// not decide alone.
     pub(crate) fn verdict(
         &self,
         allowed: bool,
-        counts: Counts,
+        total: u64,
         weighed: Option<LimitStatus>,
         now: ClusterTime,
     ) -> LimitVerdict {
         let limit = self.limit();
-        let in_region = weighed.map_or(counts.net(), |weighed| weighed.used);
-        let used = in_region.saturating_add(self.others).min(COUNT_MAX);
+        let used = weighed.map_or(total, |weighed| weighed.used).min(COUNT_MAX);
         let window_ends = limit.term().end(self.label).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = weighed.filter(|_| !by_window).map_or(window_ends, |w| w.reset);
         let retry_after = match weighed {
             // It waits for a place to be held by; and for the window's end where that is full too.
             Some(LimitStatus { wait, .. }) if by_window => {
-                let is_full = in_region.saturating_add(self.needed()) > self.ceiling.net;
+                let is_full = used.saturating_add(self.needed()) > self.ceiling;
                 if is_full { wait.max(window_ends) } else { wait }
             }
             Some(LimitStatus { wait, .. }) => wait,
@@ -596,7 +558,7 @@ pub struct CheckTicket {
     pub(crate) purpose: Purpose,
     pub(crate) planned: Vec<PlannedLimit>,
     pub(crate) asked_at: MonoTime,
-    /// Whether the store has requested other windows already.
+    /// Whether its command was built a second time already, such as for other windows.
     pub(crate) relabelled: bool,
     /// The terms of the reservation, if one was requested.
     pub(crate) reserve: Option<ReservationTerms>,
@@ -606,6 +568,8 @@ pub struct CheckTicket {
     pub(crate) unanswered: bool,
     /// Set if the client may be answered before the store has replied.
     pub(crate) early: Option<EarlyAnswer>,
+    /// Whether it gives the early answer of another ticket, which counts the check.
+    pub(crate) is_early_answer: bool,
 }
 
 impl CheckTicket {
@@ -623,12 +587,19 @@ impl CheckTicket {
             once: None,
             unanswered: false,
             early: None,
+            is_early_answer: false,
         }
     }
 
     /// Lets the client be answered before the store has replied. Call it before the command is sent.
     pub fn allow_early_answer(&mut self, early: EarlyAnswer) {
         self.early = Some(early);
+    }
+
+    /// Marks the ticket that answers a client early, while the check's first ticket still waits for the store. That one
+    /// counts the check, if the store does not.
+    pub const fn give_early_answer(&mut self) {
+        self.is_early_answer = true;
     }
 
     /// Whether the client was answered already. The ticket must be completed all the same.
@@ -661,8 +632,7 @@ pub(crate) fn decide_without_store(
         _ if plan.has_rights() || plan.limit().capacity() == 0 => false,
         OnStoreFailure::Open => true,
         OnStoreFailure::Closed => false,
-        // What cannot be counted cannot be limited.
-        OnStoreFailure::Degrade => plan.countable && take(plan),
+        OnStoreFailure::Degrade => take(plan),
     });
     let passes: Vec<bool> = passes.collect();
     let admitted = planned.iter().zip(&passes).all(|(plan, passes)| *passes || plan.policy.shadow);

@@ -25,7 +25,7 @@ pub(crate) fn with_holds(
             (Some(_), Some(holds), _) => Some(holds.wait),
             (None, Some(holds), _) => Some(usual.min(holds.wait)),
             // The holds of other regions are unknown here. They probably last as long as this one would.
-            (_, None, Some(terms)) if plan.others > 0 && fits_without(plan.others) => {
+            (_, None, Some(terms)) if reply.others > 0 && fits_without(reply.others) => {
                 Some(usual.min(terms.lasts))
             }
             _ => Some(usual),

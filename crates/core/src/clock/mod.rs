@@ -151,10 +151,9 @@ impl HybridClock {
     }
 
     /// Whether ended windows are over for good, so that their counts may be dropped. They are not while the clock is a
-    /// guess that may still be set back. Then own slots would begin again from nothing, below what peers have received
-    /// (INV-2), and counts of others would be missing until anti-entropy. That lasts for [`UNSETTLED_MAX`] at most. Nor
-    /// are they just after the clock has stepped far forward, since checks in such windows are still to be answered and
-    /// counted.
+    /// guess that may still be set back. Then the cache would lack windows that begin again. That lasts for
+    /// [`UNSETTLED_MAX`] at most. Nor are they just after the clock has stepped far forward, since checks in such windows
+    /// are still to be answered and counted.
     pub(crate) fn may_forget(&self, now: MonoTime) -> bool {
         let sure = self.settled || (!self.counted && now.since(self.started) > UNSETTLED_MAX);
         sure && self.leapt.is_none_or(|at| now.since(at) > LEAP_SETTLES)

@@ -75,6 +75,10 @@ impl Accounts {
         Self { slab: Slab::new(), index: Index::new(), accounts_max, with_transfers: 0, hand: 0 }
     }
 
+    pub(crate) const fn len(&self) -> usize {
+        self.slab.len()
+    }
+
     /// Bytes held.
     pub(crate) fn memory_bytes(&self) -> usize {
         let of_one = |at| {

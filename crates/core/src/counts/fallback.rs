@@ -1,16 +1,14 @@
 //! The fallback while the store is unavailable: a node admits its share of what was left of a key's limit.
 //!
-//! Each live node of the region takes an equal share of what was left at the key's first request, by the counts that it
-//! had then. So nodes that receive no counts from each other afterwards still stay within the limit together. Only
-//! admissions that were not replicated before can exceed it.
+//! Each live node of the region takes an equal share of what was left at the key's first request, by its cache. It is
+//! rounded up, or a limit below the number of nodes would admit nothing. So if their caches were current, the nodes
+//! together exceed the limit by less than a unit each.
 //!
-//! The share of a token bucket is a bucket too. It starts with the known usage, as if none of that had drained, and
-//! charges each admission once for every node. It also charges all further usage that becomes known, such as what the
-//! store admits between two failures.
+//! The share of a token bucket is a bucket too. It starts with the known level, and charges each admission once for
+//! every node. It also charges all further usage that becomes known, such as what the store admits between two failures.
 //!
-//! A share ends once the store has replied for the key and the nodes had time to replicate what they took. Otherwise a
+//! A share ends once the store has replied for the key and the nodes had time to write what they took. Otherwise a
 //! store that replies now and then would give every node a new share each time.
-
 use hashbrown::HashMap;
 
 use crate::{
@@ -18,6 +16,9 @@ use crate::{
     ids::Key,
     time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
 };
+
+/// How often a full table is searched for shares that have ended.
+const SEARCH_EVERY: Micros = Micros::from_secs(1);
 
 /// A node's share of a key in one window, and how much of it is taken.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +49,8 @@ struct BucketShare {
 
 impl BucketShare {
     /// Takes the known usage of a window and of the one before it. Returns the units that the level lacks.
-    fn count(&mut self, window: WindowId, used: u64, before: u64) -> u64 {
+    /// `undrained` is what this node has admitted and the level still has.
+    fn count(&mut self, window: WindowId, (used, before): (u64, u64), undrained: u64) -> u64 {
         let growth = if window < self.window {
             0
         } else if window == self.window {
@@ -56,9 +58,10 @@ impl BucketShare {
             self.counted += growth;
             growth
         } else {
-            let counted = if window == self.window.next() { self.counted } else { 0 };
+            // What this node has not written yet is known usage of every window, and must not count again.
+            let counted = if window == self.window.next() { self.counted } else { undrained };
             (self.window, self.counted) = (window, used);
-            before.saturating_sub(counted).saturating_add(used)
+            before.saturating_add(used).saturating_sub(counted)
         };
         // The other nodes' admissions are in the level already.
         let foreseen = growth.min(self.assumed);
@@ -86,6 +89,8 @@ pub(crate) struct FallbackRequest {
     pub(crate) nodes: u64,
     /// For a token bucket: the bucket, and the region's known usage in the window before.
     pub(crate) bucket: Option<(Bucket, u64)>,
+    /// For a token bucket: its level in tokens, as far as it is known.
+    pub(crate) level: u64,
 }
 
 impl FallbackShare {
@@ -94,7 +99,7 @@ impl FallbackShare {
         &self,
         at: MonoTime,
         (bucket, before): (Bucket, u64),
-        window: WindowId,
+        (window, known_level): (WindowId, u64),
         used: u64,
     ) -> BucketShare {
         let (mut state, unseen) = match self.bucket {
@@ -102,17 +107,18 @@ impl FallbackShare {
                 state.level.drain(&bucket, node_time(self.at), node_time(at));
                 // Assumed units that have drained must not hide new usage.
                 state.assumed = state.assumed.min(state.level.used(&bucket));
-                let unseen = state.count(window, used, before);
+                let undrained = self.taken.min(state.level.used(&bucket));
+                let unseen = state.count(window, (used, before), undrained);
                 (state, unseen)
             }
             None => {
                 let level = Level::empty(&bucket);
                 let state = BucketShare { level, window, counted: used, assumed: 0 };
-                (state, used.saturating_add(before))
+                (state, known_level)
             }
         };
         // Possibly none of it has drained yet.
-        state.level.add_floor_use(&bucket, unseen, node_time(at), node_time(at));
+        state.level.add_past_use(&bucket, unseen, node_time(at), node_time(at));
         state
     }
 }
@@ -126,6 +132,12 @@ impl FallbackRequest {
     /// Its cost, once for every node.
     fn cost_for_all(&self) -> u64 {
         self.cost.saturating_mul(self.nodes.max(1))
+    }
+
+    /// The room that it needs in a bucket. A cost that fits into the share only by rounding needs all, and leaves a debt.
+    fn room_in(&self, bucket: &Bucket) -> u64 {
+        let fits = self.cost <= bucket.capacity.div_ceil(self.nodes.max(1));
+        if fits { self.cost_for_all().min(bucket.capacity) } else { self.cost_for_all() }.max(1)
     }
 
     /// The key of its share; a token bucket has one share for all windows.
@@ -143,10 +155,12 @@ fn share_key(key: Key, label: WindowId, has_bucket: bool) -> (Key, WindowId) {
 pub(crate) struct FallbackShares {
     shares: HashMap<(Key, WindowId), FallbackShare>,
     shares_max: usize,
+    /// When a full table is next searched for shares that have ended.
+    search_at: MonoTime,
 }
 
 impl FallbackShares {
-    /// An empty table for `shares_max` keys and windows at a time; further ones are rejected.
+    /// An empty table for `shares_max` keys and windows at a time.
     pub(crate) fn new(shares_max: usize) -> Self {
         Self { shares_max, ..Self::default() }
     }
@@ -166,13 +180,14 @@ impl FallbackShares {
             known.unwrap_or(FallbackShare { base: used, taken: 0, at, ends, bucket: None });
         let mut has_room = true;
         if let Some((bucket, before)) = bucket {
-            let mut state = share.bucket_at(at, (bucket, before), wanted.label, used);
+            let mut state =
+                share.bucket_at(at, (bucket, before), (wanted.label, wanted.level), used);
             let is_same =
                 |old: BucketShare| (old.window, old.counted) == (state.window, state.counted);
             let is_unchanged = share.bucket.is_some_and(is_same);
-            has_room = state.level.has_room(&bucket, wanted.cost_for_all().max(1));
+            has_room = state.level.has_room(&bucket, wanted.room_in(&bucket));
             if has_room {
-                state.level.charge(&bucket, wanted.cost_for_all());
+                state.level.report(&bucket, wanted.cost_for_all());
                 state.note_charge(wanted);
             } else if is_unchanged || state.level.units == 0 {
                 return false;
@@ -180,16 +195,20 @@ impl FallbackShares {
             // After a refusal, a level with new usage is kept too: it drains from now on.
             (share.bucket, share.ends) = (Some(state), ends);
         } else {
-            let part = ceiling.saturating_sub(share.base) / nodes.max(1);
+            let part = ceiling.saturating_sub(share.base).div_ceil(nodes.max(1));
             let needed = cost.max(1);
             if share.taken.saturating_add(needed) > part || used.saturating_add(needed) > ceiling {
                 return false;
             }
         }
         if known.is_none() && self.shares.len() >= self.shares_max {
-            self.shares.retain(|_, share| share.ends > now);
+            if at >= self.search_at {
+                self.shares.retain(|_, share| share.ends > now);
+                self.search_at = at + SEARCH_EVERY;
+            }
             if self.shares.len() >= self.shares_max {
-                return false;
+                // Invented keys must not get honest callers refused. This one has its sum, and no share.
+                return has_room;
             }
         }
         if has_room {
@@ -211,7 +230,8 @@ impl FallbackShares {
         self.take(at, now, &FallbackRequest { cost: 0, ..*report }, used);
         let Some(share) = self.shares.get_mut(&report.share_key()) else { return };
         if let Some((bucket, before)) = report.bucket {
-            let mut state = share.bucket_at(at, (bucket, before), report.label, used);
+            let mut state =
+                share.bucket_at(at, (bucket, before), (report.label, report.level), used);
             state.level.report(&bucket, report.cost_for_all());
             state.note_charge(report);
             share.bucket = Some(state);
@@ -230,11 +250,10 @@ impl FallbackShares {
         let (bucket, before) = wanted.bucket?;
         let unknown = FallbackShare { base: used, taken: 0, at, ends: wanted.ends, bucket: None };
         let share = self.shares.get(&wanted.share_key()).unwrap_or(&unknown);
-        let level = share.bucket_at(at, (bucket, before), wanted.label, used).level;
-        let cost = wanted.cost_for_all();
+        let level = share.bucket_at(at, (bucket, before), (wanted.label, wanted.level), used).level;
         Some(LimitStatus {
             used: level.used(&bucket),
-            wait: level.wait(&bucket, node_time(at), cost.max(1)),
+            wait: level.wait(&bucket, node_time(at), wanted.room_in(&bucket)),
             reset: level.reset(&bucket, node_time(at)),
         })
     }
@@ -296,6 +315,7 @@ mod tests {
             ceiling: 10,
             nodes,
             bucket: None,
+            level: 0,
         }
     }
 
@@ -342,12 +362,29 @@ mod tests {
     }
 
     #[test]
+    fn a_limit_below_the_number_of_nodes_leaves_each_a_unit() {
+        let mut degraded = FallbackShares::new(8);
+        assert!(take(&mut degraded, 0, 0, 1, 12) && !take(&mut degraded, 0, 1, 1, 12));
+
+        // The twelve shares of a bucket keep its rate.
+        let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
+        let bucket = Some((Bucket::new(10, window, 10).expect("it fits"), 0));
+        let mut take = |millis: u64, cost| {
+            let wanted = FallbackRequest { bucket, ..wanted(KEY, cost, 12) };
+            degraded.take(MonoTime(millis * 1_000), ClusterTime(0), &wanted, 0)
+        };
+        assert!(!take(0, 2) && take(0, 1));
+        assert!(!take(1_199, 1) && take(1_200, 1));
+    }
+
+    #[test]
     fn a_bucket_is_shared_as_a_bucket() {
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Bucket::new(10, window, 10).expect("it fits");
         let mut degraded = FallbackShares::new(8);
         let mut take = |millis: u64, used| {
-            let wanted = FallbackRequest { bucket: Some((bucket, 2)), ..wanted(KEY, 1, 2) };
+            let wanted =
+                FallbackRequest { bucket: Some((bucket, 2)), level: 6, ..wanted(KEY, 1, 2) };
             let label = WindowId(millis / 1_000);
             degraded.take(
                 MonoTime(millis * 1_000),
@@ -383,7 +420,7 @@ mod tests {
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Bucket::new(10, window, 10).expect("it fits");
         let mut degraded = FallbackShares::new(8);
-        let wanted = FallbackRequest { bucket: Some((bucket, 0)), ..wanted(KEY, 1, 2) };
+        let wanted = FallbackRequest { bucket: Some((bucket, 0)), level: 4, ..wanted(KEY, 1, 2) };
         let stands = |degraded: &FallbackShares, used| {
             let weighed =
                 degraded.bucket_status(MonoTime(0), &wanted, used).expect("it is a bucket");
@@ -415,15 +452,20 @@ mod tests {
             assert!(degraded.take(MonoTime(0), ClusterTime(0), &wanted(caller, 1, 1), 0));
             degraded.release(&wanted(caller, 1, 1));
         }
+        assert!(degraded.shares.is_empty());
     }
 
     #[test]
-    fn the_table_is_bounded_and_makes_room_of_labels_that_are_over() {
+    fn a_full_table_refuses_no_caller_and_drops_shares_whose_window_is_over() {
         let mut degraded = FallbackShares::new(2);
-        let mut take =
-            |caller, now| degraded.take(MonoTime(0), ClusterTime(now), &wanted(caller, 1, 1), 0);
-        assert!(take(1, 0) && take(2, 0));
-        assert!(!take(3, 99));
-        assert!(take(3, 100));
+        for (caller, now, shares) in [(1, 0, 1), (2, 0, 2), (3, 99, 2), (3, 100, 1)] {
+            assert!(degraded.take(
+                MonoTime(now * 1_000_000),
+                ClusterTime(now),
+                &wanted(caller, 1, 1),
+                0
+            ));
+            assert_eq!(degraded.shares.len(), shares);
+        }
     }
 }

@@ -1,30 +1,22 @@
-//! The replicated counts: what each session has used of each key in each window.
+//! What a node holds of counts. The store is the truth, so these are bounded caches and queues, and a node that is
+//! killed loses no count that a store has.
 //!
-//! The state is a CRDT with one cell per key *and window*. A cell is a PN-counter with one tally per session. Only the
-//! session itself writes its tally, which only grows. So a merge takes the maximum (INV-2), and counts never leak from
-//! one window into another.
+//! Limits under rights are the exception: their accounts restore a store after a loss, and are never
+//! evicted.
 
 pub(crate) use accounts::KnownAccount;
-pub use audit::OverAdmission;
-pub(crate) use digest::{DigestScope, Tick};
-pub(crate) use exposure::RegionAges;
+pub use cache::OverAdmission;
+pub(crate) use cache::{Extent, entries_of, own_entries};
+pub(crate) use change::{Change, ChangeKind};
 pub(crate) use fallback::FallbackRequest;
 pub(crate) use levels::RegionLevel;
-pub(crate) use mirror::{BucketSize, CountSource};
-pub(crate) use shard::{
-    Cursor, InitialSyncFilter, KnownUsage, LimitShape, LiveUsage, OwnUsage, Shard, TallyEntry,
-};
-pub use tally::Tally;
+pub(crate) use shard::{Observation, ReplySource, Shard};
+pub(crate) use unwritten::UnwrittenSum;
 
 mod accounts;
-mod audit;
-mod cells;
-mod digest;
-mod exposure;
+mod cache;
+mod change;
 mod fallback;
 mod levels;
-mod log;
-mod mirror;
-mod quantities;
 mod shard;
-mod tally;
+mod unwritten;

@@ -1,27 +1,25 @@
-//! Decisions: a plan becomes a command, a reply becomes an answer, and what is admitted is counted.
+//! Decisions: a plan becomes a command, a reply becomes an answer.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
-use core::{mem, sync::atomic::Ordering};
+use core::sync::atomic::Ordering;
 
 use super::{
     CheckPlan, Completion, Engine, PeerSnapshot, StoreResult,
     idempotency::{LocalLookup, aged_to, idempotency_of},
 };
 use crate::{
+    algorithm::renewal::still_counts,
     check::{
         CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, LimitVerdict, PlanError,
-        Purpose, Reason, RegionUse,
+        Purpose, Reason,
         plan::{self, PlannedLimit},
         refusal,
     },
-    counts::{BucketSize, CountSource, KnownUsage, OwnUsage, Shard, Tally, Tick},
-    forecast::{Ceiling, ForecastQuery, GossipUrgency, RequestResult},
+    counts::{Extent, Observation, ReplySource, Shard, entries_of},
     guard::{Guard, GuardFamily},
-    ids::{Key, RegionIndex, RegionNumber, Secret},
+    ids::{Key, RegionNumber, Secret},
     invariants::Invariant,
-    policy::{Algorithm, GlobalMeter, Limit, PolicySet, Scope},
-    prefetch::PrefetchStep,
-    replication::RegionFreshness,
+    policy::{Algorithm, Consistency, Limit, PolicySet, Scope},
     store::{
         Access, CallerBucket, Counts, HoldTerms, Idempotency, OperationReply, StoreCommand,
         StoreReply,
@@ -29,19 +27,6 @@ use crate::{
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
-
-/// The least use, in units, from which a key's demand is forecast. For small limits a quarter of the limit is enough.
-const FORECAST_USED_MIN: u64 = 8;
-/// The greatest age of another region's counts in normal operation.
-const STALENESS_MAX: Micros = Micros::from_millis(500);
-/// With more regions, a node does not wait for reports that the others have no surge: they arrive too late.
-const EVIDENCE_REGIONS_MAX: usize = 5;
-
-/// Whether more than one unit may be in flight between regions at the highest rate that the limit allows. If not,
-/// `eventual` acts like `plain`.
-fn may_be_under_way(quantity: u64, window: Window) -> bool {
-    u128::from(quantity) * u128::from(STALENESS_MAX.0) >= u128::from(window.usual_length().0)
-}
 
 impl<G: GuardFamily> Engine<G> {
     /// Plans one all-or-nothing command over every limit of every policy that applies to a subject.
@@ -68,15 +53,6 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Result<CheckPlan, PlanError> {
         let limits = CheckLimits::find(policies, secret, subjects, options)?;
         Ok(self.plan_limits(limits, secret, now, subjects, purpose, options))
-    }
-
-    /// Prefetches the counts of checks that are about to be planned.
-    pub fn prefetch(&self, now: MonoTime, checks: &[CheckLimits], step: PrefetchStep) {
-        let cluster = self.cluster_time(now);
-        for plan in checks.iter().flat_map(|limits| &limits.planned) {
-            let label = plan.limit().term().id_at(cluster);
-            self.with_shard(plan.key, |shard| shard.prefetch(plan.key, label, step));
-        }
     }
 
     /// Plans the command for limits that [`CheckLimits::find`] has found, with the same secret, subjects and options.
@@ -113,8 +89,8 @@ impl<G: GuardFamily> Engine<G> {
             plan.hold = terms.map(|terms| HoldTerms { id: id.unwrap_or(terms.id), ..terms });
         }
         let command = self.build_command(&mut ticket, now, None);
-        // The store decides without the node's counts. But spent rights need them, to be restored after a loss.
-        if ticket.planned.iter().all(|plan| plan.countable || !plan.has_rights()) {
+        // Spent rights need an account in the node, to be restored after a loss.
+        if ticket.planned.iter().all(|plan| plan.countable) {
             CheckPlan::Send(command, ticket)
         } else {
             CheckPlan::Full(ticket)
@@ -122,10 +98,10 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Builds the command for the windows that are current at `now`. The first time, it also checks whether there is
-    /// room to count the charge. `reading` is the newest reading of the store's clock.
+    /// room for its accounts. `reading` is the newest reading of the store's clock.
     ///
-    /// A call that timed out is answered without the store, and a later command's floor charges it. If the store
-    /// executed the call after that, it would charge twice. So commands have a deadline.
+    /// A call that timed out is answered without the store, and charged later as a part of a sum. If the store executed
+    /// the call after its timeout, it would charge twice. So commands have a deadline.
     pub(super) fn build_command(
         &self,
         ticket: &mut CheckTicket,
@@ -137,47 +113,58 @@ impl<G: GuardFamily> Engine<G> {
             (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
         });
         ticket.asked_at = now;
-        let snapshot = self.peer_snapshot_for(ticket, now);
         let with_rights = ticket.planned.iter().any(PlannedLimit::has_rights);
         let shares = (with_rights && self.regions.share_limits()).then(|| self.shares());
         let again = ticket.relabelled;
         let charges = ticket.purpose == Purpose::Charge;
         let suspended = charges && with_rights && self.rights_are_suspended(now);
+        let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
         for plan in &mut ticket.planned {
+            plan.label = plan.limit().term().id_at(cluster);
+            plan.ceiling = plan.limit().capacity();
+            plan.suspended = suspended && plan.has_rights();
+            let shares = shares.as_deref().filter(|_| plan.has_rights());
+            let may_be_hot = charges && self.has_peers() && plan.limit().scope == Scope::Global;
+            let may_be_spent = charges
+                && !again
+                && self.settings.cached_max > 0
+                && plan.limit().algorithm == Algorithm::FixedWindow
+                && !plan.has_rights()
+                && !plan.policy.shadow;
+            plan.is_spent = false;
+            let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
+            if shares.is_none() && !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting
+            {
+                continue;
+            }
             self.with_shard(plan.key, |shard| {
-                if again && let Some(forecast) = shard.hot_keys.touch(&plan.key, now) {
-                    forecast.release(plan.label, plan.ceiling);
-                }
-                plan.label = plan.limit().term().id_at(cluster);
-                let known = shard.known(plan.key, plan.label);
-                plan.set_known(&known);
-                if plan.limit().algorithm != Algorithm::FixedWindow {
-                    let before = shard.known(plan.key, plan.label.previous());
-                    plan.before = plan::floor(&plan.policy, plan.limit(), &before).used;
-                    if plan.limit().meter.is_some() {
-                        self.plan_meter(shard, plan, ticket.purpose, (now, cluster));
-                    }
-                }
-                plan.suspended = suspended && plan.has_rights();
-                if let Some(snapshot) = snapshot.as_ref().filter(|_| plan.has_forecast()) {
-                    let kept = self.track_demand(shard, plan, &known, snapshot, again);
-                    // Only a cost that can be refused competes with other regions' requests.
-                    if let Some(kept) = kept.filter(|_| charges && plan.cost > 0) {
-                        self.forecast(shard, plan, &known, snapshot, kept);
-                    }
-                }
-                if let Some(shares) = shares.as_ref().filter(|_| plan.has_rights()) {
+                if let Some(shares) = shares {
                     let (key, label) = (&plan.key, plan.label);
                     let request =
                         self.rights_request(shard, key, plan.limit(), (label, cluster), shares);
                     plan.rights = Some(request.into());
                     // The store's record, as the newest answer showed it. It includes other sessions' use.
-                    let known = shard.accounts.get(key, label);
-                    plan.floor = known.map_or(Counts::default(), |known| known.counts);
+                    plan.floor = shard
+                        .accounts
+                        .get(key, label)
+                        .map_or(Counts::default(), |known| known.counts);
+                    plan.countable &= !charges || again || shard.accounts.has_room(key, label);
+                } else if let Some(shape) = self.shape_of(plan.limit()) {
+                    // The store lacks what this node has admitted without it.
+                    let unwritten = shard.unwritten.units(plan.key, &shape, plan.label, cluster);
+                    plan.ceiling = plan.ceiling.saturating_sub(unwritten);
+                    plan.is_spent = may_be_spent && {
+                        let known = shard.cache.total(&plan.key, plan.label);
+                        known > 0 && known.saturating_add(plan.needed()) > plan.ceiling
+                    };
                 }
-                // Concurrency limits have no counter, only what is held at the moment.
-                if charges && !again && plan.limit().algorithm != Algorithm::Concurrency {
-                    plan.countable &= plan.can_be_counted(shard, plan.label);
+                let ceiling = plan.ceiling;
+                if may_be_hot && !plan.suspended {
+                    self.forecast(shard, plan, (now, cluster), !again);
+                }
+                if is_starting {
+                    let kept = self.kept_for_unmet_regions(shard, plan, cluster);
+                    plan.ceiling = plan.ceiling.min(ceiling.saturating_sub(kept));
                 }
             });
         }
@@ -188,6 +175,43 @@ impl<G: GuardFamily> Engine<G> {
             operation
         });
         StoreCommand { once: ticket.once, ..StoreCommand::new(operations.collect()) }
+    }
+
+    /// Whether this node is so new that it leaves a part of a limit to regions that it has not met. A window that
+    /// outlasts this time would only be used up later, and a part that is kept free does not slow a bucket down.
+    fn keeps_for_unmet_regions(&self, limit: &Limit, now: MonoTime) -> bool {
+        now.since(self.began) < self.settings.reclaim_after
+            && (limit.scope, limit.consistency) == (Scope::Global, Consistency::Eventual)
+            && matches!(limit.algorithm, Algorithm::FixedWindow | Algorithm::SlidingWindow)
+            && limit.window.usual_length() <= self.settings.reclaim_after
+            && !self.regions.is_one()
+    }
+
+    /// Units that are left to configured regions from which no frame has come, since they may be cut off: their parts
+    /// by weight, less their known use.
+    fn kept_for_unmet_regions(&self, shard: &Shard, plan: &PlannedLimit, now: ClusterTime) -> u64 {
+        // Without the record, what the store has of these regions would count twice. Its reply brings the record.
+        let Some(record) = shard.cache.get(&plan.key) else { return 0 };
+        let limit = plan.limit();
+        let kept = |region: RegionNumber| {
+            let used = |label| {
+                let entries = record.entries.of(label).filter(|entry| entry.region == region);
+                entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
+            };
+            let slides = limit.algorithm == Algorithm::SlidingWindow;
+            let before = if slides { used(plan.label.previous()) } else { 0 };
+            let before = still_counts(before, limit.window.usual_length(), now);
+            self.regions
+                .base(limit.quantity, region)
+                .saturating_sub(used(plan.label))
+                .saturating_sub(before)
+        };
+        self.links.with(|links| {
+            let is_met = |region| {
+                region == self.own_region || links.iter().any(|link| link.region == region)
+            };
+            self.regions.iter().filter(|region| !is_met(*region)).map(kept).sum()
+        })
     }
 
     /// How much longer than needed a key's record is kept. It is the same on all nodes.
@@ -203,24 +227,13 @@ impl<G: GuardFamily> Engine<G> {
         until.unwrap_or(StoreTime(u64::MAX))
     }
 
-    /// The state of the other nodes now.
+    /// The state of the other regions now.
     pub(super) fn peer_snapshot(&self, now: MonoTime) -> PeerSnapshot {
-        let cluster = self.cluster_time(now);
-        let waits = now.since(self.began) < self.settings.reclaim_after;
-        self.views.with(|views| PeerSnapshot {
-            apart: if waits { Arc::clone(&views.apart) } else { Arc::default() },
+        PeerSnapshot {
             now,
-            cluster,
-            participants: Arc::clone(&views.participants),
-            regions: Arc::clone(&views.numbers),
-        })
-    }
-
-    /// The state of the other nodes, if a ticket's forecasts need it.
-    fn peer_snapshot_for(&self, ticket: &CheckTicket, now: MonoTime) -> Option<PeerSnapshot> {
-        let charges = ticket.purpose != Purpose::Usage;
-        (charges && ticket.planned.iter().any(PlannedLimit::has_forecast))
-            .then(|| self.peer_snapshot(now))
+            cluster: self.cluster_time(now),
+            links: self.links.with(|links| Arc::clone(links)),
+        }
     }
 
     /// The start of the first windows that are still unused in all regions. This is the furthest time that any region
@@ -232,37 +245,6 @@ impl<G: GuardFamily> Engine<G> {
         let furthest = self.clock.with(|clock| clock.furthest(now, alone))?;
         let late = self.settings.call_max.map_or(Micros::ZERO, |max| Micros(2 * max.0));
         Some(furthest + self.settings.fence.max(late))
-    }
-
-    /// The own region's fraction of a quantity, by its weight. If no regions are configured, all known ones have equal
-    /// fractions.
-    fn share(&self, snapshot: &PeerSnapshot) -> f64 {
-        if self.regions.is_one() {
-            return 1.0 / (1 + snapshot.regions.len()) as f64;
-        }
-        self.regions.share(self.own_region, self.acting(snapshot.now))
-    }
-
-    /// Units that a new node leaves to regions without a completed initial sync, which may be unreachable: their part
-    /// by weight, less their known use. If no use is known, only the own region's part remains.
-    fn kept_for_unmet_regions(
-        &self,
-        shard: &Shard,
-        plan: &PlannedLimit,
-        label: WindowId,
-        snapshot: &PeerSnapshot,
-    ) -> u64 {
-        if snapshot.apart.is_empty() {
-            return 0;
-        }
-        let known = shard.by_region(plan.key, label);
-        let used = |region: Option<RegionIndex>| {
-            let found = known.iter().find(|(index, _)| Some(*index) == region);
-            found.map_or(0, |(_, tally)| tally.counts.net())
-        };
-        let part = |region: RegionNumber| self.regions.base(plan.limit().quantity, region);
-        let kept = snapshot.apart.iter();
-        kept.map(|(region, index)| part(*region).saturating_sub(used(*index))).sum()
     }
 
     /// Whether spending rights is suspended: the store's clock differs from the other regions' by more than
@@ -279,107 +261,6 @@ impl<G: GuardFamily> Engine<G> {
     /// unnoticed.
     pub fn suspend_rights(&self, suspended: bool) {
         self.suspended.store(suspended, Ordering::Relaxed);
-    }
-
-    /// Notes a planned limit's demand, if there is enough of it. If the limit needs a forecast, returns the units that
-    /// are kept for unmet regions.
-    fn track_demand(
-        &self,
-        shard: &mut Shard,
-        plan: &mut PlannedLimit,
-        known: &KnownUsage,
-        snapshot: &PeerSnapshot,
-        again: bool,
-    ) -> Option<u64> {
-        let Limit { quantity, consistency, meter, .. } = *plan.limit();
-        let (window, capacity) = (plan.limit().term(), plan.limit().capacity());
-        let (label, now) = (plan.label, snapshot.now);
-        let elapsed = snapshot.cluster.since(window.start(label));
-        let used = plan.others.saturating_add(known.own_region());
-        let rights = plan.has_rights();
-        let kept = if rights || meter.is_some() {
-            0
-        } else {
-            self.kept_for_unmet_regions(shard, plan, label, snapshot)
-        };
-        plan.ceiling = Ceiling::certain(plan.ceiling.net.saturating_sub(kept));
-        let worth_it = used >= FORECAST_USED_MIN.min(capacity / 4)
-            && (rights || may_be_under_way(quantity, window));
-        let is_busy = STALENESS_MAX.times(used) >= elapsed;
-        if worth_it
-            && shard.hot_keys.get(&plan.key).is_none()
-            && (is_busy || self.may_run_out(shard, plan, snapshot))
-        {
-            shard.watch(&plan.key, window, label, now, elapsed);
-        }
-        // Peers need the demand soon only where forecasts use it.
-        let is_forecast = !rights || consistency.overdraft() > 0;
-        let forecast = shard.hot_keys.touch(&plan.key, now)?;
-        forecast.drop_replaced_sessions(&snapshot.participants);
-        if meter.is_some() {
-            forecast.set_window(plan.limit().window);
-            forecast.note_quantity(quantity.max(capacity));
-        }
-        if !again && (1..=capacity).contains(&plan.cost) && !plan.suspended {
-            let urgency = forecast.handle_request(now, label, plan.cost);
-            if is_forecast {
-                self.pace.note_demand(now, self.settings.gossip, urgency);
-            }
-        }
-        is_forecast.then_some(kept)
-    }
-
-    /// Lowers the ceiling of a planned limit by what the other regions are expected to use meanwhile.
-    fn forecast(
-        &self,
-        shard: &mut Shard,
-        plan: &mut PlannedLimit,
-        known: &KnownUsage,
-        snapshot: &PeerSnapshot,
-        kept: u64,
-    ) {
-        let Limit { quantity, window, meter, .. } = *plan.limit();
-        if meter.is_some() {
-            return self.forecast_meter(shard, plan, snapshot);
-        }
-        let (label, now) = (plan.label, snapshot.now);
-        let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
-        let regions = 1 + snapshot.regions.len();
-        let question = ForecastQuery {
-            label,
-            elapsed: snapshot.cluster.since(window.start(label)),
-            left: window.end(label).since(snapshot.cluster),
-            cost: plan.cost,
-            quantity,
-            others: plan.others.saturating_add(kept),
-            own_region: known.own_region(),
-            own_session: known.own_session,
-            share: self.share(snapshot),
-            evidence: regions <= EVIDENCE_REGIONS_MAX,
-            chance: self.next_random(),
-        };
-        let sight = snapshot.forecast_peers(self);
-        let urgency = if plan.has_rights() {
-            forecast.note_quantity(quantity);
-            plan.ceiling = Ceiling::certain(forecast.expected(&question, &sight));
-            GossipUrgency::Normal
-        } else {
-            let (ceiling, urgency) = forecast.ceiling(&question, &sight);
-            plan.ceiling = ceiling;
-            urgency
-        };
-        self.pace.note_demand(now, self.settings.gossip, urgency);
-    }
-
-    /// Whether a key has used so much that its limit, or its region's rights, may be reached. Most callers never get
-    /// there, and need no forecast.
-    fn may_run_out(&self, shard: &Shard, plan: &PlannedLimit, snapshot: &PeerSnapshot) -> bool {
-        let capacity = plan.limit().capacity();
-        if !plan.has_rights() {
-            return plan.others.saturating_add(plan.floor.used) >= capacity / 4;
-        }
-        let used = shard.accounts.get(&plan.key, plan.label).map_or(0, |known| known.counts.net());
-        (used + plan.cost) as f64 >= self.share(snapshot) * capacity as f64 / 3.0
     }
 
     /// A number that no other decision has: a step of the generator SplitMix64.
@@ -408,7 +289,7 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Turns the result of a store call into the decision, and counts what was admitted (INV-1).
+    /// Turns the result of a store call into the decision. What is admitted without the store is written later (INV-1).
     pub fn complete(
         &self,
         now: MonoTime,
@@ -426,13 +307,28 @@ impl<G: GuardFamily> Engine<G> {
                 plan.peeked = self.own_level(plan.limit().term(), plan.label, reply).map(Box::new);
             }
         }
-        if !self.is_counted_now(&ticket, &result) {
-            // What the client was told is counted already. The reply still shows the store's state.
-            self.release_forecast(now, &mut ticket);
-            ticket.purpose = Purpose::Usage;
+        if let Some(was_admitted) = ticket.early.as_ref().and_then(|early| early.handle_reply()) {
+            let is_charged = matches!(
+                result,
+                Ok(StoreReply::Done { admitted: true, .. } | StoreReply::Repeated { .. })
+            );
+            if was_admitted && !is_charged && ticket.purpose == Purpose::Charge {
+                let may_be_charged =
+                    result.as_ref().is_err_and(|failure| !failure.was_not_applied());
+                self.note_unwritten(
+                    now,
+                    &ticket,
+                    &alloc::vec![true; ticket.planned.len()],
+                    may_be_charged,
+                );
+            }
+            if !matches!(result, Ok(StoreReply::Done { .. })) {
+                // The client has its answer, which has taken a share of the limits already.
+                ticket.purpose = Purpose::Usage;
+            }
         }
         match result {
-            Ok(StoreReply::Done { admitted, now: reading, epoch, operations }) => {
+            Ok(StoreReply::Done { admitted, now: reading, epoch, mut operations }) => {
                 let cluster = self.clock.with(|clock| {
                     clock.handle_store(ticket.asked_at, now, reading);
                     if ticket.purpose == Purpose::Charge {
@@ -448,7 +344,8 @@ impl<G: GuardFamily> Engine<G> {
                         admitted == ticket.planned.iter().zip(&operations).all(enforced)
                     })
                     && ticket.planned.iter().zip(&operations).all(|(plan, op)| {
-                        let floored = op.counts.max(plan.floor) == op.counts;
+                        // A suspended operation is not under rights, so the store ignores its floor.
+                        let floored = plan.suspended || op.counts.max(plan.floor) == op.counts;
                         self.check_invariant(Invariant::Floored, floored)
                             && self.check_invariant(
                                 Invariant::Sound,
@@ -463,10 +360,15 @@ impl<G: GuardFamily> Engine<G> {
                         now,
                         &ticket,
                         Reason::StoreUnavailable,
+                        true,
                     ));
                 }
-                let passes = operations.iter().map(|op| (op.passes, Some(op.counts)));
-                self.count_check(now, &ticket, admitted, passes);
+                self.observe_check((now, cluster), &ticket, admitted, &operations);
+                if !self.confirm_spent(&ticket, &mut operations) && !ticket.is_answered() {
+                    // The store has noted these refusals.
+                    ticket.planned.iter_mut().for_each(|plan| plan.refused = 0);
+                    return self.retry(now, ticket, reading);
+                }
                 let passed = operations.iter().map(|op| op.passes);
                 let reservation = self.reservation(&ticket, reading, passed);
                 let reservation = reservation.filter(|_| admitted);
@@ -479,10 +381,18 @@ impl<G: GuardFamily> Engine<G> {
                     .planned
                     .iter()
                     .zip(&operations)
-                    .map(|(plan, op)| plan.verdict(op.passes, op.counts, op.status, cluster));
+                    .map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
                 let mut limits = self.with_other_regions(now, &ticket, verdicts.collect());
                 if ticket.purpose == Purpose::Usage {
                     self.add_rights(now, &ticket, &operations, &mut limits);
+                    for ((plan, reply), verdict) in
+                        ticket.planned.iter().zip(&operations).zip(&mut limits)
+                    {
+                        let entries = self
+                            .shape_of(plan.limit())
+                            .map(|shape| entries_of(&shape, plan.label, reply));
+                        self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
+                    }
                 }
                 let unanswered = self.update_rights(now, &ticket, &operations, &mut limits);
                 let decision = match unanswered {
@@ -495,7 +405,6 @@ impl<G: GuardFamily> Engine<G> {
             Ok(StoreReply::Repeated { first, .. })
                 if first.answer.operations.len() != ticket.planned.len() =>
             {
-                self.release_forecast(now, &mut ticket);
                 Completion::IdempotencyMismatch
             }
             Ok(StoreReply::Repeated { now: reading, epoch, first, current }) => {
@@ -504,9 +413,8 @@ impl<G: GuardFamily> Engine<G> {
                     || (current.len() == ticket.planned.len()
                         && self.note_answer(answers_of(&ticket, &current)));
                 if first.answer.admitted && !is_known {
-                    self.release_forecast(now, &mut ticket);
                     let why = Reason::StoreUnavailable;
-                    return Completion::Decided(self.answer_fallback(now, &ticket, why));
+                    return Completion::Decided(self.answer_fallback(now, &ticket, why, true));
                 }
                 Completion::Decided(self.replay_answer(
                     now,
@@ -515,42 +423,47 @@ impl<G: GuardFamily> Engine<G> {
                     &aged_to(&first, reading),
                 ))
             }
-            Ok(StoreReply::IdempotencyMismatch { .. }) => {
-                self.release_forecast(now, &mut ticket);
-                Completion::IdempotencyMismatch
-            }
+            Ok(StoreReply::IdempotencyMismatch { .. }) => Completion::IdempotencyMismatch,
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
                 self.follow_store_windows(now, &ticket, reading, &newest);
                 if ticket.relabelled || ticket.is_answered() {
                     let why = Reason::StoreUnavailable;
-                    return Completion::Decided(self.answer_fallback(now, &ticket, why));
+                    return Completion::Decided(self.answer_fallback(now, &ticket, why, false));
                 }
                 self.upkeep.with(|upkeep| upkeep.relabelled += 1);
-                ticket.relabelled = true;
-                if let Some(early) = &ticket.early {
-                    early.wait_again();
-                }
-                let command = self.build_command(&mut ticket, now, Some(reading));
-                Completion::Retry(command, ticket)
+                self.retry(now, ticket, reading)
             }
             Err(failure) => {
                 let is_overload = failure == StoreFailure::Overload;
                 let why = if is_overload { Reason::Overload } else { Reason::StoreUnavailable };
-                let decision = self.answer_fallback(now, &ticket, why);
-                let charges = ticket.purpose == Purpose::Charge;
-                if charges && decision.allowed && !failure.was_not_applied() {
-                    self.track_unanswered(now, &ticket);
-                }
-                Completion::Decided(decision)
+                Completion::Decided(self.answer_fallback(
+                    now,
+                    &ticket,
+                    why,
+                    !failure.was_not_applied(),
+                ))
             }
         }
     }
 
-    /// Whether a check is counted with this result. It is not if its client was answered earlier, and that was counted.
-    fn is_counted_now(&self, ticket: &CheckTicket, result: &StoreResult) -> bool {
-        let was_carried_out =
-            matches!(result, Ok(StoreReply::Done { .. } | StoreReply::Repeated { .. }));
-        ticket.early.as_ref().is_none_or(|early| early.handle_reply(was_carried_out))
+    /// Builds the command of a check for the second and last time.
+    fn retry(&self, now: MonoTime, mut ticket: CheckTicket, reading: StoreTime) -> Completion {
+        ticket.relabelled = true;
+        if let Some(early) = &ticket.early {
+            early.wait_again();
+        }
+        let command = self.build_command(&mut ticket, now, Some(reading));
+        Completion::Retry(command, ticket)
+    }
+
+    /// Adds the use that the store has lost to the replies about windows that the cache showed as spent. Returns false
+    /// if the store has to decide again: a refund has made room, or the wait depends on reservations.
+    fn confirm_spent(&self, ticket: &CheckTicket, replies: &mut [OperationReply]) -> bool {
+        ticket.planned.iter().zip(replies).filter(|(plan, _)| plan.is_spent).all(|(plan, reply)| {
+            let known = self.with_shard(plan.key, |shard| shard.cache.total(&plan.key, plan.label));
+            reply.others += known.saturating_sub(reply.total());
+            reply.total().saturating_add(plan.needed()) > plan.ceiling && reply.holds.is_none()
+        })
     }
 
     /// Updates limits under rights after an answer. Requests more rights from other regions if few are left, and sets
@@ -570,6 +483,11 @@ impl<G: GuardFamily> Engine<G> {
         // Rights are not moved for a request that can never pass.
         let fits = |plan: &PlannedLimit| plan.needed() <= plan.limit().capacity();
         let can_pass = ticket.planned.iter().all(|plan| fits(plan) || plan.policy.shadow);
+        // Nor for one that another limit refuses: a refused client could take room in all regions with invented keys.
+        let mut each = ticket.planned.iter().zip(replies);
+        let can_pass = can_pass
+            && each
+                .all(|(plan, reply)| reply.passes || plan.rights.is_some() || plan.policy.shadow);
         let mut why = None;
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
             let is_enforced = !plan.policy.shadow;
@@ -604,193 +522,78 @@ impl<G: GuardFamily> Engine<G> {
         why
     }
 
-    /// Adds a check's demand and charge to this session's own slots. Limits without room in the plan are skipped, and
-    /// so are refusals of callers without usage. `passes` has, for each limit, whether it alone admits the check, and
-    /// the region's use by its store.
-    pub(super) fn count_check(
+    /// Takes the store's replies to the operations of a check or a report.
+    pub(super) fn observe_check(
         &self,
-        now: MonoTime,
+        (now, cluster): (MonoTime, ClusterTime),
         ticket: &CheckTicket,
         admitted: bool,
-        passes: impl Iterator<Item = (bool, Option<Counts>)>,
+        replies: &[OperationReply],
     ) {
-        if ticket.purpose == Purpose::Usage {
+        let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
+        if self.settings.cached_max == 0 && !has_fallen_back {
             return;
         }
-        for (plan, (passes, region)) in ticket.planned.iter().zip(passes) {
-            if plan.limit().algorithm == Algorithm::Concurrency {
+        let peeks = ticket.purpose == Purpose::Usage;
+        for (plan, reply) in ticket.planned.iter().zip(replies) {
+            let (limit, PlannedLimit { key, label, cost, .. }) = (plan.limit(), plan);
+            if has_fallen_back && !peeks {
+                let (has_bucket, settle) = (limit.bucket().is_some(), self.settling_time());
+                self.with_shard(*key, |shard| {
+                    shard.degraded.handle_answer(now, (*key, *label), has_bucket, settle);
+                });
+            }
+            let Some(shape) = self.shape_of(limit) else {
                 // Places are not replicated, but a node that hands them out is not idle.
+                debug_assert_eq!(limit.algorithm, Algorithm::Concurrency);
                 self.pace.note_change(now, self.settings.gossip);
                 continue;
-            }
-            let is_charged = admitted && passes;
-            // A client that is refused could otherwise fill the tables with invented keys.
-            let is_unknown_and_refused = !is_charged
-                && region.is_none_or(|counts| counts.used == 0)
-                && !self.with_shard(plan.key, |shard| shard.has_counts(plan.key, plan.label));
-            if is_unknown_and_refused || !plan.countable {
-                self.with_shard(plan.key, |shard| release_plan(shard, plan, now));
-                self.pace.note_change(now, self.settings.gossip);
-                continue;
-            }
-            if plan.cost == 0 {
-                continue;
-            }
-            let used = if is_charged { plan.cost } else { 0 };
-            // The slot of a window that is over may be deleted. A zero charge must not create it again, below the count
-            // that peers have received (INV-2).
-            let is_over =
-                || plan.label < plan.limit().term().id_at(self.cluster_time(now)).previous();
-            if used == 0 && is_over() {
+            };
+            let is_charged = admitted && reply.passes && *cost > 0;
+            let source = match is_charged {
+                _ if peeks => ReplySource::Peek,
+                true => ReplySource::Change(Extent::Present),
+                false => ReplySource::Refusal,
+            };
+            let (key, label, asked_at) = (*key, *label, ticket.asked_at);
+            self.observe(
+                &Observation { key, shape, label, reply, source, asked_at },
+                (now, cluster),
+                Some(limit),
+            );
+            if peeks || is_charged || !shape.is_global() {
                 continue;
             }
             // A request that can never pass is no demand: no region has to keep units free for it.
-            let can_pass = plan.cost <= plan.limit().capacity() && !plan.suspended;
-            let offered = if can_pass { plan.cost } else { used };
-            let add = Tally { counts: Counts { used, refunded: 0 }, offered };
-            let urgency = self.with_shard(plan.key, |shard| {
-                if region.is_some() {
-                    let has_bucket =
-                        plan.limit().bucket().is_some() && plan.limit().meter.is_none();
-                    let place = (plan.key, plan.label);
-                    shard.degraded.handle_answer(now, place, has_bucket, self.settling_time());
-                }
-                let is_mirrored = plan.limit().meter == Some(GlobalMeter::Mirror);
-                if is_mirrored && used > 0 && shard.mirrors.get(&plan.key).is_none() {
-                    // A refused check has removed the empty mirror meanwhile. A later one would not see this charge.
-                    shard.mirror(now, (plan.key, plan.label), BucketSize::of(plan.limit()));
-                }
-                let watched = shard.hot_keys.get(&plan.key).is_some();
-                shard.add_own(
-                    &OwnUsage {
-                        caller: plan.key.caller,
-                        shape: plan.shape(),
-                        label: plan.label,
-                        quantity: plan.limit().max_per_term(),
-                        add,
-                        // The forecast of a watched key also needs refused demand.
-                        replicate: used > 0 || watched,
-                    },
-                    Tick::of(now),
-                );
-                if is_mirrored {
-                    for source in
-                        [CountSource::OWN].into_iter().chain(region.map(CountSource::Store))
-                    {
-                        shard.update_mirror(now, (plan.key, plan.label), source, Micros::ZERO);
-                    }
-                }
-                let own = if watched { shard.known(plan.key, plan.label).own_session } else { 0 };
-                let forecast = shard.hot_keys.touch(&plan.key, now).filter(|_| !plan.suspended)?;
-                if !can_pass {
-                    // Others must not take this node for one that has used up the limit.
-                    forecast.release(plan.label, plan.ceiling);
-                    return None;
-                }
-                let answered = RequestResult { cost: plan.cost, passes, own_session: own, region };
-                Some(forecast.handle_answer(now, plan.label, plan.ceiling, &answered))
-            });
-            match urgency.filter(|_| plan.rights.is_none()) {
-                Some(GossipUrgency::Now) => {
-                    self.pace.note_demand(now, self.settings.gossip, GossipUrgency::Now);
-                }
-                Some(_) => {}
-                None => self.pace.note_change(now, self.settings.gossip),
+            if !reply.passes && *cost <= limit.capacity() && !plan.suspended {
+                self.with_shard(key, |shard| {
+                    shard.hot_keys.touch(&key, now).map(|forecast| forecast.handle_refusal(*cost))
+                });
+            }
+            // A sibling may have sent the charge that a two-phase commit now rolls back.
+            if reply.passes && reply.total() > 0 && self.epochs.len() > 1 {
+                self.refresh_at(now + self.settings.gossip, key, shape, label);
             }
         }
     }
 
-    /// Releases the units that a check holds in its limits' forecasts.
-    pub(super) fn release_forecast(&self, now: MonoTime, ticket: &mut CheckTicket) {
-        for plan in ticket.planned.iter_mut().filter(|plan| plan.has_forecast()) {
-            let certain = Ceiling::certain(plan.ceiling.net);
-            let held = mem::replace(&mut plan.ceiling, certain);
-            self.with_shard(plan.key, |shard| {
-                if let Some(forecast) = shard.hot_keys.touch(&plan.key, now) {
-                    forecast.release(plan.label, held);
-                }
-            });
-        }
-    }
-
-    /// Adds what is known of the other regions to verdicts: staleness, levels and, for usage, the counts of each.
+    /// Adds what is known of the other regions to verdicts: staleness, and the levels of rights that renew.
     pub(super) fn with_other_regions(
         &self,
         now: MonoTime,
         ticket: &CheckTicket,
         mut limits: Vec<LimitVerdict>,
     ) -> Vec<LimitVerdict> {
-        if ticket.purpose == Purpose::Usage {
-            self.add_regions(now, ticket, &mut limits);
-        }
         for (verdict, plan) in limits.iter_mut().zip(&ticket.planned) {
             let limit = plan.limit();
             if limit.scope == Scope::Global {
                 verdict.staleness = self.stalest.age(now);
             }
-            if limit.meter.is_some() {
+            if limit.renews {
                 self.add_global_level(now, plan, verdict);
             }
         }
         limits
-    }
-
-    /// Adds the counts of each region to verdicts, and by how much each limit may be exceeded.
-    fn add_regions(&self, now: MonoTime, ticket: &CheckTicket, limits: &mut [LimitVerdict]) {
-        let global = |verdict: &LimitVerdict| verdict.limit().scope == Scope::Global;
-        self.views.with(|views| {
-            for (verdict, plan) in limits.iter_mut().zip(&ticket.planned) {
-                verdict.regions = self.regions_used(now, plan, verdict, &views.regions);
-                let known = global(verdict) && views.knows_all_regions();
-                verdict.worst_over_admission = known.then(|| {
-                    let (ages, cluster) = (views.ages(now), self.cluster_time(now));
-                    let limit = (verdict.limit().term(), verdict.limit().max_per_term());
-                    let exposure = self.with_shard(plan.key, |shard| {
-                        shard.exposure(plan.key, limit, cluster, &ages)
-                    });
-                    self.max_over_admission(verdict.limit(), exposure)
-                });
-            }
-        });
-    }
-
-    /// The most by which all regions together may exceed a limit. Without rights this is `exposure`, the units in
-    /// flight. With rights it is the sum of their overdrafts, since a region spends its rights regardless of the
-    /// others' use.
-    pub fn max_over_admission(&self, limit: &Limit, exposure: u64) -> u64 {
-        if !limit.has_rights() {
-            return exposure;
-        }
-        self.regions.overdrafts(limit.capacity(), limit.consistency.overdraft())
-    }
-
-    fn regions_used(
-        &self,
-        now: MonoTime,
-        plan: &PlannedLimit,
-        verdict: &LimitVerdict,
-        views: &[RegionFreshness],
-    ) -> Vec<RegionUse> {
-        let known = self.with_shard(plan.key, |shard| shard.by_region(plan.key, plan.label));
-        let of = |region: RegionIndex| {
-            known.iter().find(|(r, _)| *r == region).map_or(Counts::default(), |(_, t)| t.counts)
-        };
-        let own = self.settings.session.id.region.clone();
-        // The store's record is exact for the own region. Its refunds are taken from the replicated slots.
-        let refunded = of(RegionIndex::OWN).refunded;
-        let net = verdict.used.saturating_sub(plan.others);
-        let counts = Counts { used: net.saturating_add(refunded), refunded };
-        let mut uses =
-            Vec::from([RegionUse { region: own, counts, staleness: Some(Micros::ZERO) }]);
-        if verdict.limit().scope == Scope::Global {
-            uses.extend(views.iter().map(|view| RegionUse {
-                region: view.name.clone(),
-                counts: of(view.region),
-                staleness: view.staleness(now),
-            }));
-            self.weigh_regions(now, plan, views, &mut uses);
-        }
-        uses
     }
 
     pub(super) fn check_invariant(&self, invariant: Invariant, condition: bool) -> bool {
@@ -802,14 +605,6 @@ impl<G: GuardFamily> Engine<G> {
     }
 }
 
-/// Releases what the plan of a limit has taken, if its check is not counted: units of a forecast, and an empty mirror.
-fn release_plan(shard: &mut Shard, plan: &PlannedLimit, now: MonoTime) {
-    if let Some(forecast) = shard.hot_keys.touch(&plan.key, now) {
-        forecast.release(plan.label, plan.ceiling);
-    }
-    shard.mirrors.remove_if(&plan.key, |mirror| mirror.level(now) == 0.0);
-}
-
 /// The replies to a ticket's operations under rights, with their keys and windows.
 ///
 /// It leaves out peeks at rights that renew. The store has not written their renewal, and a floor must not do so.
@@ -818,6 +613,10 @@ pub(super) fn answers_of<'a>(
     replies: &'a [OperationReply],
 ) -> impl Iterator<Item = (Key, Window, WindowId, &'a OperationReply)> {
     let planned = ticket.planned.iter().zip(replies);
-    let planned = planned.filter(|(plan, reply)| reply.rights.is_some() && plan.peeked.is_none());
+    // A repeated command shows rights for all its limits. An account of another limit would be written back as well as
+    // its entries, and count twice.
+    let planned = planned.filter(|(plan, reply)| {
+        plan.has_rights() && reply.rights.is_some() && plan.peeked.is_none()
+    });
     planned.map(|(plan, reply)| (plan.key, plan.limit().term(), plan.label, reply))
 }

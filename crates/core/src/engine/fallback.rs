@@ -1,48 +1,69 @@
 //! Checks that the store does not decide: the policies' `on_store_failure` answers them.
 
 use alloc::vec::Vec;
+use core::sync::atomic::Ordering;
 
-use super::Engine;
+use super::{Engine, tasks::LOOK_AFTER};
 use crate::{
-    algorithm::{LimitStatus, Rule, sliding_window},
-    amount::Counts,
+    algorithm::{Level, LimitStatus, renewal::still_counts},
     check::{
         CheckTicket, Decision, Purpose, Reason,
         plan::{self, PlannedLimit},
     },
-    counts::FallbackRequest,
+    counts::{FallbackRequest, Shard},
     guard::{Guard, GuardFamily},
-    policy::{GlobalMeter, OnStoreFailure},
-    time::{ClusterTime, Micros, MonoTime},
+    policy::{Algorithm, OnStoreFailure},
+    store::COUNT_MAX,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
 impl<G: GuardFamily> Engine<G> {
-    /// Answers by the policies' `on_store_failure`. Admitted units are counted in this node's slot, so that the next
-    /// command's floor charges them exactly once, even if the store had charged them after all. Only what `open` admits
-    /// without room for its key is not counted.
+    /// Answers by the policies' `on_store_failure`. Admitted units are written when the store answers again.
+    /// `may_be_charged`: the store may have carried the check out.
     pub(super) fn answer_fallback(
         &self,
         now: MonoTime,
         ticket: &CheckTicket,
         reason: Reason,
+        may_be_charged: bool,
     ) -> Decision {
-        self.answer_once(now, ticket, || self.decide_fallback(now, ticket, reason))
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        self.answer_once(now, ticket, || self.decide_fallback(now, ticket, reason, may_be_charged))
     }
 
-    fn decide_fallback(&self, now: MonoTime, ticket: &CheckTicket, reason: Reason) -> Decision {
+    /// The known use of a key in a window: the cached record's, and what waits to be written into it.
+    fn known_use(
+        &self,
+        shard: &Shard,
+        plan: &PlannedLimit,
+        label: WindowId,
+        now: ClusterTime,
+    ) -> u64 {
+        // A bucket has one sum for all windows.
+        let shape = self
+            .shape_of(plan.limit())
+            .filter(|_| label == plan.label || plan.limit().bucket().is_none());
+        let unwritten =
+            shape.map_or(0, |shape| shard.unwritten.units(plan.key, &shape, label, now));
+        shard.cache.total(&plan.key, label).saturating_add(unwritten).min(COUNT_MAX)
+    }
+
+    fn decide_fallback(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        reason: Reason,
+        may_be_charged: bool,
+    ) -> Decision {
         let charges = ticket.purpose == Purpose::Charge;
-        let known = |plan: &PlannedLimit| {
-            let used = self.known(plan.key, plan.label).own_region();
-            Counts { used, refunded: 0 }
-        };
-        let nodes = self.views.with(|views| views.live_nodes);
+        let nodes = self.live_nodes();
         let cluster = self.cluster_time(now);
         let wanted = |plan: &PlannedLimit| self.fallback_request(now, plan, nodes);
         let mut taken = Vec::new();
         let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
             let wanted = wanted(plan);
             let took = self.with_shard(plan.key, |shard| {
-                let used = shard.known(plan.key, plan.label).own_region();
+                let used = self.known_use(shard, plan, plan.label, cluster);
                 shard.degraded.take(now, cluster, &wanted, used)
             });
             if took {
@@ -55,18 +76,34 @@ impl<G: GuardFamily> Engine<G> {
                 self.with_shard(wanted.key, |shard| shard.degraded.release(&wanted));
             }
         }
-        if charges && ticket.planned.iter().any(|plan| plan.countable) {
+        if charges {
             self.clock.with(|clock| clock.handle_count(now));
         }
-        self.count_check(now, ticket, admitted, passes.iter().map(|passes| (*passes, None)));
+        if admitted && charges && !ticket.is_early_answer {
+            self.note_unwritten(now, ticket, &passes, may_be_charged);
+        } else if charges && may_be_charged && !ticket.is_early_answer {
+            // No sum follows a refusal, so nothing else would send what the store may have charged.
+            ticket.planned.iter().for_each(|plan| self.refresh_limit(now, plan));
+        }
+        if let Some(reserve) = ticket.reserve.filter(|_| charges && may_be_charged) {
+            // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
+            let expired = now + reserve.lasts + LOOK_AFTER;
+            ticket.planned.iter().for_each(|plan| self.refresh_limit(expired, plan));
+        }
         let verdicts = ticket.planned.iter().zip(&passes).map(|(plan, passes)| {
-            let counts = known(plan);
-            let level = self.fallback_level(now, plan, wanted, counts.used);
+            let used =
+                self.with_shard(plan.key, |shard| self.known_use(shard, plan, plan.label, cluster));
+            let level = self.fallback_level(now, plan, wanted, used);
             let never_fits =
-                level.is_some() && plan.cost.saturating_mul(nodes.max(1)) > plan.limit().capacity();
-            // Without a wait, something else than the level refused: there was no room to count the caller, say.
+                level.is_some() && plan.cost > plan.limit().capacity().div_ceil(nodes.max(1));
+            // Without a wait, something else than the level refused.
             let level = level.filter(|level| *passes || never_fits || level.wait > Micros::ZERO);
-            let mut verdict = plan.verdict(*passes, counts, level, cluster);
+            let mut verdict = plan.verdict(
+                *passes,
+                used.saturating_add(plan.limit().capacity() - self.fallback_ceiling(plan, now)),
+                level,
+                cluster,
+            );
             if level.is_some() {
                 verdict.remaining /= nodes.max(1);
             }
@@ -80,7 +117,14 @@ impl<G: GuardFamily> Engine<G> {
             }
             verdict
         });
-        let limits = self.with_other_regions(now, ticket, verdicts.collect());
+        let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
+        for (plan, verdict) in
+            ticket.planned.iter().zip(&mut limits).filter(|_| ticket.purpose == Purpose::Usage)
+        {
+            let entries = self
+                .with_shard(plan.key, |shard| Some(shard.cache.get(&plan.key)?.entries.clone()));
+            self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
+        }
         plan::decision(admitted, limits, Some(reason))
     }
 
@@ -90,31 +134,41 @@ impl<G: GuardFamily> Engine<G> {
         (now, cluster): (MonoTime, ClusterTime),
         ticket: &CheckTicket,
     ) {
-        let nodes = self.views.with(|views| views.live_nodes);
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        let nodes = self.live_nodes();
         for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.has_rights()) {
             let report = self.fallback_request(now, plan, nodes);
             self.with_shard(plan.key, |shard| {
-                let used = shard.known(plan.key, plan.label).own_region();
+                let used = self.known_use(shard, plan, plan.label, cluster);
                 shard.degraded.report(now, cluster, &report, used);
             });
         }
     }
 
     fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
-        let is_mirrored = plan.limit().meter == Some(GlobalMeter::Mirror);
+        let (key, label, cluster) = (plan.key, plan.label, self.cluster_time(now));
+        let bucket = plan.limit().bucket().filter(|_| !plan.limit().renews);
+        let (before, level) = self.with_shard(key, |shard| {
+            let cached = bucket.zip(shard.cache.get(&key));
+            let cached = cached.map_or(0, |(bucket, record)| {
+                Level::lasting(&bucket, record.empty_at.since(cluster)).used(&bucket)
+            });
+            let unwritten =
+                self.known_use(shard, plan, label, cluster) - shard.cache.total(&key, label);
+            (
+                self.known_use(shard, plan, label.previous(), cluster),
+                cached.saturating_add(unwritten),
+            )
+        });
         FallbackRequest {
-            key: plan.key,
-            label: plan.label,
-            ends: plan.limit().term().end(plan.label),
+            key,
+            label,
+            ends: plan.limit().term().end(label),
             cost: plan.cost,
             ceiling: self.fallback_ceiling(plan, now),
-            // A mirror needs no store: siblings then share it as regions do.
-            nodes: if is_mirrored { 1 } else { nodes },
-            bucket: plan
-                .limit()
-                .bucket()
-                .filter(|_| plan.limit().meter.is_none())
-                .map(|bucket| (bucket, plan.before)),
+            nodes,
+            bucket: bucket.map(|bucket| (bucket, before)),
+            level,
         }
     }
 
@@ -135,18 +189,22 @@ impl<G: GuardFamily> Engine<G> {
         self.with_shard(plan.key, |shard| shard.degraded.bucket_status(now, &wanted, used))
     }
 
-    /// The most that the own region may use in the window, as far as is known without its store. The part of the
-    /// previous window's use that still counts is subtracted.
+    /// The most that may be used in the window, as far as is known without the store. The part of the previous window's
+    /// use that still counts is subtracted.
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
-        let clock = self.clock.with(|clock| clock.store_offset(now));
-        let limit = plan.limit();
-        let starts = clock.store_time_of(limit.term().start(plan.label));
-        let shows = clock.store_time_of(self.cluster_time(now));
-        let counts = match limit.rule(starts, 0) {
-            None | Some(Rule::Bucket(..)) => 0,
-            Some(Rule::SlidingWindow(window)) => sliding_window::weight(plan.before, window, shows),
-            Some(Rule::SlidingLog(_)) => plan.before,
+        let (limit, cluster) = (plan.limit(), self.cluster_time(now));
+        let before = || {
+            self.with_shard(plan.key, |shard| {
+                self.known_use(shard, plan, plan.label.previous(), cluster)
+            })
         };
-        plan.ceiling.net.saturating_sub(counts)
+        let counts = match limit.algorithm {
+            Algorithm::SlidingWindow if !limit.renews => {
+                still_counts(before(), limit.window.usual_length(), cluster)
+            }
+            Algorithm::SlidingLog => before(),
+            _ => 0,
+        };
+        limit.capacity().saturating_sub(counts)
     }
 }

@@ -2,23 +2,17 @@
 
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::{
-    forecast::GossipUrgency,
-    replication::GossipInterval,
-    time::{Micros, MonoTime},
-};
+use crate::time::{Micros, MonoTime};
 
-/// How long after a request for a watched key frames are sent in every period, even without changes. Otherwise peers
-/// would expect the demand to go on.
-const LIVELY: Micros = Micros::from_secs(1);
 /// The least step by which a deadline moves. Otherwise every check of a busy node would write it.
 const RAISE_MIN: Micros = Micros(50);
 
 /// The pace of frames to peers, by recent demand.
 #[derive(Debug, Default)]
 pub(super) struct GossipPacing {
-    urgent: AtomicBool,
-    lively_until: AtomicU64,
+    /// Whether the cache may have changes that no outbox has.
+    has_changed: AtomicBool,
+    store_wanted: AtomicBool,
     quick_until: AtomicU64,
     usual_until: AtomicU64,
     transfers_wanted: AtomicBool,
@@ -30,23 +24,30 @@ pub(super) struct GossipPacing {
 impl GossipPacing {
     /// Records a change that is sent at the usual pace.
     pub(super) fn note_change(&self, now: MonoTime, gossip: Micros) {
+        if !self.has_changed.load(Ordering::Relaxed) {
+            self.has_changed.store(true, Ordering::SeqCst);
+        }
         self.raise(&self.usual_until, now + gossip.times(2));
     }
 
-    /// Records a request for a watched key.
-    pub(super) fn note_demand(&self, now: MonoTime, gossip: Micros, urgency: GossipUrgency) {
-        self.raise(&self.lively_until, now + LIVELY);
-        match urgency {
-            GossipUrgency::Later => {}
-            GossipUrgency::Normal => self.note_change(now, gossip),
-            GossipUrgency::Soon => self.raise(&self.quick_until, now + gossip),
-            GossipUrgency::Now => self.urgent.store(true, Ordering::Relaxed),
-        }
+    /// Records that a hot key will soon be used up, so that frames are sent more often.
+    pub(super) fn note_hurry(&self, now: MonoTime, gossip: Micros) {
+        self.raise(&self.quick_until, now + gossip);
     }
 
-    /// Whether frames are to be sent at once. Clears the mark.
-    pub(super) fn take_urgent(&self) -> bool {
-        take(&self.urgent)
+    /// Whether there was a change. Clears the mark.
+    pub(super) fn take_changed(&self) -> bool {
+        take(&self.has_changed)
+    }
+
+    /// Records that a call to the store is due at once.
+    pub(super) fn want_store(&self) {
+        self.store_wanted.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a call to the store has become due. Clears the mark.
+    pub(super) fn take_store_wanted(&self) -> bool {
+        take(&self.store_wanted) || self.are_transfers_wanted()
     }
 
     /// Records that another region has requested rights.
@@ -71,20 +72,17 @@ impl GossipPacing {
 
     /// Whether frames should be sent to peers at once.
     pub(super) fn is_urgent(&self) -> bool {
-        self.urgent.load(Ordering::Relaxed) || take(&self.frames_wanted)
+        take(&self.frames_wanted)
     }
 
-    /// Whether the node is idle. The next change or demand ends that, and requests a wake-up.
+    /// Whether the node is idle. The next change ends that, and requests a wake-up.
     pub(super) fn is_idle(&self) -> bool {
         self.idle.load(Ordering::Relaxed)
     }
 
-    /// Marks the node as idle, unless it has other work, a recent change or recent demand.
+    /// Marks the node as idle, unless it has other work or a recent change.
     pub(super) fn update_idle(&self, now: MonoTime, has_other_work: bool) {
-        let is_active = || {
-            let deadlines = [&self.usual_until, &self.lively_until];
-            deadlines.iter().any(|until| now.0 < until.load(Ordering::SeqCst))
-        };
+        let is_active = || now.0 < self.usual_until.load(Ordering::SeqCst);
         self.idle.store(!has_other_work && !is_active(), Ordering::SeqCst);
         // A concurrent check has either seen the mark, or shows here.
         if is_active() {
@@ -102,18 +100,10 @@ impl GossipPacing {
         }
     }
 
-    /// The interval between frames now.
-    pub(super) fn interval(&self, now: MonoTime, gossip: Micros) -> GossipInterval {
-        let until = |instant: &AtomicU64| now.0 < instant.load(Ordering::Relaxed);
-        let lively = until(&self.lively_until);
-        let period = if until(&self.quick_until) {
-            Micros(gossip.0 * 2 / 5)
-        } else if lively && !until(&self.usual_until) {
-            gossip.times(2)
-        } else {
-            gossip
-        };
-        GossipInterval { period: period.max(Micros::from_millis(1)), heartbeats: lively }
+    /// The time between two frames to one peer now.
+    pub(super) fn interval(&self, now: MonoTime, gossip: Micros) -> Micros {
+        let is_quick = now.0 < self.quick_until.load(Ordering::Relaxed);
+        (if is_quick { Micros(gossip.0 * 2 / 5) } else { gossip }).max(Micros::from_millis(1))
     }
 }
 
@@ -126,28 +116,13 @@ fn take(mark: &AtomicBool) -> bool {
 mod tests {
     use super::*;
 
-    const GOSSIP: Micros = Micros::from_millis(50);
-
     #[test]
-    fn frames_are_quick_where_it_matters_and_frugal_where_not() {
-        let pace = GossipPacing::default();
-        let at = |millis: u64| MonoTime(millis * 1_000);
-        let tempo = |now| {
-            let GossipInterval { period, heartbeats: lively } = pace.interval(at(now), GOSSIP);
-            (period.as_millis(), lively)
-        };
-        assert_eq!(tempo(0), (50, false), "nobody asks");
-        pace.note_demand(at(0), GOSSIP, GossipUrgency::Later);
-        assert_eq!(tempo(1), (100, true));
-        pace.note_demand(at(1), GOSSIP, GossipUrgency::Normal);
-        assert_eq!(tempo(2), (50, true));
-        pace.note_demand(at(2), GOSSIP, GossipUrgency::Soon);
-        assert_eq!(tempo(3), (20, true));
-        assert_eq!(tempo(60), (50, true));
-        assert_eq!(tempo(900), (100, true));
-        assert_eq!(tempo(1_100), (50, false));
-        assert!(!pace.is_urgent());
-        pace.note_demand(at(3), GOSSIP, GossipUrgency::Now);
-        assert!(pace.is_urgent() && pace.take_urgent() && !pace.take_urgent());
+    fn frames_are_quick_for_one_period_after_a_hot_key_has_neared_its_limit() {
+        let (pace, gossip) = (GossipPacing::default(), Micros::from_millis(50));
+        pace.note_hurry(MonoTime(0), gossip);
+        assert_eq!(
+            [1, 50_000].map(|now| pace.interval(MonoTime(now), gossip).as_millis()),
+            [20, 50]
+        );
     }
 }

@@ -125,8 +125,7 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// Answers a repeated request as the first time. The node that got the first answer has counted the charge, unless
-    /// that answer was to this very check and was lost.
+    /// Answers a repeated request as the first time.
     pub(super) fn replay_answer(
         &self,
         now: MonoTime,
@@ -134,13 +133,8 @@ impl<G: GuardFamily> Engine<G> {
         epoch: StoreEpoch,
         first: &IdempotencyRecord,
     ) -> Decision {
-        self.release_forecast(now, &mut ticket);
         for (plan, (label, _)) in ticket.planned.iter_mut().zip(&first.answer.operations) {
-            if plan.label != *label {
-                plan.label = *label;
-                let known = self.known(plan.key, plan.label);
-                plan.set_known(&known);
-            }
+            plan.label = *label;
         }
         if let Some(reserve) = &mut ticket.reserve {
             reserve.id = HoldId(first.nonce);
@@ -148,11 +142,12 @@ impl<G: GuardFamily> Engine<G> {
         let replies = || first.answer.operations.iter().map(|(_, reply)| reply);
         let reservation = self.reservation(&ticket, first.at, replies().map(|op| op.passes));
         let reservation = reservation.filter(|_| first.answer.admitted).map(Box::new);
-        // The node that got the first answer has counted the charge. If it was to this very check, it was lost.
+        // The node that got the first answer has sent the charge on. If it was to this very check, it was lost.
         let is_own = ticket.once.is_some_and(|once| once.nonce == first.nonce);
         if ticket.unanswered && is_own {
-            let passes = replies().map(|op| (op.passes, Some(op.counts)));
-            self.count_check(now, &ticket, first.answer.admitted, passes);
+            for plan in &ticket.planned {
+                self.refresh_limit(now, plan);
+            }
             if first.answer.admitted {
                 let (at, passed) = ((first.at, epoch), replies().map(|op| op.passes));
                 self.track_reservation(now, at, &ticket, reservation.as_deref(), passed);
@@ -161,7 +156,7 @@ impl<G: GuardFamily> Engine<G> {
         let cluster = self.cluster_time(now);
         let verdicts = ticket.planned.iter().zip(replies());
         let verdicts = verdicts
-            .map(|(plan, op)| plan.verdict(op.passes, op.counts, op.status, cluster))
+            .map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster))
             .collect();
         let limits = self.with_other_regions(now, &ticket, verdicts);
         Decision { reservation, ..plan::decision(first.answer.admitted, limits, None) }

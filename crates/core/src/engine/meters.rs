@@ -1,31 +1,21 @@
-//! Global buckets and sliding windows: the ceiling for the store's command, and the numbers in the answer.
+//! Rights that renew: the shares of all regions, and the numbers in the answer.
 
 use alloc::vec::Vec;
 
-use super::{Engine, PeerSnapshot};
+use super::Engine;
 use crate::{
     algorithm::{
         DRAINS_MAX, LimitStatus, Renewal,
         renewal::{self, RenewingUse},
         sliding_window,
     },
-    amount::Counts,
-    check::{LimitVerdict, Purpose, RegionUse, plan::PlannedLimit},
-    counts::{BucketSize, RegionLevel, Shard},
-    forecast::{Ceiling, Forecast},
+    check::{LimitVerdict, plan::PlannedLimit},
+    counts::{RegionLevel, Shard},
     guard::GuardFamily,
     ids::{Key, RegionNumber},
-    policy::{GlobalMeter, Limit},
-    replication::RegionFreshness,
+    policy::Limit,
     time::{ClusterTime, Micros, MonoTime},
 };
-
-/// The least part of a bucket's rate that the reachable regions keep during a cut.
-const PACE_MIN: f64 = 0.05;
-/// The most of a bucket that is kept for requests under way. A full bucket always admits, or its rate would be lost.
-const KEPT_MAX: f64 = 0.5;
-/// An overdraft leaves this many standard deviations of room for requests under way.
-const MARGIN: f64 = 0.67;
 
 /// A region's share of a limit whose rights renew, if it has had no requests since its last report.
 #[derive(Debug, Clone, Copy)]
@@ -45,78 +35,6 @@ impl ShareEstimate {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Sets the ceiling of a planned bucket or sliding window, by the use that is known of other regions.
-    pub(super) fn plan_meter(
-        &self,
-        shard: &mut Shard,
-        plan: &mut PlannedLimit,
-        purpose: Purpose,
-        (now, cluster): (MonoTime, ClusterTime),
-    ) {
-        let (key, label, limit) = (plan.key, plan.label, plan.limit());
-        let (capacity, window) = (limit.capacity(), limit.window.usual_length());
-        let ceiling = match limit.meter {
-            Some(GlobalMeter::WeightedCounts) => {
-                let before = shard.known(key, label.previous()).others;
-                plan.others =
-                    plan.others.saturating_add(renewal::still_counts(before, window, cluster));
-                capacity.saturating_sub(plan.others)
-            }
-            // A usage query has the policy's quantity. The mirror keeps the one that came with the caller's requests.
-            Some(GlobalMeter::Mirror) if purpose == Purpose::Usage => {
-                shard.mirrors.get(&key).map_or(capacity, |mirror| mirror.ceiling(now, label, 0.0))
-            }
-            Some(GlobalMeter::Mirror) if capacity > 0 => {
-                let size = BucketSize::of(limit);
-                let mirror = shard.mirror(now, (key, label), size);
-                plan.countable &= mirror.is_some();
-                // Without a mirror the store counts fixed windows, which keep the rate.
-                mirror.map_or(size.quantity, |mirror| {
-                    (mirror.pace, mirror.sized_until) = (1.0, now + window);
-                    mirror.ceiling(now, label, 0.0)
-                })
-            }
-            Some(GlobalMeter::Rights) if limit.consistency.overdraft() > 0 => {
-                let shares = self.estimate_shares(shard, &key, limit, cluster);
-                let others = shares.iter().filter(|share| share.region != self.own_region);
-                capacity.saturating_sub(others.map(|share| share.level.used).sum())
-            }
-            _ => 0,
-        };
-        plan.ceiling = Ceiling::certain(ceiling);
-    }
-
-    /// Lowers the ceiling of a planned bucket or sliding window by what other regions are expected to use meanwhile.
-    pub(super) fn forecast_meter(
-        &self,
-        shard: &mut Shard,
-        plan: &mut PlannedLimit,
-        peers: &PeerSnapshot,
-    ) {
-        let outlook = |forecast: &Forecast| forecast.outlook(&peers.forecast_peers(self));
-        let Some(outlook) = shard.hot_keys.get(&plan.key).map(outlook) else { return };
-        let limit = plan.limit();
-        let rate = limit.quantity as f64 * 1e6 / limit.window.usual_length().0 as f64;
-        let load = ((outlook.reachable + outlook.unreachable) / rate).max(1.0);
-        let Some(mirror) = shard.mirrors.get_mut(&plan.key).filter(|_| rate > 0.0) else {
-            let admitted = outlook.under_way / load;
-            let expected = admitted + MARGIN * libm::sqrt(admitted);
-            plan.ceiling = Ceiling::certain(plan.ceiling.net.saturating_sub(expected as u64));
-            return;
-        };
-        mirror.pace = (1.0 - outlook.unreachable / load / rate).max(PACE_MIN);
-        // If every region took the last tokens, all would take the same ones and then pause together. So each keeps
-        // a random part of the demand under way, as in random early detection (Floyd and Jacobson, 1993). All regions
-        // then admit the same part of their requests.
-        let room = limit.capacity().saturating_sub(plan.needed()) as f64;
-        let spread = outlook.under_way.min(room * load / 2.0);
-        if spread >= 1.0 {
-            let chance = (self.next_random() >> 11) as f64 / (1_u64 << 53) as f64;
-            let kept = (chance * spread).min(KEPT_MAX * room);
-            plan.ceiling = Ceiling::certain(mirror.ceiling(peers.now, plan.label, kept));
-        }
-    }
-
     /// The shares of all regions at a time, from their last reports. Empty unless the limit's rights renew.
     pub(super) fn estimate_shares(
         &self,
@@ -129,7 +47,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// The shares of all regions at a time, for an answer about a planned limit.
-    fn shares_in_answer(
+    pub(super) fn shares_in_answer(
         &self,
         shard: &Shard,
         plan: &PlannedLimit,
@@ -188,36 +106,6 @@ impl<G: GuardFamily> Engine<G> {
             .find(|share| share.region == region)
     }
 
-    /// Replaces the regions' counts in a verdict with what counts as used now. A mirror has one level for all regions,
-    /// so its counts stay those of the window.
-    pub(super) fn weigh_regions(
-        &self,
-        now: MonoTime,
-        plan: &PlannedLimit,
-        views: &[RegionFreshness],
-        uses: &mut [RegionUse],
-    ) {
-        let (limit, cluster) = (plan.limit(), self.cluster_time(now));
-        self.with_shard(plan.key, |shard| {
-            let shares = self.shares_in_answer(shard, plan, cluster);
-            for RegionUse { region, counts, .. } in uses {
-                if let Some(share) =
-                    shares.iter().find(|share| share.region == RegionNumber::of(region))
-                {
-                    *counts = Counts { used: share.level.used, refunded: 0 };
-                } else if limit.meter == Some(GlobalMeter::WeightedCounts)
-                    && let Some(view) = views.iter().find(|view| view.name == *region)
-                {
-                    let before = shard.by_region(plan.key, plan.label.previous());
-                    let before = before.iter().find(|(index, _)| *index == view.region);
-                    let before = before.map_or(0, |(_, tally)| tally.counts.net());
-                    counts.used +=
-                        renewal::still_counts(before, limit.window.usual_length(), cluster);
-                }
-            }
-        });
-    }
-
     /// Replaces a verdict's numbers, which are of the own region, with those of all regions together.
     pub(super) fn add_global_level(
         &self,
@@ -226,39 +114,13 @@ impl<G: GuardFamily> Engine<G> {
         verdict: &mut LimitVerdict,
     ) {
         let (limit, cluster) = (plan.limit(), self.cluster_time(now));
-        // No mirror follows a key that the node cannot count, so the store's numbers stay.
-        if !plan.countable && limit.meter == Some(GlobalMeter::Mirror) {
-            return;
-        }
-        let status = self.with_shard(plan.key, |shard| match limit.meter? {
-            GlobalMeter::Mirror => Some(shard.mirrors.get(&plan.key)?.status(now, plan.needed())),
-            GlobalMeter::WeightedCounts => {
-                let before = shard.known(plan.key, plan.label.previous());
-                let known = shard.known(plan.key, plan.label);
-                let counts = [known, before].map(|known| known.others + known.own_region());
-                let known = sliding_status(counts, limit, cluster, plan.needed());
-                // The store may have use of siblings that has not arrived here.
-                let unknown = verdict.used.saturating_sub(known.used + 1);
-                // The store and this node each round a part of the previous window up.
-                let rounding = u64::from(before.others > 0 && before.own_region() > 0);
-                let status = sliding_status(
-                    [counts[0] + unknown, counts[1]],
-                    limit,
-                    cluster,
-                    plan.needed() + rounding,
-                );
-                Some(LimitStatus { used: verdict.used.max(known.used), ..status })
-            }
-            GlobalMeter::Rights => {
-                let shares = self.shares_in_answer(shard, plan, cluster);
-                Some(status_of_shares(&shares, limit, cluster, plan.needed()))
-            }
-        });
-        let LimitStatus { used, wait, reset } = status.unwrap_or_default();
+        let shares = self.with_shard(plan.key, |shard| self.shares_in_answer(shard, plan, cluster));
+        let LimitStatus { used, wait, reset } =
+            status_of_shares(&shares, limit, cluster, plan.needed());
         verdict.used = used;
         verdict.remaining = limit.capacity().saturating_sub(used);
         verdict.reset_after = reset;
-        // With room in sight, a forecast has refused the request: the next counts will show more.
+        // With room in sight, another region holds it: its next report will show more.
         let wait = if wait == Micros::ZERO { self.settings.gossip } else { wait };
         verdict.retry_after = verdict.retry_after.map(|_| wait);
     }

@@ -1,30 +1,25 @@
 //! The engine: everything that decides and replicates, as one state machine without IO.
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
-use core::{
-    iter, mem,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
-};
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rand::Rng;
 
 use crate::{
     check::{CheckTicket, Decision},
     clock::{ClockStatus, HybridClock},
-    counts::{KnownUsage, OverAdmission, RegionAges, Shard, Tally},
-    forecast::{GossipUrgency, Participant},
+    counts::{OverAdmission, Shard},
+    forecast::RegionLink,
     guard::{Guard, GuardFamily},
-    ids::{Key, LimitId, NodeId, RegionIndex, RegionName, RegionNumber, Session, SessionNumber},
+    ids::{Key, LimitId, NodeId, RegionNumber, Session, SessionNumber},
     invariants::Invariant,
     memory::MemoryUsage,
     partition::{self, BUCKETS},
-    replication::{
-        PeerStatus, QuarantineNotice, RegionFreshness, Replication, ReplicationStats, ShardAccess,
-    },
+    replication::{PeerStatus, QuarantineNotice, RegionFreshness, Replication, ReplicationStats},
     rights::{RegionShares, Regions},
     store::{StoreCommand, StoreReply},
     store_guard::StoreFailure,
-    time::{ClusterTime, IDLE_TICK, Micros, MonoTime, StoreTime, WindowId},
+    time::{ClusterTime, IDLE_TICK, Micros, MonoTime, StoreTime},
     wire::FrameError,
 };
 
@@ -33,8 +28,8 @@ use gossip_pacing::GossipPacing;
 pub use refund::{CallerRefundResult, CallerRefundTicket};
 pub use status::EngineStatus;
 pub use tasks::{
-    CallerReset, HealStatus, RESERVATIONS_MAX, RESET_KEPT, ReserveStats, RosterStatus, StoreAnswer,
-    StoreCall, StoreRequest, StoreTask, TaskTicket,
+    CallerReset, HealStatus, MergeStats, RESERVATIONS_MAX, RESET_KEPT, ReserveStats, RosterStatus,
+    StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket,
 };
 pub use update::{UPDATES_MAX, UpdateAnswer, UpdateError, UpdateStats, UpdateStep, UpdateTicket};
 
@@ -44,10 +39,9 @@ mod clock_tests;
 mod config;
 mod fallback;
 mod gossip_pacing;
-#[cfg(test)]
-mod hostile_tests;
 mod idempotency;
 mod meters;
+mod observe;
 mod refund;
 mod rights;
 mod status;
@@ -55,22 +49,10 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod update;
+mod usage;
 
-/// How often counters and change logs are maintained.
+/// How often the tables are maintained.
 const UPKEEP: Micros = Micros::from_millis(100);
-/// Log items and counters that one maintenance round handles per shard.
-const UPKEEP_BUDGET: usize = 4_096;
-/// Counters of ended windows that one round measures and collects per shard. Checks wait meanwhile.
-const SWEEP_BUDGET: usize = 256;
-/// The pause after a round that has left some.
-const SWEEP_PAUSE: Micros = Micros::from_millis(10);
-
-/// Counters that one maintenance round scans for possible over-admission, over all shards, at most.
-const SURVEY_BUDGET: u32 = 8_192;
-/// With more counters than this, a scan takes this many rounds: 30 s, about as often as the metric is read.
-const SURVEY_ROUNDS: u32 = 300;
-/// Counters scanned per lock of a shard, since its checks wait meanwhile.
-const SURVEY_AT_ONCE: u32 = 512;
 
 /// Settings of an engine, fixed when it starts.
 #[derive(Debug, Clone)]
@@ -79,14 +61,19 @@ pub struct EngineSettings {
     pub session: Session,
     /// The gossip period: how often changes are sent to a peer, 1 ms to 10 s.
     pub gossip: Micros,
-    /// Number of shards of the counters: a power of two, 1 to 1,024.
+    /// Number of shards of the tables: a power of two, 1 to 1,024.
     pub shards: usize,
     /// Number of buckets that the store divides callers into, each with its own epochs: 1, or [`BUCKETS`] if it has
     /// several servers. A power of two, 1 to 1,024.
     pub buckets: usize,
-    /// Most counters that the node holds, one per key and live window, besides those of checks under way. Beyond that,
-    /// only the store counts new keys, and limits under rights refuse them.
-    pub cells_max: usize,
+    /// The most records that the node caches. A full cache evicts. 0 for a node without peers whose store is its own
+    /// memory, which needs none.
+    pub cached_max: usize,
+    /// The most changes that wait for one other region. A sweep brings those that found no room.
+    pub outbox_max: usize,
+    /// The most accounts of `strict` and `bounded` limits, one for each key and live window. They are never evicted, so
+    /// beyond that such limits refuse new keys.
+    pub accounts_max: usize,
     /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
     /// timeout.
     pub call_max: Option<Micros>,
@@ -112,7 +99,7 @@ pub struct EngineSettings {
 }
 
 impl EngineSettings {
-    /// The defaults: gossip every 50 ms, 64 shards, 4 M counters, a clock alarm at 500 ms, 30 s until a silent node
+    /// The defaults: gossip every 50 ms, 64 shards, 262,144 cached records, a clock alarm at 500 ms, 30 s until a silent node
     /// counts as dead, and panics in debug builds only.
     pub fn new(session: Session) -> Self {
         let region = RegionNumber::of(&session.id.region);
@@ -124,7 +111,9 @@ impl EngineSettings {
             gossip: Micros::from_millis(50),
             shards: 64,
             buckets: 1,
-            cells_max: 4_000_000,
+            cached_max: 262_144,
+            outbox_max: 65_536,
+            accounts_max: 4_000_000,
             call_max: None,
             expiry_spread_max: Micros::ZERO,
             expects_peers: false,
@@ -154,7 +143,7 @@ pub enum CheckPlan {
     Unlimited,
     /// Send the command to the store, then [`Engine::complete`] the ticket.
     Send(StoreCommand, CheckTicket),
-    /// No room to count a limit under rights: do not call the store, complete the ticket with [`StoreFailure::Full`].
+    /// No room for the account of a limit under rights: do not call the store, complete the ticket with [`StoreFailure::Full`].
     Full(CheckTicket),
     /// A check with this idempotency key was answered before, without the store. This is the same answer.
     Replayed(Box<Decision>),
@@ -170,7 +159,7 @@ pub type StoreResult = Result<StoreReply, StoreFailure>;
 pub enum Completion {
     /// The answer.
     Decided(Decision),
-    /// The command's windows did not match the store's clock: send this command instead.
+    /// The command's windows did not match the store's clock, or a spent window has room again. Send this command.
     Retry(StoreCommand, CheckTicket),
     /// The idempotency key was used before for another request. Nothing was done.
     IdempotencyMismatch,
@@ -179,10 +168,12 @@ pub enum Completion {
 /// Metrics of an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EngineStats {
-    /// Counters held, one per key and live window.
-    pub cells: usize,
-    /// Sessions whose counts are known, this one included.
-    pub sessions: usize,
+    /// Records in the cache.
+    pub cached: usize,
+    /// Accounts of limits under rights.
+    pub accounts: usize,
+    /// Sums of admissions that wait for the store.
+    pub unwritten: usize,
     /// Memory that the tables use.
     pub memory: MemoryUsage,
     /// Dropped frames, refused counts and resends of replication.
@@ -193,11 +184,6 @@ pub struct EngineStats {
     pub unwatched: u64,
     /// By how much global limits were exceeded in windows that have ended.
     pub over_admitted: BTreeMap<LimitId, OverAdmission>,
-    /// The most by which any one caller may exceed the limit in its window, as of the last scan of all counters. A scan
-    /// takes up to 30 s, and longer on an idle node or with more than 2.4 M counters.
-    ///
-    /// `None` until the other regions are known.
-    pub over_admission_possible: Option<BTreeMap<LimitId, u64>>,
 }
 
 /// Decides and replicates for one node.
@@ -214,7 +200,7 @@ pub struct EngineStats {
 ///    [`plan_caller_refund`](Self::plan_caller_refund) and [`handle_caller_refund`](Self::handle_caller_refund).
 /// 3. For background calls to the store: [`poll_store`](Self::poll_store) until `None`, and
 ///    [`handle_store`](Self::handle_store) exactly once for the result of each. Then wait for an answer, or until
-///    [`next_store`](Self::next_store), or until a frame brings requests ([`wants_transfers`](Self::wants_transfers)).
+///    [`next_store`](Self::next_store), or until [`wants_store`](Self::wants_store).
 /// 4. For the peers: pass in what the network brings, by [`handle_connected`](Self::handle_connected),
 ///    [`handle_frame`](Self::handle_frame) and [`handle_disconnected`](Self::handle_disconnected).
 /// 5. For the peers too: [`handle_timeout`](Self::handle_timeout), then [`poll_frame`](Self::poll_frame) until `None`,
@@ -227,7 +213,7 @@ pub struct EngineStats {
 ///
 /// All methods take `&self`: each part has its own lock (see [`GuardFamily`]), held for a short, bounded time. Code that
 /// holds one lock may take only those behind it in this order: work on the store (healing, rosters, transfers,
-/// reservations, resets), replication, its view for the request path, one shard of the counts, the clock. The simulator fails if
+/// reservations, resets, merges), replication, its view for the request path, one shard, the links, the clock. The simulator fails if
 /// two parts are ever locked in both orders.
 pub struct Engine<G: GuardFamily> {
     settings: EngineSettings,
@@ -236,7 +222,16 @@ pub struct Engine<G: GuardFamily> {
     clock: G::GuardOf<HybridClock>,
     /// Replication state for the request path, so that it never waits for a merge.
     views: G::GuardOf<ReplicationView>,
+    /// The links to the other regions. Checks read them while they hold a shard.
+    links: G::GuardOf<Arc<[RegionLink]>>,
+    /// Whether a peer was ever connected.
+    has_peers: AtomicBool,
+    /// Whether a check was ever decided without the store. Until then, checks need not look for shares and sums.
+    has_fallen_back: AtomicBool,
     stalest: StalestRegion,
+    merges: G::GuardOf<tasks::MergeQueue>,
+    refreshes: G::GuardOf<tasks::RefreshQueue>,
+    sums: G::GuardOf<tasks::SumWriter>,
     upkeep: G::GuardOf<Upkeep>,
     heal: G::GuardOf<tasks::HealProgress>,
     rosters: G::GuardOf<tasks::Rosters>,
@@ -246,6 +241,7 @@ pub struct Engine<G: GuardFamily> {
     reserved: G::GuardOf<tasks::OpenReservations>,
     updates: G::GuardOf<update::UpdateQueue>,
     debts: G::GuardOf<tasks::Debts>,
+    deliveries: G::GuardOf<tasks::Deliveries>,
     resets: G::GuardOf<tasks::Resets>,
     named: Box<[G::GuardOf<idempotency::LocalAnswers>]>,
     pace: GossipPacing,
@@ -270,40 +266,22 @@ struct ReplicationView {
     regions: Vec<RegionFreshness>,
     /// Number of further regions that share limits, and from which no node has ever connected.
     unmet: usize,
-    /// Regions that share limits, but have never completed an initial sync with this node. With their index, if any of
-    /// their counts are known.
-    apart: Arc<[(RegionNumber, Option<RegionIndex>)]>,
     /// False while peers are expected and none has ever connected.
     complete: bool,
     /// Nodes of this region that are connected, this one included.
     live_nodes: u64,
-    /// Nodes whose demand counts in forecasts.
-    participants: Arc<[Participant]>,
-    /// The other regions, by their number in rights records.
-    numbers: Arc<[(RegionNumber, RegionIndex)]>,
     /// The region's parts of the quantity under rights.
     shares: Arc<RegionShares>,
 }
 
-/// The state of the other nodes, for forecasts and transfers.
+/// The state of the other regions, for transfers.
 struct PeerSnapshot {
     now: MonoTime,
     cluster: ClusterTime,
-    participants: Arc<[Participant]>,
-    /// The other regions.
-    regions: Arc<[(RegionNumber, RegionIndex)]>,
-    /// Regions without a completed initial sync since this node started, while it still waits for them.
-    apart: Arc<[(RegionNumber, Option<RegionIndex>)]>,
+    links: Arc<[RegionLink]>,
 }
 
 impl ReplicationView {
-    /// The age of each other region's counts. `None` if it never sent any, or if there was no room for all of them.
-    fn ages(&self, now: MonoTime) -> RegionAges {
-        let age = |view: &RegionFreshness| view.staleness(now).filter(|_| view.is_whole(now));
-        let met = self.regions.iter().map(|view| (view.region, age(view)));
-        met.chain(iter::repeat_n((RegionIndex::UNMET, None), self.unmet)).collect()
-    }
-
     /// Whether the other regions are known, by configuration or from peers, or none are expected.
     fn knows_all_regions(&self) -> bool {
         self.complete || self.unmet > 0
@@ -333,35 +311,10 @@ impl StalestRegion {
     }
 }
 
-/// A slow scan of all counters for the largest possible over-admission.
-#[derive(Default)]
-struct Survey {
-    /// The shard and the position in it where the scan continues.
-    next: (usize, u32),
-    /// Results of this scan so far, and of the last complete one.
-    so_far: BTreeMap<LimitId, u64>,
-    worst: BTreeMap<LimitId, u64>,
-}
-
 struct Upkeep {
     next: MonoTime,
-    /// When counters of ended windows are collected again.
-    next_sweep: MonoTime,
-    survey: Survey,
     broken: BTreeMap<Invariant, u64>,
     relabelled: u64,
-}
-
-struct ShardSet<'a, G: GuardFamily>(&'a [G::GuardOf<Shard>]);
-
-impl<G: GuardFamily> ShardAccess for ShardSet<'_, G> {
-    fn count(&self) -> usize {
-        self.0.len()
-    }
-
-    fn with<R>(&self, index: usize, f: impl FnOnce(&mut Shard) -> R) -> R {
-        self.0[index].with(f)
-    }
 }
 
 impl<G: GuardFamily> Engine<G> {
@@ -378,42 +331,39 @@ impl<G: GuardFamily> Engine<G> {
                 return Err(InvalidSettings { setting, value });
             }
         }
-        let per_shard = settings.cells_max.div_ceil(count).max(16);
+        let (cached, accounts) =
+            (settings.cached_max.div_ceil(count), settings.accounts_max.div_ceil(count).max(16));
         let chance = random.next_u64();
         let own_region = RegionNumber::of(&settings.session.id.region);
         let member = SessionNumber::of(&settings.session);
-        let others = settings.regions.iter().filter(|region| *region != own_region);
         let views = ReplicationView {
             regions: Vec::new(),
             unmet: settings.regions.iter().count().saturating_sub(1),
-            apart: others.map(|region| (region, None)).collect(),
             live_nodes: 1,
             complete: !settings.expects_peers,
-            participants: Arc::default(),
-            numbers: Arc::default(),
             shares: Arc::default(),
         };
         let stalest = StalestRegion(AtomicU64::default());
         let agreed_from = AtomicU64::new(settings.regions.agreed_from(None).0);
         stalest.update(&views);
         Ok(Self {
-            shards: (0..count).map(|_| Guard::new(Shard::new(per_shard))).collect(),
+            shards: (0..count).map(|_| Guard::new(Shard::new(cached, accounts))).collect(),
             exchange: Guard::new(Replication::new(
                 settings.session.clone(),
-                settings.gossip,
+                (settings.gossip, settings.outbox_max),
                 settings.regions.clone(),
                 random,
             )),
             clock: Guard::new(HybridClock::new(now, clock, settings.clock_error)),
             views: Guard::new(views),
+            links: Guard::new(Arc::default()),
+            has_peers: AtomicBool::new(false),
+            has_fallen_back: AtomicBool::new(false),
             stalest,
-            upkeep: Guard::new(Upkeep {
-                next: now,
-                next_sweep: now,
-                survey: Survey::default(),
-                broken: BTreeMap::new(),
-                relabelled: 0,
-            }),
+            merges: Guard::new(tasks::MergeQueue::default()),
+            refreshes: Guard::new(tasks::RefreshQueue::default()),
+            sums: Guard::new(tasks::SumWriter::default()),
+            upkeep: Guard::new(Upkeep { next: now, broken: BTreeMap::new(), relabelled: 0 }),
             heal: Guard::new(tasks::HealProgress::default()),
             rosters: Guard::new(tasks::Rosters::new(member, buckets)),
             member: AtomicU64::new(member.0),
@@ -421,6 +371,7 @@ impl<G: GuardFamily> Engine<G> {
             reserved: Guard::new(tasks::OpenReservations::default()),
             updates: Guard::new(update::UpdateQueue::default()),
             debts: Guard::new(tasks::Debts::default()),
+            deliveries: Guard::new(tasks::Deliveries::default()),
             resets: Guard::new(tasks::Resets::default()),
             named: idempotency::parts::<G>(),
             pace: GossipPacing::default(),
@@ -477,15 +428,17 @@ impl<G: GuardFamily> Engine<G> {
     /// Sizes and counters of the engine's tables. This locks every shard of the counts for a moment, so read it for
     /// metrics only.
     pub fn stats(&self) -> EngineStats {
-        let (mut cells, mut unwatched) = (0, 0);
+        let (mut cached, mut accounts, mut unwritten, mut unwatched) = (0, 0, 0, 0);
         let mut memory = MemoryUsage::default();
         let mut over_admitted: BTreeMap<LimitId, OverAdmission> = BTreeMap::new();
         for shard in &self.shards {
             shard.with(|shard| {
-                cells += shard.len();
+                cached += shard.cache.len();
+                accounts += shard.accounts.len();
+                unwritten += shard.unwritten.len();
                 memory.counts += size_of::<Shard>() + shard.memory_bytes();
                 unwatched += shard.hot_keys.refused();
-                for (limit, over) in shard.over_admitted() {
+                for (limit, over) in shard.cache.over_admitted() {
                     over_admitted.entry(*limit).or_default().add(*over);
                 }
             });
@@ -493,29 +446,22 @@ impl<G: GuardFamily> Engine<G> {
         memory.reserved = self.reserved.with(|reserved| reserved.memory_bytes())
             + self.updates.with(|updates| updates.memory_bytes())
             + self.debts.with(|debts| debts.memory_bytes())
+            + self.deliveries.with(|deliveries| deliveries.memory_bytes())
             + self.named.iter().map(|part| part.with(|named| named.memory_bytes())).sum::<usize>();
-        let (exchange, sessions) = self.exchange.with(|exchange| {
-            (memory.sessions, memory.peers) = exchange.memory_bytes();
-            (exchange.stats().clone(), exchange.sessions())
-        });
-        let known = self.views.with(|views| views.knows_all_regions());
+        memory.counts += self.sums.with(|writer| writer.memory_bytes())
+            + self.refreshes.with(|queue| queue.memory_bytes());
+        let (exchange, bytes) =
+            self.exchange.with(|exchange| (exchange.stats().clone(), exchange.memory_bytes()));
+        memory.peers = bytes + self.merges.with(|queue| queue.memory_bytes());
         self.upkeep.with(|upkeep| EngineStats {
-            cells,
-            sessions,
+            cached,
+            accounts,
+            unwritten,
             memory,
             exchange,
             relabelled: upkeep.relabelled,
             unwatched,
             over_admitted,
-            over_admission_possible: known.then(|| upkeep.survey.worst.clone()),
-        })
-    }
-
-    /// The known counts of `key` in the window `label`, by region. For checkers and tests.
-    pub fn regions_of(&self, key: Key, label: WindowId) -> Vec<(RegionName, Tally)> {
-        let by_region = self.with_shard(key, |shard| shard.by_region(key, label));
-        self.exchange.with(|exchange| {
-            by_region.into_iter().map(|(r, tally)| (exchange.region(r).clone(), tally)).collect()
         })
     }
 
@@ -523,8 +469,9 @@ impl<G: GuardFamily> Engine<G> {
         self.shards[partition::shard_of(key.caller, self.shards.len())].with(f)
     }
 
-    fn known(&self, key: Key, label: WindowId) -> KnownUsage {
-        self.with_shard(key, |shard| shard.known(key, label))
+    /// Nodes of this region that are connected, this one included.
+    fn live_nodes(&self) -> u64 {
+        self.views.with(|views| views.live_nodes)
     }
 
     // -- inputs
@@ -533,13 +480,14 @@ impl<G: GuardFamily> Engine<G> {
     /// must accept only one at a time. On an error the peer is rejected, and nothing has changed.
     pub fn handle_connected(&self, now: MonoTime, peer: &Session) -> Result<(), FrameError> {
         self.exchange.with(|exchange| {
-            let result = exchange.handle_connected(now, peer, &self.shard_set());
+            let result = exchange.handle_connected(now, peer);
+            self.has_peers.store(exchange.has_peers(), Ordering::Relaxed);
             self.refresh(now, exchange);
             result
         })
     }
 
-    /// Handles a lost connection to a peer's session. Its replication cursor is kept for when it returns.
+    /// Handles a lost connection to a peer's session. Unacknowledged changes go to another node.
     pub fn handle_disconnected(&self, now: MonoTime, peer: &Session) {
         self.exchange.with(|exchange| {
             exchange.handle_disconnected(now, peer);
@@ -547,9 +495,8 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Forgets a peer that has left the cluster: it no longer counts as a region that cannot be reached. Its counts
-    /// stay until their windows end. Does nothing while it is connected, or was so within the last seconds; if it
-    /// returns, it is sent everything anew.
+    /// Forgets a peer that has left the cluster: it no longer counts as a region that cannot be reached.
+    /// Does nothing while it is connected, or was so within the last seconds.
     pub fn forget_peer(&self, now: MonoTime, node: &NodeId) {
         self.exchange.with(|exchange| {
             exchange.forget_peer(node);
@@ -566,19 +513,20 @@ impl<G: GuardFamily> Engine<G> {
         bytes: &[u8],
     ) -> Result<(), FrameError> {
         let clock = self.clock.with(|clock| clock.reading(now));
-        self.exchange.with(|exchange| {
-            let result = exchange.handle_frame(now, clock, from, bytes, &self.shard_set());
-            if exchange.take_demand_news() {
-                // Nodes that forecast a key's demand also need reports that other nodes have none.
-                self.pace.note_demand(now, self.settings.gossip, GossipUrgency::Later);
-            }
+        let (received, result) = self.exchange.with(|exchange| {
+            let handled = exchange.handle_frame(now, clock, from, bytes);
             if exchange.has_requests() {
                 self.pace.want_transfers();
             }
+            if exchange.take_sweep_news() {
+                self.pace.want_store();
+            }
             self.refresh(now, exchange);
             self.follow_clocks(now, exchange);
-            result
-        })
+            handled
+        });
+        received.into_iter().for_each(|received| self.queue_merges(received));
+        result
     }
 
     /// Handles a reading of the region's store clock, made between `asked` and `now`. Every reply to a check has one.
@@ -595,95 +543,42 @@ impl<G: GuardFamily> Engine<G> {
         });
     }
 
-    /// Maintains counters and change logs, and resends unacknowledged changes. Bounded, and harmless when early.
+    /// Maintains the tables, and sends unacknowledged changes again. Bounded, and harmless when early.
     pub fn handle_timeout(&self, now: MonoTime) {
-        let (gap, grace, is_quiet) = self.exchange.with(|exchange| {
-            exchange.handle_timeout(now);
-            self.follow_clocks(now, exchange);
-            (exchange.longest_gap(now), exchange.grace(), exchange.is_quiet(now))
-        });
-        let (due, sweep_due) = self.upkeep.with(|upkeep| {
-            let due = upkeep.next <= now;
-            if due {
-                upkeep.next = if is_quiet { now.next_tick(UPKEEP) } else { now + UPKEEP };
+        let is_due = self.upkeep.with(|upkeep| upkeep.next <= now);
+        let (epoch, is_leaving) = (self.heal_status().epoch, self.is_leaving());
+        let is_quiet = self.exchange.with(|exchange| {
+            if is_due || is_leaving {
+                // Changes for a region without a route wait in its outbox too, and not in the cache.
+                self.queue_changes(exchange);
             }
-            (due, upkeep.next_sweep <= now)
+            if is_leaving {
+                exchange.leave();
+            }
+            exchange.set_store_epoch(now, epoch.unwrap_or_default());
+            exchange.handle_timeout(now);
+            if exchange.take_sweep_news() {
+                self.pace.want_store();
+            }
+            self.follow_clocks(now, exchange);
+            if is_due {
+                self.refresh(now, exchange);
+            }
+            exchange.is_quiet(now)
         });
-        if due {
-            self.clock.with(|clock| clock.handle_timeout(now));
-        }
-        if sweep_due {
-            self.collect_ended(now, grace, gap);
-        }
-        if !due {
+        if !is_due {
             return;
         }
+        self.upkeep.with(|upkeep| {
+            upkeep.next = if is_quiet { now.next_tick(UPKEEP) } else { now + UPKEEP }
+        });
+        self.clock.with(|clock| clock.handle_timeout(now));
         self.collect_debts(now);
         let (cluster, may_forget) =
             self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
-        let (mut places, mut cells) = (0_u32, 0);
         for shard in &self.shards {
-            shard.with(|shard| {
-                places = places.saturating_add(shard.places());
-                cells += shard.len();
-                shard.hot_keys.sweep(now);
-                shard.mirrors.sweep(|mirror| mirror.is_over(now));
-                if may_forget {
-                    shard.accounts.sweep(cluster);
-                    shard.levels.sweep(|levels| levels.ends <= cluster);
-                }
-            });
+            shard.with(|shard| shard.sweep(now, cluster, may_forget));
         }
-        let budget = if cells > SURVEY_ROUNDS as usize { places / SURVEY_ROUNDS } else { u32::MAX };
-        self.survey(now, cluster, budget.min(SURVEY_BUDGET));
-        let set = self.shard_set();
-        self.exchange.with(|exchange| {
-            exchange.replicate_departed(now, &set, UPKEEP_BUDGET);
-            exchange.run_anti_entropy(now, cluster, &set);
-            exchange.trim(&set, UPKEEP_BUDGET);
-            exchange.collect_sessions(&set, UPKEEP_BUDGET as u32);
-        });
-    }
-
-    /// Measures and collects counters of ended windows, by a bounded part. The next part follows soon, if there is one.
-    fn collect_ended(&self, now: MonoTime, grace: Micros, gap: Option<Micros>) {
-        let (cluster, may_forget) =
-            self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
-        let mut has_more = false;
-        for shard in self.shards.iter().filter(|_| may_forget) {
-            let swept = shard.with(|shard| shard.sweep(cluster, grace, gap, SWEEP_BUDGET));
-            has_more |= swept == SWEEP_BUDGET;
-        }
-        self.upkeep.with(|upkeep| {
-            upkeep.next_sweep = if has_more { now + SWEEP_PAUSE } else { upkeep.next };
-        });
-    }
-
-    /// Continues the scan of all counters, by `budget` places.
-    fn survey(&self, now: MonoTime, cluster: ClusterTime, mut budget: u32) {
-        let ages = self.views.with(|views| views.ages(now));
-        let mut survey = self.upkeep.with(|upkeep| mem::take(&mut upkeep.survey));
-        while budget > 0 {
-            let (shard, from) = survey.next;
-            let next = self.shards[shard].with(|shard| {
-                let budget = budget.min(SURVEY_AT_ONCE);
-                let on = shard.expose(cluster, &ages, (from, budget), &mut survey.so_far);
-                (on, on.unwrap_or(shard.places()).saturating_sub(from))
-            });
-            let (next, looked) = next;
-            budget = budget.saturating_sub(looked);
-            survey.next = next.map_or((shard + 1, 0), |from| (shard, from));
-            if survey.next.0 == self.shards.len() {
-                survey.next = (0, 0);
-                survey.worst = mem::take(&mut survey.so_far);
-                break;
-            }
-        }
-        self.upkeep.with(|upkeep| upkeep.survey = survey);
-    }
-
-    fn shard_set(&self) -> ShardSet<'_, G> {
-        ShardSet(&self.shards)
     }
 
     fn follow_clocks(&self, now: MonoTime, exchange: &mut Replication) {
@@ -701,19 +596,14 @@ impl<G: GuardFamily> Engine<G> {
         let otherwise = exchange.misconfigured_peers().next().is_some();
         self.configured_otherwise.store(otherwise, Ordering::Relaxed);
         self.views.with(|views| {
-            views.regions = exchange.views();
+            views.regions = exchange.views(now);
             views.unmet = exchange.unmet_regions();
-            if !views.apart.is_empty() {
-                let apart = views.apart.iter().map(|(region, _)| *region);
-                let apart = apart.filter(|region| !exchange.is_region_synced(*region));
-                views.apart = apart.map(|region| (region, exchange.index_of(region))).collect();
-            }
             views.complete |= exchange.has_peers();
             views.live_nodes = exchange.live_nodes() as u64;
-            views.participants = exchange.participants(now);
-            views.numbers = exchange.numbers();
             self.stalest.update(views);
         });
+        let links = exchange.links(now);
+        self.links.with(|known| *known = links);
     }
 
     // -- outputs
@@ -722,11 +612,10 @@ impl<G: GuardFamily> Engine<G> {
     pub fn poll_frame(&self, now: MonoTime) -> Option<(Session, Vec<u8>)> {
         let clock = self.clock.with(|clock| clock.reading(now));
         self.exchange.with(|exchange| {
-            if self.pace.take_urgent() {
-                exchange.send_soon(now);
+            if exchange.is_route_due(now) {
+                self.queue_changes(exchange);
             }
-            let tempo = self.pace.interval(now, self.settings.gossip);
-            exchange.poll_frame(now, clock, tempo, &self.shard_set())
+            exchange.poll_frame(now, clock, self.pace.interval(now, self.settings.gossip))
         })
     }
 
@@ -746,18 +635,18 @@ impl<G: GuardFamily> Engine<G> {
     ///
     /// For an idle node, this is a multiple of [`IDLE_TICK`]. Its first change [is urgent](Self::is_urgent).
     pub fn next_deadline(&self, now: MonoTime) -> MonoTime {
-        let (upkeep, sweep) = self.upkeep.with(|upkeep| (upkeep.next, upkeep.next_sweep));
-        let (frame, has_work) = self.exchange.with(|exchange| {
-            if self.pace.take_urgent() {
-                exchange.send_soon(now);
-            }
-            (exchange.next_deadline(now), !exchange.is_idle(now))
-        });
-        // A sweep has a deadline of its own only while ended windows are left.
-        let is_sweeping = sweep != upkeep;
-        self.pace.update_idle(now, has_work || is_sweeping);
-        let first = frame.unwrap_or(upkeep).min(upkeep).min(sweep);
+        let upkeep = self.upkeep.with(|upkeep| upkeep.next);
+        let (frame, has_work) =
+            self.exchange.with(|exchange| (exchange.next_deadline(now), !exchange.is_idle(now)));
+        self.pace.update_idle(now, has_work);
+        let first = frame.unwrap_or(upkeep).min(upkeep);
         self.defer_if_idle(first).max(now)
+    }
+
+    /// Whether a node that [leaves](Self::leave) may end: the other regions have all its changes, and its siblings know
+    /// that. If it ends sooner, a sibling sweeps.
+    pub fn has_handed_over(&self) -> bool {
+        self.exchange.with(|exchange| !exchange.has_peers() || exchange.has_said_goodbye())
     }
 
     /// Whether the node has had nothing to replicate for 10 s, and has no backlog. A node without peers is never idle.

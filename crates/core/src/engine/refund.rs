@@ -1,8 +1,7 @@
 //! Refunds that clients request for a check without a reservation, by caller, amount and window.
 //!
-//! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what the region has used, in a
-//! command of its own, since floors carry no refunds. This session's slot refunds at most what this session has
-//! admitted, since a slot has one writer. Only that part is replicated to other regions.
+//! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what its region has
+//! used, and the refund is replicated like any change.
 //!
 //! A refund transfers no rights: the region holds the refunded units, and has not spent them.
 
@@ -14,14 +13,14 @@ use crate::{
         CheckSubject, LimitCharge, MatchedLimit,
         plan::{self, WindowValidity},
     },
-    counts::{CountSource, Tick},
+    counts::{Extent, Observation, ReplySource},
     guard::{Guard, GuardFamily},
     ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
-    policy::{Algorithm, Limit, PolicySet},
+    policy::{Algorithm, Limit, LimitShape, PolicySet, Scope},
     store::{
         Basis, Counts, Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work,
     },
-    time::{Micros, MonoTime, Window, WindowId},
+    time::{Micros, MonoTime, WindowId},
 };
 
 /// The ticket of such a refund: give it back to [`Engine::handle_caller_refund`], exactly once.
@@ -32,8 +31,8 @@ pub struct CallerRefundTicket {
     /// How much is to be refunded, under each limit.
     cost: u64,
     charged: Vec<LimitCharge>,
-    /// The windows of their limits.
-    windows: Vec<Window>,
+    /// Their limits.
+    shapes: Vec<LimitShape>,
 }
 
 impl CallerRefundTicket {
@@ -66,7 +65,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Option<(StoreCommand, CallerRefundTicket)> {
         let cluster = self.cluster_time(now);
         let cost = subject.cost;
-        let (mut charged, mut windows, mut operations) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut charged, mut shapes, mut operations) = (Vec::new(), Vec::new(), Vec::new());
         // Shadow limits come last, so that they take no enforced limit's place.
         let mut matching: Vec<_> = policies.matching(subject.attributes).collect();
         matching.sort_by_key(|policy| policy.shadow);
@@ -79,17 +78,15 @@ impl<G: GuardFamily> Engine<G> {
                     continue;
                 }
                 let key = Key { caller, limit: limit.id };
-                let known = self.with_shard(key, |shard| shard.known(key, label));
-                let floor = plan::floor(policy, limit, &known);
-                operations.push(self.refund_operation(now, limit, (key, label), floor, cost));
+                operations.push(self.refund_operation(now, limit, (key, label), cost));
                 charged.push(LimitCharge { key, label, cost, quantity: limit.quantity });
-                windows.push(limit.term());
+                shapes.extend(self.shape_of(limit));
             }
         }
         let first = charged.first()?.key.caller;
         operations.truncate(plan::LIMITS_MAX);
         charged.truncate(plan::LIMITS_MAX);
-        windows.truncate(plan::LIMITS_MAX);
+        shapes.truncate(plan::LIMITS_MAX);
         let once = name.map(|(name, kept)| {
             let hasher = CallerHasher::new(secret).part("what is given back");
             let of = hasher.numbers(&[cost, label.0]).finish();
@@ -98,7 +95,7 @@ impl<G: GuardFamily> Engine<G> {
         });
         let command = StoreCommand { once, ..StoreCommand::new(operations) };
         let sent = self.sent_call(now, &command);
-        Some((command, CallerRefundTicket { sent, cost, charged, windows }))
+        Some((command, CallerRefundTicket { sent, cost, charged, shapes }))
     }
 
     /// Plans a refund of each limit's cost in its current window.
@@ -108,58 +105,39 @@ impl<G: GuardFamily> Engine<G> {
         limits: &[MatchedLimit],
     ) -> (StoreCommand, CallerRefundTicket) {
         let cluster = self.cluster_time(now);
-        let (mut charged, mut windows, mut operations) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut charged, mut shapes, mut operations) = (Vec::new(), Vec::new(), Vec::new());
         for matched @ MatchedLimit { policy, cost, .. } in limits {
             let (key, limit) = (matched.key(), policy.limit(0));
             let label = limit.term().id_at(cluster);
-            let floor = plan::floor(policy, limit, &self.known(key, label));
-            operations.push(self.refund_operation(now, limit, (key, label), floor, *cost));
+            operations.push(self.refund_operation(now, limit, (key, label), *cost));
             charged.push(LimitCharge { key, label, cost: *cost, quantity: limit.quantity });
-            windows.push(limit.term());
+            shapes.extend(self.shape_of(limit));
         }
         let (command, cost) =
             (StoreCommand::new(operations), limits.iter().map(|limit| limit.cost).max());
         let sent = self.sent_call(now, &command);
-        (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), charged, windows })
+        (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), charged, shapes })
     }
 
-    /// Refunds in this session's slot, at most what it has admitted. The charge is at least `age` old.
-    pub(super) fn refund_slot(
-        &self,
-        now: MonoTime,
-        key: Key,
-        label: WindowId,
-        amount: u64,
-        age: Micros,
-    ) {
-        self.with_shard(key, |shard| {
-            let given = shard.refund_own(key, label, amount, Tick::of(now));
-            shard.update_mirror(now, (key, label), CountSource::OWN, age);
-            if let Some(forecast) = shard.hot_keys.touch(&key, now) {
-                forecast.handle_refund(label, given);
-            }
-        });
-    }
-
-    /// The store's operation for a refund. `floor` is from before the refund.
+    /// The store's operation for a refund.
     pub(super) fn refund_operation(
         &self,
         now: MonoTime,
         limit: &Limit,
         (key, label): (Key, WindowId),
-        floor: Counts,
         amount: u64,
     ) -> Operation {
         let (clock, shows) =
             self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
-        let mut bounds = WindowValidity::of(limit.term(), label, clock).of_limit(limit);
+        let mut bounds =
+            WindowValidity::of(limit.term(), label, clock).with_rights(limit.has_rights());
         bounds.expires += self.expiry_jitter(key, limit.term());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
         // and would refund the entry of another request.
         if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {
             bounds.not_after = WindowValidity::of(limit.term(), label.next(), clock).not_after;
         }
-        let (mut floor, mut basis) = (floor, bounds.basis(limit, 0));
+        let (mut floor, mut basis) = (Counts::default(), bounds.basis(limit));
         if limit.has_rights() && self.regions.share_limits() {
             let (shares, cluster) = (self.shares(), self.cluster_time(now));
             let bucket = self.bucket_of(key.caller);
@@ -175,7 +153,30 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         let bounds = bounds.until(self.command_deadline(shows));
-        Operation { floor, ..bounds.operation(key, label, basis, Work::Refund { amount }) }
+        let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
+        Operation {
+            floor,
+            quantity,
+            ..bounds.operation(key, label, basis, Work::Refund { amount })
+        }
+    }
+
+    /// Takes the reply to an operation that may have refunded something.
+    pub(super) fn observe_refund(
+        &self,
+        (asked_at, now): (MonoTime, MonoTime),
+        (key, label): (Key, WindowId),
+        shape: LimitShape,
+        reply: &OperationReply,
+    ) {
+        if self.note_answer([(key, shape.window, label, reply)].into_iter()) && reply.passes {
+            let source = ReplySource::Change(Extent::Region);
+            self.observe(
+                &Observation { key, shape, label, reply, source, asked_at },
+                (now, self.cluster_time(now)),
+                None,
+            );
+        }
     }
 
     /// Handles the result of a client's refund.
@@ -186,22 +187,26 @@ impl<G: GuardFamily> Engine<G> {
         ticket: CallerRefundTicket,
         result: &StoreResult,
     ) -> CallerRefundResult {
+        let each = || ticket.charged.iter().zip(&ticket.shapes);
+        if !matches!(result, Ok(StoreReply::Done { .. })) {
+            // The store may have refunded it without a reply to any node.
+            each()
+                .for_each(|(charge, shape)| self.refresh_at(now, charge.key, *shape, charge.label));
+        }
         let Ok(reply) = result else {
             return CallerRefundResult::NoReply;
         };
         self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
         match reply {
             StoreReply::Done { operations, .. } => {
-                let answers = ticket.charged.iter().zip(&ticket.windows).zip(operations);
-                self.note_answer(answers.map(|((charged, window), reply)| {
-                    (charged.key, *window, charged.label, reply)
-                }));
-                let charges = ticket.charged.iter().zip(&ticket.windows);
-                for ((LimitCharge { key, label, .. }, window), reply) in charges.zip(operations) {
-                    let age = self.cluster_time(now).since(window.end(*label));
-                    self.refund_slot(now, *key, *label, reply.refund, age);
+                for ((charge, shape), reply) in each().zip(operations) {
+                    self.observe_refund(
+                        (ticket.sent.asked_at, now),
+                        (charge.key, charge.label),
+                        *shape,
+                        reply,
+                    );
                 }
-                self.pace.note_change(now, self.settings.gossip);
                 ticket.stays_charged(operations.iter())
             }
             StoreReply::Repeated { first, .. } => {

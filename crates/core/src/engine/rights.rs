@@ -7,9 +7,9 @@ use crate::{
     algorithm::{RenewalMark, renewal::RenewingUse},
     check::{CheckTicket, LimitVerdict, RightsUse, plan::PlannedLimit},
     counts::{RegionLevel, Shard},
-    forecast::ForecastPeers,
+    forecast::RegionLink,
     guard::{Guard, GuardFamily},
-    ids::{Key, LimitId, RegionIndex, RegionNumber, StoreEpoch},
+    ids::{Key, LimitId, RegionNumber, StoreEpoch},
     invariants::Invariant,
     policy::{Limit, PolicySet},
     rights::{RegionShares, RightsAccount, ShareWeights},
@@ -44,11 +44,7 @@ impl<G: GuardFamily> Engine<G> {
         of: impl Fn(ShareWeights<'_>) -> u64,
     ) -> u64 {
         let part_in = |label| shares.part(&self.regions, limit.term().start(label), &of);
-        if limit.meter.is_some() {
-            part_in(label).min(part_in(label.previous()))
-        } else {
-            part_in(label)
-        }
+        if limit.renews { part_in(label).min(part_in(label.previous())) } else { part_in(label) }
     }
 
     /// Builds the rights part of a store operation on a key.
@@ -85,8 +81,9 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Limits what each region has given to this one to what it can have held: its part, plus what it received, less
-    /// what it gave to others. Any excess counts once other reports explain it.
+    /// Limits what each region has given to this one to what it can have held: its part, plus what
+    /// other regions have given away, less what it has given to third regions. Any excess counts once other reports
+    /// explain it.
     pub(super) fn cap_received(
         &self,
         shard: &Shard,
@@ -94,14 +91,21 @@ impl<G: GuardFamily> Engine<G> {
         mut account: RightsAccount,
         limit: &Limit,
     ) -> RightsAccount {
-        let forecast = shard.hot_keys.get(key);
-        let most = |from: RegionNumber| {
-            let (to_it, by_it) = forecast.map_or((0, 0), |f| f.third_party_transfers(from, label));
-            let got = account.given.of(from).saturating_add(to_it);
-            let had = self.regions.largest_base(limit.capacity(), from).saturating_add(got);
-            had.saturating_sub(by_it)
+        let most = |from: RegionNumber, amount: u64| {
+            let third = shard
+                .cache
+                .entries(key, label)
+                .filter(|entry| !entry.is_own() && entry.region != from);
+            let got =
+                third.map(|entry| entry.given).fold(account.given.of(from), u64::saturating_add);
+            let to_third = shard.rights_entry(key, from, label).given.saturating_sub(amount);
+            self.regions
+                .largest_base(limit.capacity(), from)
+                .saturating_add(got)
+                .saturating_sub(to_third)
         };
-        let received = account.received.iter().map(|(from, amount)| (from, amount.min(most(from))));
+        let received =
+            account.received.iter().map(|(from, amount)| (from, amount.min(most(from, amount))));
         account.received = received.collect();
         account
     }
@@ -128,7 +132,13 @@ impl<G: GuardFamily> Engine<G> {
                 {
                     return is_current;
                 }
-                if is_current {
+                if is_current && rights.access == Access::NotAdmitted {
+                    // After a loss, the store does not wait for this session's report. So the session must not send
+                    // transfers that only it has seen.
+                    let received = rights.account.received.clone();
+                    let account = RightsAccount { received, ..RightsAccount::default() };
+                    shard.accounts.merge(key, (window, label), reply.counts, &account);
+                } else if is_current {
                     shard.accounts.merge(key, (window, label), reply.counts, &rights.account);
                 }
                 if let Some(level) = self.own_level(window, label, reply).filter(|_| is_current) {
@@ -179,7 +189,7 @@ impl<G: GuardFamily> Engine<G> {
                 if has_room {
                     shard.accounts.merge(*key, (limit.term(), *label), *counts, account);
                 }
-                if limit.meter.is_some() {
+                if limit.renews {
                     shard.accounts.keep_for_next_term(key, (limit.term(), *label));
                 }
                 has_room
@@ -249,7 +259,7 @@ impl<G: GuardFamily> Engine<G> {
                 for known in shard.accounts.iter() {
                     let quantity = match shard.levels.get(&known.key) {
                         Some(levels) => levels.quantity,
-                        None => shard.quantity_of(known.key, known.label),
+                        None => shard.cache.get(&known.key).map(|record| record.shape.quantity),
                     };
                     let applied = quantity.and_then(|quantity| {
                         policies.limit_with_quantity(known.key.limit, quantity)
@@ -302,11 +312,9 @@ impl<G: GuardFamily> Engine<G> {
         label: WindowId,
         snapshot: &PeerSnapshot,
     ) -> u64 {
-        let (sight, start) = (snapshot.forecast_peers(self), limit.term().start(label));
-        let is_reached = |region: RegionNumber| {
-            let index = snapshot.index_of(region);
-            let mut nodes = snapshot.participants.iter().filter(|p| Some(p.region) == index);
-            nodes.any(|p| sight.is_reachable(p) && start >= p.closed_before)
+        let start = limit.term().start(label);
+        let is_reached = |region| {
+            snapshot.open_link(region, start).is_some_and(|link| link.is_reachable(snapshot.now))
         };
         let others = self.regions.iter().filter(|region| *region != self.own_region);
         let unreached = others.filter(|region| !is_reached(*region));
@@ -325,14 +333,14 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(share) = self.share_of(shard, key, limit, region, snapshot.cluster) {
             return share.left();
         }
-        let index = snapshot.index_of(region);
-        let by_region = shard.by_region(*key, label);
-        let used = by_region.iter().find(|(of, _)| Some(*of) == index);
-        let used = used.map_or(0, |(_, tally)| tally.counts.net());
-        let balance = shard.hot_keys.get(key).map_or(0, |f| f.balance(region, label));
-        // What this region was given by it, or has given to it, is known best here.
+        let entry = shard.rights_entry(key, region, label);
         let base = self.window_split(limit.term().start(label)).base(limit.capacity(), region);
-        base.saturating_add_signed(balance).saturating_sub(used)
+        // What this region has given to it is known here before its entry shows that.
+        let given =
+            shard.accounts.transfers(key, label).map_or(0, |account| account.given.of(region));
+        base.saturating_add(entry.received.max(given))
+            .saturating_sub(entry.given)
+            .saturating_sub(entry.counts.net())
     }
 }
 
@@ -348,19 +356,12 @@ pub(super) fn renewal_request(
 }
 
 impl PeerSnapshot {
-    /// The index of a region that a peer was ever connected from.
-    pub(super) fn index_of(&self, region: RegionNumber) -> Option<RegionIndex> {
-        let found = self.regions.iter().find(|(number, _)| *number == region);
-        found.map(|(_, index)| *index)
-    }
-
-    /// This state as forecasts use it.
-    pub(super) fn forecast_peers<G: GuardFamily>(&self, engine: &Engine<G>) -> ForecastPeers<'_> {
-        ForecastPeers {
-            now: self.now,
-            gossip: engine.settings.gossip,
-            reclaim_after: engine.settings.reclaim_after,
-            participants: &self.participants,
-        }
+    /// The link to a region that can transfer rights in a window that begins at `start`.
+    pub(super) fn open_link(
+        &self,
+        region: RegionNumber,
+        start: ClusterTime,
+    ) -> Option<&RegionLink> {
+        self.links.iter().find(|link| link.region == region && start >= link.closed_before)
     }
 }

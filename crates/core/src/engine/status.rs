@@ -2,12 +2,15 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::{ConfigStatus, Engine, HealStatus, ReserveStats, RosterStatus, UpdateStats};
+use super::{
+    ConfigStatus, Engine, HealStatus, MergeStats, ReserveStats, RosterStatus, UpdateStats,
+};
 use crate::{
     clock::ClockStatus,
     guard::{Guard, GuardFamily},
     ids::NodeId,
     invariants::Invariant,
+    replication::RegionStatus,
     time::{Micros, MonoTime},
 };
 
@@ -26,6 +29,16 @@ pub struct EngineStatus {
     pub reservations: ReserveStats,
     /// Reports and settlements that wait for the store.
     pub updates: UpdateStats,
+    /// Changes that wait to be merged into the store.
+    pub merges: MergeStats,
+    /// Changes that other regions have not acknowledged, summed over the regions.
+    pub unacknowledged: usize,
+    /// Whether another region waits for a fast sweep of this one, or for the rest of it.
+    pub needs_sweep: bool,
+    /// Whether admissions without the store still wait to be written.
+    pub has_unwritten: bool,
+    /// Units that were admitted without the store, and that it will never count.
+    pub lost_units: u64,
     /// Whether spending of `strict` and `bounded` limits is suspended.
     pub rights_suspended: bool,
     /// Nodes that are quarantined, and how much longer.
@@ -35,6 +48,11 @@ pub struct EngineStatus {
 }
 
 impl<G: GuardFamily> Engine<G> {
+    /// The status of replication to each other region that this node has met.
+    pub fn other_regions(&self, now: MonoTime) -> Vec<RegionStatus> {
+        self.exchange.with(|exchange| exchange.regions(now))
+    }
+
     /// The status of this engine. Sizes and counters of its tables are in [`stats`](Self::stats), and what each peer
     /// has sent is in [`peers`](Self::peers).
     pub fn status(&self, now: MonoTime) -> EngineStatus {
@@ -45,6 +63,11 @@ impl<G: GuardFamily> Engine<G> {
             roster: self.roster_status(),
             reservations: self.reserve_stats(),
             updates: self.updates.with(|updates| updates.stats()),
+            merges: self.merges.with(|queue| queue.stats()),
+            unacknowledged: self.exchange.with(|exchange| exchange.unacknowledged()),
+            needs_sweep: self.exchange.with(|exchange| exchange.needs_sweep()),
+            has_unwritten: self.sums.with(|writer| writer.has_work()),
+            lost_units: self.sums.with(|writer| writer.lost()),
             rights_suspended: self.rights_are_suspended(now),
             quarantined: self.quarantined(now),
             broken: self.broken(),

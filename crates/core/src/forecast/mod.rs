@@ -1,793 +1,387 @@
-//! Forecasts for `eventual` limits: estimate what the other nodes have admitted by now, and share out what is left.
+//! `eventual`: how much room a region keeps for what the others have admitted while their counts are on the way.
 //!
-//! Another region's counts are as old as their way here. Meanwhile its nodes admit more. Their demand in that time is
-//! forecast from their recent demand, and lowers the own region's ceiling. A margin of some standard deviations covers
-//! chance. It shrinks as the time runs out in which an error could be corrected.
+//! Only *hot keys* need that: callers who use several regions, and may reach their limit within a few round trips. Their
+//! entries also have the region's refusals and a time. So each reply of the store shows every region's demand, and
+//! nodes exchange nothing but entries.
 //!
-//! A node that has refused a request has *stopped* in the window, and reports this. A node that has stopped is forecast
-//! to admit nothing more in this window. When all have stopped, each knows exactly what is left, margins included, and
-//! takes a part by its demand: they *settle*.
+//! ```text
+//! kept := Σ over other regions   min(its demand × age,   own use within that age × its demand / own demand)
+//! ```
 //!
-//! Participants are nodes: demand, stop and share belong to a session. What other nodes of the own region
-//! have used comes exact from the store, so they are not forecast.
+//! `age` is that of the region's counts. The first term is all that it can have admitted. The second takes it to have
+//! admitted the same part of its demand as this region, which follows the same rule. So under overload each region gets
+//! its share of the room, by demand. This is a Smith predictor (O. J. M. Smith, 1957) with the own region as the model.
 
-use alloc::vec::Vec;
+use alloc::{collections::VecDeque, vec::Vec};
 use core::mem;
 
 use crate::{
-    amount::Counts,
-    ids::{RegionIndex, RegionNumber, SessionIndex},
+    algorithm::renewal::still_counts,
+    ids::{Key, RegionNumber},
+    key_table::KeyTable,
     memory,
-    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
+    policy::{Counting, LimitShape},
+    store::{Entries, Entry},
+    time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-use demand::{Demand, EwmaRate, FAST, RateSmoothing, SURGE_FACTOR, seconds};
-pub(crate) use hot_keys::HotKeys;
+use demand::{Demand, seconds};
+pub(crate) use link::RegionLink;
 
 mod demand;
-mod hot_keys;
-#[cfg(test)]
-mod tests;
+mod link;
 
-/// The margin, in standard deviations of what is forecast.
+/// The margin of fixed windows, in standard deviations of what is forecast. Their excess is never repaid.
 const MARGIN: f64 = 2.0;
-/// How often the own demand is sampled.
-const OWN_EVERY: Micros = Micros::from_millis(5);
-/// The least units within the last moments that count as a surge.
-const SURGE_UNITS: f64 = 5.0;
-/// How long after a surge began units beyond the own share are admitted on evidence only.
-const SURGE_LASTS: Micros = Micros::from_millis(500);
-/// A node that was silent for this long is not waited for.
-const SILENT: Micros = Micros::from_millis(1_500);
-/// A refused request that costs this many times the usual says nothing about others.
-const HEAVY: u64 = 2;
-/// Nodes whose demand for one key is remembered: as many as may be connected. With less room, nodes would replace each
-/// other's entries, and each forecast would begin anew with every report.
-const PEER_DEMANDS_MAX: usize = 1_024;
-/// How long a demand without new reports is remembered. Otherwise the sessions of each deployment would pile up.
-const PEER_DEMAND_KEPT: Micros = Micros::from_secs(3_600);
-/// The shortest time that a node's first report is taken to cover. Frames can arrive microseconds apart, and a single
-/// request in that time would look like a flood for seconds.
-const FIRST_INTERVAL_MIN: Micros = Micros::from_millis(10);
-/// The highest believable demand of a node: this many times the quantity per second, or per window if that is shorter.
-/// That uses up the limit within a millisecond. The cap bounds false reports, which are forgotten within some ten time
-/// constants of the rates.
-const DEMAND_MAX: f64 = 1_000.0;
-/// A node counts as idle if its expected units during the reporting delay are fewer.
-const QUIET: f64 = 0.5;
+/// The assumed age of a region's counts that have no time yet, since the key was not hot there.
+/// Were they taken as new, all later times would seem to be in the past.
+const UNSTAMPED_AGE: Micros = Micros::from_millis(100);
+/// The least time between two samples of a region's counts.
+const SAMPLE_EVERY: Micros = Micros::from_millis(5);
+/// How far back the own region's use is remembered.
+const HISTORY: Micros = Micros::from_millis(400);
+/// The shortest time that a region's first counts are taken to cover, so that one request does not look like a flood.
+const FIRST_INTERVAL_MIN: Micros = Micros::from_millis(50);
+/// The most of a bucket that is kept for other regions. A full bucket always admits, or its rate would be lost.
+const BUCKET_KEPT_MAX: f64 = 0.5;
+/// Entries that a full table examines for idle keys.
+const ROOM_SWEEP_PLACES: u32 = 64;
 
-/// Another node, as replication knows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Participant {
-    pub(crate) session: SessionIndex,
-    pub(crate) region: RegionIndex,
-    /// All that it had reported by then, by the own clock, is known here.
-    pub(crate) as_of: MonoTime,
-    /// One-way delay of its frames.
-    pub(crate) delay: Micros,
-    /// When the newest frame was sent that it has acknowledged; `None` before the first.
-    pub(crate) echoed: Option<MonoTime>,
-    /// Since when it has not acknowledged what it was sent; `None`: it has acknowledged all.
-    pub(crate) unanswered: Option<MonoTime>,
-    /// Its region can neither spend nor transfer rights in windows that begin earlier.
-    pub(crate) closed_before: ClusterTime,
-    /// A number of the session that is the same on every node.
-    pub(crate) fingerprint: u64,
-}
-
-/// The state of the other nodes when a decision is made.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ForecastPeers<'a> {
-    pub(crate) now: MonoTime,
-    pub(crate) gossip: Micros,
-    /// How long a node may be silent before it counts as dead.
-    pub(crate) reclaim_after: Micros,
-    /// All nodes that sent a frame within the last hour.
-    pub(crate) participants: &'a [Participant],
-}
-
-impl ForecastPeers<'_> {
-    /// Whether recent frames have arrived in both directions, so that transferred rights reach the node.
-    pub(crate) fn is_in_touch(&self, participant: &Participant) -> bool {
-        let Some(echoed) = participant.echoed else { return false };
-        self.is_heard(participant) && self.now.since(echoed) <= self.patience(participant)
-    }
-
-    /// How old a node's newest acknowledgement may be, while it is sent something in each gossip period.
-    fn patience(&self, participant: &Participant) -> Micros {
-        let way = participant.delay.0 * 26 / 10;
-        self.gossip.times(4) + Micros(way) + Micros::from_millis(60)
-    }
-
-    /// Whether a node counts as reachable, even if there was nothing to send. Then one frame goes each way in a second.
-    pub(crate) fn is_reachable(&self, participant: &Participant) -> bool {
-        let within = |at: MonoTime, span| self.now.since(at) <= participant.delay.times(3) + span;
-        let hears = |since| self.now.since(since) <= self.patience(participant);
-        within(participant.as_of, Micros::from_millis(1_500))
-            && participant.echoed.is_some_and(|echoed| within(echoed, Micros::from_millis(2_500)))
-            && participant.unanswered.is_none_or(hears)
-    }
-
-    /// The time until all nodes have received a change, and their answers have arrived.
-    fn round(&self) -> Micros {
-        let furthest = self.participants.iter().map(|p| p.delay).max().unwrap_or_default();
-        self.gossip + furthest.times(2)
-    }
-
-    pub(crate) fn is_heard(&self, participant: &Participant) -> bool {
-        let age = self.now.since(participant.as_of);
-        age <= self.gossip.times(3) + participant.delay + Micros::from_millis(50)
-    }
+/// The demand of a region.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub(crate) struct RegionDemand {
+    /// Units per second.
+    pub(crate) per_second: f64,
+    /// Units within the last seconds, of which the latest count most.
+    pub(crate) recent: f64,
 }
 
 /// A request to be decided.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ForecastQuery {
-    pub(crate) label: WindowId,
-    /// Since the window began.
-    pub(crate) elapsed: Micros,
-    pub(crate) left: Micros,
+pub(crate) struct ForecastQuery<'a> {
+    pub(crate) now: MonoTime,
+    pub(crate) cluster: ClusterTime,
+    pub(crate) links: &'a [RegionLink],
+    /// How long a region that cannot be reached keeps its share.
+    pub(crate) reclaim_after: Micros,
     pub(crate) cost: u64,
-    pub(crate) quantity: u64,
-    /// Known net use of all other regions, and what is kept for regions without known use.
-    pub(crate) others: u64,
-    /// Net use of the own region, as known.
-    pub(crate) own_region: u64,
-    /// Net use of the own session.
-    pub(crate) own_session: u64,
-    /// The own region's part of the whole by its weight, 0 to 1.
-    pub(crate) share: f64,
-    /// Whether a surge beyond the own share is admitted on evidence only.
-    pub(crate) evidence: bool,
-    /// A random number, evenly distributed. It decides about the remainder of a rounded share.
-    pub(crate) chance: u64,
+    /// The record, as far as it is cached.
+    pub(crate) entries: &'a Entries,
+    /// A random number from 0 to 1, for rounding.
+    pub(crate) chance: f64,
 }
 
-/// The ceiling that a request is decided by.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Ceiling {
-    /// The most that the own region may have used, this request included.
-    pub(crate) net: u64,
-    /// Units of the own cap that it holds until it is answered.
-    held: u64,
-}
-
-impl Ceiling {
-    /// A ceiling without a forecast.
-    pub(crate) const fn certain(net: u64) -> Self {
-        Self { net, held: 0 }
-    }
-}
-
-/// A node's report of its demand for a key, sent beside its counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct DemandNote {
-    /// The mean cost of requests, weighted by cost, which distinguishes few heavy requests from many light ones. 0: the
-    /// sender does not watch the key.
-    pub(crate) weight: u32,
-    /// Whether it has refused a request in the window.
-    pub(crate) stopped: bool,
-}
-
-impl DemandNote {
-    /// Encodes the note as a number for the wire.
-    pub(crate) fn to_bits(self) -> u64 {
-        u64::from(self.weight) << 2 | u64::from(self.stopped)
-    }
-
-    /// Decodes a note.
-    pub(crate) fn from_bits(bits: u64) -> Self {
-        let weight = u32::try_from(bits >> 2).unwrap_or(u32::MAX);
-        Self { weight, stopped: bits & 1 != 0 }
-    }
-}
-
-/// The result of a request.
+/// One region's counts at the last sample, and its demand until then.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RequestResult {
-    pub(crate) cost: u64,
-    /// Whether it passes by this limit.
-    pub(crate) passes: bool,
-    /// Net use of the own session after it.
-    pub(crate) own_session: u64,
-    /// What the own region has used after it, if its store reported that.
-    pub(crate) region: Option<Counts>,
-}
-
-/// The state of a node after its first refusal in the window.
-#[derive(Debug, Clone, Copy, PartialEq)]
-struct RefusalState {
-    at: MonoTime,
-    /// The most that the own session may use in the window.
-    cap: u64,
-    settled: Option<MonoTime>,
-    /// Units under way to the store since all nodes have stopped.
-    pending: u64,
-}
-
-/// Another node's demand for the key, as reported.
-#[derive(Debug, Clone, Copy, PartialEq)]
-struct PeerDemand {
-    session: SessionIndex,
+struct RegionSample {
+    region: RegionNumber,
+    label: WindowId,
+    used: u64,
+    /// Used and refused.
+    offered: u64,
     demand: Demand,
-    weight: u32,
-    /// The newest window that it has reported.
-    label: WindowId,
-    /// Whether it has refused in it.
-    stopped: bool,
 }
 
-/// Another node's report about a key.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct DemandReport {
-    pub(crate) session: SessionIndex,
-    pub(crate) label: WindowId,
-    /// Units requested from it since its last report.
-    pub(crate) units: u64,
-    pub(crate) note: DemandNote,
-    /// When it sent its previous report, of any key, and when it sent this one; by the own clock.
-    pub(crate) since: MonoTime,
-    pub(crate) told: MonoTime,
-}
-
-/// How soon peers should receive changes of the key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum GossipUrgency {
-    /// Later than usual: most of the limit is left, and will be for a while.
-    Later,
-    /// As usual.
-    Normal,
-    /// Sooner: it will be used up soon.
-    Soon,
-    /// At once: this node has refused for the first time, or demand has surged.
-    Now,
-}
-
-/// The forecast for one hot key, from all nodes' demand.
-#[derive(Debug, Clone, PartialEq)]
+/// The state of a hot key.
+#[derive(Debug)]
 pub(crate) struct Forecast {
-    memory: RateSmoothing,
-    window: Window,
-    label: WindowId,
-    own: Demand,
-    fast: EwmaRate,
-    /// Requested since `own` was last updated: units, and squares of costs.
-    asked: (f64, f64),
-    surged: Option<MonoTime>,
-    stop: Option<RefusalState>,
-    told: Vec<PeerDemand>,
-    /// The limit's quantity at the last decision.
-    quantity: u64,
-    /// What the own region has used in the window, as its store reported it.
-    region: Counts,
-    /// The largest cost of late: smaller ones lower it slowly.
+    shape: LimitShape,
+    /// The length of the limit's window, which may be shorter than its term.
+    length: Micros,
+    regions: Vec<RegionSample>,
+    /// The own region's use since the key is hot, at its last samples.
+    history: VecDeque<(ClusterTime, u64)>,
+    /// Units that the own region has used since the last of them.
+    unsampled: u64,
+    /// The cost of a recent large request.
     unit: f64,
-    /// Under rights: when rights were last requested from another region.
-    asked_others: Option<MonoTime>,
-    /// Reported transfers of third regions: giver, receiver, window and units.
-    given: Vec<(RegionNumber, RegionNumber, WindowId, u64)>,
-    /// Under rights: what each other region has received less what it has given, as last reported, and in which window.
-    balances: Vec<(RegionNumber, WindowId, i64)>,
-}
-
-/// A region's demand for one key.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct RegionDemand {
-    /// Units per second.
-    pub(crate) per_second: f64,
-    /// Units in the last seconds, which the rate is a mean of.
-    pub(crate) recent: f64,
-}
-
-/// The demand of all nodes for one key.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DemandOutlook {
-    /// Units that clients have requested in reachable other regions since their last reports.
-    pub(crate) under_way: f64,
-    /// Units per second at this node and those that it hears.
-    pub(crate) reachable: f64,
-    /// Units per second at silent nodes of other regions that do not count as dead yet.
-    pub(crate) unreachable: f64,
+    /// Units that this node has refused, and not yet sent to its store.
+    refused: u64,
+    /// When this node last requested rights.
+    requested_at: Option<MonoTime>,
+    /// When it was last requested, or merged.
+    touched: MonoTime,
 }
 
 impl Forecast {
-    /// A forecast for a key without known demand.
-    pub(crate) fn new(window: Window, label: WindowId, now: MonoTime) -> Self {
-        Self {
-            memory: RateSmoothing::of(window),
-            window,
-            label,
-            own: Demand::new(now),
-            fast: EwmaRate::default(),
-            asked: (0.0, 0.0),
-            surged: None,
-            stop: None,
-            told: Vec::new(),
-            quantity: 0,
-            region: Counts::default(),
-            unit: 1.0,
-            asked_others: None,
-            balances: Vec::new(),
-            given: Vec::new(),
-        }
-    }
-
-    /// Bytes held beside itself.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        memory::of_vec(&self.told) + memory::of_vec(&self.balances) + memory::of_vec(&self.given)
-    }
-
-    /// Sets the window that rates are smoothed for. Counts show only a limit's term, which may be longer.
-    pub(crate) fn set_window(&mut self, window: Window) {
-        (self.window, self.memory) = (window, RateSmoothing::of(window));
-    }
-
-    /// The demand of all nodes now.
-    pub(crate) fn outlook(&self, sight: &ForecastPeers<'_>) -> DemandOutlook {
-        let own = self.own.present(sight.now, self.unit, self.memory);
-        let mut outlook = DemandOutlook { reachable: own, ..DemandOutlook::default() };
-        for node in sight.participants {
-            let Some(told) = self.demand_of(node) else { continue };
-            let rate = told.demand.present(node.as_of, self.unit, self.memory);
-            let age = sight.now.since(node.as_of);
-            if node.region == RegionIndex::OWN {
-                outlook.reachable += if sight.is_heard(node) { rate } else { 0.0 };
-            } else if sight.is_heard(node) {
-                outlook.reachable += rate;
-                outlook.under_way += rate * seconds(age);
-            } else if age > SILENT + node.delay && age <= sight.reclaim_after {
-                outlook.unreachable += rate;
-            }
-        }
-        outlook
-    }
-
-    /// The cost of a large request of late, 1 or more.
+    /// The cost of a recent large request.
     pub(crate) const fn unit(&self) -> u64 {
         self.unit as u64
     }
 
-    /// Whether rights may be requested from another region: not again within `patience`. If so, this counts as a
-    /// request.
-    pub(crate) fn may_request_transfer(&mut self, now: MonoTime, patience: Micros) -> bool {
-        let may = self.asked_others.is_none_or(|at| now.since(at) >= patience);
-        if may {
-            self.asked_others = Some(now);
-        }
+    /// Notes a request. Returns the refusals that its operation takes to the store.
+    pub(crate) fn handle_request(&mut self, shape: LimitShape, cost: u64) -> u64 {
+        self.shape = shape;
+        self.unit = (0.9 * self.unit).max(cost as f64).max(1.0);
+        mem::take(&mut self.refused)
+    }
+
+    pub(crate) fn handle_refusal(&mut self, cost: u64) {
+        self.refused = self.refused.saturating_add(cost);
+    }
+
+    /// Whether rights may be requested from another region: not again within `apart`. If so, this counts as a request.
+    pub(crate) fn may_request_transfer(&mut self, now: MonoTime, apart: Micros) -> bool {
+        let may = self.requested_at.is_none_or(|at| now.since(at) >= apart);
+        self.requested_at = if may { Some(now) } else { self.requested_at };
         may
     }
 
-    /// Stores what another region has received less what it has given in a window.
-    pub(crate) fn note_balance(&mut self, region: RegionNumber, label: WindowId, balance: i64) {
-        let known = self.balances.iter_mut().find(|(of, ..)| *of == region);
-        match known {
-            Some((_, of, known)) if label >= *of => (*of, *known) = (label, balance),
-            Some(_) => {}
-            None => self.balances.push((region, label, balance)),
+    /// Takes the newest entries of the key.
+    pub(crate) fn observe(&mut self, entries: &Entries, now: ClusterTime) {
+        for of_region in entries.all().chunk_by(|a, b| (a.label, a.region) == (b.label, b.region)) {
+            self.observe_region(of_region, now);
         }
     }
 
-    /// Stores what a region has given to another one in a window.
-    pub(crate) fn note_given(
-        &mut self,
-        (from, to): (RegionNumber, RegionNumber),
-        label: WindowId,
-        amount: u64,
-    ) {
-        self.given.retain(|(.., of, _)| *of >= label);
-        match self.given.iter_mut().find(|(a, b, of, _)| (*a, *b, *of) == (from, to, label)) {
-            Some((.., known)) => *known = amount.max(*known),
-            None => self.given.push((from, to, label, amount)),
-        }
-    }
-
-    /// What third regions have given to a region in a window, and what it has given to them.
-    pub(crate) fn third_party_transfers(
-        &self,
-        region: RegionNumber,
-        label: WindowId,
-    ) -> (u64, u64) {
-        self.given.iter().filter(|(.., of, _)| *of == label).fold(
-            (0, 0),
-            |(to_it, by_it): (u64, u64), (from, to, _, amount)| match () {
-                () if *to == region => (to_it.saturating_add(*amount), by_it),
-                () if *from == region => (to_it, by_it.saturating_add(*amount)),
-                () => (to_it, by_it),
-            },
-        )
-    }
-
-    /// What another region has received less what it has given, as last reported.
-    pub(crate) fn balance(&self, region: RegionNumber, label: WindowId) -> i64 {
-        let known = self.balances.iter().find(|(of, at, _)| (*of, *at) == (region, label));
-        known.map_or(0, |(.., balance)| *balance)
-    }
-
-    /// The demand note of a session in a window: measured for the own session, as reported for others.
-    pub(crate) fn note(&self, session: SessionIndex, label: WindowId) -> DemandNote {
-        if session == SessionIndex::OWN {
-            let (units, squares) = (self.own.usual(), self.own.squares());
-            let weight = if units > 0.0 { libm::round(squares / units).max(1.0) as u32 } else { 1 };
-            return DemandNote { weight, stopped: self.has_stopped(label) };
-        }
-        let told = self.told.iter().find(|told| told.session == session);
-        told.map_or(DemandNote::default(), |told| DemandNote {
-            weight: told.weight,
-            stopped: told.stopped && told.label == label,
-        })
-    }
-
-    /// Whether this node has refused a request in the window.
-    fn has_stopped(&self, label: WindowId) -> bool {
-        self.label == label && self.stop.is_some()
-    }
-
-    /// Handles another node's report.
-    pub(crate) fn handle_report(&mut self, news: &DemandReport) {
-        let at = match self.told.iter().position(|told| told.session == news.session) {
-            Some(at) => at,
-            None => {
-                let (session, label) = (news.session, news.label);
-                let demand = Demand::new(news.since.min(news.told - FIRST_INTERVAL_MIN));
-                self.told.retain(|told| news.told.since(told.demand.at()) < PEER_DEMAND_KEPT);
-                if self.told.len() == PEER_DEMANDS_MAX {
-                    // There are few sessions, and ended ones are no longer reported.
-                    let oldest = (0..PEER_DEMANDS_MAX).min_by_key(|at| self.told[*at].demand.at());
-                    self.told.swap_remove(oldest.unwrap_or(0));
-                }
-                self.told.push(PeerDemand { session, demand, label, weight: 1, stopped: false });
-                self.told.len() - 1
-            }
-        };
-        let most = self.most();
-        let told = &mut self.told[at];
-        told.weight = news.note.weight.max(1);
-        let units = news.units as f64;
-        let squares = units * f64::from(told.weight);
-        told.demand.observe(units, squares, news.since, news.told, self.memory);
-        told.demand.believe(most);
-        if news.label > told.label {
-            (told.label, told.stopped) = (news.label, false);
-        }
-        told.stopped |= news.note.stopped && news.label == told.label;
-    }
-
-    /// Drops the demand of sessions that were replaced, once they outnumber the others. Otherwise each restart of a node
-    /// would add to every hot key for an hour.
-    pub(crate) fn drop_replaced_sessions(&mut self, participants: &[Participant]) {
-        if self.told.len() > 2 * participants.len() {
-            self.told.retain(|told| participants.iter().any(|node| node.session == told.session));
-            self.told.shrink_to(2 * participants.len());
-        }
-    }
-
-    /// The highest believable demand of a node, in units per second, and cost of a request. `None` before the first
-    /// decision.
-    fn most(&self) -> Option<(f64, f64)> {
-        let quantity = (self.quantity > 0).then_some(self.quantity as f64)?;
-        let per = seconds(self.window.usual_length().min(Micros::from_secs(1)));
-        Some((DEMAND_MAX * quantity / per, quantity))
-    }
-
-    /// Records a request, however it will be answered.
-    pub(crate) fn handle_request(
-        &mut self,
-        now: MonoTime,
-        label: WindowId,
-        cost: u64,
-    ) -> GossipUrgency {
-        self.enter_window(label);
-        let cost_now = cost as f64;
-        self.unit = if cost_now < self.unit { (0.9 * self.unit).max(cost_now) } else { cost_now };
-        self.asked.0 += cost as f64;
-        self.asked.1 += cost as f64 * cost as f64;
-        let over = now.since(self.own.at());
-        if over < OWN_EVERY {
-            return GossipUrgency::Normal;
-        }
-        let (units, squares) = mem::take(&mut self.asked);
-        self.fast.observe(units, over, FAST);
-        self.own.observe(units, squares, self.own.at(), now, self.memory);
-        // Demand that appears for the first time is a surge too.
-        let (fast, usual) = (self.fast.unwatched_as_none(), self.own.unwatched_as_none());
-        let surges = fast > SURGE_FACTOR * usual && fast * seconds(FAST) >= SURGE_UNITS;
-        if surges && self.surged.is_none_or(|at| now.since(at) >= SURGE_LASTS) {
-            self.surged = Some(now);
-            return GossipUrgency::Now;
-        }
-        GossipUrgency::Normal
-    }
-
-    /// The ceiling for the store's command: the most that the own region may have used in the window for the request to
-    /// pass. Also returns how soon peers should receive changes of the key.
-    pub(crate) fn ceiling(
-        &mut self,
-        question: &ForecastQuery,
-        sight: &ForecastPeers<'_>,
-    ) -> (Ceiling, GossipUrgency) {
-        self.enter_window(question.label);
-        self.note_quantity(question.quantity);
-        let question =
-            &ForecastQuery { own_region: question.own_region.max(self.region.net()), ..*question };
-        (self.decide(question, sight), self.urgency(question, sight))
-    }
-
-    /// Sets the limit's quantity for the next decisions.
-    pub(crate) fn note_quantity(&mut self, quantity: u64) {
-        if mem::replace(&mut self.quantity, quantity) == quantity {
-            return;
-        }
-        if let Some(stop) = &mut self.stop {
-            // The rest has changed: it is shared out again at once.
-            stop.settled = None;
-        }
-        let most = self.most();
-        self.told.iter_mut().for_each(|told| told.demand.believe(most));
-    }
-
-    /// Releases what a request's ceiling holds: it was answered, or gets another ceiling.
-    pub(crate) fn release(&mut self, label: WindowId, ceiling: Ceiling) {
-        if let Some(stop) = self.stop.as_mut().filter(|_| self.label == label) {
-            stop.pending = stop.pending.saturating_sub(ceiling.held);
-        }
-    }
-
-    /// The most that the own region may use in the window, by the known and expected use of the others. A `bounded`
-    /// limit is overdrawn up to there.
-    pub(crate) fn expected(&mut self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> u64 {
-        self.enter_window(question.label);
-        let certain = question.quantity.saturating_sub(question.others);
-        let (growth, variance) = self.growth(question, sight);
-        certain.saturating_sub(self.kept_free(growth, variance, question, sight))
-    }
-
-    /// Units to keep free for growth with this mean and variance.
-    fn kept_free(
-        &self,
-        growth: f64,
-        variance: f64,
-        question: &ForecastQuery,
-        sight: &ForecastPeers<'_>,
-    ) -> u64 {
-        if variance < 1.0 {
-            // Less than one request is under way: nothing to forecast.
-            return 0;
-        }
-        let correctable = seconds(question.left) / seconds(sight.round()).max(1e-6);
-        let margin = MARGIN * libm::sqrt(variance) * correctable.min(1.0);
-        libm::ceil(growth + margin) as u64
-    }
-
-    /// The demand of a region, summed over its `nodes`, and this node if it is the own region.
-    pub(crate) fn demand_in<'a>(
-        &self,
-        now: MonoTime,
-        is_own: bool,
-        nodes: impl Iterator<Item = &'a Participant>,
-    ) -> RegionDemand {
-        let of = |demand: &Demand, at| RegionDemand {
-            per_second: demand.present(at, self.unit, self.memory),
-            recent: demand.recent(at, self.memory),
-        };
-        let own = if is_own { of(&self.own, now) } else { RegionDemand::default() };
-        let told = nodes.filter_map(|node| Some(of(&self.demand_of(node)?.demand, node.as_of)));
-        told.fold(own, |sum, more| RegionDemand {
-            per_second: sum.per_second + more.per_second,
-            recent: sum.recent + more.recent,
-        })
-    }
-
-    fn decide(&mut self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> Ceiling {
-        let certain = question.quantity.saturating_sub(question.others);
-        let free = Ceiling::certain;
-        if self.stop.is_some() && self.all_have_stopped(question, sight) {
-            self.settle(question, sight);
-            let Some(stop) = &mut self.stop else { return free(certain) };
-            let wants = question.own_session + stop.pending + question.cost;
-            if wants > stop.cap {
-                return free(0);
-            }
-            stop.pending += question.cost;
-            return Ceiling { net: certain, held: question.cost };
-        }
-        let (growth, variance) = self.growth(question, sight);
-        if variance < 1.0 {
-            return free(certain);
-        }
-        let ceiling = certain.saturating_sub(self.kept_free(growth, variance, question, sight));
-        if question.evidence && self.lacks_evidence(question, sight) {
-            let share = libm::floor(question.share * question.quantity as f64) as u64;
-            // With this much left, evidence does not matter.
-            let likewise = libm::ceil(self.if_all_surge(sight)) as u64;
-            return free(ceiling.min(share.max(ceiling.saturating_sub(likewise))));
-        }
-        free(ceiling)
-    }
-
-    /// Handles the result of a request in the window `label` that had a `ceiling`. A refusal stops the node in the
-    /// window, unless the request was much heavier than most: others may still fit.
-    pub(crate) fn handle_answer(
-        &mut self,
-        now: MonoTime,
-        label: WindowId,
-        ceiling: Ceiling,
-        answered: &RequestResult,
-    ) -> GossipUrgency {
-        if self.label != label {
-            return GossipUrgency::Normal;
-        }
-        self.region = self.region.max(answered.region.unwrap_or_default());
-        self.release(label, ceiling);
-        let weight = self.note(SessionIndex::OWN, label).weight;
-        let heavy = answered.cost > u64::from(weight).saturating_mul(HEAVY);
-        if answered.passes || heavy || self.stop.is_some() {
-            return GossipUrgency::Normal;
-        }
-        self.stop =
-            Some(RefusalState { at: now, cap: answered.own_session, settled: None, pending: 0 });
-        GossipUrgency::Now
-    }
-
-    /// Records a refund of this node. All nodes may spend it again, even those that have stopped.
-    pub(crate) fn handle_refund(&mut self, label: WindowId, amount: u64) {
-        if self.label == label {
-            self.region.refunded = self.region.refunded.saturating_add(amount);
-            if let Some(stop) = &mut self.stop {
-                stop.settled = None;
-            }
-        }
-    }
-
-    /// Drops the state of an earlier window.
-    fn enter_window(&mut self, label: WindowId) {
-        if label > self.label {
-            self.label = label;
-            self.stop = None;
-            self.region = Counts::default();
-        }
-    }
-
-    /// The expected demand at nodes of other regions that is not known here yet, and its variance.
-    fn growth(&self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> (f64, f64) {
-        let others = sight.participants.iter().filter(|p| p.region != RegionIndex::OWN);
-        others.fold((0.0, 0.0), |(growth, variance), participant| {
-            let Some(told) = self.demand_of(participant) else {
-                return (growth, variance);
-            };
-            let over = told.label > question.label;
-            if over || (told.label == question.label && told.stopped && self.stop.is_none()) {
-                return (growth, variance);
-            }
-            let age = sight.now.since(participant.as_of);
-            if age > sight.reclaim_after {
-                return (growth, variance);
-            }
-            let counted = if told.label < question.label { age.min(question.elapsed) } else { age };
-            let (units, squares) = told.demand.fading(participant.as_of, self.memory);
-            let (mut units, mut squares) = (units * seconds(counted), squares * seconds(counted));
-            if !sight.is_heard(participant) {
-                // Perhaps it is cut off: it will not take more than its share.
-                let most = self.share_of(told, question);
-                if units > most {
-                    squares *= most / units;
-                    units = most;
-                }
-            }
-            (growth + units, variance + squares)
-        })
-    }
-
-    /// A node's share of the quantity, by demand over a longer time.
-    fn share_of(&self, told: &PeerDemand, question: &ForecastQuery) -> f64 {
-        let all: f64 = self.told.iter().map(|told| told.demand.slow()).sum();
-        let all = all + self.own.slow();
-        if all > 0.0 { told.demand.slow() / all * question.quantity as f64 } else { 0.0 }
-    }
-
-    /// Units kept for silent nodes of other regions that do not count as dead yet: their expected demand in the whole
-    /// window, up to their share.
-    fn kept_for_silent(&self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> f64 {
-        let silent = sight.participants.iter().filter(|participant| {
-            let age = sight.now.since(participant.as_of);
-            participant.region != RegionIndex::OWN
-                && !sight.is_heard(participant)
-                && age <= sight.reclaim_after
-        });
-        let window = seconds(question.elapsed + question.left);
-        silent
-            .filter_map(|participant| {
-                let told = self.demand_of(participant)?;
-                let (rate, _) = told.demand.fading(participant.as_of, self.memory);
-                Some((rate * window).min(self.share_of(told, question)))
-            })
-            .sum()
-    }
-
-    /// Whether all reachable nodes have stopped in the window, or are idle, and their use when this node stopped is
-    /// known.
-    fn all_have_stopped(&self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> bool {
-        let Some(stop) = &self.stop else { return false };
-        sight.participants.iter().filter(|p| sight.is_heard(p)).all(|participant| {
-            let Some(told) = self.demand_of(participant) else {
-                return true;
-            };
-            let age = seconds(sight.now.since(participant.as_of));
-            let quiet = told.demand.fading(participant.as_of, self.memory).0 * age < QUIET;
-            let stopped = told.label == question.label && told.stopped;
-            told.label > question.label || ((stopped || quiet) && participant.as_of > stop.at)
-        })
-    }
-
-    /// Takes a part of what is left, by demand, once per round trip.
-    fn settle(&mut self, question: &ForecastQuery, sight: &ForecastPeers<'_>) {
-        let Some(mut stop) = self.stop else { return };
-        if stop.settled.is_some_and(|at| sight.now.since(at) < sight.round()) {
-            return;
-        }
-        let used = question.others.saturating_add(question.own_region);
-        let left = question.quantity.saturating_sub(used) as f64;
-        let left = (left - self.kept_for_silent(question, sight)).max(0.0);
-        let own = self.own.fading(sight.now, self.memory).0;
-        let all = own + self.demand_of_others(sight);
-        let part = if all > 0.0 { left * own / all } else { 0.0 };
-        let rest = part - libm::floor(part);
-        let lucky = (question.chance >> 11) as f64 / (1_u64 << 53) as f64;
-        stop.cap = question.own_session + libm::floor(part) as u64 + u64::from(lucky < rest);
-        stop.settled = Some(sight.now);
-        self.stop = Some(stop);
-    }
-
-    /// The demand at all other reachable nodes, in units per second.
-    fn demand_of_others(&self, sight: &ForecastPeers<'_>) -> f64 {
-        let heard = sight.participants.iter().filter(|p| sight.is_heard(p));
-        heard
-            .map(|p| self.demand_of(p).map_or(0.0, |t| t.demand.fading(p.as_of, self.memory).0))
-            .sum()
-    }
-
-    fn demand_of(&self, participant: &Participant) -> Option<&PeerDemand> {
-        self.told.iter().find(|told| told.session == participant.session)
-    }
-
-    /// How soon peers need the key's changes, by when the limit is likely to be used up. After that the usual pace is
-    /// enough: the demand then is the basis of the next window's forecast.
-    fn urgency(&self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> GossipUrgency {
-        if self.stop.is_some() {
-            return GossipUrgency::Normal;
-        }
-        let used = question.others.saturating_add(question.own_region);
-        let left = question.quantity.saturating_sub(used);
-        let own = self.own.fading(sight.now, self.memory).0;
-        let demand = own + self.demand_of_others(sight);
-        let lasts = left as f64 / demand.max(1e-9);
-        if lasts < seconds(sight.gossip.times(3) + Micros::from_millis(150)) {
-            GossipUrgency::Soon
-        } else if left * 2 > question.quantity && lasts > 0.6 {
-            GossipUrgency::Later
+    /// Takes the entries of one region in one window.
+    fn observe_region(&mut self, entries: &[Entry], now: ClusterTime) {
+        let Entry { region, label, .. } = entries[0];
+        let sum = |of: fn(&Entry) -> u64| entries.iter().map(of).fold(0, u64::saturating_add);
+        let (used, offered) = (sum(|e| e.counts.used), sum(|e| e.counts.used + e.refused));
+        let (start, end) = (self.shape.window.start(label), self.shape.window.end(label));
+        // A region stamps its counts only once the key is hot there.
+        let (stamp, unstamped) = if region == RegionNumber::OWN {
+            (None, now)
         } else {
-            GossipUrgency::Normal
+            (entries.iter().map(|entry| entry.at).max(), (now - UNSTAMPED_AGE).max(start))
+        };
+        // Counts of the windows between are unknown, as after a cut. So the demand is measured anew.
+        self.regions.retain(|sample| sample.region != region || sample.label >= label.previous());
+        let place =
+            self.regions.iter().position(|sample| sample.region == region).unwrap_or_else(|| {
+                let at = stamp.filter(|at| at.0 > 0).unwrap_or(unstamped).min(now).min(end);
+                let demand = Demand::new(self.length, start.min(at - FIRST_INTERVAL_MIN));
+                self.regions.push(RegionSample { region, label, used, offered: 0, demand });
+                self.regions.len() - 1
+            });
+        let sample = &mut self.regions[place];
+        let (before, used_before) = match label.cmp(&sample.label) {
+            core::cmp::Ordering::Less => return,
+            core::cmp::Ordering::Equal => (sample.offered, sample.used),
+            // What is carried over into a new term was not requested in it.
+            _ if self.shape.counting == Counting::RenewingRights => (offered, used),
+            core::cmp::Ordering::Greater => (0, 0),
+        };
+        let at = stamp.filter(|at| *at > sample.demand.at).unwrap_or(unstamped).min(now).min(end);
+        let (units, more) = (offered.saturating_sub(before), used.saturating_sub(used_before));
+        let is_due =
+            at.since(sample.demand.at) >= SAMPLE_EVERY && (units > 0 || label > sample.label);
+        if is_due {
+            sample.demand.observe(units as f64, at);
+            (sample.label, sample.used, sample.offered) = (label, used, offered);
+        }
+        if region == RegionNumber::OWN {
+            self.unsampled = if is_due { 0 } else { more };
+            if is_due {
+                let all = self.history.back().map_or(0, |(_, all)| *all);
+                self.history.push_back((at, all.saturating_add(more)));
+                while self.history.get(1).is_some_and(|(at, _)| now.since(*at) > HISTORY) {
+                    self.history.pop_front();
+                }
+            }
         }
     }
 
-    /// The demand at nodes of other regions that is not known here yet, if each had as much as this one.
-    fn if_all_surge(&self, sight: &ForecastPeers<'_>) -> f64 {
-        let others = sight.participants.iter().filter(|p| p.region != RegionIndex::OWN);
-        let ages =
-            others.map(|p| sight.now.since(p.as_of)).filter(|age| *age <= sight.reclaim_after);
-        let (own, _) = self.own.fading(sight.now, self.memory);
-        ages.map(|age| own * seconds(age)).sum()
+    /// Units that the own region has used within the last `span`. `None` if the key has not been hot for so long.
+    fn used_within(&self, span: Micros, now: ClusterTime) -> Option<f64> {
+        let remembered = span.min(HISTORY);
+        let from = now - remembered;
+        let after = self.history.partition_point(|(at, _)| *at <= from);
+        let (before_at, before) = *self.history.get(after.checked_sub(1)?)?;
+        let then = self.history.get(after).map_or(before as f64, |(at, all)| {
+            // The use of a sample came just before it, also after a pause.
+            let began = before_at.max(*at - SAMPLE_EVERY);
+            before as f64
+                + (all - before) as f64 * seconds(from.since(began)) / seconds(at.since(began))
+        });
+        let used = (self.history.back()?.1 + self.unsampled) as f64 - then;
+        Some(used * seconds(span) / seconds(remembered).max(1e-6))
     }
 
-    /// Whether the own demand has just surged beyond the own share, and not all nodes have reported since that theirs
-    /// has not.
-    fn lacks_evidence(&self, question: &ForecastQuery, sight: &ForecastPeers<'_>) -> bool {
-        let Some(surged) = self.surged.filter(|at| sight.now.since(*at) < SURGE_LASTS) else {
-            return false;
-        };
-        // An idle node sends a frame only once a second.
-        let lives = |p: &&Participant| sight.now.since(p.as_of) <= SILENT + p.delay;
-        let mut heard = sight.participants.iter().filter(lives);
-        question.own_region as f64 > question.share * question.quantity as f64
-            && heard.any(|participant| participant.as_of <= surged)
+    fn demand_of(&self, region: RegionNumber) -> Option<&Demand> {
+        self.regions.iter().find(|sample| sample.region == region).map(|sample| &sample.demand)
     }
+
+    /// The demand of a region, if it is known that no request came between its last counts and `as_of`.
+    pub(crate) fn demand_in(&self, region: RegionNumber, as_of: ClusterTime) -> RegionDemand {
+        self.demand_of(region).map_or_else(RegionDemand::default, |demand| RegionDemand {
+            per_second: demand.present(as_of, self.unit),
+            recent: demand.recent(as_of),
+        })
+    }
+
+    /// Units per second in all regions, as of their last counts.
+    pub(crate) fn total_demand(&self) -> f64 {
+        self.regions.iter().map(|sample| sample.demand.slow()).sum()
+    }
+
+    /// Units of the limit's capacity that a request must leave to other regions.
+    pub(crate) fn kept(&self, query: &ForecastQuery<'_>) -> u64 {
+        let ForecastQuery { now, cluster, cost, chance, .. } = *query;
+        let (window, counting) = (self.shape.window, self.shape.counting);
+        let label = window.id_at(cluster);
+        let is_fixed = matches!(counting, Counting::FixedWindow | Counting::Rights);
+        // Use before a fixed window began does not count in it.
+        let span_max = if is_fixed { cluster.since(window.start(label)) } else { self.length };
+        let own = self.demand_of(RegionNumber::OWN);
+        let own_rate = own.map_or(0.0, |own| own.present(cluster, self.unit));
+        let mut all_rates = own_rate;
+        let (mut possible, mut expected, mut cut_off, mut round) = (0.0, 0.0, 0.0, Micros(1));
+        for sample in self.regions.iter().filter(|sample| sample.region != RegionNumber::OWN) {
+            let age = cluster.since(sample.demand.at);
+            let link = query.links.iter().find(|link| link.region == sample.region);
+            let Some(link) = link.filter(|link| link.is_reachable(now)) else {
+                // Its demand at its last counts holds only if they came just before the link failed.
+                let idle = link.map_or(age, |link| age.saturating_sub(now.since(link.as_of)));
+                if age < query.reclaim_after && idle < Micros::from_secs(2) {
+                    cut_off += self.left_to_cut_off(sample, age.min(span_max), query);
+                }
+                continue;
+            };
+            // Counts that have not changed for longer than changes take show that no request came.
+            let age = age.min(link.lag_max());
+            let rate = sample.demand.present(cluster - age, self.unit);
+            let span = age.min(span_max);
+            let all = rate * seconds(span);
+            let model = own.filter(|_| own_rate > 0.0).zip(self.used_within(span, cluster));
+            all_rates += rate;
+            possible += all;
+            expected += model.map_or(all, |(own, used)| {
+                // A fixed window fills within moments, so only the present ratio matters to it.
+                let present = rate / own_rate;
+                let ratio = if is_fixed { present } else { sample.demand.ratio_to(own, present) };
+                all.min((used + chance * cost as f64) * ratio)
+            });
+            round = round.max(link.lag_max() + link.delay);
+        }
+        let deviation = libm::sqrt(expected * self.unit);
+        let kept = match counting {
+            // Less than one request is under way: nothing to forecast.
+            _ if possible < 1.0 => 0.0,
+            Counting::FixedWindow | Counting::Rights => {
+                // The margin shrinks as the time runs out in which it could still be used.
+                let correctable = seconds(window.end(label).since(cluster)) / seconds(round);
+                expected + MARGIN * deviation * correctable.min(1.0)
+            }
+            // While nearly all requests pass, a forecast that is too high by chance refuses, and a low one gains nothing.
+            Counting::SlidingWindow => (expected - deviation * expected / possible).max(0.0),
+            Counting::Bucket { burst } => {
+                // Late counts fill a bucket as much as timely ones. So room is kept only for a demand above its rate.
+                let load = all_rates * seconds(self.length) / self.shape.quantity as f64;
+                let most = BUCKET_KEPT_MAX * burst.saturating_sub(cost) as f64;
+                (expected * (load - 1.0).clamp(0.0, 1.0)).min(most)
+            }
+            _ => expected,
+        };
+        (kept + cut_off + chance) as u64
+    }
+
+    /// Units that a region which cannot be reached is expected to have used within `span`: at most its share.
+    fn left_to_cut_off(
+        &self,
+        sample: &RegionSample,
+        span: Micros,
+        query: &ForecastQuery<'_>,
+    ) -> f64 {
+        let (quantity, all) =
+            (self.shape.quantity as f64, self.total_demand().max(f64::MIN_POSITIVE));
+        let label = self.shape.window.id_at(query.cluster);
+        let known = |label| {
+            let entries = query.entries.of(label).filter(|entry| entry.region == sample.region);
+            entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
+        };
+        let counted = match self.shape.counting {
+            Counting::Bucket { burst } => {
+                // A level that is kept free does not slow a bucket down. So the region keeps to its share of the rate.
+                let share = self.demand_of(RegionNumber::OWN).map_or(0.0, Demand::slow) / all;
+                let allowed = share * quantity * seconds(HISTORY) / seconds(self.length);
+                let is_ahead = self
+                    .used_within(HISTORY, query.cluster)
+                    .is_some_and(|used| used >= allowed.max(1.0));
+                return if is_ahead { burst as f64 } else { 0.0 };
+            }
+            Counting::RenewingRights => return 0.0,
+            Counting::SlidingWindow => {
+                known(label) + still_counts(known(label.previous()), self.length, query.cluster)
+            }
+            _ => known(label),
+        };
+        let rate = sample.demand.slow();
+        // In a fixed window its share is kept from the start, or the regions that are in touch would use it first.
+        let ahead = if self.shape.counting == Counting::SlidingWindow {
+            Micros::ZERO
+        } else {
+            self.shape.window.end(label).since(query.cluster)
+        };
+        (rate * seconds(span + ahead.min(query.reclaim_after)))
+            .min(quantity * rate / all - counted as f64)
+            .max(0.0)
+    }
+}
+
+/// A bounded table of hot keys. A key without room is decided as under `plain`.
+#[derive(Debug)]
+pub(crate) struct HotKeys {
+    table: KeyTable<Forecast>,
+    /// How often there was no room.
+    refused: u64,
+}
+
+impl HotKeys {
+    /// An empty table for `keys_max` keys.
+    pub(crate) const fn new(keys_max: usize) -> Self {
+        Self { table: KeyTable::new(keys_max), refused: 0 }
+    }
+
+    /// How often a key found no room.
+    pub(crate) const fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.table.memory_bytes(|hot| memory::of_vec(&hot.regions) + memory::of_queue(&hot.history))
+    }
+
+    /// The forecast of a key, if it is hot.
+    pub(crate) fn get(&self, key: &Key) -> Option<&Forecast> {
+        self.table.get(key)
+    }
+
+    /// The forecast of a key, if it is hot. Marks the key as in use now.
+    pub(crate) fn touch(&mut self, key: &Key, now: MonoTime) -> Option<&mut Forecast> {
+        let forecast = self.table.get_mut(key)?;
+        forecast.touched = forecast.touched.max(now);
+        Some(forecast)
+    }
+
+    /// Makes a key hot, if there is room. `length` is that of its limit's window.
+    pub(crate) fn watch(&mut self, key: &Key, shape: LimitShape, length: Micros, now: MonoTime) {
+        if self.table.is_full() {
+            self.table.sweep_places(ROOM_SWEEP_PLACES, |forecast| is_idle(forecast, now));
+        }
+        let new = || Forecast {
+            shape,
+            length,
+            regions: Vec::new(),
+            history: VecDeque::new(),
+            unsampled: 0,
+            unit: 1.0,
+            refused: 0,
+            requested_at: None,
+            touched: now,
+        };
+        self.refused += u64::from(self.table.entry(key, new).is_none());
+    }
+
+    /// Removes idle keys from the next part of the table.
+    pub(crate) fn sweep(&mut self, now: MonoTime) {
+        self.table.sweep(|forecast| is_idle(forecast, now));
+    }
+}
+
+/// Whether a key had no request for two windows: 10 s at least, and a minute at most.
+fn is_idle(forecast: &Forecast, now: MonoTime) -> bool {
+    now.since(forecast.touched)
+        > forecast.length.times(2).clamp(Micros::from_secs(10), Micros::from_secs(60))
 }

@@ -6,8 +6,8 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Consistency, GlobalMeter, Limit, MatchBudget, Policy,
-    PolicySet, QUANTITY_MAX, ValuePattern,
+    Algorithm, Attributes, Condition, Consistency, Limit, MatchBudget, Policy, PolicySet,
+    QUANTITY_MAX, ValuePattern,
 };
 use crate::ids::{CallerHasher, LimitId, Secret};
 
@@ -196,7 +196,7 @@ impl Limit {
     fn drop_rights(&mut self) {
         if self.has_rights() {
             self.consistency = Consistency::Plain;
-            self.meter = self.meter.and(GlobalMeter::of(self.algorithm, false));
+            self.renews = false;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How regions keep a global bucket or sliding window together.
+//! The terms of `strict` and `bounded` buckets and sliding windows, whose rights renew.
 
 use alloc::{
     format,
@@ -6,7 +6,7 @@ use alloc::{
     sync::Arc,
 };
 
-use super::{Algorithm, Limit, Policy, PolicySet};
+use super::{Limit, Policy, PolicySet};
 use crate::{
     algorithm::Renewal,
     amount::COUNT_MAX,
@@ -19,59 +19,30 @@ const TERM_WINDOWS: u64 = 60;
 /// … or as many as fit into this time, and one at least. A store that cannot be healed is closed until its term ends.
 const TERM_MAX: Micros = Micros::from_secs(300);
 
-/// The mechanism of a global bucket or sliding window.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum GlobalMeter {
-    /// A `plain` or `eventual` sliding window: the store's window, less the weighted counts of other regions.
-    WeightedCounts,
-    /// A `plain` or `eventual` bucket: each node has a copy of the whole bucket.
-    Mirror,
-    /// `bounded` and `strict`: each region has rights to a share, which renew.
-    Rights,
-}
-
-impl GlobalMeter {
-    /// The mechanism for an algorithm; `None` if counts are all that regions need.
-    pub(super) const fn of(algorithm: Algorithm, has_rights: bool) -> Option<Self> {
-        match algorithm {
-            Algorithm::FixedWindow | Algorithm::SlidingLog | Algorithm::Concurrency => None,
-            _ if has_rights => Some(Self::Rights),
-            Algorithm::SlidingWindow => Some(Self::WeightedCounts),
-            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => Some(Self::Mirror),
-        }
-    }
-}
-
 impl Limit {
     /// The periods that its counts and transfers belong to, and that `label` numbers: usually its windows.
     ///
     /// Where rights renew, a term has 60 windows, but lasts five minutes at most unless one window is longer. Shares
     /// stay where they were transferred to until the term ends.
     pub fn term(&self) -> Window {
-        if self.meter != Some(GlobalMeter::Rights) {
+        if !self.renews {
             return self.window;
         }
         Window::new(self.window.usual_length().times(self.windows_of_term())).unwrap_or(self.window)
     }
 
     fn windows_of_term(&self) -> u64 {
-        match self.meter {
-            Some(GlobalMeter::Rights) => {
-                (TERM_MAX.0 / self.window.usual_length().0).clamp(1, TERM_WINDOWS)
-            }
-            _ => 1,
+        if self.renews {
+            (TERM_MAX.0 / self.window.usual_length().0).clamp(1, TERM_WINDOWS)
+        } else {
+            1
         }
     }
 
-    /// The most that may be used in one term: more counts as over-admission.
+    /// The most that may be used in one term.
     pub(crate) fn max_per_term(&self) -> u64 {
-        match (self.meter, self.bucket()) {
-            (None, _) => self.quantity,
-            (Some(_), bucket) => {
-                let burst = bucket.map_or(0, |bucket| bucket.capacity);
-                self.quantity.saturating_mul(self.windows_of_term()).saturating_add(burst)
-            }
-        }
+        let burst = self.bucket().map_or(0, |bucket| bucket.capacity);
+        self.quantity.saturating_mul(self.windows_of_term()).saturating_add(burst)
     }
 
     /// The time in which a whole capacity becomes free again, rounded up: a bucket's drain time, else the window.
@@ -91,7 +62,7 @@ impl Limit {
     /// The rule by which its used rights become free again; `None` if they do not, or if it has no rights.
     pub fn renewal(&self) -> Option<Renewal> {
         let rule = if self.bucket().is_some() { Renewal::Bucket } else { Renewal::SlidingWindow };
-        (self.meter == Some(GlobalMeter::Rights)).then(|| rule(self.refill_time()))
+        self.renews.then(|| rule(self.refill_time()))
     }
 
     /// How long use of one term still counts in the next, with the quantity of any tier or override.
@@ -101,7 +72,7 @@ impl Limit {
 
     /// Returns what is wrong if its rights cannot renew.
     pub(super) fn check_term(&self) -> Result<(), String> {
-        if self.meter != Some(GlobalMeter::Rights) {
+        if !self.renews {
             return Ok(());
         }
         let consistency = self.consistency.as_str();
@@ -127,15 +98,15 @@ impl PolicySet {
     /// regional ones.
     #[must_use]
     pub fn without_cluster(self) -> Self {
-        let has_meters = |policy: &Policy| policy.limits.iter().any(|limit| limit.meter.is_some());
-        if !self.policies.iter().any(|policy| has_meters(policy)) {
+        let renews = |policy: &Policy| policy.limits.iter().any(|limit| limit.renews);
+        if !self.policies.iter().any(|policy| renews(policy)) {
             return self;
         }
         let alone = |policy: Arc<Policy>| {
             let mut policy = Arc::unwrap_or_clone(policy);
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
             for limit in policy.limits.iter_mut().chain(adjusted) {
-                if limit.meter.take().is_some() {
+                if core::mem::take(&mut limit.renews) {
                     // Its records have another form, so a cluster must never find them.
                     limit.id = LimitId::of(&[&limit.id.0.to_string(), "alone"]);
                 }

@@ -21,7 +21,6 @@ pub use duration::ParseDurationError;
 pub use error::PolicyError;
 pub use explain::{ExplainedLimit, PolicyExplanation, QuantitySource};
 pub use glob::{GLOB_BYTES_MAX, Glob, GlobError};
-pub use global::GlobalMeter;
 pub use load::{
     ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, FILE_BYTES_MAX, LIMITS_MAX, NAME_CHARS_MAX, POLICIES_MAX,
     parse_percent,
@@ -31,6 +30,7 @@ pub use network::{IpNetwork, IpNetworkError, counted_address, parse_address};
 pub use overrides::{Override, Overrides};
 pub use quantities::{Adjustment, Adjustments, Tier};
 pub use request::{RequestLimit, RequestLimitError};
+pub(crate) use shape::{Counting, LimitShape};
 
 use canary::Cohort;
 use fingerprint::CommonStarts;
@@ -59,6 +59,7 @@ mod network;
 mod overrides;
 mod quantities;
 mod request;
+mod shape;
 mod suggest;
 mod warnings;
 
@@ -225,8 +226,8 @@ pub struct Limit {
     pub scope: Scope,
     /// What a global limit promises; `Plain` (and without meaning) for a regional one.
     pub consistency: Consistency,
-    /// How regions keep it together, if it is a global bucket or sliding window and there is a cluster.
-    pub meter: Option<GlobalMeter>,
+    /// Whether its rights renew: it is a `strict` or `bounded` bucket or sliding window, and there is a cluster.
+    pub renews: bool,
     /// Number of its name and shape; see [`LimitId`].
     pub id: LimitId,
 }
@@ -261,14 +262,13 @@ impl Limit {
         }
     }
 
-    /// The store's rule for a window that starts at `starts` by the store's clock. `before` is the region's known usage
-    /// in the previous window. `None` for fixed windows and concurrency limits, which need no more than counts and
-    /// holds, and where mirrors or rights decide.
-    pub const fn rule(&self, starts: StoreTime, before: u64) -> Option<Rule> {
-        if matches!(self.meter, Some(GlobalMeter::Mirror | GlobalMeter::Rights)) {
+    /// The store's rule for a window that starts at `starts` by the store's clock. `None` for fixed windows and
+    /// concurrency limits, which need no more than counts and holds, and where rights decide.
+    pub const fn rule(&self, starts: StoreTime) -> Option<Rule> {
+        if self.renews {
             return None;
         }
-        let window = WindowBounds { starts, length: self.window.usual_length(), before };
+        let window = WindowBounds { starts, length: self.window.usual_length() };
         match self.algorithm {
             Algorithm::FixedWindow | Algorithm::Concurrency => None,
             Algorithm::SlidingWindow => Some(Rule::SlidingWindow(window)),
@@ -276,15 +276,6 @@ impl Limit {
             Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
                 Some(Rule::Bucket(window, bucket))
             }
-        }
-    }
-
-    /// The consistency by which it is decided. An `eventual` sliding window is decided like a `plain` one: with
-    /// forecasts, all regions would claim the same room as it becomes free.
-    pub const fn decided_as(&self) -> Consistency {
-        match (self.algorithm, self.consistency) {
-            (Algorithm::SlidingWindow, Consistency::Eventual) => Consistency::Plain,
-            (_, consistency) => consistency,
         }
     }
 

@@ -7,7 +7,8 @@ use alloc::{
 };
 
 use super::{
-    Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText, suggest::nearest,
+    Algorithm, Condition, Limit, Policy, PolicySet, Scope, ValuePattern, error::QuotedText,
+    suggest::nearest,
 };
 use crate::time::Micros;
 
@@ -66,7 +67,9 @@ fn global_warnings(limit: &Limit, clock_error: Micros) -> impl Iterator<Item = S
     let short = is_short.then(|| format!(
         "{consistency} with a window below ten times cluster.clock_error: regions may count the same moment in different windows"
     ));
-    let is_shallow = limit.meter.is_some() && limit.refill_time() < REFILL_MIN;
+    let is_shallow = limit.scope == Scope::Global
+        && limit.algorithm != Algorithm::FixedWindow
+        && limit.refill_time() < REFILL_MIN;
     let shallow = is_shallow.then(|| format!(
         "it refills within {} ms, about as fast as counts travel between regions, so it refuses requests that would fit: write a larger burst or a longer window",
         limit.refill_time().as_millis_ceil()

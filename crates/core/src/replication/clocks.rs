@@ -4,7 +4,7 @@ use alloc::{collections::BTreeMap, vec::Vec};
 
 use crate::{
     clock::{ClockSnapshot, Estimate, TIME_MAX},
-    ids::RegionIndex,
+    ids::RegionNumber,
     memory,
     time::{ClusterTime, Micros, MonoTime},
     wire::{ClockReading, StoreClock},
@@ -26,11 +26,11 @@ pub(crate) struct ClockUpdate {
     pub(crate) furthest: Option<i64>,
 }
 
-/// The store clocks of the other regions: one estimate for each, since the nodes of a region share a store. The table
-/// of sessions bounds the regions.
+/// The store clocks of the other regions: one estimate for each, since the nodes of a region share a store. The
+/// outboxes bound the regions.
 #[derive(Debug, Default)]
 pub(super) struct RegionClocks {
-    regions: BTreeMap<RegionIndex, Estimate>,
+    regions: BTreeMap<RegionNumber, Estimate>,
     sibling: Option<ClusterTime>,
     /// The maximum of all reports.
     furthest: Option<i64>,
@@ -39,16 +39,16 @@ pub(super) struct RegionClocks {
 }
 
 impl RegionClocks {
-    /// Handles a reading that has just arrived from a node of `region`; `trip` is the round trip that the same frame
-    /// measured.
+    /// Handles a reading that has just arrived from a node of another `region`, or from a sibling. `trip` is the round
+    /// trip that the same frame measured.
     pub(super) fn handle_reading(
         &mut self,
         now: MonoTime,
-        region: RegionIndex,
+        region: Option<RegionNumber>,
         reading: &ClockReading,
         trip: Option<Micros>,
     ) {
-        if region == RegionIndex::OWN {
+        let Some(region) = region else {
             // The time since the reading is unknown. A node that assumed one would drive its siblings ahead, and they
             // it.
             if reading.settled {
@@ -56,7 +56,7 @@ impl RegionClocks {
                 self.due = now;
             }
             return;
-        }
+        };
         if reading.settled && reading.cluster < TIME_MAX {
             // The peer's clock has advanced since this reading, so this offset is a lower bound.
             let offset = reading.cluster as i64 - now.0 as i64;
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use alloc::vec;
 
-    const US: RegionIndex = RegionIndex(1);
+    const US: Option<RegionNumber> = Some(RegionNumber(1));
 
     fn reading(shows: u64) -> ClockReading {
         let store = Some(StoreClock { shows, error: 100 });
@@ -151,10 +151,10 @@ mod tests {
         clocks.handle_reading(MonoTime(100), US, &at(5_000, true), None);
         clocks.handle_reading(MonoTime(100), US, &at(9_000, false), None);
         clocks.handle_reading(MonoTime(100), US, &at(u64::MAX, true), None);
-        clocks.handle_reading(MonoTime(100), RegionIndex::OWN, &at(9_000, true), None);
+        clocks.handle_reading(MonoTime(100), None, &at(9_000, true), None);
         assert_eq!(furthest(&mut clocks, MonoTime(100)), Some(4_900));
         // A clock that is slewed back, and one whose news took long, are no further.
-        clocks.handle_reading(MonoTime(1_000), RegionIndex(2), &at(5_500, true), None);
+        clocks.handle_reading(MonoTime(1_000), Some(RegionNumber(2)), &at(5_500, true), None);
         assert_eq!(furthest(&mut clocks, MonoTime(1_000) + REVIEW), Some(4_900));
     }
 
@@ -162,8 +162,8 @@ mod tests {
     fn a_sibling_is_followed_once_its_labels_are_in_use() {
         let mut clocks = RegionClocks::default();
         let guess = ClockReading { settled: false, cluster: 9, ..reading(5) };
-        clocks.handle_reading(MonoTime(0), RegionIndex::OWN, &guess, None);
-        clocks.handle_reading(MonoTime(0), RegionIndex::OWN, &reading(5), None);
+        clocks.handle_reading(MonoTime(0), None, &guess, None);
+        clocks.handle_reading(MonoTime(0), None, &reading(5), None);
         let news = clocks.poll(MonoTime(0)).expect("something new");
         assert_eq!(
             news,

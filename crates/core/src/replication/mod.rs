@@ -1,123 +1,59 @@
-//! Delta replication of counts between nodes: the peers, what each has received, and the frames.
+//! Delta replication between regions: the peers, the outboxes, and the frames.
 //!
-//! There is no queue of changes. Each peer's session has a cursor into the shards' change logs. A frame is built when
-//! the peer is due, from what changed after its cursor. A new session first receives all counts that this node may
-//! report (the *initial sync*), then changes.
+//! ```text
+//! check ─► store of eu ─► reply ─► outbox of the node ─► any node of us ─► store of us ─► acknowledgement
+//! ```
+//!
+//! A change crosses to each other region once, however many nodes either has. All peers also exchange their clocks and
+//! reports, once a second.
 
-use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
-
-use core::mem;
+use alloc::{boxed::Box, collections::BTreeMap, vec::Vec};
 
 use rand::Rng;
 
 use crate::{
     amount::COUNT_MAX,
-    clock::{ClockSnapshot, UNSETTLED_MAX},
-    counts::Shard,
-    forecast::Participant,
-    ids::{NodeId, RegionIndex, RegionName, RegionNumber, Session, SessionNumber, StoreEpoch},
+    clock::ClockSnapshot,
+    ids::{NodeId, RegionNumber, Session, SessionNumber, StoreEpoch},
     memory,
     rights::{RegionConfigs, Regions, StoreConfig},
     time::{ClusterTime, IDLE_TICK, Micros, MonoTime},
-    wire::{Frame, FrameError, RegionAnnouncement},
+    wire::{FrameError, RegionAnnouncement},
 };
 
-use anti_entropy::AntiEntropyTurns;
 use clocks::RegionClocks;
-use departed::DepartedSessions;
-use levels::LevelOrigin;
-use outgoing::{PeerCursor, SendState};
 use peer::ReplicationPeer;
 use quarantine::NodeQuarantine;
-use send::FrameBuilder;
-use sessions::{SessionTable, TooManySessions};
+use routes::{Destination, round_of};
+use sweep::{SweepRequests, Sweeps};
 
-pub use anti_entropy::AntiEntropyStats;
 pub use peer::TrafficTotals;
-
-pub(crate) use rights::TransferRequest;
+pub use routes::RegionStatus;
 
 pub(crate) use clocks::ClockUpdate;
+pub(crate) use frames::ReceivedChanges;
+pub(crate) use rights::TransferRequest;
+pub(crate) use routes::RegionFreshness;
 
-mod anti_entropy;
 mod clocks;
-mod convert;
-mod departed;
-mod gap;
-mod levels;
-mod outgoing;
+mod frames;
+mod outbox;
 mod peer;
 mod quarantine;
-mod receive;
 mod rights;
-mod send;
-mod sessions;
+mod routes;
+mod sweep;
 
 /// The shortest time between two urgent frames to a peer.
 const URGENT_INTERVAL: Micros = Micros::from_millis(10);
-/// How often an idle node sends an empty frame, as a heartbeat.
-const HEARTBEAT: Micros = Micros::from_secs(1);
-/// A node counts as departed after this long without a connection: its counts are forwarded, or compared.
+/// A node counts as departed after this long without a connection.
 const DEPARTED_AFTER: Micros = Micros::from_secs(3);
-/// How long counts may be missing after there was no room for them. Anti-entropy brings them within about a minute, or
-/// they are refused again.
-const REFUSED_FOR: Micros = Micros::from_secs(120);
-/// How long after a peer's last frame its part of the counts is waited for.
+/// A node that departs this soon after its store's loss may have been lost with it.
+const LOST_TOGETHER: Micros = Micros::from_secs(60);
+/// How long after its last frame a region still has a link.
 const MISSED_MAX: Micros = Micros::from_secs(3_600);
-/// Peers, dead ones included, whose cursors are kept.
+/// Peers that are remembered, dead ones included.
 pub(crate) const PEERS_MAX: usize = if cfg!(test) { 64 } else { 4_096 };
-
-/// The pace of frames to a peer.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct GossipInterval {
-    /// Time between two frames to one peer.
-    pub(crate) period: Micros,
-    /// Whether frames without changes are sent too.
-    pub(crate) heartbeats: bool,
-}
-
-/// Access to the shards of the counts, one at a time.
-pub(crate) trait ShardAccess {
-    fn count(&self) -> usize;
-    fn with<R>(&self, index: usize, f: impl FnOnce(&mut Shard) -> R) -> R;
-}
-
-/// How fresh another region's counts are on this node, for the request path.
-#[derive(Debug, Clone)]
-pub(crate) struct RegionFreshness {
-    pub(crate) region: RegionIndex,
-    pub(crate) name: RegionName,
-    /// The instant as of which its counts are known; `None` if it never sent any.
-    pub(crate) as_of: Option<MonoTime>,
-    /// Whether one of its nodes is connected.
-    connected: bool,
-    /// When there was last no room for counts from its nodes.
-    refused_at: Option<MonoTime>,
-}
-
-impl RegionFreshness {
-    /// Whether there was room for all counts that it sent lately.
-    pub(crate) fn is_whole(&self, now: MonoTime) -> bool {
-        self.refused_at.is_none_or(|at| now.since(at) >= REFUSED_FOR)
-    }
-
-    /// The age of its counts.
-    pub(crate) fn staleness(&self, now: MonoTime) -> Option<Micros> {
-        self.as_of.map(|as_of| now.since(as_of))
-    }
-
-    /// Adds one more node of the region. The stalest connected node counts; if none is connected, the freshest one.
-    fn add(&mut self, as_of: Option<MonoTime>, connected: bool, refused_at: Option<MonoTime>) {
-        self.refused_at = self.refused_at.max(refused_at);
-        self.as_of = match (self.connected, connected) {
-            (true, true) => self.as_of.min(as_of),
-            (true, false) => self.as_of,
-            (false, true) => as_of,
-            (false, false) => self.as_of.max(as_of),
-        };
-        self.connected |= connected;
-    }
-}
 
 /// The status of one peer, for operators and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +62,7 @@ pub struct PeerStatus {
     pub session: Session,
     /// Whether it is connected.
     pub connected: bool,
-    /// Whether its initial sync is complete, and its clock offset is known.
+    /// Whether its clock offset is known.
     pub answered: bool,
     /// Age of its newest frame plus one-way delay.
     pub staleness: Option<Micros>,
@@ -156,14 +92,12 @@ pub struct QuarantineNotice {
 pub struct ReplicationStats {
     /// Frames that were dropped, or merged only in part, by reason.
     pub dropped: BTreeMap<FrameError, u64>,
-    /// Received slots of windows that had closed already.
-    pub closed: u64,
-    /// Received slots without room here. A slot that is sent again counts again.
-    pub refused: u64,
+    /// Changes that found no room in an outbox. A sweep brings them later.
+    pub overflowed: u64,
     /// How often unacknowledged changes were sent again.
     pub resends: u64,
-    /// Metrics of anti-entropy.
-    pub repair: AntiEntropyStats,
+    /// Changes that this node's sweep has sent, summed over the regions.
+    pub swept: u64,
 }
 
 /// A node's report about its region, and the epochs of others that its store has.
@@ -187,15 +121,30 @@ pub(crate) struct Replication {
     regions: Regions,
     /// The configuration of regions that each region's store has adopted.
     adoptions: RegionConfigs,
-    sessions: SessionTable,
+    own: Session,
+    own_number: RegionNumber,
     peers: BTreeMap<NodeId, ReplicationPeer>,
-    /// The largest frame number that was sent to a removed peer.
-    forgotten_number: u64,
+    destinations: BTreeMap<RegionNumber, Destination>,
+    /// The most changes that wait for one region.
+    outbox_max: usize,
+    /// Whether this node has had any changes.
+    has_queued: bool,
+    /// When routes are chosen anew.
+    review_at: MonoTime,
+    sweeps: Sweeps,
+    sweep_requests: SweepRequests,
+    /// The number of the last frame with changes.
+    last_number: u64,
+    /// The newest epoch of the own store, of any bucket.
+    store_epoch: StoreEpoch,
+    /// Whether this node's report has changed, so that peers get it at once.
+    is_report_due: bool,
+    is_leaving: bool,
+    /// Whether peers were told that it has left.
+    has_said_goodbye: bool,
     gossip: Micros,
     random: Box<dyn Rng + Send>,
     stats: ReplicationStats,
-    departed: DepartedSessions,
-    turns: AntiEntropyTurns,
     clocks: RegionClocks,
     quarantine: NodeQuarantine,
     /// The report about the own region.
@@ -204,8 +153,6 @@ pub(crate) struct Replication {
     epochs: BTreeMap<RegionNumber, u64>,
     /// Other regions' requests for rights.
     requests: Vec<TransferRequest>,
-    /// Whether peers have sent counts of keys whose demand they watch.
-    demand_news: bool,
     /// Quarantine notices for the driver, at most one for each peer that was connected.
     sentenced: Vec<QuarantineNotice>,
 }
@@ -213,65 +160,61 @@ pub(crate) struct Replication {
 impl Replication {
     pub(crate) fn new(
         own: Session,
-        gossip: Micros,
+        (gossip, outbox_max): (Micros, usize),
         regions: Regions,
         random: Box<dyn Rng + Send>,
     ) -> Self {
         Self {
             regions,
             adoptions: RegionConfigs::default(),
-            sessions: SessionTable::new(own),
+            own_number: RegionNumber::of(&own.id.region),
+            own,
             peers: BTreeMap::new(),
-            forgotten_number: 0,
+            destinations: BTreeMap::new(),
+            outbox_max,
+            has_queued: false,
+            review_at: MonoTime(0),
+            sweeps: Sweeps::default(),
+            sweep_requests: SweepRequests::default(),
+            last_number: 0,
+            store_epoch: StoreEpoch(0),
+            is_report_due: false,
+            is_leaving: false,
+            has_said_goodbye: false,
             gossip,
             random,
             stats: ReplicationStats::default(),
-            departed: DepartedSessions::default(),
-            turns: AntiEntropyTurns::default(),
             clocks: RegionClocks::default(),
             quarantine: NodeQuarantine::default(),
             own_region: OwnRegion::default(),
             epochs: BTreeMap::new(),
             requests: Vec::new(),
-            demand_news: false,
             sentenced: Vec::new(),
         }
     }
 
     // -- getters
 
-    pub(crate) fn region(&self, index: RegionIndex) -> &RegionName {
-        self.sessions.region(index)
-    }
-
-    /// How many sessions are known.
-    pub(crate) fn sessions(&self) -> usize {
-        self.sessions.len()
-    }
-
     pub(crate) fn stats(&self) -> &ReplicationStats {
         &self.stats
     }
 
-    /// Bytes held for sessions, and for peers. What is counted by reason, by region or by limit is bounded by how
-    /// many of these there are, and left out.
-    pub(crate) fn memory_bytes(&self) -> (usize, usize) {
-        let peers = self.peers.values().map(ReplicationPeer::memory_bytes);
-        let peers = memory::of_tree(&self.peers)
-            + peers.sum::<usize>()
+    /// Bytes held for peers and outboxes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        memory::of_tree(&self.peers)
+            + self.peers.values().map(ReplicationPeer::memory_bytes).sum::<usize>()
+            + self.destinations.values().map(|to| to.outbox.memory_bytes()).sum::<usize>()
             + self.clocks.memory_bytes()
             + self.quarantine.memory_bytes()
-            + memory::of_vec(&self.sentenced);
-        (self.sessions.memory_bytes() + self.departed.memory_bytes(), peers)
+            + memory::of_vec(&self.sentenced)
     }
 
     pub(crate) fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
         let status = |peer: &ReplicationPeer| PeerStatus {
             session: peer.session.clone(),
             connected: peer.connected,
-            answered: peer.incoming.initial_sync_is_complete()
-                && peer.distance.clock_offset().is_some(),
-            staleness: peer.staleness(now),
+            answered: peer.distance.clock_offset().is_some(),
+            staleness: peer.as_of().map(|as_of| now.since(as_of)),
             round_trip: peer.distance.round_trip(),
             clock_offset: peer.distance.clock_offset(),
             sent: peer.sent,
@@ -290,90 +233,26 @@ impl Replication {
         self.has_peers() && self.peers.values().all(|peer| peer.is_quiet(now))
     }
 
-    /// Whether replication is quiet, and has only heartbeats and the slow pass of anti-entropy to do.
+    /// Whether replication is quiet, and has only heartbeats and the slow sweep to do.
     pub(crate) fn is_idle(&self, now: MonoTime) -> bool {
         // A long gossip period delays heartbeats enough by itself.
         self.gossip < IDLE_TICK
             && self.is_quiet(now)
-            && self.departed.is_empty()
-            && !self.peers.values().any(|peer| peer.has_work(now))
-    }
-
-    /// All other regions that a peer was ever connected from, by name.
-    pub(crate) fn views(&self) -> Vec<RegionFreshness> {
-        let mut views: Vec<RegionFreshness> = Vec::new();
-        for peer in self.peers.values().filter(|peer| peer.region != RegionIndex::OWN) {
-            let as_of = peer.as_of();
-            match views.iter_mut().find(|view| view.region == peer.region) {
-                Some(view) => view.add(as_of, peer.connected, peer.refused_at),
-                None => views.push(RegionFreshness {
-                    region: peer.region,
-                    name: self.sessions.region(peer.region).clone(),
-                    as_of,
-                    connected: peer.connected,
-                    refused_at: peer.refused_at,
-                }),
-            }
-        }
-        views
-    }
-
-    /// The index of a region that is known from peers.
-    pub(crate) fn index_of(&self, region: RegionNumber) -> Option<RegionIndex> {
-        self.sessions.region_of_number(region)
+            && self.unacknowledged() == 0
+            && !self.sweeps.is_fast()
+            && !self.is_report_due
+            && !self.peers.values().any(ReplicationPeer::has_work)
     }
 
     /// How many other regions may admit requests although no peer was ever connected from them, or it was forgotten.
     /// A region that left may do so until all have agreed on the configuration without it.
     pub(crate) fn unmet_regions(&self) -> usize {
-        let met = |region: RegionNumber| {
-            let mut peers = self.peers.values();
-            peers.any(|peer| peer.region_number == region)
-        };
-        let own = self.sessions.own_region();
+        let met = |region: RegionNumber| self.destinations.contains_key(&region);
+        let own = self.own_number;
         let is_agreed = self.adoptions.agreed(&self.regions, self.regions.epoch()).is_some();
         let has_left = |region: RegionNumber| is_agreed && !self.regions.has_now(region);
         let others = self.regions.iter().filter(|region| *region != own);
         others.filter(|region| !met(*region) && !has_left(*region)).count()
-    }
-
-    /// The age of the oldest counts that may not have been exchanged with some peer. `None` if all are in touch.
-    pub(crate) fn longest_gap(&self, now: MonoTime) -> Option<Micros> {
-        self.peers.values().filter_map(|peer| peer.gap.length(now)).max()
-    }
-
-    /// Nodes whose demand counts in forecasts: all peers that sent a frame within the last hour.
-    pub(crate) fn participants(&self, now: MonoTime) -> Arc<[Participant]> {
-        let recent = |peer: &&ReplicationPeer| {
-            peer.incoming.newest_at().is_some_and(|at| now.since(at) < MISSED_MAX)
-        };
-        let participant = |peer: &ReplicationPeer| {
-            let (session, region, delay) = (peer.index, peer.region, peer.distance.delay());
-            let fingerprint = self.sessions.fingerprints()[usize::from(session.0)];
-            let (as_of, echoed) = (peer.as_of()?, peer.echoed);
-            let unanswered = peer.outgoing.unanswered_since();
-            let closed_before = peer.reading.map_or(0, |reading| reading.closed_before);
-            Some(Participant {
-                session,
-                region,
-                as_of,
-                delay,
-                echoed,
-                unanswered,
-                closed_before: ClusterTime(closed_before),
-                fingerprint,
-            })
-        };
-        self.peers.values().filter(recent).filter_map(participant).collect()
-    }
-
-    /// The other regions that a peer was ever connected from, by number.
-    pub(crate) fn numbers(&self) -> Arc<[(RegionNumber, RegionIndex)]> {
-        let others = self.peers.values().filter(|peer| peer.region != RegionIndex::OWN);
-        let mut regions: Vec<_> = others.map(|peer| (peer.region_number, peer.region)).collect();
-        regions.sort_unstable_by_key(|(_, index)| *index);
-        regions.dedup();
-        regions.into()
     }
 
     /// The configuration that each region has adopted, as far as is known.
@@ -382,22 +261,21 @@ impl Replication {
     }
 
     /// Sets the report about the own region. All peers receive a change at once. Returns whether there was one.
-    pub(crate) fn set_own_region(&mut self, now: MonoTime, own: OwnRegion) -> bool {
+    pub(crate) fn set_own_region(&mut self, own: OwnRegion) -> bool {
         if self.own_region == own {
             return false;
         }
         if let Some(adopted) = &own.adopted {
-            self.adoptions.note(self.sessions.own_region(), adopted);
+            self.adoptions.note(self.own_number, adopted);
         }
         self.own_region = own;
-        self.peers.values_mut().for_each(|peer| peer.last_clock = None);
-        self.send_soon(now);
+        self.is_report_due = true;
         true
     }
 
     /// The newest epoch of the own store that any other node knows; 0: none.
     pub(crate) fn own_epoch(&self) -> StoreEpoch {
-        StoreEpoch(self.epochs.get(&self.sessions.own_region()).copied().unwrap_or(0))
+        StoreEpoch(self.epochs.get(&self.own_number).copied().unwrap_or(0))
     }
 
     /// The last reports of connected nodes about their regions.
@@ -408,7 +286,7 @@ impl Replication {
 
     /// Connected nodes of this region, as its store's roster names them.
     pub(crate) fn siblings(&self) -> impl Iterator<Item = SessionNumber> {
-        let own = &self.sessions.own().id.region;
+        let own = &self.own.id.region;
         let has_asked = |reading: &RegionAnnouncement| reading.member > 0;
         let siblings = self
             .readings()
@@ -424,40 +302,34 @@ impl Replication {
         let differs = move |peer: &&ReplicationPeer| {
             let contradicts =
                 peer.reading.is_some_and(|of| ours.contradicts(&of.configured.into()));
-            peer.connected && shares && (contradicts || self.regions.is_gone(peer.region_number))
+            peer.connected && shares && (contradicts || self.regions.is_gone(peer.region))
         };
         self.peers.values().filter(differs).map(|peer| &peer.session)
     }
 
-    /// Whether every other configured region has a connected node that has completed its initial sync.
-    pub(crate) fn all_regions_synced(&self) -> bool {
-        let own = self.sessions.own_region();
-        let mut others = self.regions.iter().filter(|region| *region != own);
-        others.all(|region| self.is_region_synced(region))
-    }
-
-    /// Whether a region has a connected node that has completed its initial sync.
-    pub(crate) fn is_region_synced(&self, region: RegionNumber) -> bool {
-        self.peers.values().any(|peer| {
-            peer.connected
-                && peer.incoming.initial_sync_is_complete()
-                && peer.region_number == region
-        })
+    /// Whether every other configured region has a connected node that has sent a frame.
+    pub(crate) fn has_met_all_regions(&self) -> bool {
+        let is_met = |region| {
+            self.peers
+                .values()
+                .any(|peer| peer.region == region && peer.connected && peer.newest_at().is_some())
+        };
+        self.regions.iter().filter(|region| *region != self.own_number).all(is_met)
     }
 
     /// Nodes of this region that are connected, this one included.
     pub(crate) fn live_nodes(&self) -> usize {
-        let ours = |peer: &&ReplicationPeer| peer.connected && peer.region == RegionIndex::OWN;
+        let ours = |peer: &&ReplicationPeer| peer.connected && peer.region == self.own_number;
         1 + self.peers.values().filter(ours).count()
     }
 
     pub(crate) fn next_deadline(&self, now: MonoTime) -> Option<MonoTime> {
-        let due = |peer: &ReplicationPeer| {
-            let resend = peer.outgoing.resend_at(peer.acknowledgement_timeout(self.gossip));
-            let ready = if peer.ready.is_empty() { peer.next_at } else { now };
-            resend.map_or(ready, |at| at.min(ready))
-        };
-        self.peers.values().filter(|peer| peer.connected).map(due).min()
+        let frames = self.peers.values().filter(|peer| peer.connected).map(|peer| peer.next_at);
+        let resends = self
+            .destinations
+            .values()
+            .filter_map(|to| to.outbox.resend_at(round_of(to, &self.peers, self.gossip)));
+        frames.chain(resends).min().map(|first| if self.is_report_due { now } else { first })
     }
 
     /// Quarantined nodes, and how much longer.
@@ -465,111 +337,123 @@ impl Replication {
         self.quarantine.all(now)
     }
 
-    /// How long a counter is kept after its window and the next one.
-    pub(crate) fn grace(&self) -> Micros {
-        Micros::from_secs(2).max(self.gossip.times(10))
-    }
-
     // -- inputs
 
     /// Handles a new connection to `session`. It replaces an earlier session of the node, even one with a larger boot
     /// number: a clock that was set back may have numbered it.
-    pub(crate) fn handle_connected<S: ShardAccess>(
+    pub(crate) fn handle_connected(
         &mut self,
         now: MonoTime,
         session: &Session,
-        shards: &S,
     ) -> Result<(), FrameError> {
-        if session == self.sessions.own() {
+        if *session == self.own {
             return Err(FrameError::UnknownSender);
         }
         if self.quarantine.left(now, &session.id).is_some() {
             return Err(FrameError::Quarantined);
         }
-        let (index, region) = self.sessions.intern(session).map_err(FrameError::from)?;
-        let known = self.peers.get(&session.id).map(|peer| peer.session.boot);
-        if known.is_none() && self.peers.len() == PEERS_MAX && !self.forget_one_peer() {
+        let known = self.peers.get(&session.id).map(|peer| peer.session.clone());
+        let has_room = known.is_some() || self.peers.len() < PEERS_MAX || self.forget_one_peer();
+        if !has_room || !self.meet_region(now, &session.id.region) {
             return Err(FrameError::Full);
         }
-        if known != Some(session.boot) {
-            let start = Self::sync_start(shards);
-            // A peer that we have forgotten may remember us: its acknowledgements of old frames must not
-            // be taken for ones of new frames.
-            let outgoing = SendState::new(start, self.forgotten_number);
-            let mut peer = ReplicationPeer::new(session.clone(), index, region, outgoing);
-            peer.gap = self.peers.get(&session.id).map(|earlier| earlier.gap).unwrap_or_default();
-            let earlier = self.peers.insert(session.id.clone(), peer);
-            if let Some(earlier) = earlier.filter(|peer| peer.region == RegionIndex::OWN) {
-                self.departed.add(earlier.index, shards.count());
-            }
+        if let Some(earlier) = known.as_ref().filter(|earlier| *earlier != session) {
+            self.handle_disconnected(now, earlier);
+            self.handle_departed(now, |peer| peer.session == *earlier);
+            self.peers.remove(&session.id);
         }
-        if let Some(peer) = self.peers.get_mut(&session.id) {
-            peer.connected = true;
-            peer.silent_since = None;
-            peer.outgoing.resume();
-            peer.comparison.restart(now);
-            (peer.met_at, peer.busy_at) = (now, now);
-            peer.ready.clear();
-            peer.last_sent = None;
-            peer.next_at = now;
-        }
+        let peer = self
+            .peers
+            .entry(session.id.clone())
+            .or_insert_with(|| ReplicationPeer::new(session.clone()));
+        (peer.connected, peer.gone_since, peer.last_sent, peer.last_clock) =
+            (true, None, None, None);
+        (peer.met_at, peer.busy_at, peer.next_at) = (now, now, now);
+        self.review_at = now;
+        self.review_routes(now);
         Ok(())
     }
 
-    fn sync_start<S: ShardAccess>(shards: &S) -> PeerCursor {
-        let cursors = (0..shards.count()).map(|i| shards.with(i, Shard::new_cursor)).collect();
-        PeerCursor { cursors, walk_ended: false }
-    }
-
-    /// Removes the disconnected peer that has been silent longest. If it returns, it gets a new initial sync.
-    fn forget_one_peer(&mut self) -> bool {
-        let gone = self.peers.values().filter(|peer| !peer.connected);
-        let oldest =
-            gone.min_by_key(|peer| peer.incoming.newest_at()).map(|p| p.session.id.clone());
-        oldest.is_some_and(|id| self.remove_peer(&id))
-    }
-
-    /// Forgets a peer that has left the cluster. One that is connected stays, and so does one whose counts are
-    /// still to be passed on.
-    pub(crate) fn forget_peer(&mut self, node: &NodeId) {
-        let is_gone = |peer: &ReplicationPeer| !peer.connected && peer.silent_since.is_none();
-        if self.peers.get(node).is_some_and(is_gone) {
-            self.remove_peer(node);
+    /// Takes the disconnected peers that meet a condition for dead.
+    fn handle_departed(&mut self, now: MonoTime, has_departed: impl Fn(&ReplicationPeer) -> bool) {
+        let mut has_lost_changes = false;
+        for peer in
+            self.peers.values_mut().filter(|peer| peer.gone_since.is_some() && has_departed(peer))
+        {
+            peer.gone_since = None;
+            if peer.report.as_ref().is_some_and(|report| report.has_left) {
+                continue;
+            }
+            has_lost_changes |= peer.region == self.own_number;
+            if let Some(of) = self.destinations.get_mut(&peer.region) {
+                of.has_dead_node = true;
+                has_lost_changes |= of.lost_at.is_some_and(|at| now.since(at) < LOST_TOGETHER);
+            }
+        }
+        if has_lost_changes {
+            self.sweep_for_all(now);
         }
     }
 
-    fn remove_peer(&mut self, node: &NodeId) -> bool {
-        let Some(removed) = self.peers.remove(node) else { return false };
-        self.forgotten_number = self.forgotten_number.max(removed.outgoing.last_number());
-        true
+    /// Begins an orderly stop. Siblings need no sweep if this node's changes reach the other regions before it ends.
+    pub(crate) const fn leave(&mut self) {
+        self.is_leaving = true;
+    }
+
+    /// Whether peers were sent the report that this node has left.
+    pub(crate) fn has_said_goodbye(&self) -> bool {
+        let is_told = |peer: &ReplicationPeer| {
+            !peer.connected || peer.last_clock.is_some() || peer.newest_at().is_none()
+        };
+        self.has_said_goodbye && !self.is_report_due && self.peers.values().all(is_told)
+    }
+
+    /// Removes the disconnected peer that has been silent longest.
+    fn forget_one_peer(&mut self) -> bool {
+        let gone = self.peers.values().filter(|peer| !peer.connected);
+        let oldest = gone.min_by_key(|peer| peer.newest_at()).map(|p| p.session.id.clone());
+        oldest.is_some_and(|id| self.peers.remove(&id).is_some())
+    }
+
+    /// Forgets a peer that has left the cluster. One that is connected stays, and so does one that has only just
+    /// gone.
+    pub(crate) fn forget_peer(&mut self, node: &NodeId) {
+        let is_gone = |peer: &ReplicationPeer| !peer.connected && peer.gone_since.is_none();
+        if self.peers.get(node).is_some_and(is_gone) {
+            self.peers.remove(node);
+        }
     }
 
     pub(crate) fn handle_disconnected(&mut self, now: MonoTime, session: &Session) {
-        if let Some(peer) = self.peers.get_mut(&session.id).filter(|p| p.session == *session) {
-            peer.connected = false;
-            peer.silent_since = Some(now);
-            peer.outgoing.resume();
-            peer.ready.clear();
-        }
+        let peer = self
+            .peers
+            .get_mut(&session.id)
+            .filter(|peer| peer.session == *session && peer.connected);
+        let Some(peer) = peer else { return };
+        (peer.connected, peer.gone_since) = (false, Some(now));
+        self.destinations.values_mut().for_each(|to| to.outbox.handle_disconnected(&session.id));
+        self.review_at = now;
+        self.review_routes(now);
     }
 
-    pub(crate) fn handle_frame<S: ShardAccess>(
+    /// Handles a frame. Returns its changes for this region's store, and why it was not taken whole.
+    pub(crate) fn handle_frame(
         &mut self,
         now: MonoTime,
         clock: ClockSnapshot,
         from: &Session,
         bytes: &[u8],
-        shards: &S,
-    ) -> Result<(), FrameError> {
+    ) -> (Option<ReceivedChanges>, Result<(), FrameError>) {
+        let mut received = None;
         let result = match self.quarantine.left(now, &from.id) {
             Some(_) => Err(FrameError::Quarantined),
-            None => self.receive_frame(now, clock, from, bytes, shards),
+            None => self.receive_frame(now, clock, (from, bytes), &mut received),
         };
         if let Err(error) = result {
             *self.stats.dropped.entry(error).or_default() += 1;
             self.handle_offence(now, from, error);
         }
-        result
+        (received, result)
     }
 
     /// Counts an impossible value against a peer's node. Too many of them quarantine it.
@@ -584,151 +468,16 @@ impl Replication {
         }
     }
 
-    fn receive_frame<S: ShardAccess>(
-        &mut self,
-        now: MonoTime,
-        clock: ClockSnapshot,
-        from: &Session,
-        bytes: &[u8],
-        shards: &S,
-    ) -> Result<(), FrameError> {
-        let frame = Frame::decode(bytes)?;
-        let known = self.peers.get(&from.id).filter(|peer| peer.session == *from && peer.connected);
-        let known = known.ok_or(FrameError::UnknownSender)?;
-        let (region, source) = (known.region_number, known.count_source(now, self.gossip));
-        // A node whose clock is unsettled 3 s after the connection began treats it as settled.
-        let settled = clock.settled || now.since(known.met_at) > UNSETTLED_MAX;
-        let header = frame.header;
-        if !header.is_sound() {
-            return Err(FrameError::Unsound);
-        }
-        let (received, remarks) = self.validate(from, frame.sections)?;
-
-        let cluster = clock.cluster;
-        for report in &remarks.levels {
-            self.receive_levels(LevelOrigin { now, cluster, region, source }, report, shards);
-        }
-        let merged =
-            self.merge(now, ClockSnapshot { settled, ..clock }, (from, source), received, shards);
-        let lacks_room = self.receive_rights(now, clock, remarks.transferred, shards);
-        self.receive_requests(remarks.requests);
-        self.demand_news |= merged.watched;
-        let ahead = merged.ahead || lacks_room;
-        let Some(peer) = self.peers.get_mut(&from.id) else {
-            return Err(FrameError::UnknownSender);
-        };
-        if peer.is_silent(now) {
-            peer.outgoing.resend_soon();
-            peer.resumed_at = Some(now);
-        }
-        peer.received.frames += 1;
-        peer.received.bytes += bytes.len() as u64;
-        peer.received.changes += merged.changes;
-        self.stats.closed += merged.closed;
-        self.stats.refused += merged.refused;
-        self.stats.repair.repaired += merged.repaired;
-        peer.refused_at = if merged.refused > 0 { Some(now) } else { peer.refused_at };
-        peer.incoming.handle_arrival(now, header.sent);
-        peer.outgoing.handle_acknowledged(now, header.acknowledged, header.unmerged);
-        let trip = header.echo.and_then(|echo| echo.round_trip(now));
-        if let Some((echo, trip)) = header.echo.zip(trip) {
-            peer.distance.handle_echo(trip);
-            let sent = now - (trip + echo.held());
-            peer.outgoing.handle_echo(sent);
-            peer.echoed = peer.echoed.max(Some(sent));
-        }
-        if let Some(reading) = remarks.region {
-            peer.reading = Some(reading);
-            if self.regions.has(region) {
-                reading.adopted(cluster).iter().for_each(|adopted| {
-                    self.adoptions.note(region, adopted);
-                });
-                let own = self.sessions.own_region();
-                for (region, epoch) in [(region, reading.epoch), (own, reading.your_epoch)] {
-                    let known = self.epochs.entry(region).or_default();
-                    *known = epoch.min(COUNT_MAX).max(*known);
-                }
-            }
-        }
-        if let Some(reading) = remarks.readings.last() {
-            peer.distance.handle_clock(reading.cluster, cluster.0);
-            self.clocks.handle_reading(now, peer.region, reading, trip);
-        }
-        if header.number > 0 {
-            if ahead {
-                peer.incoming.handle_unmerged(header.number, header.open);
-            } else {
-                let end = remarks.walk_end.map(|end| end.retold);
-                peer.incoming.handle_merged(header.number, header.open, end);
-            }
-        }
-        self.handle_digests(now, cluster, from, (remarks.digests, remarks.asks), shards);
-        merged.whole()
-    }
-
-    /// Notes which peers are out of touch, and resends changes that have waited too long for an acknowledgement.
+    /// Notes which peers have departed, and sends changes again that have waited too long for an acknowledgement.
     pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
-        for peer in self.peers.values_mut() {
-            match peer.incoming.newest_at() {
-                Some(at) if now.since(at) < MISSED_MAX && !peer.is_in_touch(now) => {
-                    peer.gap.handle_missed(now, at);
-                }
-                _ => peer.gap.handle_not_missed(now),
-            }
-        }
-        for peer in self.peers.values_mut().filter(|peer| peer.connected) {
-            let patience = peer.acknowledgement_timeout(self.gossip);
-            if peer.outgoing.resend_at(patience).is_some_and(|at| at <= now) {
-                peer.outgoing.rewind();
-                peer.ready.clear();
-                self.stats.resends += 1;
-            }
-        }
-    }
-
-    /// Trims the shards' logs up to what every peer has acknowledged, at most `budget` items each.
-    pub(crate) fn trim<S: ShardAccess>(&self, shards: &S, budget: usize) {
-        for index in 0..shards.count() {
-            let told =
-                |peer: &ReplicationPeer| peer.outgoing.acknowledged().get(index).map(|c| c.log);
-            let through = self.peers.values().filter_map(told).min();
-            shards.with(index, |shard| {
-                let through = through.unwrap_or(shard.log_head());
-                shard.trim(through, budget);
-            });
-        }
-    }
-
-    /// Forwards the counts of departed siblings, a bounded part at a time. After any departure, a quick pass of
-    /// anti-entropy begins with all peers.
-    pub(crate) fn replicate_departed<S: ShardAccess>(
-        &mut self,
-        now: MonoTime,
-        shards: &S,
-        budget: usize,
-    ) {
-        let mut gone = false;
-        for peer in self.peers.values_mut() {
-            if peer.silent_since.is_some_and(|since| now.since(since) >= DEPARTED_AFTER) {
-                peer.silent_since = None;
-                gone = true;
-                if peer.region == RegionIndex::OWN {
-                    self.departed.add(peer.index, shards.count());
-                }
-            }
-        }
-        if gone {
-            self.peers.values_mut().for_each(|peer| peer.comparison.start_quick_pass());
-        }
-        self.departed.replicate(shards, budget);
-    }
-
-    /// Removes sessions without counts, examining `budget` entries at a time.
-    pub(crate) fn collect_sessions<S: ShardAccess>(&mut self, shards: &S, budget: u32) {
-        let Self { sessions, peers, departed, .. } = self;
-        sessions.collect(shards, budget, |index| {
-            departed.contains(index) || peers.values().any(|peer| peer.index == index)
+        self.handle_departed(now, |peer| {
+            peer.gone_since.is_some_and(|since| now.since(since) >= DEPARTED_AFTER)
         });
+        self.review_routes(now);
+        self.is_report_due |= self.sweep_requests.poll(now);
+        if self.has_said_goodbye != self.has_left() {
+            (self.has_said_goodbye, self.is_report_due) = (self.has_left(), true);
+        }
     }
 
     // -- outputs
@@ -736,11 +485,6 @@ impl Replication {
     /// What is new in peers' clock reports since the last call; `None` if nothing.
     pub(crate) fn poll_clocks(&mut self, now: MonoTime) -> Option<ClockUpdate> {
         self.clocks.poll(now)
-    }
-
-    /// Whether peers have sent counts of keys whose demand they watch, since the last call.
-    pub(crate) const fn take_demand_news(&mut self) -> bool {
-        mem::replace(&mut self.demand_news, false)
     }
 
     /// The next peer whose connection is to be closed. Call until `None`.
@@ -753,9 +497,13 @@ impl Replication {
         self.send_soon_where(now, |_| true);
     }
 
-    /// Makes a frame to every peer in some regions due soon.
+    /// Makes the next frame with changes for some regions due soon.
     pub(crate) fn send_soon_to(&mut self, now: MonoTime, regions: &[RegionNumber]) {
-        self.send_soon_where(now, |peer| regions.contains(&peer.region_number));
+        let routes: Vec<_> = regions
+            .iter()
+            .filter_map(|region| self.destinations.get(region)?.route.clone())
+            .collect();
+        self.send_soon_where(now, |peer| routes.contains(&peer.session.id));
     }
 
     fn send_soon_where(&mut self, now: MonoTime, whom: impl Fn(&ReplicationPeer) -> bool) {
@@ -764,65 +512,6 @@ impl Replication {
             peer.next_at = peer.next_at.min(soonest);
             peer.is_urgent = true;
         }
-    }
-
-    /// The next frame that is due, and the session it is for. Call until `None`.
-    pub(crate) fn poll_frame<S: ShardAccess>(
-        &mut self,
-        now: MonoTime,
-        clock: ClockSnapshot,
-        tempo: GossipInterval,
-        shards: &S,
-    ) -> Option<(Session, Vec<u8>)> {
-        let due = |peer: &ReplicationPeer| {
-            peer.connected && (!peer.ready.is_empty() || peer.next_at <= now)
-        };
-        let mut live = Vec::new();
-        if self.peers.values().find(|peer| due(peer)).is_some_and(|peer| peer.ready.is_empty()) {
-            live = self.peers.values().filter(|p| p.connected).map(|p| p.index).collect();
-        }
-        for peer in self.peers.values_mut().filter(|peer| due(peer)) {
-            if peer.ready.is_empty() {
-                let sessions = &self.sessions;
-                let lively = tempo.heartbeats;
-                let region = self.regions.share_limits().then(|| {
-                    let theirs = peer.region_number;
-                    let of = (self.sessions.own_region(), theirs);
-                    let known = self.epochs.get(&theirs).copied().unwrap_or(0);
-                    self.own_region.reading(&self.regions, of, known)
-                });
-                let cut = FrameBuilder { sessions, live: &live, shards, region, lively };
-                let (was_quiet, changes) = (peer.is_quiet(now), peer.sent.changes);
-                let more = cut.batch(peer, now, clock);
-                peer.is_urgent = false;
-                let is_busy = lively || peer.sent.changes > changes;
-                if is_busy {
-                    peer.busy_at = now;
-                }
-                if !more {
-                    // Each peer has a phase of its own, so that a node's frames do not leave in bursts.
-                    let first = peer.last_sent.is_none();
-                    let phase = self.random.next_u64() % self.gossip.0.max(1);
-                    peer.next_at = if was_quiet && !is_busy {
-                        now.next_tick(tempo.period)
-                    } else if first || was_quiet {
-                        now + Micros(phase)
-                    } else {
-                        let missed = now.since(peer.next_at).0 / tempo.period.0.max(1);
-                        peer.next_at + tempo.period.times(missed + 1)
-                    };
-                }
-                if !peer.ready.is_empty() {
-                    peer.last_sent = Some(now);
-                }
-            }
-            if let Some(bytes) = peer.ready.pop_front() {
-                peer.sent.frames += 1;
-                peer.sent.bytes += bytes.len() as u64;
-                return Some((peer.session.clone(), bytes));
-            }
-        }
-        None
     }
 }
 
@@ -849,11 +538,5 @@ impl OwnRegion {
             founded,
             yours,
         }
-    }
-}
-
-impl From<TooManySessions> for FrameError {
-    fn from(_: TooManySessions) -> Self {
-        Self::Full
     }
 }

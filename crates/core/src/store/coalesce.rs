@@ -95,11 +95,8 @@ impl<T> CoalescedCommands<T> {
             operation.max_used = asked().map(|o| o.max_used).min().unwrap_or(operation.max_used);
             // A floor is a fact, also from commands that are not sent now.
             operation.floor = each().fold(Counts::default(), |floor, o| floor.max(o.floor));
-            if let Basis::Meter(rule) = &mut operation.basis {
-                let rules = each().filter_map(|o| o.basis.rule());
-                let before = rules.map(|rule| rule.window().before).max();
-                *rule = rule.with_floor(before.unwrap_or(0));
-            }
+            // Further calls must not add the same refusals again.
+            operation.refused = if self.calls == 1 { each().map(|o| o.refused).sum() } else { 0 };
             if let Basis::Rights(request) = &mut operation.basis
                 && let Some(renewal) = &mut request.renewal
             {
@@ -253,7 +250,8 @@ fn cost_of(operation: &Operation) -> u64 {
 
 /// What counts as used, by a limit's reply.
 fn used(reply: &OperationReply) -> u64 {
-    reply.status.map_or(reply.counts.net(), |weighed| weighed.used)
+    let counted = if reply.rights.is_some() { reply.counts.net() } else { reply.total() };
+    reply.status.map_or(counted, |weighed| weighed.used)
 }
 
 /// The most that may be used.
@@ -278,7 +276,7 @@ fn refused_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<Stor
     let mut reply = stands.clone();
     let StoreReply::Done { admitted, operations, .. } = &mut reply else { return None };
     for (operation, reply) in command.operations.iter().zip(operations.iter_mut()) {
-        let after = reply.counts.net().saturating_add(cost_of(operation));
+        let after = reply.total().saturating_add(cost_of(operation));
         reply.passes = after <= operation.max_used;
     }
     *admitted = false;

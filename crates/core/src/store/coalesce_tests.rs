@@ -15,7 +15,7 @@ const NOW: StoreTime = StoreTime(1_700_000_000_000_000);
 const LENGTH: Micros = Micros::from_secs(60);
 
 fn label() -> WindowBounds {
-    WindowBounds { starts: NOW - Micros::from_secs(20), length: LENGTH, before: 0 }
+    WindowBounds { starts: NOW - Micros::from_secs(20), length: LENGTH }
 }
 
 fn basis(kind: u8) -> Basis {
@@ -30,12 +30,11 @@ fn basis(kind: u8) -> Basis {
     }
 }
 
-fn charge(kind: u8, cost: u64, ceiling: u64, floor: u64) -> Operation {
+fn charge(kind: u8, cost: u64, ceiling: u64) -> Operation {
     let key = Key { caller: Caller([1, 0]), limit: LimitId(u32::from(kind)) };
     let work = Work::Charge { cost, hold: None };
     Operation {
         max_used: ceiling,
-        floor: Counts { used: floor, refunded: 0 },
         expires: StoreTime(u64::MAX),
         ..Operation::new(key, WindowId(5), basis(kind), work)
     }
@@ -88,13 +87,13 @@ fn told(replies: &[StoreReply]) -> Vec<(bool, Vec<LimitState>)> {
 fn table(kinds: &[u8], used: u64) -> RecordTable {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     for kind in kinds.iter().filter(|_| used > 0) {
-        table.apply(&StoreCommand::new(vec![charge(*kind, used, 100, 0)]), NOW).expect("room");
+        table.apply(&StoreCommand::new(vec![charge(*kind, used, 100)]), NOW).expect("room");
     }
     table
 }
 
 proptest! {
-    /// Whatever their costs and floors, coalesced commands are decided as if they had arrived one after the other, and
+    /// Whatever their costs, coalesced commands are decided as if they had arrived one after the other, and
     /// leave the same records. A refused command may count as earlier than one that arrived before it.
     #[test]
     fn together_is_as_one_after_the_other(
@@ -103,24 +102,21 @@ proptest! {
         same in any::<bool>(),
         level in any::<bool>(),
         ceilings in prop::collection::vec(15..25_u64, 40),
-        floors in prop::collection::vec(0..8_u64, 40),
         used in 0..22_u64,
         cautious in any::<bool>(),
     ) {
-        let command = |at: usize, floor: u64| {
+        let command = |at: usize| {
             let at = if same { 0 } else { at };
             let (cost, ceiling) = (costs[at], ceilings[if level { 0 } else { at }]);
-            StoreCommand::new(kinds.iter().map(|kind| charge(*kind, cost, ceiling, floor)).collect())
+            StoreCommand::new(kinds.iter().map(|kind| charge(*kind, cost, ceiling)).collect())
         };
-        let commands: Vec<_> = (0..costs.len()).map(|at| command(at, floors[at])).collect();
+        let commands: Vec<_> = (0..costs.len()).map(command).collect();
         prop_assert!(commands.iter().all(can_coalesce));
-        // All have the highest floor of any.
-        let floor = floors[..costs.len()].iter().copied().max().unwrap_or(0);
         let mut alone = table(&kinds, used.min(20));
         let mut together = alone.clone();
         let (found, calls) = ask(&mut together, &commands, cautious);
         let found = told(&found);
-        let mut apply = |at: usize| told(&[alone.apply(&command(at, floor), NOW).expect("room")]);
+        let mut apply = |at: usize| told(&[alone.apply(&command(at), NOW).expect("room")]);
         if same {
             let expected: Vec<_> = (0..costs.len()).flat_map(&mut apply).collect();
             prop_assert_eq!(&found, &expected);
@@ -133,15 +129,14 @@ proptest! {
             }
         }
         for (admitted, limits) in &found {
-            // INV-7, INV-4.
-            prop_assert!(limits.iter().all(|(_, counts, _)| counts.used >= floor));
+            // INV-4.
             prop_assert_eq!(limits.iter().all(|(passes, ..)| *passes), *admitted);
         }
         if kinds == [0] && level {
             prop_assert!(calls <= 3, "{} calls", calls);
         }
         for kind in kinds {
-            let peek = Operation { work: Work::Peek, ..charge(kind, 1, 20, 0) };
+            let peek = Operation { work: Work::Peek, ..charge(kind, 1, 20) };
             let peek = StoreCommand::new(vec![peek]);
             let stands = |table: &mut RecordTable| table.apply(&peek, NOW).expect("room");
             prop_assert_eq!(stands(&mut alone), stands(&mut together));
@@ -151,7 +146,7 @@ proptest! {
 
 #[test]
 fn equal_ones_need_few_calls() {
-    let commands = |count| vec![StoreCommand::new(vec![charge(0, 1, 100, 0)]); count];
+    let commands = |count| vec![StoreCommand::new(vec![charge(0, 1, 100)]); count];
     let calls = |used, count, cautious| {
         let mut table = table(&[0], used);
         let (answers, calls) = ask(&mut table, &commands(count), cautious);
@@ -169,7 +164,7 @@ fn equal_ones_need_few_calls() {
 
 #[test]
 fn what_differs_is_not_asked_together() {
-    let one = StoreCommand::new(vec![charge(0, 1, 100, 0)]);
+    let one = StoreCommand::new(vec![charge(0, 1, 100)]);
     let with = |change: fn(&mut Operation)| {
         let mut command = one.clone();
         change(&mut command.operations[0]);
@@ -179,7 +174,7 @@ fn what_differs_is_not_asked_together() {
         with(|o| o.label = WindowId(6)),
         with(|o| o.key.limit = LimitId(9)),
         with(|o| o.basis = basis(1)),
-        StoreCommand::new(vec![charge(0, 1, 100, 0), charge(1, 1, 100, 0)]),
+        StoreCommand::new(vec![charge(0, 1, 100), charge(1, 1, 100)]),
     ] {
         let mut joint = CoalescedCommands::new(one.clone(), 1, false);
         assert_eq!(joint.join(other.clone(), 2), Err(Box::new((other, 2))));
@@ -194,7 +189,7 @@ fn what_differs_is_not_asked_together() {
         with(|o| o.basis = Basis::Places),
         with(terms),
         StoreCommand::default(),
-        StoreCommand::new(vec![charge(0, 1, 100, 0), charge(0, 1, 100, 0)]),
+        StoreCommand::new(vec![charge(0, 1, 100), charge(0, 1, 100)]),
     ] {
         assert!(!can_coalesce(&alone), "{alone:?}");
     }
@@ -208,7 +203,7 @@ fn what_differs_is_not_asked_together() {
 #[test]
 fn who_is_to_label_anew_is_so_together() {
     let mut table = table(&[0], 1);
-    let late = Operation { not_after: NOW, ..charge(0, 1, 100, 0) };
+    let late = Operation { not_after: NOW, ..charge(0, 1, 100) };
     let (answers, calls) = ask(&mut table, &vec![StoreCommand::new(vec![late]); 3], false);
     assert_eq!((answers.len(), calls), (3, 1));
     assert!(answers.iter().all(|reply| matches!(reply, StoreReply::WrongWindow { .. })));
@@ -219,7 +214,7 @@ fn who_is_to_label_anew_is_so_together() {
 fn calls_for_one_group_have_a_bound() {
     let mut table = table(&[3], 20);
     let commands: Vec<_> =
-        (0..100).map(|n| StoreCommand::new(vec![charge(3, 1 + n % 50, 20, 0)])).collect();
+        (0..100).map(|n| StoreCommand::new(vec![charge(3, 1 + n % 50, 20)])).collect();
     let mut joint = CoalescedCommands::new(commands[0].clone(), 0, true);
     for (at, command) in commands.iter().enumerate().skip(1) {
         joint.join(command.clone(), at).expect("they are alike");

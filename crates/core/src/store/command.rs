@@ -5,7 +5,7 @@
 use alloc::{boxed::Box, vec::Vec};
 
 use super::{
-    COUNT_MAX, CommandAnswer, Counts, HoldTerms, Idempotency, ProgressChange, RightsRequest,
+    COUNT_MAX, CommandAnswer, Counts, HoldTerms, Idempotency, Merge, ProgressChange, RightsRequest,
 };
 use crate::{
     algorithm::Rule,
@@ -43,11 +43,11 @@ impl Basis {
         }
     }
 
-    /// The basis for ending a hold, which spends no rights and brings no floor.
+    /// The basis for ending a hold, which spends no rights.
     pub(super) fn for_ended_hold(&self) -> Self {
         match self {
             Self::Count | Self::Rights(_) => Self::Count,
-            Self::Meter(rule) => Self::Meter(rule.with_floor(0)),
+            Self::Meter(rule) => Self::Meter(*rule),
             Self::Places => Self::Places,
         }
     }
@@ -71,10 +71,14 @@ pub enum Work {
     },
     /// Read only.
     Peek,
-    /// Raise the record to the floor only. If the window does not fit the store's clock, or the record has moved on, it
+    /// Merge entries into the record: see [`Merge`]. A command has only merges, or none, and then no idempotency key.
+    Merge,
+    /// End the record's expired holds, and read it. It passes whatever the operation's window and its bounds.
+    Refresh,
+    /// Under rights: raise the record to the floor only. If the window does not fit the store's clock, or the record has moved on, it
     /// is skipped and the rest of the command is carried out.
     Lift,
-    /// Refund a charge, up to what is used; under rights in the record's newest window only. If the window does not
+    /// Refund a charge, up to what the own region has used; under rights in the record's newest window only. If the window does not
     /// fit, it is skipped, like [`Lift`](Self::Lift).
     Refund {
         /// 1 or more. [`COUNT_MAX`] resets the caller, and also empties its reservations and places.
@@ -130,6 +134,8 @@ impl Work {
             | Self::Restore { hold, .. } => Some(*hold),
             Self::Report { .. }
             | Self::Peek
+            | Self::Merge
+            | Self::Refresh
             | Self::Lift
             | Self::Refund { .. }
             | Self::Transfer { .. } => None,
@@ -138,7 +144,10 @@ impl Work {
 
     /// Whether it ends, extends or confirms a hold, in whatever window that is.
     pub(super) const fn changes_hold(&self) -> bool {
-        matches!(self, Self::Settle { .. } | Self::Extend { .. } | Self::Confirm { .. })
+        matches!(
+            self,
+            Self::Settle { .. } | Self::Extend { .. } | Self::Confirm { .. } | Self::Refresh
+        )
     }
 
     /// Whether it is skipped if its window does not fit, and the rest of the command carried out.
@@ -154,8 +163,8 @@ pub struct Operation {
     pub key: Key,
     /// How its limit counts usage.
     pub basis: Basis,
-    /// Net usage of this region that a charge must not exceed. A bucket has its capacity instead. Under rights, it
-    /// bounds the overdraft only.
+    /// The most that may count as used after a charge, in all entries together; of a bucket, the highest level in
+    /// tokens. Under rights, it bounds only an overdraft.
     pub max_used: u64,
     /// The most that the record's holds may amount to after a charge with a hold.
     pub max_held: u64,
@@ -168,9 +177,15 @@ pub struct Operation {
     /// … until just before this one, or until clients stop waiting for the reply. Outside, the reply is
     /// [`StoreReply::WrongWindow`](super::StoreReply::WrongWindow).
     pub not_after: StoreTime,
-    /// The region's usage, as known to the node; the record is raised to it first. Under rights, the record's counts
-    /// from an earlier reply.
+    /// Under rights: the record's counts from an earlier reply. The record is raised to them first.
     pub floor: Counts,
+    /// The caller's quantity under a global limit, which the record keeps for the sweep; 0 leaves it as it is.
+    pub quantity: u64,
+    /// Units that the node has refused a hot caller since its last operation. The record adds them to its newest
+    /// window, whether the command is admitted or not.
+    pub refused: u64,
+    /// What a [`Work::Merge`] brings.
+    pub merge: Option<Box<Merge>>,
     /// Whether a refusal of this limit refuses the command (false: shadow).
     pub enforce: bool,
     /// The record may be dropped from this instant on.
@@ -191,6 +206,9 @@ impl Operation {
             not_before: StoreTime(0),
             not_after: StoreTime(u64::MAX),
             floor: Counts::default(),
+            quantity: 0,
+            refused: 0,
+            merge: None,
             enforce: true,
             expires: StoreTime(0),
         }

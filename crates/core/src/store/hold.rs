@@ -21,9 +21,9 @@ use crate::{
 /// What happens to the held amount when a hold expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OnExpiry {
-    /// It is refunded: its session has counted it, and refunds it too.
+    /// It is refunded.
     Refund,
-    /// It is removed as if it had never been charged: no session has counted it.
+    /// It is refunded, and was no reservation: its two-phase commit was not decided.
     Rollback,
     /// It stays charged: its client may have used it. Only a settlement refunds it.
     Charge,
@@ -107,8 +107,8 @@ impl Holds {
         self.0.sort_unstable();
     }
 
-    /// The amount held in a window that no session has counted.
-    pub(super) fn uncounted(&self, label: WindowId) -> u64 {
+    /// The amount held in a window by two-phase commits that are not decided.
+    pub(super) fn undecided(&self, label: WindowId) -> u64 {
         let of_label = |hold: &&Hold| hold.label == label && hold.on_expiry == OnExpiry::Rollback;
         let held = self.0.iter().filter(of_label);
         held.fold(0, |sum, hold| sum.saturating_add(hold.amount))

@@ -112,7 +112,7 @@ proptest! {
     fn a_bucket_gives_back_no_more_than_it_was_charged(events in events()) {
         let window = Window::new(Micros::from_secs(10)).expect("in range");
         let bucket = Bucket::new(QUANTITY, window, QUANTITY).expect("it fits");
-        let label = WindowBounds { starts: START, length: Micros::from_secs(10), before: 0 };
+        let label = WindowBounds { starts: START, length: Micros::from_secs(10) };
         let basis = Basis::Meter(Rule::Bucket(label, bucket));
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;

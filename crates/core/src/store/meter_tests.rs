@@ -23,7 +23,7 @@ const KINDS: [&str; 3] = ["bucket", "shaper", "log"];
 fn operation(kind: &str, work: Work, now: StoreTime, real: u64) -> Operation {
     let length = Micros(SECOND);
     let starts = now - Micros(real % SECOND);
-    let label = WindowBounds { starts, length, before: 0 };
+    let label = WindowBounds { starts, length };
     let window = Window::new(length).expect("in range");
     let bucket = Bucket::new(QUANTITY, window, QUANTITY).expect("it fits");
     let rule = match kind {
@@ -94,9 +94,9 @@ fn a_refused_caller_waits_no_longer_than_told_after_the_clock_was_set_back() {
     let window = Window::new(Micros::from_secs(60)).expect("in range");
     let bucket = Bucket::new(60, window, 60).expect("it fits");
     let charge = |cost, now: StoreTime| {
-        let label = WindowBounds { starts: now, length: Micros::from_secs(60), before: 0 };
+        let label = WindowBounds { starts: now, length: Micros::from_secs(60) };
         let basis = Basis::Meter(Rule::Bucket(label, bucket));
-        Operation { basis, ..operation("bucket", charged(cost), now, 0) }
+        Operation { basis, max_used: 60, ..operation("bucket", charged(cost), now, 0) }
     };
     let mut table = RecordTable::new(10, StoreEpoch(1));
     assert!(ask(&mut table, START, charge(60, START)).passes);
@@ -148,14 +148,14 @@ proptest! {
     ) {
         let [mut alone, mut beside] = [(); 2].map(|()| RecordTable::new(10, StoreEpoch(1)));
         let mut real = 0;
-        for (step, error, cost, floor, enforce) in steps {
+        for (step, error, cost, refused, enforce) in steps {
             real += step;
             let now = StoreTime((START + Micros(real)).0.saturating_add_signed(error));
             let mut charge = operation(kind, charged(cost), now, real);
             if kind == "count" {
                 charge.basis = Basis::Count;
             }
-            (charge.enforce, charge.floor.used, charge.expires) = (enforce, floor, now + Micros(HOUR));
+            (charge.enforce, charge.refused, charge.expires) = (enforce, refused, now + Micros(HOUR));
             let key = charge.key;
             let other = Key { caller: Caller([2, 0]), ..key };
             let peek = Operation { key: other, work: Work::Peek, ..charge.clone() };

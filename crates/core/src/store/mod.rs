@@ -18,9 +18,11 @@ pub use crate::{
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{Basis, Operation, StoreCommand, Work};
+pub use entry::{ENTRIES_MAX, Entries, Entry, EpochTag};
 pub use hold::{Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
 pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord, Progress, ProgressChange};
-pub use record::Record;
+pub use merge::Merge;
+pub use record::{Record, RecordPage};
 pub use rights::{Access, RenewalRequest, RightsRequest, RightsState, RosterCall, RosterReply};
 pub use step::{Records, TableFull, step};
 pub use table::RecordTable;
@@ -30,10 +32,12 @@ mod coalesce;
 #[cfg(test)]
 mod coalesce_tests;
 mod command;
+mod entry;
 mod hold;
 #[cfg(test)]
 mod hold_tests;
 mod idempotency;
+mod merge;
 #[cfg(test)]
 mod meter_tests;
 mod record;
@@ -56,8 +60,18 @@ mod two_phase_tests;
 pub struct OperationReply {
     /// Whether this limit by itself had room; of a healing operation, whether it was carried out.
     pub passes: bool,
-    /// The record's counts in the operation's window after the step.
+    /// The store's own counts in the operation's window after the step; zero if the record does not have that window.
     pub counts: Counts,
+    /// Net use in that window by all other entries: other regions, and earlier epochs of this one.
+    pub others: u64,
+    /// The epoch that the own counts are of.
+    pub epoch: EpochTag,
+    /// The own counts in the window before; zero unless the operation's window is the record's newest.
+    pub previous: Counts,
+    /// Units that hot callers were refused in the window; zero unless that is the record's newest.
+    pub refused: u64,
+    /// The record's other entries, of all its windows.
+    pub entries: Entries,
     /// How much an [`Work::Refund`] has refunded: its amount, or less if less was used.
     pub refund: u64,
     /// The rights after the step, if the record is under rights.
@@ -69,14 +83,32 @@ pub struct OperationReply {
 }
 
 impl OperationReply {
-    /// The answer to an operation that is not under rights.
+    /// The answer about a record with nothing but own counts.
     pub const fn new(passes: bool, counts: Counts) -> Self {
-        Self { passes, counts, refund: 0, rights: None, status: None, holds: None }
+        Self {
+            passes,
+            counts,
+            others: 0,
+            epoch: EpochTag::ALL,
+            previous: Counts { used: 0, refunded: 0 },
+            refused: 0,
+            entries: Entries::new(),
+            refund: 0,
+            rights: None,
+            status: None,
+            holds: None,
+        }
+    }
+
+    /// The net use in the operation's window, by all entries.
+    pub fn total(&self) -> u64 {
+        self.counts.net().saturating_add(self.others).min(COUNT_MAX)
     }
 
     /// The part of it that is stored under an idempotency key.
     fn to_stored(&self) -> Self {
-        Self { rights: None, holds: None, ..*self }
+        let Self { passes, counts, others, refund, status, .. } = *self;
+        Self { others, refund, status, ..Self::new(passes, counts) }
     }
 }
 

@@ -1,24 +1,36 @@
-//! The store's record of a key, and how it changes: with a new window, floors, and holds that end.
+//! The store's record of a key, and how it changes: with a new window, a new epoch, and holds that end.
 
-use alloc::boxed::Box;
+use alloc::{boxed::Box, vec::Vec};
+use core::mem;
 
-use super::{Basis, COUNT_MAX, Counts, Hold, HoldTerms, Holds, OnExpiry, Operation, Work};
+use super::{
+    Basis, COUNT_MAX, Counts, Entries, Entry, EpochTag, Hold, HoldTerms, Holds, OnExpiry,
+    Operation, OperationReply, Work,
+};
 use crate::{
-    algorithm::{Meter, MeterReading, RenewalMark, Rule},
-    ids::StoreEpoch,
+    algorithm::{Meter, MeterReading, MeterState, RenewalMark, Rule},
+    ids::{Key, RegionNumber, StoreEpoch},
     rights::RightsAccount,
     time::{Micros, StoreTime, WindowId},
 };
 
-/// The store's record of a key: the counts of a window and of the one before it.
+/// The store's record of a key: its own counts of a window and of the one before it, and the entries of others.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Record {
-    /// The newest window that was charged or raised to a floor.
+    /// The newest window that the store itself has counted in; 0 if it has only merged.
     pub label: WindowId,
     /// Counts of `label`.
     pub current: Counts,
     /// Counts of the window before it.
     pub previous: Counts,
+    /// The epoch that these counts are of.
+    pub epoch: EpochTag,
+    /// Units that were refused in `label` while the caller was hot.
+    pub refused: u64,
+    /// The entries of other regions, and of earlier epochs of this one.
+    pub entries: Entries,
+    /// The caller's quantity, if the limit is global; else 0.
+    pub quantity: u64,
     /// May be dropped from then on.
     pub expires: StoreTime,
     /// Transfers of rights to it in `label`, if it is under rights.
@@ -29,13 +41,32 @@ pub struct Record {
     pub holds: Option<Box<Holds>>,
 }
 
+/// A part of a store's records under global limits, as the sweep reads them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RecordPage {
+    /// The records that have not expired. A scan returns each record that exists throughout, perhaps more than once.
+    pub records: Vec<(Key, Record)>,
+    /// The cursor of the next page; `None` after the last. The first page has the cursor 0.
+    pub next: Option<u64>,
+}
+
+impl RecordPage {
+    /// About how many keys a store examines for one page.
+    pub const KEYS: u32 = 256;
+}
+
 impl Record {
-    pub(super) const fn fresh(label: WindowId, expires: StoreTime) -> Self {
+    /// An empty record.
+    pub const fn fresh(label: WindowId, expires: StoreTime, epoch: EpochTag) -> Self {
         let none = Counts { used: 0, refunded: 0 };
         Self {
             label,
             current: none,
             previous: none,
+            epoch,
+            refused: 0,
+            entries: Entries::new(),
+            quantity: 0,
             expires,
             account: None,
             meter: None,
@@ -51,6 +82,81 @@ impl Record {
         account.map_or(0, |account| size_of::<RightsAccount>() + account.memory_bytes())
             + meter.map_or(0, |meter| size_of::<Meter>() + meter.memory_bytes())
             + holds.map_or(0, |holds| size_of::<Holds>() + holds.memory_bytes())
+            + self.entries.memory_bytes()
+    }
+
+    /// Whether it has nothing that is worth a key.
+    pub(super) fn is_empty(&self) -> bool {
+        let has_level =
+            |meter: &Meter| matches!(meter.held, MeterState::Level(level) if level.units > 0);
+        self.current.used == 0
+            && self.previous.used == 0
+            && self.entries.is_empty()
+            && self.holds.is_none()
+            && self.account.as_deref().is_none_or(RightsAccount::is_empty)
+            && !self.meter.as_deref().is_some_and(has_level)
+    }
+
+    /// The own counts as entries, of the newest window and of the one before.
+    pub fn own_entries(&self) -> [Entry; 2] {
+        let own = |label, counts| Entry::new(RegionNumber::OWN, self.epoch, label, counts);
+        let current = Entry { refused: self.refused, ..own(self.label, self.current) };
+        [current, own(self.label.previous(), self.previous)]
+    }
+
+    /// Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
+    /// them, which other regions have. So it must not count on from there.
+    pub(super) fn enter_epoch(&mut self, epoch: EpochTag) {
+        if self.epoch == epoch || self.epoch == EpochTag::ALL {
+            return;
+        }
+        if epoch != EpochTag::ALL {
+            self.own_entries().into_iter().for_each(|entry| self.entries.merge(entry));
+            (self.current, self.previous, self.refused) = Default::default();
+        }
+        self.epoch = epoch;
+    }
+
+    /// The own counts in a window; zero if it does not have that window.
+    pub(super) fn counts_in(&self, label: WindowId) -> Counts {
+        match self.label.0.checked_sub(label.0) {
+            Some(0) => self.current,
+            Some(1) => self.previous,
+            _ => Counts::default(),
+        }
+    }
+
+    /// The net use in a window, by all entries.
+    pub fn total(&self, label: WindowId) -> u64 {
+        (self.counts_in(label).net() + self.entries.net(label)).min(COUNT_MAX)
+    }
+
+    /// The reply to an operation in a window, as far as the counts make it.
+    pub fn reply(&self, label: WindowId, passes: bool) -> OperationReply {
+        let is_newest = label == self.label;
+        // A merge may be in a later window. Under rights, counts are of no use there without their transfers.
+        let has_previous = is_newest || self.epoch != EpochTag::ALL;
+        OperationReply {
+            others: self.entries.net(label),
+            epoch: self.epoch,
+            previous: if has_previous {
+                self.counts_in(label.previous())
+            } else {
+                Counts::default()
+            },
+            refused: if is_newest { self.refused } else { 0 },
+            entries: self.entries.clone(),
+            ..OperationReply::new(passes, self.counts_in(label))
+        }
+    }
+
+    /// Refunds up to `amount` of the own region's use in a window that the record has, and returns how much. The present
+    /// epoch comes first.
+    pub(super) fn refund(&mut self, label: WindowId, amount: u64) -> u64 {
+        let counts = self.counts_of(label);
+        let present = amount.min(counts.net());
+        counts.refunded += present;
+        present + self.entries.refund_own(label, amount - present)
     }
 
     /// Makes `label` its current or previous window; `false` if it is older than both. An account ends with its window.
@@ -60,8 +166,10 @@ impl Record {
         }
         if label > self.label {
             let follows = label == self.label.next();
-            self.previous = if follows { self.current } else { Counts::default() };
-            self.current = Counts::default();
+            let ended = mem::take(&mut self.current);
+            self.previous = if follows { ended } else { Counts::default() };
+            self.refused = 0;
+            self.entries.drop_before(label.previous());
             if let Some(mark) = self.mark() {
                 let account = self.account.take().filter(|_| follows).unwrap_or_default();
                 self.current.used = account.carried(self.previous.net());
@@ -79,7 +187,7 @@ impl Record {
     }
 
     /// The transfers in a window, if it is under rights.
-    pub(super) fn account_of(&self, label: WindowId) -> Option<&RightsAccount> {
+    pub fn account_of(&self, label: WindowId) -> Option<&RightsAccount> {
         self.account.as_deref().filter(|_| label == self.label)
     }
 
@@ -88,8 +196,8 @@ impl Record {
         if self.meter.is_none() {
             self.meter = Meter::new(rule, now).map(Box::new);
         }
-        let counts = [self.current, self.previous];
-        MeterReading::new(rule, now, self.meter.as_deref_mut(), counts)
+        let totals = [self.total(self.label), self.total(self.label.previous())];
+        MeterReading::new(rule, now, self.meter.as_deref_mut(), totals)
     }
 
     /// Follows the store's clock if it was set back. The step writes the result even if it charges nothing: otherwise
@@ -105,56 +213,20 @@ impl Record {
         }
     }
 
-    /// Raises its counts to a command's floors. Its meter takes the added usage as of the last possible instant. Floors
-    /// do not include holds that may roll back, so these are added.
-    pub(super) fn apply_floor(&mut self, operation: &Operation, now: StoreTime) -> bool {
-        let rule = operation.basis.rule();
-        let window = rule.map(Rule::window);
-        let is_newest = operation.label == self.label;
-        let mut lifted = false;
-        // In the window before, too, if that still counts.
-        if let Some(window) = window.filter(|window| is_newest && window.before > 0) {
-            let used = self.with_uncounted(window.before, operation.label.previous());
-            let floor = Counts { used, refunded: 0 };
-            let more = lift(&mut self.previous, floor);
-            lifted |= self.note_lifted(rule, now, more, window.starts.min(now));
+    /// Takes what an operation states, whether its command is admitted or not. The record is in its window, unless the
+    /// operation changes a hold.
+    pub(super) fn take_facts(&mut self, operation: &Operation) {
+        self.expires = self.expires.max(operation.expires);
+        if operation.quantity > 0 {
+            self.quantity = operation.quantity;
         }
-        let floor = operation.floor;
-        let used = match operation.basis {
-            // This floor is from an earlier reply about this record, and includes all holds.
-            Basis::Rights(_) => floor.used,
-            // An old state of the record may have refunds that the floor, a net usage, has subtracted already.
-            _ if operation.work == Work::Lift => {
-                let refunded = self.counts_of(operation.label).refunded;
-                self.with_uncounted(floor.used, operation.label).saturating_add(refunded)
-            }
-            _ => self.with_uncounted(floor.used, operation.label),
-        };
-        let more = lift(self.counts_of(operation.label), Counts { used, ..floor });
-        let used_by = window.filter(|_| !is_newest).map_or(now, |window| window.ends().min(now));
-        lifted | self.note_lifted(rule, now, more, used_by)
-    }
-
-    /// A floor plus the holds of its window that no floor includes.
-    fn with_uncounted(&self, used: u64, label: WindowId) -> u64 {
-        let held = self.holds.as_ref().map_or(0, |holds| holds.uncounted(label));
-        if used == 0 { 0 } else { used.saturating_add(held).min(COUNT_MAX) }
-    }
-
-    /// Adds usage by which a floor has raised the counts to its meter. Returns whether there is any.
-    fn note_lifted(
-        &mut self,
-        rule: Option<&Rule>,
-        now: StoreTime,
-        more: u64,
-        used_by: StoreTime,
-    ) -> bool {
-        if more > 0
-            && let Some(rule) = rule
-        {
-            self.reading(rule, now).add_floor_use(more, used_by);
+        if operation.label == self.label {
+            self.refused = self.refused.saturating_add(operation.refused).min(COUNT_MAX);
         }
-        more > 0
+        if operation.basis.rights().is_some() {
+            let counts = self.counts_of(operation.label);
+            *counts = counts.max(operation.floor);
+        }
     }
 
     /// Adds a hold of `amount`, charged in `label`; `false` if there is no room for it.
@@ -193,7 +265,8 @@ impl Record {
     pub(super) fn weigh(&mut self, basis: &Basis, now: StoreTime) -> (u64, Micros) {
         match basis {
             // The store does not know when the window ends.
-            Basis::Count | Basis::Rights(_) => (self.current.net(), Micros::ZERO),
+            Basis::Count => (self.total(self.label), Micros::ZERO),
+            Basis::Rights(_) => (self.current.net(), Micros::ZERO),
             Basis::Places => self.holds.as_ref().map_or((0, Micros::ZERO), |holds| {
                 let last_ends = holds.last_ends().map_or(Micros::ZERO, |ends| ends.since(now));
                 (holds.sum(), last_ends)
@@ -205,8 +278,8 @@ impl Record {
         }
     }
 
-    /// Ends expired holds. Returns whether there was any. Reservations from before this epoch stay charged, since the
-    /// store may have lost their settlement.
+    /// Ends expired holds. Returns whether there was any. Holds from before this epoch stay charged, since the
+    /// store may have lost their settlement or confirmation.
     pub(super) fn expire_holds(
         &mut self,
         rule: Option<&Rule>,
@@ -217,11 +290,8 @@ impl Record {
         let over = holds.take_expired(now);
         self.forget_no_holds();
         for hold in over.iter().filter(|hold| hold.on_expiry != OnExpiry::Charge) {
-            // Under rights, the usage that sessions have reported may include the rollback already.
-            let is_undone = hold.on_expiry == OnExpiry::Rollback && self.account.is_none();
-            let is_known = is_undone || hold.made.0 >= epoch.0;
-            if is_known {
-                self.refund_hold(rule, hold, hold.amount, now);
+            if hold.made.0 >= epoch.0 {
+                self.refund_hold(rule, hold, hold.amount, (now, epoch));
             }
         }
         !over.is_empty()
@@ -243,7 +313,7 @@ impl Record {
         };
         self.forget_no_holds();
         if self.account.is_none() || hold.made.0 >= epoch.0 {
-            self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now);
+            self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), (now, epoch));
         }
         true
     }
@@ -262,29 +332,27 @@ impl Record {
     }
 
     /// Refunds a part of a hold, if the record still has its window.
-    fn refund_hold(&mut self, rule: Option<&Rule>, hold: &Hold, amount: u64, now: StoreTime) {
+    fn refund_hold(
+        &mut self,
+        rule: Option<&Rule>,
+        hold: &Hold,
+        amount: u64,
+        (now, epoch): (StoreTime, StoreEpoch),
+    ) {
         if hold.label > self.label || hold.label.next() < self.label {
             return;
         }
-        let is_under_rights = self.account.is_some();
-        let counts = self.counts_of(hold.label);
-        let amount = amount.min(counts.net());
-        match hold.on_expiry {
-            // Under rights both counts only grow, so that copies of a record are merged by maximum.
-            OnExpiry::Rollback if !is_under_rights => counts.used -= amount,
-            OnExpiry::Rollback | OnExpiry::Refund | OnExpiry::Charge => counts.refunded += amount,
-        }
+        // A rollback is a refund too: a sibling may have sent the charge to other regions already.
+        let amount = if hold.made.0 >= epoch.0 || self.epoch == EpochTag::ALL {
+            self.refund(hold.label, amount)
+        } else {
+            // A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
+            self.entries.refund_own(hold.label, amount)
+        };
         if amount > 0
             && let Some(rule) = rule
         {
             self.reading(rule, now).refund_hold(amount, hold.made);
         }
     }
-}
-
-/// Raises counts to a floor, and returns by how much net usage grew.
-fn lift(counts: &mut Counts, floor: Counts) -> u64 {
-    let before = counts.net();
-    *counts = counts.max(floor);
-    counts.net().saturating_sub(before)
 }

@@ -4,7 +4,8 @@
 use alloc::boxed::Box;
 
 use super::{
-    Access, COUNT_MAX, Operation, Record, RenewalRequest, RightsRequest, Work, step::RecordDraft,
+    Access, COUNT_MAX, Entry, Operation, Record, RenewalRequest, RightsRequest, Work,
+    step::RecordDraft,
 };
 use crate::{
     algorithm::{Meter, MeterState, RenewalMark, renewal::RenewingUse},
@@ -13,7 +14,7 @@ use crate::{
 
 impl Record {
     /// How far its use has been renewed, if its rights renew.
-    pub(super) fn mark(&self) -> Option<RenewalMark> {
+    pub fn mark(&self) -> Option<RenewalMark> {
         match self.meter.as_deref()?.held {
             MeterState::Renewal(mark) => Some(mark),
             _ => None,
@@ -27,6 +28,29 @@ impl Record {
             Some(known) => **known = meter,
             None => self.meter = Some(Box::new(meter)),
         }
+    }
+
+    /// What other regions use under rights in the newest window, by their entries.
+    ///
+    /// The store does not know their shares. A share is at least the use, so that is the rate at which a bucket drains.
+    pub(super) fn used_elsewhere(&self, request: &RightsRequest) -> u64 {
+        let Some(RenewalRequest { rule, term, at, .. }) = request.renewal else {
+            return self.entries.net(self.label);
+        };
+        let advance = |level: RenewingUse, to| rule.advance(level, level.used, to);
+        let level_of = |entry: &Entry, start: ClusterTime| RenewingUse {
+            used: entry.counts.net(),
+            mark: RenewalMark::new(entry.at.max(start), entry.rest),
+        };
+        let (start, current) = (request.window_start, self.entries.of(self.label));
+        // A region without a request in this term still has the use that it will carry over.
+        let is_newest = |entry: &&Entry| current.clone().all(|later| later.region != entry.region);
+        let carried = self.entries.of(self.label.previous()).filter(is_newest).map(|entry| {
+            let left = advance(level_of(entry, start - term), start).used;
+            rule.carried((left + entry.given).saturating_sub(entry.received), start)
+        });
+        let levels = current.clone().map(|entry| level_of(entry, start)).chain(carried);
+        levels.map(|level| advance(level, at).used).sum()
     }
 
     /// The mark of a record whose use may have happened as late as `at`: after a loss, the true times are unknown.
@@ -44,7 +68,7 @@ impl Record {
     ) -> (u64, RenewingUse) {
         let mark = self.mark().unwrap_or(RenewalMark::new(to, 0));
         // A charge that is renewed and then rolled back would be freed twice.
-        let pending = self.holds.as_ref().map_or(0, |holds| holds.uncounted(self.label));
+        let pending = self.holds.as_ref().map_or(0, |holds| holds.undecided(self.label));
         let used = self.current.net().saturating_sub(pending);
         let is_carried = mark.at < start;
         let from =

@@ -186,7 +186,7 @@ impl Model for RenewalModel {
 
     fn next_state(&self, world: &RenewalWorld, event: RenewalEvent) -> Option<RenewalWorld> {
         let (mut next, regions) = (world.clone(), self.bases.len());
-        let mut known = Record::fresh(WindowId(world.now / TERM), StoreTime(0));
+        let mut known = Record::fresh(WindowId(world.now / TERM), StoreTime(0), EpochTag::ALL);
         let given_by = |at: usize| {
             let account = world.records[at]
                 .as_ref()

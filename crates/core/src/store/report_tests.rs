@@ -12,13 +12,15 @@ use crate::{
 };
 
 const KEY: Key = Key { caller: Caller([1, 0]), limit: LimitId(1) };
-const MINUTE: WindowBounds =
-    WindowBounds { starts: StoreTime(0), length: Micros::from_secs(60), before: 0 };
+const MINUTE: WindowBounds = WindowBounds { starts: StoreTime(0), length: Micros::from_secs(60) };
 
 fn apply(table: &mut RecordTable, rule: Rule, work: Work, now: StoreTime) -> (bool, LimitStatus) {
     let operation = Operation::new(KEY, WindowId(0), Basis::Meter(rule), work);
-    let command =
-        StoreCommand::new(vec![Operation { max_used: 10, expires: MINUTE.ends(), ..operation }]);
+    let command = StoreCommand::new(vec![Operation {
+        max_used: COUNT_MAX,
+        expires: MINUTE.ends(),
+        ..operation
+    }]);
     let Ok(StoreReply::Done { admitted, operations, .. }) = table.apply(&command, now) else {
         panic!("not done")
     };

@@ -26,7 +26,7 @@ pub struct RightsRequest {
     pub quantity: u64,
     /// Units of the region's own part of the quantity.
     pub base: u64,
-    /// Units that may be spent beyond what is held, where the net use stays within the operation's ceiling.
+    /// Units that may be spent beyond what is held, while the use of all regions stays within `max_used`.
     pub allowance: u64,
     /// When the window begins.
     pub window_start: ClusterTime,

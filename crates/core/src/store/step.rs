@@ -7,14 +7,14 @@ use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
 use super::{
-    Access, Basis, COUNT_MAX, CommandAnswer, Counts, HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds,
-    Idempotency, IdempotencyRecord, OnExpiry, Operation, OperationReply, Record, RequestId,
-    RightsRequest, RightsState, StoreCommand, StoreReply, Work,
+    Access, Basis, COUNT_MAX, CommandAnswer, Counts, EpochTag, HOLDS_MAX, Hold, HoldStatus,
+    HoldTerms, Holds, Idempotency, IdempotencyRecord, OnExpiry, Operation, OperationReply, Record,
+    RequestId, RightsRequest, RightsState, StoreCommand, StoreReply, Work, merge::merge_all,
 };
 use crate::{
     algorithm::{LimitStatus, Rule},
     ids::{Key, StoreEpoch},
-    rights::{RightsAccount, Roster},
+    rights::Roster,
     time::{Micros, StoreTime, WindowId},
 };
 
@@ -60,7 +60,7 @@ pub(super) struct RecordDraft {
     key: Key,
     /// As it was found; `None` if there was none.
     found: Option<Record>,
-    /// Moved to the window and raised to the floors: what is written if the command is refused.
+    /// Moved to the window and the epoch, with the facts of the operations: what is written if the command is refused.
     pub(super) lifted: Record,
     /// Also charged: what is written if it is admitted.
     pub(super) charged: Record,
@@ -77,15 +77,17 @@ struct Outcome {
     wait: Option<Micros>,
     /// Whether the store lets the request spend, under rights.
     access: Option<Access>,
+    /// Units that a [`Work::Refund`] has refunded.
+    refund: u64,
 }
 
 impl Outcome {
     const fn new(passes: bool) -> Self {
-        Self { passes, moved: false, wait: None, access: None }
+        Self { passes, moved: false, wait: None, access: None, refund: 0 }
     }
 
     const fn with_wait(passes: bool, wait: Micros) -> Self {
-        Self { passes, moved: false, wait: Some(wait), access: None }
+        Self { wait: Some(wait), ..Self::new(passes) }
     }
 }
 
@@ -93,15 +95,20 @@ impl Record {
     /// Carries out a command's only operation, if that is a charge and the record has nothing but counts and a meter.
     ///
     /// This needs no draft: an operation that does not pass has charged nothing.
-    fn charge_alone(&mut self, operation: &Operation, now: StoreTime) -> Option<OperationReply> {
+    fn charge_alone(
+        &mut self,
+        operation: &Operation,
+        now: StoreTime,
+        epoch: StoreEpoch,
+    ) -> Option<OperationReply> {
         if operation.label < self.label || self.holds.is_some() || self.account.is_some() {
             return None;
         }
         let rule = operation.basis.rule();
         self.follow_clock(rule, now);
+        self.enter_epoch(EpochTag::of(epoch));
         self.enter_window(operation.label);
-        self.expires = self.expires.max(operation.expires);
-        self.apply_floor(operation, now);
+        self.take_facts(operation);
         let before = self.meter.as_deref().cloned();
         let Outcome { passes, wait, .. } = match rule {
             Some(rule) => self.meter(operation, rule, now),
@@ -115,7 +122,7 @@ impl Record {
             // Time alone is not worth a write.
             self.meter = before.map(Box::new);
         }
-        Some(OperationReply { status, ..OperationReply::new(passes, self.current) })
+        Some(OperationReply { status, ..self.reply(operation.label, passes) })
     }
 
     /// Carries out an operation on a limit whose counts decide alone.
@@ -124,10 +131,11 @@ impl Record {
             // The node computes when its window ends. Only the record shows when there is a place again.
             return Outcome::with_wait(false, self.place_wait(operation, now));
         }
+        let total = self.total(operation.label);
         let counts = self.counts_of(operation.label);
         let passes = match operation.work {
             Work::Charge { cost, .. } => {
-                let fits = counts.net().saturating_add(cost.max(1)) <= operation.max_used;
+                let fits = total.saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
                     counts.used = counts.used.saturating_add(cost);
                 }
@@ -138,8 +146,10 @@ impl Record {
                 true
             }
             Work::Refund { amount } => {
-                counts.refunded += amount.min(counts.net());
-                true
+                return Outcome {
+                    refund: self.refund(operation.label, amount),
+                    ..Outcome::new(true)
+                };
             }
             Work::Peek | Work::Lift => true,
             _ => false,
@@ -182,11 +192,10 @@ impl Record {
             _ => (false, 0, 0, Micros::ZERO),
         };
         let counts = self.counts_of(operation.label);
-        let given = given.min(counts.net());
         counts.used = counts.used.saturating_add(taken);
-        counts.refunded += given;
+        let given = if given > 0 { self.refund(operation.label, given) } else { 0 };
         if given > 0 {
-            // When in its window it was used is unknown. As with floors the last possible instant counts.
+            // When in its window it was used is unknown. The last possible instant counts.
             let used_by = rule.window().ends().min(now);
             self.reading(rule, now).refund(given, used_by);
         }
@@ -199,7 +208,7 @@ impl Record {
             self.expires = self.expires.max(drained);
         }
         let moved = is_cleared || taken > 0 || given > 0;
-        Outcome { moved, ..Outcome::with_wait(passes, wait) }
+        Outcome { moved, refund: given, ..Outcome::with_wait(passes, wait) }
     }
 
     /// Carries out an operation on a concurrency limit.
@@ -245,7 +254,6 @@ impl Record {
         let held = self.holds.as_ref()?.sum();
         let ceiling = match &operation.basis {
             Basis::Places => return None,
-            Basis::Meter(Rule::Bucket(_, bucket)) => bucket.capacity,
             Basis::Rights(request) => request.most(self.account.as_deref()?),
             Basis::Count | Basis::Meter(_) => operation.max_used,
         };
@@ -288,22 +296,13 @@ impl RecordDraft {
 
     /// Whether a write is needed. It is not for a refusal that changed nothing, nor for a new key without content.
     fn is_worth_writing(&self) -> bool {
-        let (outcome, none) = (&self.lifted, Counts::default());
-        match &self.found {
-            Some(found) => outcome != found,
-            None => {
-                outcome.current != none
-                    || outcome.previous != none
-                    || outcome.holds.is_some()
-                    || !outcome.account.as_deref().is_none_or(RightsAccount::is_empty)
-            }
-        }
+        self.found.as_ref().map_or_else(|| !self.lifted.is_empty(), |found| self.lifted != *found)
     }
 }
 
 /// Carries out `command` at `now`: all enforced operations pass, or nothing is charged (INV-4).
 ///
-/// Records are raised to the command's floors whether it is admitted or not, since a floor is a fact and not a request.
+/// Records take the command's floors and refusals whether it is admitted or not, since these are facts and no requests.
 /// In the same way expired holds are ended. A command of peeks alone writes nothing, but its reply is as if it had.
 /// A command with an idempotency key gets its first answer again, if that is still stored.
 pub fn step<R: Records>(
@@ -311,6 +310,9 @@ pub fn step<R: Records>(
     command: &StoreCommand,
     now: StoreTime,
 ) -> Result<StoreReply, TableFull> {
+    if command.operations.first().is_some_and(|operation| operation.work == Work::Merge) {
+        return merge_all(records, command, now);
+    }
     let epoch = records.epoch();
     let once = command.once.zip(command.operations.first().map(|operation| operation.key));
     let expected = command.progress.as_ref().and_then(|change| change.from);
@@ -351,11 +353,9 @@ pub fn step<R: Records>(
             }
             return Ok(wrong_window(records, command, now));
         };
-        draft.lifted.expires = draft.lifted.expires.max(operation.expires);
+        draft.lifted.take_facts(operation);
+        draft.charged.take_facts(operation);
         draft.charged.expires = draft.lifted.expires;
-        draft.lifted.apply_floor(operation, now);
-        draft.moved |= draft.charged.apply_floor(operation, now);
-        let mut refunded = draft.charged.counts_of(operation.label).refunded;
         let outcome = match (operation.work, &operation.basis) {
             (Work::Settle { hold, keep }, basis) => {
                 Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
@@ -367,6 +367,8 @@ pub fn step<R: Records>(
             (Work::Restore { hold, amount }, _) => {
                 Outcome::new(draft.restore(&hold, operation.label, amount, now))
             }
+            (Work::Refresh, Basis::Meter(_)) => Outcome::with_wait(true, Micros::ZERO),
+            (Work::Refresh, _) => Outcome::new(true),
             (_, Basis::Count) => draft.charged.count(operation, now),
             (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
             (_, Basis::Places) => draft.charged.places(operation, now),
@@ -374,13 +376,14 @@ pub fn step<R: Records>(
                 let access = request.access(epoch, records.roster());
                 draft.bring_up(operation, request, access);
                 // What was renewed is no refund.
-                refunded = draft.charged.counts_of(operation.label).refunded;
+                let refunded = draft.charged.counts_of(operation.label).refunded;
                 let repeats = command.once.map(|once| once.ttl);
                 let passes = spend(draft, operation, request, (access, now, repeats));
-                Outcome { access: Some(access), ..Outcome::new(passes) }
+                let refund = draft.charged.counts_of(operation.label).refunded - refunded;
+                Outcome { access: Some(access), refund, ..Outcome::new(passes) }
             }
         };
-        let Outcome { passes, moved, wait, access } = outcome;
+        let Outcome { passes, moved, wait, access, refund } = outcome;
         draft.moved |= moved;
         draft.lifted.expires = draft.charged.expires;
         let mut reply = OperationReply::new(passes, Counts::default());
@@ -399,7 +402,7 @@ pub fn step<R: Records>(
             }
             Work::Refund { amount } => {
                 let counts = *draft.charged.counts_of(operation.label);
-                reply.refund = counts.refunded - refunded;
+                reply.refund = refund;
                 // A reset has refunded what is held. The end of a hold must not refund later use.
                 if passes
                     && amount == COUNT_MAX
@@ -460,7 +463,10 @@ pub fn step<R: Records>(
         }
         let draft = drafts.iter_mut().find(|draft| draft.key == operation.key);
         let Some(draft) = draft else { continue };
-        reply.counts = *draft.lifted.counts_of(operation.label);
+        let (refund, status) = (reply.refund, reply.status);
+        let (rights, holds) = (reply.rights.take(), reply.holds.take());
+        let counted = draft.lifted.reply(operation.label, reply.passes);
+        *reply = OperationReply { refund, rights, status, holds, ..counted };
         // A reply has a status or an account, never both.
         if let (None, Some(account)) = (reply.status, draft.lifted.account_of(operation.label)) {
             let none = || RightsState { epoch, ..RightsState::default() }.into();
@@ -500,12 +506,12 @@ fn charge_one<R: Records>(
     if !is_charge || !is_counted || command.once.is_some() || !operation.is_valid_at(now) {
         return None;
     }
-    let mut operations = Vec::with_capacity(1);
+    let (mut operations, epoch) = (Vec::with_capacity(1), records.epoch());
     records.change(&operation.key, now, |record| {
-        operations.extend(record.charge_alone(operation, now));
+        operations.extend(record.charge_alone(operation, now, epoch));
     });
     let admitted = operations.first()?.passes || !operation.enforce;
-    Some(StoreReply::Done { admitted, now, epoch: records.epoch(), operations })
+    Some(StoreReply::Done { admitted, now, epoch, operations })
 }
 
 /// The present records of a command that is not carried out again; empty if none is under rights. A node that acts on a
@@ -540,13 +546,16 @@ fn spend(
     }
     let has_place = draft.charged.has_place(operation);
     let net = draft.charged.current.net();
+    // Only an overdraft depends on the other regions' use.
+    let others = if request.allowance > 0 { draft.charged.used_elsewhere(request) } else { 0 };
     let account = draft.charged.account.get_or_insert_default();
     account.merge(&request.account);
     let held = account.held(request.base);
     let passes = match operation.work {
         Work::Charge { cost, .. } => {
             let after = net.saturating_add(cost.max(1));
-            let allowance = if after <= operation.max_used { request.allowance } else { 0 };
+            let has_room = after.saturating_add(others) <= operation.max_used;
+            let allowance = if has_room { request.allowance } else { 0 };
             is_open && has_place && after <= request.spendable(account, allowance)
         }
         Work::Report { cost } => {
@@ -573,9 +582,7 @@ fn spend(
             true
         }
         Work::Peek | Work::Lift => true,
-        Work::Settle { .. } | Work::Extend { .. } | Work::Confirm { .. } | Work::Restore { .. } => {
-            false
-        }
+        _ => false,
     };
     draft.lifted.account.clone_from(&draft.charged.account);
     if let (true, Work::Charge { cost, .. } | Work::Report { cost }) = (passes, operation.work) {
@@ -610,7 +617,8 @@ fn draft_for<'a, R: Records>(
         Some(at) => at,
         None => {
             let found = records.get(&operation.key, now);
-            let fresh = Record::fresh(operation.label, operation.expires);
+            let fresh =
+                Record::fresh(operation.label, operation.expires, EpochTag::of(records.epoch()));
             let mut start = found.clone().unwrap_or(fresh);
             start.follow_clock(rule, now);
             let (key, lifted) = (operation.key, start.clone());
@@ -619,6 +627,10 @@ fn draft_for<'a, R: Records>(
         }
     };
     let draft = &mut drafts[at];
+    let is_under_rights = operation.basis.rights().is_some();
+    let tag = if is_under_rights { EpochTag::ALL } else { EpochTag::of(records.epoch()) };
+    draft.lifted.enter_epoch(tag);
+    draft.charged.enter_epoch(tag);
     if let Some(request) = operation.basis.rights()
         && let Some(renewal) = request.renewal
         && operation.label == draft.lifted.label.next()

@@ -6,7 +6,7 @@ use core::mem;
 use super::{
     IdempotencyRecord, RequestId, RosterCall, RosterReply, StoreCommand, StoreReply,
     idempotency::IdempotencyTable,
-    record::Record,
+    record::{Record, RecordPage},
     step::{Records, TableFull, step},
 };
 use crate::{
@@ -93,6 +93,14 @@ impl RecordTable {
                 RosterReply::Accounts { epoch, accounts, next: next.map(u64::from) }
             }
         }
+    }
+
+    /// Reads a page of the records under global limits.
+    pub fn read_page(&self, cursor: u64, now: StoreTime) -> RecordPage {
+        let mut records = Vec::new();
+        let next = self.copy_from(cursor as u32, RecordPage::KEYS, &mut records);
+        records.retain(|(_, record)| record.quantity > 0 && record.expires > now);
+        RecordPage { records, next: next.map(u64::from) }
     }
 
     /// How many records there are, expired ones that no sweep has met included.

@@ -6,8 +6,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    ids::{Caller, Key, LimitId, StoreEpoch},
-    time::{StoreTime, WindowId},
+    ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
+    rights::RightsAccount,
+    time::{ClusterTime, StoreTime, WindowId},
 };
 
 const NOW: StoreTime = StoreTime(10_000_000);
@@ -31,7 +32,7 @@ fn ask(table: &mut RecordTable, operations: Vec<Operation>) -> (bool, Vec<Operat
 
 fn used(table: &mut RecordTable, n: u64, label: u64) -> u64 {
     let peek = Operation { work: Work::Peek, ..charge(n, label, 1, 0) };
-    ask(table, vec![peek]).1[0].counts.used
+    ask(table, vec![peek]).1[0].total()
 }
 
 #[test]
@@ -89,12 +90,11 @@ fn a_label_outside_its_bounds_is_relabelled() {
 }
 
 #[test]
-fn a_floor_lifts_the_record_even_when_the_command_is_refused() {
+fn under_rights_a_floor_lifts_the_record_even_when_the_command_is_refused() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
-    let floor = Counts { used: 9, refunded: 1 };
-    assert!(!ask(&mut table, vec![Operation { floor, ..charge(1, 5, 3, 10) }]).0);
+    let work = Work::Charge { cost: 3, hold: None };
+    assert!(!ask(&mut table, vec![Operation { work, enforce: true, ..heal(1, 5, 9) }]).0);
     assert_eq!(used(&mut table, 1, 5), 9);
-    assert!(ask(&mut table, vec![charge(1, 5, 2, 10)]).0, "8 net + 2 fit in 10");
 }
 
 #[test]
@@ -186,7 +186,19 @@ fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
 
 fn heal(n: u64, label: u64, used: u64) -> Operation {
     let floor = Counts { used, refunded: 0 };
-    Operation { work: Work::Lift, floor, enforce: false, ..charge(n, label, 1, 0) }
+    let basis = Basis::Rights(Box::new(RightsRequest {
+        session: SessionNumber(1),
+        epoch: StoreEpoch(1),
+        is_first_epoch: false,
+        config: ConfigEpoch(0),
+        quantity: 0,
+        base: 0,
+        allowance: 0,
+        window_start: ClusterTime(0),
+        account: RightsAccount::default(),
+        renewal: None,
+    }));
+    Operation { work: Work::Lift, basis, floor, enforce: false, ..charge(n, label, 1, 0) }
 }
 
 #[test]
@@ -288,5 +300,82 @@ proptest! {
             };
             prop_assert_eq!(after.iter().sum::<u64>(), before.iter().sum::<u64>() + charged);
         }
+    }
+}
+
+/// An entry of the own region or of two others, in one of three epochs and two windows.
+fn entry() -> impl Strategy<Value = Entry> {
+    (0..3_u32, 1..4_u32, 5..7_u64, prop::array::uniform7(0..9_u64)).prop_map(
+        |(region, epoch, label, numbers)| {
+            let [used, refunded, refused, at, given, received, rest] = numbers;
+            let counts = Counts { used: used + 1, refunded: refunded.min(used + 1) };
+            let counted =
+                Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(label), counts);
+            Entry { refused, at: ClusterTime(at), given, received, rest, ..counted }
+        },
+    )
+}
+
+fn merge(table: &mut RecordTable, entries: &[Entry]) {
+    let operation = |entry: &Entry| {
+        charge(1, entry.label.0, 0, 0).merging(Merge { entries: vec![*entry], ..Merge::default() })
+    };
+    assert!(ask(table, entries.iter().map(operation).collect()).0);
+}
+
+proptest! {
+    /// INV-2 and INV-3.
+    #[test]
+    fn the_merge_of_entries_is_commutative_associative_and_idempotent([a, b, c] in prop::array::uniform3(entry())) {
+        let [b, c] = [b, c].map(|other| Entry { region: a.region, epoch: a.epoch, label: a.label, ..other });
+        prop_assert_eq!((a.merge(b), a.merge(b).merge(c), a.merge(a)), (b.merge(a), a.merge(b.merge(c)), a));
+        prop_assert!(a.merge(b).is_sound() && a.merge(b).counts.used >= a.counts.used);
+    }
+
+    /// The store's present entry is among them, as after an eviction.
+    #[test]
+    fn a_store_has_the_same_totals_whatever_the_order_and_the_repeats_of_merges(
+        (entries, shuffled) in prop::collection::vec(entry(), 1..20)
+            .prop_flat_map(|entries| (Just(entries.clone()), Just(entries.repeat(2)).prop_shuffle())),
+    ) {
+        let [mut at_once, mut one_by_one] = [(); 2].map(|()| RecordTable::new(10, StoreEpoch(1)));
+        merge(&mut at_once, &entries);
+        shuffled.chunks(1).for_each(|one| merge(&mut one_by_one, one));
+        let all: Entries = entries.into_iter().collect();
+        for label in [5, 6] {
+            let expected = all.net(WindowId(label));
+            prop_assert_eq!((used(&mut at_once, 1, label), used(&mut one_by_one, 1, label)), (expected, expected));
+        }
+    }
+}
+
+#[test]
+fn one_step_decides_by_all_entries_and_a_merge_moves_no_window() {
+    let mut table = RecordTable::new(10, StoreEpoch(1));
+    let other = |label, used| {
+        Entry::new(RegionNumber(1), EpochTag(1), WindowId(label), Counts { used, refunded: 1 })
+    };
+    merge(&mut table, &[other(5, 7), other(7, 10)]);
+    let charges = [5, 4, 1].map(|cost| ask(&mut table, vec![charge(1, 5, cost, 10)]).0);
+    assert_eq!((charges, used(&mut table, 1, 7)), ([false, true, false], 9));
+}
+
+#[test]
+fn a_window_has_a_bounded_number_of_entries_and_keeps_the_largest() {
+    let of_epoch = |n: u32| {
+        Entry::new(
+            RegionNumber(1),
+            EpochTag(n),
+            WindowId(5),
+            Counts { used: n.into(), refunded: 0 },
+        )
+    };
+    for entries in
+        [(1..=100).map(of_epoch).collect::<Entries>(), (1..=100).rev().map(of_epoch).collect()]
+    {
+        assert_eq!(
+            (entries.all().len(), entries.net(WindowId(5))),
+            (ENTRIES_MAX, (37..=100).sum())
+        );
     }
 }

@@ -1,9 +1,9 @@
 //! Two-phase commit, for a command whose records are in several places. It becomes one step for each place, in a fixed
 //! order, each of which leaves a hold. Then all holds are confirmed, or rolled back.
 //!
-//! If the node that made a hold is gone or cannot reach its store, the hold expires, as if it had never been charged.
-//! Until then, requests may be refused that would have had room, but none is admitted without room. An admission is
-//! counted when all places have confirmed it, so floors never include what is only held.
+//! If the node that made a hold is gone or cannot reach its store, the hold expires, and is refunded.
+//!
+//! Until then, requests may be refused that would have had room, but none is admitted without room.
 //!
 //! The place of the first operation is the *home* of an idempotency key: it stores whether the charge was carried out
 //! before. When all places have replied, one step at the home decides the whole. It confirms the home's own holds and
@@ -489,8 +489,9 @@ impl TwoPhaseCommit {
         Operation {
             work,
             enforce: confirmed,
-            // The record may have moved on; what is known of a label by now is another's.
+            // The first phase has brought these facts.
             floor: Counts::default(),
+            refused: 0,
             basis: operation.basis.for_ended_hold(),
             ..operation.clone()
         }

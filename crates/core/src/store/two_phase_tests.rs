@@ -88,7 +88,7 @@ struct World {
     now: StoreTime,
     /// The network delay of a command.
     lag: Micros,
-    /// What nodes have counted of each caller: the floors of all commands.
+    /// What was admitted of each caller.
     admitted: BTreeMap<u64, u64>,
     begun: Vec<RunningCheck>,
     ends: Vec<(Key, StoreCommand)>,
@@ -121,11 +121,9 @@ impl World {
     }
 
     fn operation(&self, caller: u64, work: Work) -> Operation {
-        let used = self.admitted.get(&caller).copied().unwrap_or(0);
         Operation {
             not_after: self.now + IN_TIME,
             max_used: QUANTITY,
-            floor: Counts { used, refunded: 0 },
             expires: StoreTime(u64::MAX),
             ..Operation::new(key(caller), WindowId(5), Basis::Count, work)
         }
@@ -360,6 +358,9 @@ fn what_was_undone_is_not_in_the_answer() {
     let (key, command) = &undo[0];
     world.ask(key, command);
     assert_eq!((world.used(0), world.used(1)), (0, 10));
+    // A sibling may have sent the charge already, so the rollback must be a refund.
+    let record = world.tables[0].get(key, world.now).expect("a record");
+    assert_eq!(record.current, Counts { used: 4, refunded: 4 });
 }
 
 #[test]
@@ -483,14 +484,13 @@ fn who_settles_first_anywhere_settles_everywhere() {
 #[test]
 fn a_place_that_refused_has_charged_nothing() {
     let mut world = World::new();
-    // Callers 0 and 3 are of one place; 3 is full, 0 has used 6, which its node knows.
+    // Callers 0 and 3 are of one place; 3 is full, 0 has used 6.
     world.begin(TestCheck { callers: [3].into(), cost: 12, name: None });
     world.begin(TestCheck { callers: [0].into(), cost: 6, name: None });
     let charges = [0, 3, 1].map(|c| world.charge(c, 4, None));
-    let floor = charges[0].floor;
     let reply = world.run(&StoreCommand::new(charges.into()));
     let StoreReply::Done { admitted: false, operations, .. } = reply else { panic!("{reply:?}") };
-    assert!(operations[0].counts.used >= floor.used, "{:?} < {floor:?}", operations[0]);
+    assert_eq!((operations[0].total(), world.used(0), world.used(1)), (6, 6, 0));
 }
 
 /// A check of callers 1 and 2, who are in two places, with an idempotency key; its home is called second.

@@ -51,6 +51,12 @@ impl Micros {
         self.0.div_ceil(1_000_000)
     }
 
+    /// The difference, or zero if `other` is longer.
+    #[must_use]
+    pub const fn saturating_sub(self, other: Self) -> Self {
+        Self(self.0.saturating_sub(other.0))
+    }
+
     /// The span times `n`.
     pub const fn times(self, n: u64) -> Self {
         Self(self.0.saturating_mul(n))

@@ -8,6 +8,7 @@ use bincode::{
     Decode, Encode,
     config::{Configuration, Limit, LittleEndian, Varint},
 };
+use bincode::{enc::write::Writer, error::EncodeError};
 
 /// The most bytes that a frame may have.
 pub const FRAME_BYTES_MAX: usize = 65_536;
@@ -22,9 +23,15 @@ pub(super) struct Malformed;
 
 /// Appends `value`.
 pub(super) fn encode<T: Encode>(value: &T, to: &mut Vec<u8>) {
+    struct Appender<'a>(&'a mut Vec<u8>);
+    impl Writer for Appender<'_> {
+        fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+            self.0.extend_from_slice(bytes);
+            Ok(())
+        }
+    }
     // Our own types hold only what bincode can write; writing to a vector cannot fail.
-    let bytes = bincode::encode_to_vec(value, CONFIG).expect("plain data can be encoded");
-    to.extend_from_slice(&bytes);
+    bincode::encode_into_writer(value, Appender(to), CONFIG).expect("plain data can be encoded");
 }
 
 /// Reads one value and returns it with the bytes behind it.

@@ -1,40 +1,32 @@
 //! A frame: a header for acknowledgements and round trips, and sections with the data.
 
-use alloc::{boxed::Box, string::String, vec::Vec};
+use alloc::{string::String, vec::Vec};
 
 use bincode::{Decode, Encode};
 
 use super::{
-    calendar::CalendarWindow,
+    changes::WireLimit,
     codec::{self, FRAME_BYTES_MAX, Malformed},
-    meters::LevelReport,
 };
 use crate::{
     amount::COUNT_MAX,
     ids::ConfigEpoch,
-    memory,
     rights::{ConfigFingerprints, StoreConfig},
-    time::{ClusterTime, Micros, MonoTime, Window},
+    time::{ClusterTime, Micros, MonoTime},
 };
 
 /// The version of this format.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// Sections per frame, so that a frame of empty sections is refused.
 const SECTIONS_MAX: usize = 4_096;
 
-const KIND_SLOTS: u8 = 1;
-const KIND_INITIAL_SYNC_END: u8 = 2;
+const KIND_CHANGES: u8 = 1;
+const KIND_ACKNOWLEDGED: u8 = 2;
 const KIND_CLOCK: u8 = 3;
-const KIND_THIRD_PARTY_SLOTS: u8 = 4;
-const KIND_DIGESTS: u8 = 5;
-const KIND_SLOT_REQUEST: u8 = 6;
-// 7, 8, 9, 11 and 14 are free: a receiver skips them.
-const KIND_RIGHTS: u8 = 10;
-const KIND_REGION: u8 = 12;
-const KIND_CALENDAR: u8 = 13;
-const KIND_TRANSFER_REQUESTS: u8 = 15;
-const KIND_LEVELS: u8 = 16;
+const KIND_NODE: u8 = 4;
+const KIND_REGION: u8 = 5;
+const KIND_TRANSFER_REQUEST: u8 = 6;
 
 /// The unit of stamps.
 const STAMP_UNIT: Micros = Micros::new(100);
@@ -74,81 +66,19 @@ impl Echo {
 /// The head of every frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct FrameHeader {
-    /// Counts the sender's frames to this peer that need an acknowledgement, from 1; 0 needs none.
+    /// Names a frame with changes, for its acknowledgement; 0 without changes.
     pub(crate) number: u64,
-    /// How many numbers up to and including `number` are still open; older ones are acknowledged, or were given up and
-    /// sent again.
-    pub(crate) open: u64,
-    /// All of the receiver's frames up to this number have arrived.
-    pub(crate) acknowledged: u64,
-    /// The newest of those that could not be merged completely and must be sent again; 0: none.
-    pub(crate) unmerged: u64,
     /// When it was sent; see [`stamp_of`].
     pub(crate) sent: u32,
     /// The receiver's own stamp, for its round trip.
     pub(crate) echo: Option<Echo>,
 }
 
-impl FrameHeader {
-    /// Whether `open` numbers can be open: a numbered frame is open itself, and numbers begin at 1.
-    pub(crate) const fn is_sound(&self) -> bool {
-        self.open <= self.number && (self.number == 0 || self.open > 0)
-    }
-}
-
-/// A session other than the sender's, whose slots it sends: an earlier run in its own region, or, to a starting node,
-/// an earlier run in the receiver's.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct WireSession {
-    pub(crate) region: String,
-    pub(crate) node: String,
-    pub(crate) boot: u64,
-}
-
-/// One caller's tally.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct SlotEntry {
-    pub(crate) caller: [u8; 16],
-    pub(crate) used: u64,
-    pub(crate) refunded: u64,
-    /// `offered` less `used`, which is less often a large number.
-    pub(crate) refused: u64,
-    /// The session's demand: four times the mean cost of a request, weighted by cost. Plus 2 if the limit is under
-    /// rights, and plus 1 if a request was refused in the window. 0 if the session does not track the key.
-    pub(crate) note: u64,
-}
-
-/// Slots of one session under one limit and window.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct SlotBatch {
-    /// Whose; `None`: the sender's own.
-    pub(crate) of: Option<WireSession>,
-    pub(crate) limit: u32,
-    /// Length of the limit's window in µs, so that a receiver without its policy can keep the counts; 0 if the
-    /// section is wrapped in a calendar.
-    pub(crate) window: u64,
-    /// Whether the limit is global.
-    pub(crate) global: bool,
-    pub(crate) label: u64,
-    pub(crate) entries: Vec<SlotEntry>,
-}
-
-/// What the sender's region has transferred of one caller's rights in the window.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct RightsEntry {
-    pub(crate) caller: [u8; 16],
-    /// Numbers of regions, and the units given to each so far; by number.
-    pub(crate) given: Vec<(u32, u64)>,
-    /// Units that the region has received from all others.
-    pub(crate) received: u64,
-}
-
 /// Requests rights of one caller from the receiver's region.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct TransferRequestEntry {
+pub(crate) struct WireRequest {
     pub(crate) caller: [u8; 16],
-    /// The limit's quantity for this caller, which a tier or an override may have changed.
-    pub(crate) quantity: u64,
+    pub(crate) limit: WireLimit,
     /// The total that the sender's region requests in the window, units given before included.
     pub(crate) total: u64,
     /// The cost of a recent large request.
@@ -157,24 +87,32 @@ pub(crate) struct TransferRequestEntry {
     pub(crate) refused: bool,
 }
 
-/// Requests for rights under one limit and window.
+/// A node's report about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct TransferRequests {
-    pub(crate) limit: u32,
-    /// Length of the limit's window in µs; 0 if the section is wrapped in a calendar.
-    pub(crate) window: u64,
-    pub(crate) label: u64,
-    pub(crate) entries: Vec<TransferRequestEntry>,
+pub(crate) struct NodeReport {
+    /// The newest epoch of its store, of any bucket; 0 before the first.
+    pub(crate) epoch: u64,
+    /// Whether it stops, and the other regions have all its changes.
+    pub(crate) has_left: bool,
+    /// How often it has requested a sweep of the other regions, since its store had refused their changes.
+    pub(crate) sweep_requests: u32,
+    /// For siblings: the cursor at which the slow sweep goes on.
+    pub(crate) slow_cursor: u64,
+    /// For siblings: how it stands with each other region.
+    pub(crate) links: Vec<LinkReport>,
 }
 
-/// Reports the rights of the sender's region under one limit and window.
+/// How a node stands with another region.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct RightsReport {
-    pub(crate) limit: u32,
-    /// Length of the limit's window in µs; 0 if the section is wrapped in a calendar.
-    pub(crate) window: u64,
-    pub(crate) label: u64,
-    pub(crate) entries: Vec<RightsEntry>,
+pub(crate) struct LinkReport {
+    pub(crate) region: u32,
+    pub(crate) name: String,
+    /// The one-way delay of its own link there, in µs; `None` without one.
+    pub(crate) delay: Option<u64>,
+    /// How often it has dropped changes for that region.
+    pub(crate) losses: u32,
+    /// Whether the region waits for a fast sweep, or for the rest of one.
+    pub(crate) needs_sweep: bool,
 }
 
 /// The sender's clocks when the frame was built, in µs since 1970.
@@ -256,79 +194,17 @@ pub(crate) struct StoreClock {
     pub(crate) error: u64,
 }
 
-/// Digests for anti-entropy: sums over the counts of some ranges of callers; see `replication::anti_entropy`.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Digests {
-    /// Bits of a caller's position that name a range: 10 or 16.
-    pub(crate) bits: u8,
-    /// The first range.
-    pub(crate) first: u32,
-    /// From one range to the next.
-    pub(crate) step: u32,
-    pub(crate) sums: Vec<u64>,
-}
-
-/// Requests all slots in some ranges of 16 bits.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct SlotRequest {
-    pub(crate) ranges: Vec<u32>,
-}
-/// Ends an initial sync: the receiver was sent all that the sender knew when the two connected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct InitialSyncEnd {
-    /// Frames that the receiver could not merge completely were sent again up to this number.
-    pub(crate) retold: u64,
-}
-
 /// A section of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Section {
-    Slots(SlotBatch),
-    InitialSyncEnd(InitialSyncEnd),
+    /// The bytes of a [`ChangeWriter`](super::ChangeWriter).
+    Changes(Vec<u8>),
+    /// Numbers of the receiver's frames whose changes have arrived in the sender's store.
+    Acknowledged(Vec<u64>),
     Clock(ClockReading),
-    /// Slots of any session, sent because anti-entropy found a difference.
-    ThirdPartySlots(SlotBatch),
-    Digests(Digests),
-    SlotRequest(SlotRequest),
-    Rights(RightsReport),
+    Node(NodeReport),
     Region(RegionAnnouncement),
-    TransferRequests(TransferRequests),
-    Levels(LevelReport),
-    /// Slots, third-party slots, rights or transfer requests of a limit with calendar windows.
-    Calendar(CalendarWindow, Box<Self>),
-}
-
-impl Section {
-    /// A section of slots, third-party slots, rights or transfer requests, wrapped if its window has no length.
-    pub(crate) fn of_window(window: Window, section: Self) -> Self {
-        match CalendarWindow::of(window) {
-            Some(calendar) => Self::Calendar(calendar, Box::new(section)),
-            None => section,
-        }
-    }
-
-    /// Heap bytes that it owns.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        let of_speaker =
-            |speaker: &WireSession| speaker.region.capacity() + speaker.node.capacity();
-        match self {
-            Self::Slots(slots) | Self::ThirdPartySlots(slots) => {
-                memory::of_vec(&slots.entries) + slots.of.as_ref().map_or(0, of_speaker)
-            }
-            Self::Digests(digests) => memory::of_vec(&digests.sums),
-            Self::SlotRequest(ask) => memory::of_vec(&ask.ranges),
-            Self::Rights(rights) => {
-                let rows = rights.entries.iter().map(|entry| memory::of_vec(&entry.given));
-                memory::of_vec(&rights.entries) + rows.sum::<usize>()
-            }
-            Self::TransferRequests(requests) => memory::of_vec(&requests.entries),
-            Self::Levels(levels) => memory::of_vec(&levels.entries),
-            Self::Calendar(calendar, section) => {
-                calendar.memory_bytes() + size_of::<Self>() + section.memory_bytes()
-            }
-            Self::InitialSyncEnd(_) | Self::Clock(_) | Self::Region(_) => 0,
-        }
-    }
+    TransferRequest(WireRequest),
 }
 
 /// A decoded frame.
@@ -353,23 +229,19 @@ pub enum FrameError {
     /// The sender is not connected, or this is not the session that is.
     #[error("the frame comes from a session that is not connected")]
     UnknownSender,
-    /// Slots of a session, or of a regional limit, that the sender may not report.
-    #[error("the frame reports a session or a regional limit that is not of its region")]
-    ForeignSlots,
-    /// Numbers that no session can have, such as more refunded than used.
+    /// Changes for a third region from a node of another one, or changes for this region from a sibling.
+    #[error("the frame has changes that its sender may not send here")]
+    Misdirected,
+    /// Numbers that no store can have, such as more refunded than used.
     #[error("the frame reports counts that contradict each other")]
     Unsound,
-    /// A window further ahead than the next one; or, before this node's clock is reliable, one long over. The rest of
-    /// the frame was merged, and the sender is asked to send it again.
+    /// A window further ahead than the next one. The rest of the frame was taken.
     #[error(
         "the frame reports a window further ahead than the next one: compare the nodes' clocks"
     )]
     WindowAhead,
-    /// A table is full. What fitted was merged; the rest is left to anti-entropy, which goes on for as long as the
-    /// window is kept.
-    #[error(
-        "no room for the frame's counts: a node holds 4 M keys at most, and receives the rest when windows have ended"
-    )]
+    /// There is no room for another peer or region.
+    #[error("no room for the peer: a node has at most 4,096 peers in 32 other regions")]
     Full,
     /// The sender has reported impossible values too often, and its frames are ignored for a while.
     #[error("the sender is quarantined: it reported impossible values several times")]
@@ -383,7 +255,7 @@ impl FrameError {
         Self::Malformed,
         Self::Version,
         Self::UnknownSender,
-        Self::ForeignSlots,
+        Self::Misdirected,
         Self::Unsound,
         Self::WindowAhead,
         Self::Full,
@@ -393,7 +265,7 @@ impl FrameError {
     /// Whether no working node of this version sends such a frame, however late, full or far it is.
     pub(crate) const fn is_impossible(self) -> bool {
         match self {
-            Self::TooLarge | Self::Malformed | Self::ForeignSlots | Self::Unsound => true,
+            Self::TooLarge | Self::Malformed | Self::Misdirected | Self::Unsound => true,
             Self::Version
             | Self::UnknownSender
             | Self::WindowAhead
@@ -409,7 +281,7 @@ impl FrameError {
             Self::Malformed => "malformed",
             Self::Version => "version",
             Self::UnknownSender => "unknown_sender",
-            Self::ForeignSlots => "speaks_for_another",
+            Self::Misdirected => "misdirected",
             Self::Unsound => "unsound",
             Self::WindowAhead => "label_ahead",
             Self::Full => "full",
@@ -427,81 +299,26 @@ impl From<Malformed> for FrameError {
 impl Section {
     /// Appends the payload, and returns its kind.
     fn encode(&self, to: &mut Vec<u8>) -> u8 {
-        match self {
-            Self::Slots(slots) => {
-                codec::encode(slots, to);
-                KIND_SLOTS
-            }
-            Self::InitialSyncEnd(end) => {
-                codec::encode(end, to);
-                KIND_INITIAL_SYNC_END
-            }
-            Self::Clock(reading) => {
-                codec::encode(reading, to);
-                KIND_CLOCK
-            }
-            Self::ThirdPartySlots(slots) => {
-                codec::encode(slots, to);
-                KIND_THIRD_PARTY_SLOTS
-            }
-            Self::Digests(digests) => {
-                codec::encode(digests, to);
-                KIND_DIGESTS
-            }
-            Self::SlotRequest(ask) => {
-                codec::encode(ask, to);
-                KIND_SLOT_REQUEST
-            }
-            Self::Rights(rights) => {
-                codec::encode(rights, to);
-                KIND_RIGHTS
-            }
-            Self::Region(reading) => {
-                codec::encode(reading, to);
-                KIND_REGION
-            }
-            Self::TransferRequests(requests) => {
-                codec::encode(requests, to);
-                KIND_TRANSFER_REQUESTS
-            }
-            Self::Levels(levels) => {
-                codec::encode(levels, to);
-                KIND_LEVELS
-            }
-            Self::Calendar(calendar, section) => {
-                codec::encode(calendar, to);
-                let at = to.len();
-                to.push(0);
-                to[at] = section.encode(to);
-                KIND_CALENDAR
-            }
-        }
+        let (kind, ()) = match self {
+            Self::Changes(bytes) => (KIND_CHANGES, to.extend_from_slice(bytes)),
+            Self::Acknowledged(numbers) => (KIND_ACKNOWLEDGED, codec::encode(numbers, to)),
+            Self::Clock(reading) => (KIND_CLOCK, codec::encode(reading, to)),
+            Self::Node(report) => (KIND_NODE, codec::encode(report, to)),
+            Self::Region(reading) => (KIND_REGION, codec::encode(reading, to)),
+            Self::TransferRequest(request) => (KIND_TRANSFER_REQUEST, codec::encode(request, to)),
+        };
+        kind
     }
-}
 
-impl Section {
     /// Decodes a section; `None` if it is of a later version.
     fn decode(kind: u8, payload: &[u8]) -> Result<Option<Self>, Malformed> {
         Ok(Some(match kind {
-            KIND_SLOTS => Self::Slots(codec::decode_all(payload)?),
-            KIND_INITIAL_SYNC_END => Self::InitialSyncEnd(codec::decode_all(payload)?),
+            KIND_CHANGES => Self::Changes(payload.into()),
+            KIND_ACKNOWLEDGED => Self::Acknowledged(codec::decode_all(payload)?),
             KIND_CLOCK => Self::Clock(codec::decode_all(payload)?),
-            KIND_THIRD_PARTY_SLOTS => Self::ThirdPartySlots(codec::decode_all(payload)?),
-            KIND_DIGESTS => Self::Digests(codec::decode_all(payload)?),
-            KIND_SLOT_REQUEST => Self::SlotRequest(codec::decode_all(payload)?),
-            KIND_RIGHTS => Self::Rights(codec::decode_all(payload)?),
+            KIND_NODE => Self::Node(codec::decode_all(payload)?),
             KIND_REGION => Self::Region(codec::decode_all(payload)?),
-            KIND_TRANSFER_REQUESTS => Self::TransferRequests(codec::decode_all(payload)?),
-            KIND_LEVELS => Self::Levels(codec::decode_all(payload)?),
-            KIND_CALENDAR => {
-                let (calendar, rest) = codec::decode(payload)?;
-                let (kind, payload) = rest.split_first().ok_or(Malformed)?;
-                let wraps =
-                    [KIND_SLOTS, KIND_THIRD_PARTY_SLOTS, KIND_RIGHTS, KIND_TRANSFER_REQUESTS];
-                let section =
-                    if wraps.contains(kind) { Self::decode(*kind, payload)? } else { None };
-                return Ok(section.map(|section| Self::Calendar(calendar, Box::new(section))));
-            }
+            KIND_TRANSFER_REQUEST => Self::TransferRequest(codec::decode_all(payload)?),
             _ => return Ok(None),
         }))
     }

@@ -5,71 +5,125 @@ use alloc::{vec, vec::Vec};
 use proptest::prelude::*;
 
 use super::{codec, frame::ConfigSummary, *};
-use crate::time::{Micros, MonoTime};
+use crate::{
+    counts::{Change, ChangeKind},
+    ids::{Caller, LimitId, RegionNumber},
+    policy::{Counting, LimitShape, Scope},
+    rights::{REGIONS_MAX, RegionTotals},
+    store::{COUNT_MAX, Counts, ENTRIES_MAX, Entries, Entry, EpochTag},
+    time::{CalendarUnit, ClusterTime, Micros, MonoTime, Window, WindowId, Zone},
+};
+
+const AT: ClusterTime = ClusterTime(1_700_000_000_000_000);
+const SENDER: RegionNumber = RegionNumber(1);
+const RECEIVER: RegionNumber = RegionNumber(2);
 
 fn header() -> impl Strategy<Value = FrameHeader> {
-    let echo = prop::option::of((any::<u32>(), any::<u32>()));
-    (any::<[u64; 4]>(), any::<u32>(), echo).prop_map(
-        |([number, open, acknowledged, unmerged], sent, echo)| FrameHeader {
-            number,
-            open,
-            acknowledged,
-            unmerged,
-            sent,
-            echo: echo.map(|(stamp, held)| Echo { stamp, held }),
-        },
-    )
+    any::<(u64, u32, Option<(u32, u32)>)>().prop_map(|(number, sent, echo)| FrameHeader {
+        number,
+        sent,
+        echo: echo.map(|(stamp, held)| Echo { stamp, held }),
+    })
+}
+
+fn shape(counting: Counting) -> LimitShape {
+    let day = Window::calendar(CalendarUnit::Day, Zone::named("Europe/Zurich").expect("a zone"));
+    let window = if counting == Counting::FixedWindow {
+        day
+    } else {
+        Window::new(Micros::from_secs(1)).expect("in range")
+    };
+    LimitShape { limit: LimitId(9), window, scope: Scope::Global, quantity: 100, counting }
+}
+
+/// Changes as a sender has them. Most numbers are 0, so that the short forms occur.
+fn changes() -> impl Strategy<Value = Vec<Change>> {
+    use Counting::{Bucket, FixedWindow, RenewingRights, Rights, SlidingWindow};
+    let rare = || prop_oneof![12 => Just(0), 1 => 0..=COUNT_MAX];
+    let entry = (
+        prop::sample::select(&[0, 0, 0, 2, 3][..]),
+        0..3_u32,
+        1..=COUNT_MAX,
+        prop::array::uniform6(rare()),
+    );
+    let counting = prop::sample::select(
+        &[FixedWindow, SlidingWindow, Bucket { burst: 7 }, Rights, RenewingRights][..],
+    );
+    let change = (
+        0..3_u64,
+        counting,
+        5..7_u64,
+        any::<bool>(),
+        prop::collection::vec(entry, 0..3),
+        (rare(), rare(), 0..3_u64),
+    );
+    let change =
+        change.prop_map(|(caller, counting, label, is_fresh, entries, (others, gift, drains))| {
+            let entry =
+                |(region, epoch, used, [refunded, refused, at, given, received, rest]): (
+                    _,
+                    _,
+                    _,
+                    [u64; 6],
+                )| {
+                    let counts = Counts { used, refunded: refunded.min(used) };
+                    let counted =
+                        Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(label), counts);
+                    Entry { refused, at: ClusterTime(at), given, received, rest, ..counted }
+                };
+            let copy = Change::copy(
+                Caller([caller, 1]),
+                shape(counting),
+                WindowId(label),
+                &entries.into_iter().map(entry).collect(),
+            );
+            Change {
+                kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
+                weight: copy.weight + others,
+                empty_at: if matches!(counting, Bucket { .. }) {
+                    AT + Micros::from_secs(drains)
+                } else {
+                    ClusterTime(0)
+                },
+                given: (gift > 0).then_some((RECEIVER, gift)).into_iter().collect(),
+                ..copy
+            }
+        });
+    prop::collection::vec(change, 0..12)
+}
+
+fn write(changes: &[Change]) -> Vec<u8> {
+    let mut writer = ChangeWriter::new(SENDER, RECEIVER, AT);
+    changes.iter().for_each(|change| writer.push(change));
+    writer.into_bytes()
 }
 
 fn section() -> impl Strategy<Value = Section> {
-    let entry = (any::<[u8; 16]>(), any::<[u64; 4]>()).prop_map(
-        |(caller, [used, refunded, refused, note])| SlotEntry {
-            caller,
-            used,
-            refunded,
-            refused,
-            note,
+    let link = (any::<(u32, Option<u64>, u32, bool)>(), "[a-z]{1,8}").prop_map(
+        |((region, delay, losses, needs_sweep), name)| LinkReport {
+            region,
+            name,
+            delay,
+            losses,
+            needs_sweep,
         },
     );
-    let of = prop::option::of(("[a-z]{1,8}", "[a-z]{1,8}", any::<u64>()))
-        .prop_map(|of| of.map(|(region, node, boot)| WireSession { region, node, boot }));
-    let entries = prop::collection::vec(entry, 0..20);
-    let slots = (of, any::<(u32, u64, bool, u64)>(), entries).prop_map(
-        |(of, (limit, window, global, label), entries)| SlotBatch {
-            of,
-            limit,
-            window,
-            global,
-            label,
-            entries,
-        },
-    );
-    let sums = prop::collection::vec(any::<u64>(), 0..64);
-    let given = prop::collection::vec(any::<(u32, u64)>(), 0..4);
-    let rights = (any::<([u8; 16], u64)>(), given)
-        .prop_map(|((caller, received), given)| RightsEntry { caller, given, received });
-    let rights = (any::<(u32, u64, u64)>(), prop::collection::vec(rights, 0..8)).prop_map(
-        |((limit, window, label), entries)| RightsReport { limit, window, label, entries },
-    );
-    let request = any::<([u8; 16], [u64; 3], bool)>().prop_map(|(caller, numbers, refused)| {
-        let [quantity, total, unit] = numbers;
-        TransferRequestEntry { caller, quantity, total, unit, refused }
-    });
-    let requests = (any::<(u32, u64, u64)>(), prop::collection::vec(request, 0..8)).prop_map(
-        |((limit, window, label), entries)| TransferRequests { limit, window, label, entries },
-    );
-    let windowed = prop_oneof![
-        rights.clone().prop_map(Section::Rights),
-        requests.clone().prop_map(Section::TransferRequests),
-        slots.clone().prop_map(Section::Slots),
-        slots.clone().prop_map(Section::ThirdPartySlots),
-    ];
     prop_oneof![
-        (any::<u8>(), "[A-Z][a-z/_]{0,30}", windowed).prop_map(|(unit, zone, section)| {
-            Section::Calendar(CalendarWindow { unit, zone }, section.into())
+        changes().prop_map(|changes| Section::Changes(write(&changes))),
+        prop::collection::vec(any::<u64>(), 0..9).prop_map(Section::Acknowledged),
+        (any::<(u64, bool)>(), prop::collection::vec(link, 0..3)).prop_map(
+            |((epoch, has_left), links)| Section::Node(NodeReport {
+                epoch,
+                has_left,
+                sweep_requests: epoch as u32,
+                slow_cursor: !epoch,
+                links
+            })
+        ),
+        any::<([u8; 16], [u64; 3], bool)>().prop_map(|(caller, [label, total, unit], refused)| {
+            let limit = WireLimit::of(&shape(Counting::Rights), WindowId(label));
+            Section::TransferRequest(WireRequest { caller, limit, total, unit, refused })
         }),
-        rights.prop_map(Section::Rights),
-        requests.prop_map(Section::TransferRequests),
         any::<([u64; 3], [u64; 7], Option<(u64, u64, Option<u64>)>)>().prop_map(
             |(
                 fingerprints,
@@ -89,14 +143,6 @@ fn section() -> impl Strategy<Value = Section> {
                 })
             }
         ),
-        slots.clone().prop_map(Section::Slots),
-        slots.prop_map(Section::ThirdPartySlots),
-        any::<u64>().prop_map(|retold| Section::InitialSyncEnd(InitialSyncEnd { retold })),
-        (any::<(u8, u32, u32)>(), sums).prop_map(|((bits, first, step), sums)| {
-            Section::Digests(Digests { bits, first, step, sums })
-        }),
-        prop::collection::vec(any::<u32>(), 0..64)
-            .prop_map(|ranges| Section::SlotRequest(SlotRequest { ranges })),
         any::<(u64, bool, Option<(u64, u64)>)>().prop_map(|(cluster, settled, store)| {
             let store = store.map(|(shows, error)| StoreClock { shows, error });
             Section::Clock(ClockReading { cluster, settled, store })
@@ -110,6 +156,33 @@ fn frame() -> impl Strategy<Value = Frame> {
 }
 
 proptest! {
+    #[test]
+    fn changes_survive_their_bytes_and_each_region_calls_itself_its_own(changes in changes()) {
+        let seen_there = |entry: &Entry| match entry.region {
+            RegionNumber::OWN => Entry { region: SENDER, ..*entry },
+            RECEIVER => Entry { region: RegionNumber::OWN, ..*entry },
+            _ => *entry,
+        };
+        let received = |change: &Change| Change { entries: change.entries.all().iter().map(seen_there).collect(), ..change.clone() };
+        let bytes = write(&changes);
+        prop_assert_eq!(read_changes(&bytes, SENDER, RECEIVER), Ok((RECEIVER, changes.iter().map(received).collect())));
+        prop_assert_eq!(read_changes(&bytes, SENDER, SENDER), Ok((RECEIVER, changes)), "at a sibling that relays them");
+    }
+
+    /// INV-3.
+    #[test]
+    fn damaged_changes_give_an_error_or_sound_entries(
+        changes in changes(),
+        damages in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
+        cut in 0..3_usize,
+    ) {
+        let mut bytes = write(&changes);
+        damages.iter().for_each(|(at, byte)| *at.get_mut(&mut bytes) = *byte);
+        for change in read_changes(&bytes[..bytes.len() - cut], SENDER, RECEIVER).into_iter().flat_map(|read| read.1) {
+            prop_assert!(change.entries.all().iter().all(Entry::is_sound) && change.label.0 <= COUNT_MAX);
+        }
+    }
+
     #[test]
     fn a_frame_survives_its_bytes(frame in frame()) {
         prop_assert_eq!(Frame::decode(&frame.encode()), Ok(frame));
@@ -148,49 +221,83 @@ proptest! {
     }
 }
 
-/// A frame whose only section is of kind 13 with this payload.
-fn with_calendar(payload: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![2, 0, 0, 0, 0, 0, 0, 13];
-    bytes.push(payload.len() as u8);
-    bytes.extend_from_slice(payload);
-    bytes
+/// A fresh change with the sender's own use.
+fn usual(caller: u64, counting: Counting) -> Change {
+    let entry = Entry::new(
+        RegionNumber::OWN,
+        EpochTag(u32::MAX),
+        WindowId(5),
+        Counts { used: 3, refunded: 0 },
+    );
+    let copy = Change::copy(
+        Caller([caller, 1]),
+        shape(counting),
+        WindowId(5),
+        &[entry].into_iter().collect(),
+    );
+    Change { kind: ChangeKind::Fresh, ..copy }
 }
 
 #[test]
-fn a_calendar_is_a_unit_and_a_zone_before_what_it_wraps() {
-    let slots =
-        SlotBatch { of: None, limit: 5, window: 0, global: true, label: 30, entries: Vec::new() };
-    let bytes = with_calendar(b"\x03\x03UTC\x01\x00\x05\x00\x01\x1e\x00");
-    let frame = Frame::decode(&bytes).expect("sound");
-    let calendar = CalendarWindow { unit: 3, zone: "UTC".into() };
-    assert_eq!(frame.sections, [Section::Calendar(calendar, Section::Slots(slots).into())]);
-    assert_eq!(frame.encode(), bytes);
+fn a_check_takes_17_bytes_and_5_more_for_each_limit() {
+    let checks = |count| {
+        (0..count)
+            .flat_map(|n| [usual(n, Counting::FixedWindow), usual(n, Counting::SlidingWindow)])
+    };
+    let [one, two] = [1, 2].map(|count| write(&checks(count).collect::<Vec<_>>()).len());
+    assert_eq!(two - one, 17 + 2 * 5);
 }
 
 #[test]
-fn a_calendar_wraps_slots_and_rights_alone() {
-    // Itself, the end of an initial sync, and a kind of a later version.
-    for wrapped in [&b"\x0d\x03\x03UTC\x01"[..], b"\x02\x00", b"\x63\x00\x01"] {
-        let mut payload = b"\x03\x03UTC".to_vec();
-        payload.extend_from_slice(wrapped);
-        let frame = Frame::decode(&with_calendar(&payload)).expect("it is skipped");
-        assert_eq!(frame.sections, [], "{wrapped:?}");
+fn changes_in_an_unknown_time_zone_are_skipped_and_the_others_are_read() {
+    let mut bytes = write(&[usual(1, Counting::FixedWindow), usual(1, Counting::SlidingWindow)]);
+    let name = bytes.windows(6).position(|part| part == b"Zurich").expect("it goes by its name");
+    bytes[name] = b'X';
+    assert_eq!(
+        read_changes(&bytes, SENDER, SENDER),
+        Ok((RECEIVER, vec![usual(1, Counting::SlidingWindow)]))
+    );
+}
+
+#[test]
+fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused() {
+    let (most, counts) = (COUNT_MAX, Counts { used: COUNT_MAX, refunded: COUNT_MAX });
+    let entry = |n| {
+        let counted =
+            Entry::new(RegionNumber(u32::MAX), EpochTag(u32::MAX - n), WindowId(5), counts);
+        Entry {
+            refused: most,
+            at: ClusterTime(most),
+            given: most,
+            received: most,
+            rest: most,
+            ..counted
+        }
+    };
+    let entries: Entries = (0..ENTRIES_MAX as u32).map(entry).collect();
+    let given: RegionTotals =
+        (0..REGIONS_MAX as u32).map(|n| (RegionNumber(u32::MAX - n), most)).collect();
+    let (largest, mut writer) = (
+        Change { entries, given, ..usual(1, Counting::Rights) },
+        ChangeWriter::new(SENDER, RECEIVER, AT),
+    );
+    while writer.has_room() {
+        writer.push(&largest);
     }
-    for short in
-        [&b""[..], b"\x03", b"\x03\x03UT", b"\x03\x03UTC", b"\x03\x03UTC\x01", b"\x03\x01\xff\x01"]
-    {
-        assert_eq!(Frame::decode(&with_calendar(short)), Err(FrameError::Malformed), "{short:?}");
-    }
+    let bytes = writer.into_bytes();
+    assert!(
+        bytes.len() < FRAME_BYTES_MAX - 12_000 && read_changes(&bytes, SENDER, RECEIVER).is_ok(),
+        "{}",
+        bytes.len()
+    );
+    let too_many = write(&vec![usual(1, Counting::Rights); CHANGES_MAX + 1]);
+    assert_eq!(read_changes(&too_many, SENDER, RECEIVER), Err(FrameError::Malformed));
 }
 
 #[test]
 fn a_length_that_claims_too_much_claims_no_memory() {
-    // version, number, open, acknowledged, unmerged, sent, no echo, slots of 2^60 entries
-    let mut bytes = vec![2, 0, 0, 0, 0, 0, 0, 1];
-    let mut payload: Vec<u8> = vec![0, 0, 0, 0, 0];
-    payload.extend_from_slice(&[253, 0, 0, 0, 0, 0, 0, 0, 16]);
-    bytes.push(payload.len() as u8);
-    bytes.extend_from_slice(&payload);
+    // The version, the header, and a section with 2^60 acknowledgements.
+    let bytes = [3, 0, 0, 0, 2, 9, 253, 0, 0, 0, 0, 0, 0, 0, 16];
     assert_eq!(Frame::decode(&bytes), Err(FrameError::Malformed));
 }
 

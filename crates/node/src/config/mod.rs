@@ -53,7 +53,8 @@ pub struct NodeConfig {
     pub id: NodeId,
     /// The source of policies; without one every request passes, unmatched.
     pub policies: Option<PolicyConfig>,
-    /// Counts in memory, at most: one for each caller, limit and live window. 1,000 to 100,000,000.
+    /// The most accounts of `strict` and `bounded` limits in memory: one for each caller, limit and live window. 1,000
+    /// to 100,000,000.
     pub counts_max: usize,
     /// The addresses that it listens on.
     pub listen: ListenConfig,
@@ -255,7 +256,7 @@ pub struct ClusterConfig {
     pub gossip: Duration,
     /// How far the store's clock may be from those of other regions before the node warns: 10 ms to 1 h.
     pub clock_error: Duration,
-    /// After this time without messages from a node, forecasts consider it dead: 1 s to 1 h.
+    /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
     pub reclaim_after: Duration,
     /// All regions that share limits under rights, with their weights; without them there are no such limits.
     pub regions: Option<Regions>,

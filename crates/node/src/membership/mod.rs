@@ -403,10 +403,9 @@ impl Gossip {
         let members = self.roster.update(Instant::now(), in_gossip, is_connected);
         let mut wanted = self.seeds.found();
         wanted.extend(self.seeds.addresses());
-        for member in members.iter().filter(|member| member.id != self.config.identity) {
-            self.transport.learn(member.address, &member.id.region);
-            wanted.insert(member.address);
-        }
+        let others = members.iter().filter(|member| member.id != self.config.identity);
+        wanted.extend(others.clone().map(|member| member.address));
+        transport.set_regions(others.map(|member| (member.address, &member.id.region)));
         let connected = wanted.iter().filter(|address| transport.peer_at(**address).is_some());
         let connected: Vec<_> = connected.copied().collect();
         let has_new_peer = connected.iter().any(|peer| !self.connected.contains(peer));

@@ -58,7 +58,8 @@ impl HealLog {
                 "the store answered with an older epoch: a server that was replaced still receives calls"
             );
         }
-        if before.running && !status.running {
+        // A small cache is written back between two readings of the status.
+        if (before.running || status.epochs > before.epochs) && !status.running {
             let healed = status.healed - self.begun.healed;
             let left_out = status.left_out - self.begun.left_out;
             info!(%epoch, healed, left_out, "this node has restored its counts in the store's new epoch");

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use tidegate_core::{
-    AntiEntropyStats, FrameError, MemoryUsage, PeerStatus, TrafficTotals,
+    FrameError, MemoryUsage, PeerStatus, RegionStatus, TrafficTotals,
     breaker::BreakerState,
     check::RightsUse,
     engine::{EngineStats, EngineStatus},
@@ -23,7 +23,7 @@ use crate::{
     },
     clock,
     memory::ProcessMemory,
-    store::Store,
+    store::{Store, StoreFill},
     telemetry::{LabelPair, MetricsSample},
     transport::TransportStats,
 };
@@ -68,7 +68,7 @@ impl View {
         }
         add_checks(&mut out, &stats, &status);
         self.add_global_limits(&mut out, &stats);
-        add_anti_entropy(&mut out, &stats);
+        add_replication(&mut out, &stats, &status, &self.engine.other_regions(now));
         if let Some(guard) = self.store.guard_state() {
             add_store_guard(&mut out, &guard);
         }
@@ -166,7 +166,7 @@ impl View {
         );
     }
 
-    /// By how much each global limit in force was and may be exceeded, and the region's rights.
+    /// By how much each global limit in force was exceeded, and the region's rights.
     fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
         let policies = self.limiter.policies();
         let mut limits: Vec<([LabelPair<'_>; 2], &Limit)> = Vec::new();
@@ -185,19 +185,16 @@ impl View {
             "Units admitted in all regions above a global limit, measured by this node after each window",
             limits.iter().map(|(labels, limit)| (*labels, over(limit).admitted)),
         );
-        out.counters(
-            "tidegate_over_admitted_unmeasured",
-            "Windows and late counts of a global limit that could no longer be measured",
-            limits.iter().map(|(labels, limit)| (*labels, over(limit).unmeasured)),
-        );
-        let possible = |limit: &Limit| {
-            let exposure = stats.over_admission_possible.as_ref()?.get(&limit.id).copied();
-            Some(self.engine.max_over_admission(limit, exposure.unwrap_or_default()))
-        };
+        let with_rights = limits.iter().filter(|(_, limit)| limit.has_rights());
         out.gauges(
-            "tidegate_over_admission_possible",
-            "The most units that may be admitted above a global limit for one caller, because of replication delay",
-            limits.iter().filter_map(|(labels, limit)| Some((*labels, possible(limit)?))),
+            "tidegate_rights_overdraft",
+            "The most units that all regions together may admit above the limit for one caller; 0 if it is strict",
+            with_rights.map(|(labels, limit)| (*labels, self.engine.max_over_admission(limit, 0))),
+        );
+        out.gauge(
+            "tidegate_rights_accounts",
+            "Accounts of strict and bounded limits in memory, at most counts_max",
+            stats.accounts,
         );
 
         let uses = self.engine.rights_in_use(&policies, self.clock.now());
@@ -258,15 +255,25 @@ impl View {
             "Whether the store may evict counts when its memory is full (1) or not (0)",
             self.store.may_evict(),
         );
+        match self.store.fill() {
+            Some(StoreFill::Bytes { used, max }) => {
+                out.gauge("tidegate_store_used_bytes", "Memory that Redis uses", used);
+                out.gauge("tidegate_store_max_bytes", "The most memory that Redis may use", max);
+            }
+            Some(StoreFill::Records { used, max }) => {
+                out.gauge("tidegate_store_records", "Records in the memory store", used);
+                out.gauge(
+                    "tidegate_store_records_max",
+                    "The most records that the memory store takes",
+                    max,
+                );
+            }
+            None => {}
+        }
         out.gauge(
             "tidegate_reservations",
             "Open reservations, and places of concurrency limits, taken through this node",
             status.reservations.open,
-        );
-        out.counter(
-            "tidegate_reservations_unsettled",
-            "Reserved units whose final charge is not replicated to other regions",
-            status.reservations.unsettled,
         );
         out.gauge(
             "tidegate_reports_queued",
@@ -288,11 +295,10 @@ impl View {
     }
 
     fn add_memory(&self, out: &mut MetricsSample, stats: &EngineStats, transport: &TransportStats) {
-        out.gauge("tidegate_keys", "Keys held in memory", stats.cells);
-        let MemoryUsage { counts, sessions, peers, reserved } = stats.memory;
+        out.gauge("tidegate_cached_records", "Records in this node's cache", stats.cached);
+        let MemoryUsage { counts, peers, reserved } = stats.memory;
         let mut tables = vec![
             ("counts", counts as u64),
-            ("sessions", sessions as u64),
             ("reserved", reserved as u64),
             ("peers", peers as u64),
             ("queues", transport.queued_bytes),
@@ -337,7 +343,7 @@ fn add_peers(out: &mut MetricsSample, peers: &[PeerStatus]) {
     let staleness = |peer: &PeerStatus| Some(clock::duration(peer.staleness?).as_secs_f64());
     out.gauges(
         "tidegate_peer_staleness_seconds",
-        "Age of the newest counts that this node has received from the peer",
+        "Age of the newest frame that this node has received from the peer",
         peers.iter().filter_map(|peer| Some((of_node(&peer.session.id), staleness(peer)?))),
     );
     let traffic = |count: fn(&TrafficTotals) -> u64| {
@@ -449,6 +455,16 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
         "Checks decided without a forecast because the table of hot keys was full",
         stats.unwatched,
     );
+    out.gauge(
+        "tidegate_unwritten_sums",
+        "Sums of units that were admitted without the store, and wait to be written",
+        stats.unwritten,
+    );
+    out.counter(
+        "tidegate_lost_units",
+        "Units that were admitted without the store, and that it will never count",
+        status.lost_units,
+    );
     let broken = with_zeros(&Invariant::ALL, &status.broken, Invariant::name);
     out.counters(
         "tidegate_broken_invariants",
@@ -457,22 +473,53 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
     );
 }
 
-fn add_anti_entropy(out: &mut MetricsSample, stats: &EngineStats) {
-    let AntiEntropyStats { compared, differing, repaired } = stats.exchange.repair;
+/// Outboxes, merges and the sweep.
+fn add_replication(
+    out: &mut MetricsSample,
+    stats: &EngineStats,
+    status: &EngineStatus,
+    regions: &[RegionStatus],
+) {
+    out.gauges(
+        "tidegate_outbox_changes",
+        "Changes that the region has not acknowledged yet",
+        regions.iter().map(|region| ([("region", region.name.as_str())], region.unacknowledged)),
+    );
+    out.counter(
+        "tidegate_outbox_dropped",
+        "Changes that found no room in an outbox, and are left to the sweep",
+        stats.exchange.overflowed,
+    );
+    out.counter(
+        "tidegate_outbox_resends",
+        "Times that unacknowledged changes were sent again",
+        stats.exchange.resends,
+    );
+    let merges = status.merges;
+    out.gauge(
+        "tidegate_merges_waiting",
+        "Changes that wait to be merged into the store",
+        merges.waiting,
+    );
     out.counters(
-        "tidegate_compared_ranges",
-        "Ranges of counts compared with peers by anti-entropy, and those that differed",
-        [([("result", "all")], compared), ([("result", "different")], differing)],
+        "tidegate_merges",
+        "Changes that the store has merged, or refused for good",
+        [([("result", "merged")], merges.merged), ([("result", "refused")], merges.refused)],
     );
     out.counter(
-        "tidegate_repaired",
-        "Counts recovered by anti-entropy that normal replication had missed",
-        repaired,
+        "tidegate_read_repairs",
+        "Records sent to another region because its change showed that it lacked counts",
+        merges.repairs,
+    );
+    out.gauge(
+        "tidegate_sweep_needed",
+        "Whether another region waits for a fast sweep of this region's store (1) or not (0)",
+        status.needs_sweep,
     );
     out.counter(
-        "tidegate_slots_refused",
-        "Counts received from peers that this node had no room for",
-        stats.exchange.refused,
+        "tidegate_swept_changes",
+        "Changes that this node's sweep has sent, summed over the regions",
+        stats.exchange.swept,
     );
 }
 

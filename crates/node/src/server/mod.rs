@@ -48,7 +48,6 @@ use reload_state::ReloadState;
 use replication::ReplicationDriver;
 use resets::AnnouncedResets;
 use snapshots::Snapshots;
-use store_calls::StoreCaller;
 use supervise::{exchange_result, run_as_task, task_result, unexpected_end};
 use view::{CallerAccess, Listeners, View};
 
@@ -227,8 +226,7 @@ impl Server {
             )?;
             cluster = Some((transport, events, membership));
         }
-        let peers =
-            ReplicationDriver::new(Arc::clone(&engine), clock, &config, limiter.clone(), cluster);
+        let peers = ReplicationDriver::new(Arc::clone(&engine), clock, limiter.clone(), cluster);
         let tracer =
             options.traces.map(|settings| Tracer::new(settings, &config.id, &metrics, clock));
         let region_names = config.cluster.as_ref().map(|cluster| cluster.region_names.clone());
@@ -312,7 +310,7 @@ impl Server {
     }
 
     /// Serves requests until `stop` completes, then stops in order. It refuses new connections, answers current
-    /// requests, sends peers the remaining counts, and writes the last snapshot. `reload` requests a reload of
+    /// requests, sends other regions the remaining changes, and writes the last snapshot. `reload` requests a reload of
     /// policies, certificates and keys for tokens.
     ///
     /// # Errors
@@ -377,17 +375,17 @@ impl Server {
         let rest = until(rest_stopped.clone());
         let admin = Listener::tcp(admin, http_tls(&config, view.tls.as_ref()));
         let admin = tokio::spawn(api::admin::serve(admin, view.clone(), operators, rest));
-        let caller = StoreCaller { engine: &view.engine, store: &store, limiter: &limiter, clock };
+        let calls = {
+            let (view, stop) = (Arc::clone(&view), until(upkeep_stopped.clone()));
+            async move { store_calls::run(&view, stop).await }
+        };
         let upkeep = {
             let (limiter, store, view, config) =
                 (limiter.clone(), Arc::clone(&store), Arc::clone(&view), config.clone());
             async move {
-                let caller =
-                    StoreCaller { engine: &view.engine, store: &store, limiter: &limiter, clock };
                 let parts = async {
                     tokio::join!(
                         Box::pin(readiness::upkeep(&limiter, &store, &view, &config, clock)),
-                        Box::pin(caller.run(|| false)),
                         heal::watch(&view.engine, clock),
                         async {
                             if let Some(snapshots) = &view.snapshots {
@@ -414,9 +412,10 @@ impl Server {
 
         let network = Arc::clone(&view.network);
         let (upkeep, exchange) = (run_as_task(upkeep).fuse(), run_as_task(exchange).fuse());
+        let calls = run_as_task(calls).fuse();
         let (http, down) = (http.fuse(), network.transport_down());
         tokio::pin!(upkeep, exchange, down, reload, policies, certificates, token_keys);
-        tokio::pin!(http, admin, stop);
+        tokio::pin!(http, admin, calls, stop);
         // All of these run for as long as the node does; if one ends, the node must.
         let stopped = tokio::select! {
             () = &mut stop => Ok(()),
@@ -431,6 +430,7 @@ impl Server {
             }),
             ended = &mut admin => Err(unexpected_end("the HTTP server for operators", task_result(ended))),
             ended = &mut upkeep => Err(unexpected_end("maintenance of the store", ended)),
+            ended = &mut calls => Err(unexpected_end("background calls to the store", ended)),
             () = &mut reload => Err(unexpected_end("the wait for reload signals", Ok(()))),
             () = &mut policies => Err(unexpected_end("the watcher of policies", Ok(()))),
             () = &mut descriptors => Err(unexpected_end("the watcher of descriptors", Ok(()))),
@@ -458,13 +458,15 @@ impl Server {
                     ended = &mut upkeep => ended.map_err(ServerError::from),
                 }
             };
-            // From here on, nothing else calls the store or writes a snapshot.
+            // From here on, only the last background calls use the store, and no periodic snapshot is written.
             stop_upkeep.send_replace(true);
             if !upkeep.is_terminated() {
                 // A panic is logged already.
                 let _ended = (&mut upkeep).await;
             }
-            caller.leave().await;
+            if !calls.is_terminated() {
+                let _ended = (&mut calls).await;
+            }
             stop_rest.send_replace(true);
             answered
         };

@@ -136,7 +136,11 @@ pub(super) fn membership_config(
 
 pub(super) fn engine_settings(config: &NodeConfig, session: &Session) -> EngineSettings {
     let mut settings = EngineSettings::new(session.clone());
-    settings.cells_max = config.counts_max;
+    settings.accounts_max = config.counts_max;
+    if matches!(config.store, config::StoreBackend::Memory(_)) && config.cluster.is_none() {
+        // Such a store cannot fail or lose records while the node runs, and no changes are sent.
+        settings.cached_max = 0;
+    }
     if let config::StoreBackend::Redis(redis) = &config.store {
         settings.call_max = Some(clock::span(redis.timeout));
         settings.expiry_spread_max = EXPIRY_SPREAD_MAX;

@@ -20,21 +20,23 @@ use crate::{
     store::Store,
 };
 
-/// How long a node that starts waits for its store and for seeds that do not answer, before it accepts callers.
+/// How long a node that starts waits for its store, before it accepts callers.
 const START_MAX: Duration = Duration::from_secs(2);
+/// How long it waits for its seeds. Their clocks determine its windows, and they take its first changes.
+const SEEDS_MAX: Duration = Duration::from_millis(500);
 /// How long it then waits until it may spend `strict` and `bounded` limits.
 const ADMISSION_MAX: Duration = Duration::from_secs(1);
 /// How long it waits for that while a sibling serves the region. In a Redis Cluster, admission takes seconds.
 const ADMISSION_BY_SIBLING_MAX: Duration = Duration::from_secs(15);
-/// How often initial sync, the secret and the store are checked.
+/// How often the seeds, the secret and the store are checked.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// How often the node checks that Redis still has the secret.
 const SECRET_EVERY: Duration = Duration::from_secs(1);
 /// How often broken invariants are logged.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// Starts the limiter once peers have sent their counts of this region, and lets `listen.http` open. Maintains the
-/// store for as long as it is polled.
+/// Starts the limiter once the seeds have answered, and lets `listen.http` open. Maintains the store for as long as it
+/// is polled.
 pub(super) async fn upkeep(
     limiter: &Limiter,
     store: &Store,
@@ -51,7 +53,7 @@ pub(super) async fn upkeep(
             view.callers.send_replace(CallerAccess::Due);
             agree_on_secret(limiter, store, view).await;
         }
-        sync(view, config, clock, open_at_last).await;
+        wait_for_seeds(view, config, clock).await;
         limiter.start();
         if agreed.is_ok() {
             let _ = time::timeout_at(open_at_last, wait_until_available(store)).await;
@@ -171,8 +173,8 @@ async fn wait_until_admitted(limiter: &Limiter, store: &Store, view: &View) {
     }
 }
 
-/// Initial sync: waits until every seed has sent its counts of this region, or until this instant.
-async fn sync(view: &View, config: &NodeConfig, clock: SystemClock, until: Instant) {
+/// Waits a short while until every seed has answered.
+async fn wait_for_seeds(view: &View, config: &NodeConfig, clock: SystemClock) {
     let Some(cluster) = &config.cluster else { return };
     let mut look = time::interval(LOOK_EVERY);
     let mut silent: Vec<&NodeAddress> = cluster.seeds.iter().collect();
@@ -191,12 +193,9 @@ async fn sync(view: &View, config: &NodeConfig, clock: SystemClock, until: Insta
             silent = unanswered.map(|(seed, _)| *seed).collect();
         }
     };
-    match time::timeout_at(until, answered).await {
-        Ok(()) => info!("initial sync is done: every seed has answered"),
-        Err(_) => {
-            let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            info!(%seeds, "initial sync has timed out: these seeds have not answered");
-        }
+    if time::timeout(SEEDS_MAX, answered).await.is_err() {
+        let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        info!(%seeds, "starting without these seeds, which have not answered yet");
     }
 }
 

@@ -55,12 +55,12 @@ pub(super) fn begin(
         names.push(format!("{}/{}", policy.name, limit.name));
     }
     let Some(announced) = view.announced_resets.add(now, &resets) else { return false };
-    if !resets.into_iter().all(|reset| view.engine.reset_caller(now, reset)) {
+    if !resets.into_iter().all(|reset| view.engine.reset_caller(now, reset, true)) {
         return false;
     }
     view.network.announce(|facts| facts.resets = announced);
     // The task that calls the store carries them out.
-    view.limiter.wake_transfers();
+    view.limiter.wake_store_calls();
     info!(limits = names.join(", "), "an operator has reset a caller");
     true
 }
@@ -76,9 +76,9 @@ pub(super) async fn follow(view: &View) {
             .filter_map(parsed)
             .collect();
         for reset in announced {
-            view.engine.reset_caller(view.clock.now(), reset);
+            view.engine.reset_caller(view.clock.now(), reset, false);
         }
-        view.limiter.wake_transfers();
+        view.limiter.wake_store_calls();
         if members.changed().await.is_err() {
             return;
         }

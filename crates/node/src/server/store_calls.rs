@@ -1,41 +1,81 @@
-//! Carries out the background calls of the engine to its store: healing, rosters, reservations, and transfers of rights.
+//! Carries out the background calls of the engine to its store: merges, the sweep, healing, rosters, and transfers of
+//! rights.
 
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tidegate_core::{
-    engine::{Engine, StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket},
+    engine::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket},
     store_guard::StoreFailure,
     time::Micros,
 };
-use tokio::time;
+use tokio::{task, time};
 use tracing::warn;
 
-use crate::{clock::SystemClock, guard::Mutexes, service::Limiter, store::Store};
+use super::view::View;
+use crate::{clock, store::Store};
 
 /// How often the store is checked for a new epoch.
 const LOOK_EVERY: Micros = Micros::from_millis(100);
-/// The shortest pause, unless an answer or a request of another region comes before.
+/// The shortest pause, unless an answer or a frame of another region comes before.
 const PAUSE_MIN: Micros = Micros::from_millis(2);
 /// Most calls under way at a time.
 const CALLS_MAX: usize = 256;
-/// How long a node that stops tries to write its queue, and then to leave the roster.
+/// How long a node that stops tries to write what it has admitted without its store.
+const WRITE_MAX: Duration = Duration::from_secs(2);
+/// How long it then tries to leave the roster.
 const LEAVE_MAX: Duration = Duration::from_millis(500);
 
-/// The parts of a node that background calls need.
-#[derive(Clone, Copy)]
-pub(super) struct StoreCaller<'a> {
-    pub(super) engine: &'a Engine<Mutexes>,
-    pub(super) store: &'a Store,
-    pub(super) limiter: &'a Limiter,
-    pub(super) clock: SystemClock,
+/// A call's ticket and result.
+type CallResult = (TaskTicket, Result<StoreAnswer, StoreFailure>);
+
+/// Carries out calls until `stop` completes. Then writes what waits for the store, and leaves the roster, so that the
+/// store does not wait for this node.
+pub(super) async fn run(view: &View, stop: impl Future<Output = ()>) {
+    let (engine, store) = (&view.engine, &view.store);
+    let mut caller = StoreCaller { view, under_way: FuturesUnordered::new() };
+    tokio::select! {
+        () = caller.run_until(|| false) => {}
+        () = stop => {}
+    }
+    let is_written = || {
+        let status = engine.status(view.clock.now());
+        status.updates.queued == 0 && !status.has_unwritten
+    };
+    let may_end = || is_written() || !may_call(view);
+    let _ = time::timeout(WRITE_MAX, caller.run_until(may_end)).await;
+    if !is_written() {
+        warn!(
+            reports = engine.status(view.clock.now()).updates.queued,
+            sums = engine.stats().unwritten,
+            "usage is lost: the node stops before its store has taken what was admitted and reported without it"
+        );
+    }
+    // An engine that leaves expects no answers to earlier calls.
+    caller.under_way.clear();
+    engine.leave();
+    view.limiter.wake_frames();
+    let has_left = || engine.has_left() || !store.is_reachable();
+    let _ = time::timeout(LEAVE_MAX, caller.run_until(has_left)).await;
+}
+
+/// A node that has not started may not have met its siblings. A call to an unreachable store would only count as a
+/// failure.
+fn may_call(view: &View) -> bool {
+    view.limiter.has_started() && view.store.is_reachable()
+}
+
+struct StoreCaller<'a> {
+    view: &'a View,
+    /// They outlast one phase of a stop, since the engine waits for each ticket.
+    under_way: FuturesUnordered<BoxFuture<'a, CallResult>>,
 }
 
 impl StoreCaller<'_> {
-    /// Carries out calls until `is_done`.
-    pub(super) async fn run(self, is_done: impl Fn() -> bool) {
-        let Self { engine, store, limiter, clock } = self;
-        let mut under_way = FuturesUnordered::new();
+    /// Carries out calls until `is_done`. No call is lost if this is cancelled.
+    async fn run_until(&mut self, is_done: impl Fn() -> bool) {
+        let view = self.view;
+        let View { engine, store, limiter, clock, .. } = view;
         let mut look_at = clock.now();
         while !is_done() {
             if look_at <= clock.now() {
@@ -44,81 +84,74 @@ impl StoreCaller<'_> {
                 }
                 look_at = clock.now().next_tick(LOOK_EVERY);
             }
-            let policies = limiter.policies();
-            // Before initial sync is over, the node may not have met its siblings. And a call to an unreachable store
-            // would only count as a failure.
-            let may_call = limiter.has_started() && store.is_reachable();
-            if !may_call {
-                engine.drop_transfer_requests();
+            if !store.is_reachable() {
+                engine.drop_received();
             }
+            let (policies, may_call) = (limiter.policies(), may_call(view));
             while may_call
-                && under_way.len() < CALLS_MAX
+                && self.under_way.len() < CALLS_MAX
                 && let Some(call) = engine.poll_store(&policies, clock.now())
             {
-                under_way.push(self.carry_out(call));
+                self.under_way.push(carry_out(view, call).boxed());
             }
-            self.send_news();
+            send_news(view);
             let now = clock.now();
             let mut next = engine.defer_if_idle(look_at);
             if may_call {
                 next = next.min(engine.next_store(now).max(now + PAUSE_MIN));
             }
             tokio::select! {
-                Some((ticket, answer)) = under_way.next() => {
+                Some((ticket, answer)) = self.under_way.next() => {
                     engine.handle_store(&policies, clock.now(), ticket, answer);
-                    self.send_news();
+                    send_news(view);
+                    // The memory store answers at once, so a backlog of merges would keep this thread from checks.
+                    if matches!(**store, Store::Memory(_)) {
+                        task::yield_now().await;
+                    }
                 }
-                () = limiter.transfers_requested() => {}
+                () = limiter.store_calls_requested() => {}
                 () = time::sleep_until(clock.timer_at(next)) => {}
             }
         }
     }
+}
 
-    /// Sends frames at once if other regions wait for rights, or for news of this region.
-    fn send_news(self) {
-        if self.engine.is_urgent() {
-            self.limiter.wake_frames();
-        }
-    }
-
-    async fn carry_out(self, call: StoreCall) -> (TaskTicket, Result<StoreAnswer, StoreFailure>) {
-        let answer = match &call.request {
-            StoreRequest::Command(command) => {
-                self.limiter.run_upkeep(name(call.task()), command).await.map(StoreAnswer::Command)
-            }
-            StoreRequest::Roster(bucket, call) => {
-                self.store.answer_roster(*bucket, call).await.map(StoreAnswer::Roster)
-            }
-        };
-        (call.ticket, answer.map_err(|error| error.kind))
-    }
-
-    /// Removes a node that stops in order from the roster, so that the store does not wait for it.
-    pub(super) async fn leave(self) {
-        let queued = || self.engine.status(self.clock.now()).updates.queued;
-        let _ = time::timeout(LEAVE_MAX, self.run(|| queued() == 0 || !self.store.is_reachable()))
-            .await;
-        let queued = queued();
-        if queued > 0 {
-            warn!(
-                queued,
-                "reports and settlements are lost: the node stops before its store has taken them"
-            );
-        }
-        self.engine.leave();
-        let has_left = || self.engine.has_left() || !self.store.is_reachable();
-        let _ = time::timeout(LEAVE_MAX, self.run(has_left)).await;
+/// Sends frames at once if other regions wait for rights, or for news of this region.
+fn send_news(view: &View) {
+    if view.engine.is_urgent() {
+        view.limiter.wake_frames();
     }
 }
 
-/// The name of a command in metrics. Calls about the roster are no commands, and are not counted.
+async fn carry_out(view: &View, call: StoreCall) -> CallResult {
+    let op = name(call.task());
+    let answer = match &call.request {
+        StoreRequest::Command(command) => {
+            view.limiter.run_upkeep(op, command).await.map(StoreAnswer::Command)
+        }
+        StoreRequest::Roster(bucket, call) => {
+            view.store.answer_roster(*bucket, call).await.map(StoreAnswer::Roster)
+        }
+        StoreRequest::Page(cursor) => {
+            let sent_at = view.clock.now();
+            let page = view.store.read_page(*cursor).await;
+            view.metrics.store_answered(op, clock::duration(view.clock.now().since(sent_at)));
+            page.inspect_err(|error| view.metrics.store_failed(error.kind)).map(StoreAnswer::Page)
+        }
+    };
+    (call.ticket, answer.map_err(|error| error.kind))
+}
+
+/// The name of a call in metrics. Calls about the roster are not counted.
 const fn name(task: StoreTask) -> &'static str {
     match task {
         StoreTask::Heal => "heal",
         StoreTask::Roster => "roster",
         StoreTask::Places => "hold",
-        StoreTask::Settle => "settle",
-        StoreTask::Update => "report",
+        StoreTask::Merge => "merge",
+        StoreTask::Refresh => "refresh",
+        StoreTask::Sweep => "sweep",
+        StoreTask::Sums | StoreTask::Update => "report",
         StoreTask::Transfer => "grant",
         StoreTask::Reset => "refund",
     }

@@ -67,7 +67,7 @@ key = ["api_key"]
 name = "quota"
 quantity = 1000
 window = "400d"
-scope = "region"
+scope = "global"
 "#;
 
 #[tokio::test]

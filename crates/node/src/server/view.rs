@@ -48,6 +48,8 @@ use crate::{
 
 /// A connected peer that has sent nothing for longer is half open: peers send every second.
 const SILENCE_MAX: Micros = Micros::from_secs(3);
+/// A region that acknowledges no changes for longer is cut off, or without its store.
+const UNANSWERED_MAX: Micros = Micros::from_secs(3);
 
 /// Connections that may be open at a time on a listener for operators.
 pub const OPERATORS_MAX: usize = 256;
@@ -145,16 +147,21 @@ impl RemoteNode {
         }
     }
 
-    /// The node for operators. `addresses` has those of connected nodes.
-    fn view(&self, addresses: &BTreeMap<String, String>) -> NodeView {
+    /// The node for operators. `addresses` has those of connected nodes. `is_relayed`: its counts can arrive through
+    /// another node of its region.
+    fn view(&self, addresses: &BTreeMap<String, String>, is_relayed: bool) -> NodeView {
         let member = self.member.as_ref();
+        let is_indirect = is_relayed && member.is_some_and(|member| member.live);
         NodeView {
             node: self.id.node.to_string(),
             address: member.map_or_else(
                 || addresses.get(&self.id.to_string()).cloned().unwrap_or_default(),
                 |member| member.address.to_string(),
             ),
-            state: self.state(),
+            state: match self.state() {
+                ConnectionState::Missing if is_indirect => ConnectionState::Indirect,
+                state => state,
+            },
             policy_hash: member
                 .map(|member| member.facts.policy_hash.clone())
                 .filter(|hash| !hash.is_empty()),
@@ -167,7 +174,7 @@ fn best(states: impl Iterator<Item = ConnectionState>) -> ConnectionState {
     let rank = |state: &ConnectionState| match state {
         ConnectionState::Connected => 2,
         ConnectionState::HalfOpen => 1,
-        ConnectionState::Missing => 0,
+        ConnectionState::Indirect | ConnectionState::Missing => 0,
     };
     states.max_by_key(rank).unwrap_or(ConnectionState::Missing)
 }
@@ -208,11 +215,21 @@ impl View {
         }
     }
 
-    /// Whether counts arrive from each other region.
+    /// Whether each other region is connected to this node, or to a sibling that relays its changes.
     pub(super) fn region_states(&self) -> BTreeMap<String, ConnectionState> {
         let own = self.engine.session().id.region.as_str();
         let others = self.remote_nodes().into_iter().filter(|(region, _)| region != own);
-        others.map(|(region, nodes)| (region, best(nodes.iter().map(RemoteNode::state)))).collect()
+        let mut states: BTreeMap<_, _> = others
+            .map(|(region, nodes)| (region, best(nodes.iter().map(RemoteNode::state))))
+            .collect();
+        // Siblings share a store, so one link serves the whole region.
+        let relayed = self
+            .engine
+            .other_regions(self.clock.now())
+            .into_iter()
+            .filter(|region| region.is_relayed);
+        states.extend(relayed.map(|region| (region.name.to_string(), ConnectionState::Connected)));
+        states
     }
 
     /// Nodes other than this one, by region. A configured region may have none.
@@ -244,6 +261,7 @@ impl View {
 
     fn region(
         name: String,
+        state: ConnectionState,
         nodes: &[RemoteNode],
         addresses: &BTreeMap<String, String>,
     ) -> RemoteRegionView {
@@ -256,13 +274,14 @@ impl View {
             .filter(connected)
             .filter_map(|node| node.peer.as_ref())
             .min_by_key(|peer| peer.round_trip.map_or(u64::MAX, |trip| trip.0));
+        let is_connected = state == ConnectionState::Connected;
         RemoteRegionView {
             region: name,
-            state: best(nodes.iter().map(RemoteNode::state)),
+            state,
             staleness_ms: stalest.unwrap_or_else(freshest).map(Micros::as_millis_ceil),
             rtt_ms: nearest.and_then(|peer| peer.round_trip).map(Micros::as_millis),
             clock_offset_ms: nearest.and_then(|peer| peer.clock_offset).map(|us| us / 1_000),
-            nodes: nodes.iter().map(|node| node.view(addresses)).collect(),
+            nodes: nodes.iter().map(|node| node.view(addresses, is_connected)).collect(),
         }
     }
 }
@@ -295,7 +314,7 @@ impl Admin for View {
     }
 
     fn problems(&self) -> Vec<NodeProblem> {
-        let (reachable, synced) = (self.store.is_reachable(), self.limiter.has_started());
+        let (reachable, has_started) = (self.store.is_reachable(), self.limiter.has_started());
         let refusal = self.limiter.recent_store_refusal();
         // Without traffic, a circuit breaker is half open most of the time.
         let is_on_trial =
@@ -320,9 +339,8 @@ impl Admin for View {
             );
         } else if !*self.secret_agreed.borrow() {
             add(ProblemKind::Starting, "the region's secret is not known yet".to_owned());
-        } else if !synced {
-            let why = "initial sync: waiting for the seeds to send this region's counts";
-            add(ProblemKind::Starting, why.to_owned());
+        } else if !has_started {
+            add(ProblemKind::Starting, "the node is connecting to its seeds".to_owned());
         } else if *self.callers.borrow() != CallerAccess::Accepted {
             add(ProblemKind::Starting, "`listen.http` is about to open".to_owned());
         }
@@ -402,6 +420,16 @@ impl Admin for View {
             );
             add(ProblemKind::SilentRegion, why);
         }
+        for region in self.engine.other_regions(self.clock.now()) {
+            let is_connected = peers.get(region.name.as_str()) == Some(&ConnectionState::Connected);
+            if is_connected && region.unanswered > UNANSWERED_MAX {
+                let why = format!(
+                    "region {} does not acknowledge this node's counts: check its store, and /readyz on its nodes",
+                    region.name
+                );
+                add(ProblemKind::SilentRegion, why);
+            }
+        }
         if *self.draining.borrow() {
             add(ProblemKind::Stopping, "the node is stopping".to_owned());
         }
@@ -426,10 +454,14 @@ impl Admin for View {
             boot: session.boot.0,
             version: self.version.to_owned(),
             agree: self.drifted_nodes().is_empty(),
-            nodes: siblings.iter().map(|node| node.view(&addresses)).collect(),
-            regions: regions
+            nodes: siblings.iter().map(|node| node.view(&addresses, false)).collect(),
+            regions: self
+                .region_states()
                 .into_iter()
-                .map(|(region, nodes)| Self::region(region, &nodes, &addresses))
+                .map(|(region, state)| {
+                    let nodes = regions.remove(&region).unwrap_or_default();
+                    Self::region(region, state, &nodes, &addresses)
+                })
                 .collect(),
             policy_hash,
         }

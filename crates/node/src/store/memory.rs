@@ -1,8 +1,15 @@
 //! The embedded store: the core's tables behind sharded locks.
 //!
-//! A full store takes no new key, and never evicts a live one. It has one epoch for as long as the process runs.
+//! A full store takes no new key, and never evicts a live one. Merges leave an eighth of it free, so that the callers
+//! of other regions cannot crowd out those of this one. It has one epoch for as long as the process runs.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
@@ -11,8 +18,8 @@ use tidegate_core::{
     ids::{Key, StoreEpoch},
     rights::{Roster, RosterChange},
     store::{
-        IdempotencyRecord, Record, RecordTable, Records, RequestId, RosterCall, RosterReply,
-        StoreCommand, StoreReply, TableFull, step,
+        Basis, IdempotencyRecord, Operation, Record, RecordPage, RecordTable, Records, RequestId,
+        RosterCall, RosterReply, StoreCommand, StoreReply, TableFull, Work, step,
     },
     store_guard::StoreFailure,
     time::{IDLE_TICK, Micros, StoreTime},
@@ -30,13 +37,20 @@ const SWEEP_EVERY: Micros = Micros::from_millis(100);
 const SWEEP_PLACES: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
 const COPY_PLACES: u32 = 2_048;
+/// One part in this many of each shard takes no record that only a merge brings.
+const KEPT_FROM_MERGES: usize = 8;
 
 /// The regional store in this process' memory. Its clock is the machine's wall clock, as a Redis server's is.
 #[derive(Debug)]
 pub struct MemoryStore {
     shards: Box<[Mutex<RecordTable>]>,
+    records_max: usize,
     clock: SystemClock,
     epoch: StoreEpoch,
+    /// The records in a shard from which merges add none.
+    merged_max: usize,
+    /// Until when a client may repeat a refund under rights that was carried out, in µs of the store's clock.
+    refunds_repeat_until: AtomicU64,
     /// The sessions that may spend rights; each table has a copy.
     roster: Mutex<Arc<Roster>>,
     /// The file that marks a snapshot as complete. It is removed before anything is spent.
@@ -55,23 +69,41 @@ fn shard_of(key: &Key) -> usize {
     (key.caller.0[1] >> 32) as usize % SHARDS
 }
 
+fn is_refund_under_rights(operation: &Operation) -> bool {
+    matches!((operation.work, &operation.basis), (Work::Refund { .. }, Basis::Rights(_)))
+}
+
+/// Splits a cursor into a shard and a place in its table. A cursor is `place * SHARDS + shard`.
+const fn split_cursor(cursor: u64) -> (usize, u64) {
+    ((cursor % SHARDS as u64) as usize, cursor / SHARDS as u64)
+}
+
+/// The cursor of the next place in a shard, or else of the next shard.
+fn next_cursor(shard: usize, place: Option<u64>) -> Option<u64> {
+    let next_shard = (shard + 1 < SHARDS).then_some(shard as u64 + 1);
+    place.map(|place| place * SHARDS as u64 + shard as u64).or(next_shard)
+}
+
 impl MemoryStore {
     /// An empty store for at most `records_max` records. Its epoch is the time of its creation.
     pub fn new(records_max: usize, clock: SystemClock) -> Self {
-        Self::after(None, records_max, clock)
+        Self::in_epoch(StoreEpoch(clock.store_time().0), records_max, clock)
     }
 
-    /// An empty store whose epoch is later than that of another one.
-    pub(super) fn after(
-        before: Option<StoreEpoch>,
-        records_max: usize,
-        clock: SystemClock,
-    ) -> Self {
-        let now = StoreTime(clock.store_time().0);
-        let epoch = before.map_or(StoreEpoch(now.0), |before| before.next_at(now));
+    /// An empty store in an epoch.
+    pub(super) fn in_epoch(epoch: StoreEpoch, records_max: usize, clock: SystemClock) -> Self {
         let per_shard = records_max.div_ceil(SHARDS);
         let shards = (0..SHARDS).map(|_| Mutex::new(RecordTable::new(per_shard, epoch))).collect();
-        Self { shards, clock, epoch, roster: Mutex::default(), complete: Mutex::default() }
+        Self {
+            shards,
+            records_max,
+            clock,
+            epoch,
+            merged_max: per_shard - per_shard / KEPT_FROM_MERGES,
+            refunds_repeat_until: AtomicU64::new(0),
+            roster: Mutex::default(),
+            complete: Mutex::default(),
+        }
     }
 
     /// The epoch of its records.
@@ -88,6 +120,15 @@ impl MemoryStore {
 
     /// Carries out one command.
     pub fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        if command.operations.first().is_some_and(|first| first.work == Work::Merge) {
+            return self.merge(&command.operations);
+        }
+        if let Some(once) = command.once
+            && command.operations.iter().any(is_refund_under_rights)
+        {
+            let until = self.clock.store_time() + once.ttl;
+            self.refunds_repeat_until.fetch_max(until.0, Ordering::Relaxed);
+        }
         let mut shards = command.operations.iter().map(|operation| shard_of(&operation.key));
         // Nearly every check has one caller.
         if let Some(only) = shards.next()
@@ -102,6 +143,26 @@ impl MemoryStore {
         let tables: Vec<_> = locked.collect();
         let roster = Arc::clone(&self.roster.lock());
         self.apply_in(&mut LockedShards { tables, epoch: self.epoch, roster }, command)
+    }
+
+    /// Carries out merges one by one, so that checks wait for one shard only. After an error, the earlier ones stay
+    /// merged. That does no harm, since a merge is idempotent.
+    fn merge(&self, merges: &[Operation]) -> Result<StoreReply, StoreError> {
+        let (mut operations, mut one) = (Vec::with_capacity(merges.len()), StoreCommand::default());
+        for merge in merges {
+            one.operations.clear();
+            one.operations.push(merge.clone());
+            let mut table = self.shards[shard_of(&merge.key)].lock();
+            let is_crowded = table.len() >= self.merged_max;
+            if is_crowded && table.get(&merge.key, self.clock.store_time()).is_none() {
+                return Err(StoreFailure::Full.into());
+            }
+            if let StoreReply::Done { operations: merged, .. } = self.apply_in(&mut *table, &one)? {
+                operations.extend(merged);
+            }
+        }
+        let now = self.clock.store_time();
+        Ok(StoreReply::Done { admitted: true, now, epoch: self.epoch, operations })
     }
 
     /// The clock is read under the lock, so that threads that race each other do not make it run backwards.
@@ -136,17 +197,34 @@ impl MemoryStore {
         RosterReply::Roster { epoch, allowed, roster: (*roster).clone() }
     }
 
-    /// A page number is an entry in the table of a shard: `entry * SHARDS + shard`.
-    fn read_accounts(&self, page: u64) -> RosterReply {
-        let shards = SHARDS as u64;
-        let (place, shard) = (page / shards, page % shards);
-        let mut reply =
-            self.shards[shard as usize].lock().answer_roster(&RosterCall::ReadAccounts(place));
+    fn read_accounts(&self, cursor: u64) -> RosterReply {
+        let (shard, place) = split_cursor(cursor);
+        let mut reply = self.shards[shard].lock().answer_roster(&RosterCall::ReadAccounts(place));
         if let RosterReply::Accounts { next, .. } = &mut reply {
-            let next_shard = (shard + 1 < shards).then_some(shard + 1);
-            *next = next.map_or(next_shard, |place| Some(place * shards + shard));
+            *next = next_cursor(shard, *next);
         }
         reply
+    }
+
+    /// Reads a page of the records under global limits.
+    pub fn read_page(&self, cursor: u64) -> RecordPage {
+        let (mut page, mut examined) = (RecordPage { records: Vec::new(), next: Some(cursor) }, 0);
+        // Small shards share a page. Otherwise a slow sweep of a few records would take more than a minute.
+        while let Some((shard, place)) = page.next.map(split_cursor)
+            && examined < RecordPage::KEYS as usize
+        {
+            let table = self.shards[shard].lock();
+            let RecordPage { records, next } = table.read_page(place, self.clock.store_time());
+            examined += if next.is_some() { RecordPage::KEYS as usize } else { table.len() };
+            page.records.extend(records);
+            page.next = next_cursor(shard, next);
+        }
+        page
+    }
+
+    /// Whether a client may still repeat a refund under rights. Only its idempotency key prevents a second refund.
+    pub(super) fn may_repeat_refunds(&self) -> bool {
+        self.refunds_repeat_until.load(Ordering::Relaxed) > self.clock.store_time().0
     }
 
     fn share_roster(&self, roster: &Arc<Roster>) {
@@ -229,6 +307,11 @@ impl MemoryStore {
     /// Records in the store, including expired ones that are not swept yet.
     pub fn records(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
+    }
+
+    /// How full it is.
+    pub(super) fn fill(&self) -> super::StoreFill {
+        super::StoreFill::Records { used: self.records() as u64, max: self.records_max as u64 }
     }
 
     /// Memory of all tables, in bytes.

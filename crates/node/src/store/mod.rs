@@ -7,12 +7,13 @@ use std::fmt;
 
 use tidegate_core::{
     ids::{CallerHasher, Secret, Session, StoreEpoch},
-    store::{CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
     store_guard::CallAdmissionStatus,
     time::StoreTime,
 };
 
 pub use error::StoreError;
+pub use fill::StoreFill;
 pub use guard::{Permit, StoreAccess};
 pub use memory::MemoryStore;
 pub(crate) use redis::SideConnection;
@@ -23,6 +24,7 @@ pub use rights_safety::UnsafeForRights;
 pub use throttled_log::ThrottledLog;
 
 mod error;
+mod fill;
 mod guard;
 mod marker;
 mod memory;
@@ -128,6 +130,19 @@ impl Store {
         }
     }
 
+    /// Reads a page of the records under global limits, for the sweep. The first page has the cursor 0.
+    ///
+    /// # Errors
+    ///
+    /// Why a server has not answered. The same cursor can be read again.
+    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+        match self {
+            Self::Memory(memory) => Ok(memory.read_page(cursor)),
+            Self::Redis(redis) => redis.read_page(cursor).await,
+            Self::Cluster(cluster) => cluster.read_page(cursor).await,
+        }
+    }
+
     /// The clock of the store, or of one of its servers.
     pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
         if let Self::Cluster(cluster) = self {
@@ -203,6 +218,15 @@ impl Store {
             Self::Memory(_) => None,
             Self::Redis(redis) => *redis.unsafe_for_rights().borrow(),
             Self::Cluster(cluster) => *cluster.unsafe_for_rights().borrow(),
+        }
+    }
+
+    /// How full it is; `None` if Redis has not reported that.
+    pub fn fill(&self) -> Option<StoreFill> {
+        match self {
+            Self::Memory(memory) => Some(memory.fill()),
+            Self::Redis(redis) => redis.fill(),
+            Self::Cluster(cluster) => cluster.fill(),
         }
     }
 

@@ -1,12 +1,11 @@
--- Changes the marker by compare-and-set, and lists all records under rights.
+-- Changes the marker by compare-and-set, and reads records by pages.
 --
 -- KEYS  the marker
 -- ARGV  'change', the marker as the caller has read it, the new marker, and a deadline in µs by the server's clock,
 --       since the change may depend on the time; or
---       'page', a cursor (0: the first), and a pattern for the keys of records
+--       'page', a cursor (0: the first), a pattern for the keys of records, and how many keys to examine
 -- reply 1 if the marker was as the caller had read it, else 0; or
---       {the next cursor, and of each record: key, limit, label (the window), used, refunded, how many numbers follow,
---       and the transfers sent and received: how many of each, then their regions and amounts}
+--       {the next cursor, and of each record: its key and its value}
 if ARGV[1] == 'change' then
   local time = redis.call('TIME')
   if tonumber(time[1]) * 1000000 + tonumber(time[2]) > tonumber(ARGV[4]) then return 0 end
@@ -15,24 +14,32 @@ if ARGV[1] == 'change' then
   return 1
 end
 
-local found = redis.call('SCAN', ARGV[2], 'MATCH', ARGV[3], 'COUNT', 250)
+-- redis/step/records.lua describes a record.
+local RECORD_VERSION, METER, HOLDS, SLIDING_LOG = 7, 13, 14, 2
+-- A longer record is shortened, in bytes: holds and logs could make a page longer than a node accepts.
+local SHORT = 1024
+
+-- Keeps the hold that ends first, and the latest use of a log.
+local function shortened(value)
+  local fields = {cmsgpack.unpack(value)}
+  local meter, holds = fields[METER], fields[HOLDS]
+  if type(holds) == 'table' then fields[HOLDS] = {unpack(holds, 1, 6)} end
+  if type(meter) == 'table' and meter[1] == SLIDING_LOG and meter[3] then
+    fields[METER] = {meter[1], meter[2], meter[#meter - 1], meter[#meter]}
+  end
+  return cmsgpack.pack(unpack(fields))
+end
+
+local found = redis.call('SCAN', ARGV[2], 'MATCH', ARGV[3], 'COUNT', ARGV[4])
 local reply = {found[1]}
 for _, name in ipairs(found[2]) do
   -- Other keys may hold anything.
   local value = redis.pcall('GET', name)
-  local version = type(value) == 'string' and string.byte(value)
-  if version == 2 or version == 5 then
-    local fine, n = pcall(function() return {cmsgpack.unpack(value)} end)
-    if fine and type(n[8]) == 'number' then
-      local more = {}
-      -- A mark of renewal and holds may follow the transfers.
-      local received = 9 + 2 * n[8]
-      for i = 8, math.min(received + 2 * (tonumber(n[received]) or 0), #n) do
-        if type(n[i]) == 'number' then more[#more + 1] = n[i] end
-      end
-      for _, part in ipairs({name, n[7], n[2], n[3], n[4], #more}) do reply[#reply + 1] = part end
-      for _, number in ipairs(more) do reply[#reply + 1] = number end
-    end
+  local is_record = type(value) == 'string' and string.byte(value) == RECORD_VERSION
+  if is_record and #value > SHORT then is_record, value = pcall(shortened, value) end
+  if is_record then
+    reply[#reply + 1] = name
+    reply[#reply + 1] = value
   end
 end
 return reply

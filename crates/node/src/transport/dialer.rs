@@ -4,6 +4,9 @@
 //! QUIC doubles its own pauses while it receives nothing, and after a cut would wait as long as the cut had lasted. So
 //! new connections are dialled beside a silent one every few hundred milliseconds, and the first that succeeds replaces
 //! it. Attempts overlap, since a slow handshake may take longer than the pause between two of them.
+//!
+//! The address of a node behind a load balancer never answers from another region. Such an address is dialled seldom,
+//! and without a warning, while another node of its region is connected.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -30,6 +33,8 @@ pub(super) const ADDRESSES_MAX: usize = 1024;
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 /// The longest pause, so also how long a healed cut may stay unnoticed.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
+/// The longest pause for an indirect node: its address has never answered, and its region is connected.
+const PAUSE_INDIRECT_MAX: Duration = Duration::from_secs(10);
 /// By how much a pause varies, as a share, so that nodes do not dial in step.
 const PAUSE_JITTER: f64 = 0.2;
 /// The pause after one node has refused the other, which an operator has to fix.
@@ -37,7 +42,7 @@ const PAUSE_REFUSED: Duration = Duration::from_secs(2);
 /// After how many failed attempts that is logged, once.
 const ATTEMPTS_LOGGED: u64 = 10;
 /// For how many attempts a duplicate name does not lengthen the pause. If the former run was killed at another address,
-/// its silence is detected meanwhile, and this run connects before its initial sync ends.
+/// its silence is detected meanwhile, and this run connects before it stops waiting for its seeds.
 const ATTEMPTS_PATIENT: u64 = 10;
 /// How many attempts to one address may be under way.
 const ATTEMPTS_MAX: usize = 10;
@@ -86,13 +91,17 @@ impl Dialer {
 
 async fn keep_connected(inner: Arc<TransportInner>, address: SocketAddr) {
     let mut changes = inner.registry.changes();
+    let mut has_answered = false;
     loop {
         while inner.registry.is_reachable(address) {
+            let link = inner.registry.of_address(address);
+            has_answered |= link.is_some_and(|link| canonical(link.remote) == canonical(address));
             if changes.changed().await.is_err() {
                 return;
             }
         }
-        if let DialOutcome::Own = dial_until_reachable(&inner, address, &mut changes).await {
+        let outcome = dial_until_reachable(&inner, address, has_answered, &mut changes).await;
+        if let DialOutcome::Own = outcome {
             return;
         }
     }
@@ -104,17 +113,21 @@ enum DialOutcome {
     Own,
 }
 
-/// Dials until the address is reachable.
+/// Dials until the address is reachable. `has_answered`: a connection has used this very address before.
 async fn dial_until_reachable(
     inner: &Arc<TransportInner>,
     address: SocketAddr,
+    has_answered: bool,
     changes: &mut watch::Receiver<()>,
 ) -> DialOutcome {
     let mut attempts = JoinSet::new();
     let mut pause = PAUSE_FIRST;
     let mut tried: u64 = 0;
+    let is_indirect = || !has_answered && inner.link_to_region_of(address).is_some();
     loop {
-        tried += 1;
+        let was_indirect = is_indirect();
+        tried = if was_indirect { 0 } else { tried + 1 };
+        pause = pause.min(if was_indirect { PAUSE_INDIRECT_MAX } else { PAUSE_MAX });
         if tried == ATTEMPTS_LOGGED {
             tracing::warn!(%address, "no connection yet; retrying a few times a second");
         }
@@ -124,13 +137,17 @@ async fn dial_until_reachable(
         }
         let until = tokio::time::sleep(with_jitter(pause));
         tokio::pin!(until);
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause *= 2;
         loop {
             tokio::select! {
                 () = &mut until => break,
                 changed = changes.changed() => {
                     if changed.is_err() || inner.registry.is_reachable(address) {
                         return DialOutcome::Reached;
+                    }
+                    // Its region has lost its last connection.
+                    if was_indirect && !is_indirect() {
+                        break;
                     }
                 }
                 Some(Ok(Err(failure))) = attempts.join_next() => {

@@ -4,6 +4,9 @@
 //! authentication (`hello`). Two nodes share one connection, whichever of them dialled (`registry`). Each message has
 //! its own stream, out of a bounded queue per peer. Sending never waits: messages that do not fit are dropped and
 //! counted.
+//!
+//! An address may be a load balancer: the connection belongs to whichever node answers. The other nodes of that region
+//! are then *indirect*. They get membership messages through that node, and are dialled seldom.
 
 mod admission;
 mod connection;
@@ -23,7 +26,7 @@ pub(crate) mod tests;
 mod tls;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     net::{SocketAddr, UdpSocket},
     sync::Arc,
     time::Duration,
@@ -191,6 +194,8 @@ struct TransportInner {
     faults: Option<Arc<FaultInjector>>,
     registry: Registry,
     kept: Mutex<Dialer>,
+    /// The region of each address that a node of another region advertises.
+    regions: Mutex<HashMap<SocketAddr, RegionName>>,
     events: InboxSender<TransportEvent>,
     /// Delivers membership messages, to the latest caller of `membership_messages`.
     membership: Mutex<Option<InboxSender<GossipMessage>>>,
@@ -249,6 +254,7 @@ impl Transport {
             quarantine: QuarantineList::default(),
             faults,
             kept: Mutex::default(),
+            regions: Mutex::default(),
             events,
             membership: Mutex::default(),
             received: ReceiveBudget::default(),
@@ -353,11 +359,19 @@ impl Transport {
         self.inner.kept.lock().set(&self.inner, &addresses);
     }
 
-    /// Records the region of an address, so that simulated faults apply before it is connected.
-    pub fn learn(&self, address: SocketAddr, region: &RegionName) {
-        if let Some(faults) = &self.inner.faults {
-            faults.learn(address, region);
+    /// Sets the region of each address that a member advertises; replaces the previous list.
+    pub fn set_regions<'a>(&self, members: impl IntoIterator<Item = (SocketAddr, &'a RegionName)>) {
+        let mut regions = HashMap::new();
+        for (address, region) in members {
+            // Simulated faults apply before the address is connected.
+            if let Some(faults) = &self.inner.faults {
+                faults.learn(address, region);
+            }
+            if *region != self.inner.session.id.region {
+                regions.insert(address, region.clone());
+            }
         }
+        *self.inner.regions.lock() = regions;
     }
 
     /// The connections that stand.
@@ -394,10 +408,12 @@ impl Transport {
         counters.snapshot(registry.queued_bytes(), received.bytes() as u64)
     }
 
-    /// Sends a membership message to the peer at an address; never waits.
+    /// Sends a membership message to the peer at an address; never waits. If that is an unconnected node of another
+    /// region, any connected node of its region gets the message, since gossip spreads from node to node.
     pub fn send_membership(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
-        let link = self.inner.registry.of_address(to).ok_or(SendError::NotConnected);
-        let result = link.and_then(|link| link.send_membership(message));
+        let link = self.inner.registry.of_address(to).or_else(|| self.inner.link_to_region_of(to));
+        let result =
+            link.ok_or(SendError::NotConnected).and_then(|link| link.send_membership(message));
         if result.is_err() {
             self.inner.counters.dropped_membership.add(1);
         }
@@ -429,6 +445,12 @@ impl Transport {
 impl TransportInner {
     fn hello(&self) -> Hello {
         Hello::new(self.session.clone(), self.advertise, &self.secret)
+    }
+
+    /// A working connection with the region of an address, if a node of another region advertises the address.
+    fn link_to_region_of(&self, address: SocketAddr) -> Option<Arc<PeerConnection>> {
+        let region = self.regions.lock().get(&address).cloned()?;
+        self.registry.of_region(&region)
     }
 
     /// Counts and logs a failed attempt to connect.

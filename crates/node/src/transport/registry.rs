@@ -7,7 +7,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tidegate_core::ids::{NodeId, Session};
+use rand::seq::IteratorRandom as _;
+use tidegate_core::ids::{NodeId, RegionName, Session};
 use tokio::sync::watch;
 
 use super::{
@@ -249,6 +250,14 @@ impl Registry {
         peers.by_id.get(id).map(|peer| peer.link.clone())
     }
 
+    /// A connection with any node of a region that stands and is not silent.
+    pub(super) fn of_region(&self, region: &RegionName) -> Option<Arc<PeerConnection>> {
+        let peers = self.peers.lock();
+        let working = peers.by_id.values().filter(|peer| peer.stands && !peer.silent);
+        let links = working.map(|peer| &peer.link).filter(|link| link.session.id.region == *region);
+        links.choose(&mut rand::rng()).cloned()
+    }
+
     /// Whether an address leads to a peer that is not silent.
     pub(super) fn is_reachable(&self, address: SocketAddr) -> bool {
         let peers = self.peers.lock();
@@ -279,10 +288,11 @@ fn check_session(
     remote: SocketAddr,
 ) -> Result<(), ConnectError> {
     let home = canonical(old.link.remote);
-    if canonical(remote) == home || old.silent {
+    let live = &old.link.session;
+    // One session has two addresses if a load balancer or a NAT is in the way.
+    if session == live || canonical(remote) == home || old.silent {
         return Ok(());
     }
-    let live = &old.link.session;
     let detail =
         format!("{live} is connected from {home}, so {session} is refused from another address");
     Err(ConnectError::refused(Refusal::DuplicateName, detail))

@@ -49,7 +49,7 @@ impl Checker for Availability {
             }
             Observation::Started(_) if self.stopped.is_some() => self.stopped = Some(at),
             // A region that is not open yet cannot prove that it has spent nothing.
-            Observation::StoreLost { region, .. } if !self.open.contains(&region) => {
+            Observation::StoreLost { region } if !self.open.contains(&region) => {
                 self.stopped = Some(at);
             }
             Observation::Connection { life, reachable } => {
@@ -60,7 +60,7 @@ impl Checker for Availability {
                     self.unreachable.insert(life);
                 }
             }
-            Observation::StoreExpired { .. }
+            Observation::StoreExpired
             | Observation::BreakerChanged { .. }
             | Observation::Answered { store: None, .. } => {
                 self.disturbed = Some(at);

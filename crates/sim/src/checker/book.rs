@@ -1,18 +1,16 @@
-//! The record that all checkers share: which node admitted what, and which counts each node received.
+//! The record that all checkers share: what clients were admitted for, and what each store has counted.
 //!
-//! It is filled from the answers to clients and from the frames on the wire, never from an engine. A key's newest few
+//! It is filled from the answers to clients and from the stores' records, never from an engine. A key's newest few
 //! windows are open; an older one is closed and judged.
 
-use std::collections::VecDeque;
-
 use tidegate_core::{
-    policy::Consistency,
-    store::Counts,
+    store::{Counts, EpochTag},
     time::{Micros, WindowId},
 };
 
-use super::{Charge, Observation, StepOperation, clocks::ObservedClocks};
+use super::{Observation, StoredEntry, clocks::ObservedClocks};
 use crate::{
+    meter::MeterKind,
     queue::SimTime,
     scenario::{RunSchedule, StoreSettings},
     store::ServerChoice,
@@ -22,14 +20,10 @@ use crate::{
 /// A window stays open until every node's clock is this many windows further: all of its counts should have arrived by
 /// then.
 const OPEN_MAX: u64 = 3;
-/// How long a record outlives its last step at least, besides a window. A step is carried out at most half a second
-/// after its window's end, and a record is kept for a window and a second after that end.
-const RECORD_AFTER: Micros = Micros::from_millis(500);
+/// The shortest window that the sweep reads.
+const SWEPT_MIN: Micros = Micros::from_secs(5);
 /// Open windows per key, at most, whatever the clocks show.
 const WINDOWS_MAX: usize = 256;
-/// Recent changes that are kept per window and receiver. A store call lasts some hundred milliseconds, in which no node
-/// receives as many.
-const NEWS_MAX: usize = 4_096;
 
 /// One life: one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +43,8 @@ pub struct RunFacts {
     pub schedule: RunSchedule,
     /// Times in which counts may not be replicated as usual, with the time to recover from that.
     pub disturbed: Vec<(SimTime, SimTime)>,
+    /// Times in which a store fails or has just lost its memory, with the time to recover from that.
+    pub store_failures: Vec<(SimTime, SimTime)>,
     /// Whether there are faults that end again.
     pub faulty: bool,
     /// When the last fault has ended; not before the load begins.
@@ -57,15 +53,19 @@ pub struct RunFacts {
     pub recover_within: Micros,
     /// Whether stores have room for every key.
     pub roomy: bool,
+    /// Whether the nodes' caches have room for every key.
+    pub caches_all: bool,
+    /// Whether caches or outboxes may drop changes, even without a fault.
+    pub may_overflow: bool,
     /// Settings of the stores and their guards.
     pub store: StoreSettings,
     /// Whether clocks and configurations never change, and stores carry out every command, if they lose nothing.
     pub steady: bool,
-    /// How many keys, from the first on, are followed through every frame. The book has no windows of others.
+    /// How many keys, from the first on, are followed through every step. The book has no windows of others.
     pub followed: usize,
     /// Each region's weight for limits under rights, by configuration.
     pub weights: Vec<Vec<u32>>,
-    /// How long a node waits after its start for regions without any counts from them.
+    /// How long a node may be silent before it counts as dead.
     pub reclaim_after: Micros,
 }
 
@@ -74,117 +74,78 @@ impl RunFacts {
     pub fn recovered(&self) -> SimTime {
         self.healed + self.recover_within
     }
+}
 
-    /// The quota of an `eventual` limit that a life must leave to regions that have not sent it any counts themselves.
-    /// `received` are their counts as others sent them.
-    fn kept(
-        &self,
-        (key, window_id): (&CountedKey, WindowId),
-        age: Micros,
-        met: &[bool],
-        received: &[u64],
-    ) -> u64 {
-        // The node's own clock may run fast.
-        let waits = age + age.divided_by(100) < self.reclaim_after;
-        if key.consistency != Consistency::Eventual || key.region.is_some() || !waits {
-            return 0;
-        }
-        self.left_to(key.min_quantity(window_id), received, |region| !met[region])
-    }
+/// The book of one entry: the counts of one region's store in one epoch.
+#[derive(Debug, Clone)]
+pub struct EntryBook {
+    /// The region whose store counts it.
+    pub region: usize,
+    /// The epoch of that store.
+    pub epoch: EpochTag,
+    /// Units that the store has charged to it.
+    pub charged: u64,
+    /// Each store's copy, by region.
+    pub stored: Vec<Counts>,
+    /// The most use that a reply has shown to a life, by life.
+    pub cached: Vec<u64>,
+}
 
-    /// The least quota to be left to some regions, whatever configuration is in force: their shares by weight, less the
-    /// use `known` of them.
-    fn left_to(&self, quantity: u64, known: &[u64], is_one: impl Fn(usize) -> bool) -> u64 {
-        let of = |weights: &Vec<u32>| -> u64 {
-            let total: u128 = weights.iter().map(|weight| u128::from(*weight)).sum();
-            let part =
-                |weight: u32| (u128::from(quantity) * u128::from(weight) / total.max(1)) as u64;
-            let theirs = weights.iter().zip(known).enumerate().filter(|(at, _)| is_one(*at));
-            theirs.map(|(_, (weight, known))| part(*weight).saturating_sub(*known)).sum()
-        };
-        self.weights.iter().map(of).min().unwrap_or_default()
+/// What one life has of a window.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LifeBook {
+    /// The largest total in a reply that admitted a request.
+    pub total: u64,
+    /// Units that it has admitted without its store.
+    pub without_store: u64,
+    /// The part of them under idempotency keys. The store may have charged these already.
+    pub named: u64,
+    /// Units that the store has charged for its sums.
+    pub written: u64,
+    /// The part of them whose reply was lost.
+    pub unanswered: u64,
+}
+
+impl LifeBook {
+    /// Units that it has admitted and that its store certainly lacks.
+    pub const fn unwritten(&self) -> u64 {
+        self.without_store.saturating_sub(self.named + self.written)
     }
 }
 
-/// A life received newer counts.
+/// A store's copy of an entry has fallen.
 #[derive(Debug, Clone, Copy)]
-struct KnowledgeChange {
-    mark: u64,
-    /// The life that they are of.
-    life: usize,
-    /// By how much its known net use grew.
-    grew: i64,
-}
-
-/// One life's view of a window: the counts that it received, and its own.
-#[derive(Debug, Clone, Default)]
-struct WindowKnowledge {
-    /// By life.
-    counts: Vec<Counts>,
-    recent: VecDeque<KnowledgeChange>,
-}
-
-/// One operation of a step that a store carried out, with what the book derives from it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StepAudit {
-    /// The operation.
-    pub step: StepOperation,
-    /// The counts of all other relevant regions that the node had received.
-    pub others: u64,
-    /// The least that the record must have had before the charge: all charges since the store was last empty, and all
-    /// use of its region that any requesting node had known.
-    pub record: u64,
-    /// Whether there were refunds in the window.
-    pub refunds: bool,
-    /// The quota that the node must leave to regions that have not sent it anything since it started.
-    pub kept: u64,
-}
-
-/// The last step that admitted something in a window, of one region.
-#[derive(Debug, Clone, Default)]
-pub struct LastStep {
-    /// The counts that the node had received, by region.
-    pub received: Vec<u64>,
-    /// Charges that the region's stores had accepted and its record had lost.
-    pub forgotten: u64,
+pub struct FallenEntry {
+    /// The entry, as the store has it now.
+    pub entry: StoredEntry,
+    /// What the store had before.
+    pub before: Counts,
 }
 
 /// The book of one window of one key.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct WindowBook {
     /// Which key.
     pub key: usize,
     /// Which window.
     pub window_id: WindowId,
-    /// The admissions and refunds of each life.
-    pub counts: Vec<Counts>,
-    /// The part of it that was admitted without a store.
-    pub without_store: u64,
-    /// Refunds that the store may have made, and that no life has counted.
-    pub uncounted: u64,
-    /// Units that late settlements charged without an admission.
-    pub charged_late: u64,
+    /// The entries of all regions and epochs.
+    pub entries: Vec<EntryBook>,
+    /// By life.
+    pub lives: Vec<LifeBook>,
     /// When something was first and last charged or admitted in it.
     pub used: Option<(SimTime, SimTime)>,
-    /// By region.
-    pub last_step: Vec<Option<LastStep>>,
-    /// Charges that stores accepted, less refunds, by region.
-    agreed: Vec<u64>,
+    /// Whether any unit was refunded.
+    pub has_refunds: bool,
+    /// Whether a node has sent false counts of it.
+    pub has_lies: bool,
+    /// Whether a store's clock was set forward. Its record may then expire early, which is like an eviction.
+    pub may_expire: bool,
+    /// Whether a store has lost its memory since the first use.
+    pub has_lost: bool,
     /// Units admitted to clients, less their refunds; and the peak of that.
     now: u64,
     peak: u64,
-    /// Refunds, by region.
-    given_back: Vec<u64>,
-    /// The least that the stores' records hold, by region.
-    record: Vec<u64>,
-    /// The least that the records of replaced but running servers hold, by region.
-    replaced: Vec<u64>,
-    /// When a store last carried out a step in it, by region.
-    touched: Vec<SimTime>,
-    /// Copies of the record, by the loss that will restore them: what the store will hold again, and the region's
-    /// refunds until then.
-    saved: Vec<(usize, u64, u64)>,
-    heard: Vec<WindowKnowledge>,
 }
 
 fn at_least<T: Default + Clone>(list: &mut Vec<T>, place: usize) -> &mut T {
@@ -195,92 +156,40 @@ fn at_least<T: Default + Clone>(list: &mut Vec<T>, place: usize) -> &mut T {
 }
 
 impl WindowBook {
-    fn new(key: usize, window_id: WindowId, regions: usize) -> Self {
-        Self {
-            key,
-            window_id,
-            counts: Vec::new(),
-            without_store: 0,
-            uncounted: 0,
-            charged_late: 0,
-            used: None,
-            last_step: vec![None; regions],
-            agreed: vec![0; regions],
-            now: 0,
-            peak: 0,
-            given_back: vec![0; regions],
-            record: vec![0; regions],
-            replaced: vec![0; regions],
-            touched: vec![SimTime(0); regions],
-            saved: Vec::new(),
-            heard: Vec::new(),
-        }
-    }
-
-    /// A life's admissions and refunds.
-    pub fn counts_of(&self, life: usize) -> Counts {
-        self.counts.get(life).copied().unwrap_or_default()
-    }
-
-    /// The admissions of all lives, less their refunds.
-    pub fn net(&self) -> u64 {
-        self.counts.iter().map(|counts| counts.net()).sum()
-    }
-
     /// The most that clients ever had at a time: admitted and not refunded.
     pub const fn most(&self) -> u64 {
         self.peak
     }
 
-    fn has_refunds(&self) -> bool {
-        self.given_back.iter().any(|given_back| *given_back > 0)
+    /// Units that all lives have admitted without their stores.
+    pub fn without_store(&self) -> u64 {
+        self.lives.iter().map(|life| life.without_store).sum()
+    }
+
+    /// The sum of the entries in a region's store.
+    pub fn stored_in(&self, region: usize) -> Counts {
+        self.entries.iter().map(|entry| entry.stored[region]).fold(Counts::default(), Counts::plus)
+    }
+
+    /// The book of an entry.
+    pub fn entry(&self, region: usize, epoch: EpochTag) -> Option<&EntryBook> {
+        self.entries.iter().find(|entry| (entry.region, entry.epoch) == (region, epoch))
+    }
+
+    fn entry_mut(&mut self, region: usize, epoch: EpochTag, regions: usize) -> &mut EntryBook {
+        let known =
+            self.entries.iter().position(|entry| (entry.region, entry.epoch) == (region, epoch));
+        let at = known.unwrap_or_else(|| {
+            let stored = vec![Counts::default(); regions];
+            self.entries.push(EntryBook { region, epoch, charged: 0, stored, cached: Vec::new() });
+            self.entries.len() - 1
+        });
+        &mut self.entries[at]
     }
 
     fn use_at(&mut self, at: SimTime) {
         let first = self.used.map_or(at, |(first, _)| first);
         self.used = Some((first, at));
-    }
-
-    /// The counts of one life that another one has received.
-    pub fn counts_known_to(&self, listener: usize, of: usize) -> Counts {
-        let heard = self.heard.get(listener).and_then(|heard| heard.counts.get(of));
-        heard.copied().unwrap_or_default()
-    }
-
-    /// `listener` receives the counts of life `of`.
-    fn learn(&mut self, mark: u64, listener: usize, of: usize, counts: Counts) {
-        let heard = at_least(&mut self.heard, listener);
-        let known = at_least(&mut heard.counts, of);
-        let before = std::mem::replace(known, known.max(counts));
-        if *known != before {
-            let grew = known.net().cast_signed() - before.net().cast_signed();
-            heard.recent.push_back(KnowledgeChange { mark, life: of, grew });
-            if heard.recent.len() > NEWS_MAX {
-                heard.recent.pop_front();
-            }
-        }
-    }
-
-    /// Writes to `received` the use of each region that `knower` had received when the book stood at `mark`.
-    fn known_at(
-        &self,
-        lives: &[LifeFacts],
-        regions: usize,
-        knower: usize,
-        mark: u64,
-        received: &mut Vec<u64>,
-    ) {
-        received.clear();
-        received.resize(regions, 0);
-        let Some(heard) = self.heard.get(knower) else { return };
-        for (life, counts) in heard.counts.iter().enumerate() {
-            received[lives[life].region] += counts.net();
-        }
-        // Subtracts the changes since then, the newest first.
-        for news in heard.recent.iter().rev().take_while(|news| news.mark > mark) {
-            let received = &mut received[lives[news.life].region];
-            *received = received.saturating_add_signed(-news.grew);
-        }
     }
 }
 
@@ -297,53 +206,45 @@ pub struct Book {
     pub lives: Vec<LifeFacts>,
     /// Whether it is running, by life.
     pub alive: Vec<bool>,
-    /// The operations of the last step, or of the last answer without the store.
-    pub step_audits: Vec<StepAudit>,
+    /// Whether its store has ever lost memory, by region.
+    pub has_lost: Vec<bool>,
+    /// The entries that had fallen in the last record that was read, although they still count.
+    pub fallen: Vec<FallenEntry>,
     /// The clocks of the nodes.
     pub clocks: ObservedClocks,
-    /// The regions from which a life has received counts, by life.
-    met: Vec<Vec<bool>>,
     /// Open windows by key, oldest first.
     open: Vec<Vec<WindowBook>>,
     /// Windows before this one are closed for good, by key. Counts in them, of a node whose clock is further behind,
     /// are not judged.
     closed_below: Vec<WindowId>,
-    mark: u64,
-    /// The counts that the last requesting node had received, by region: a buffer that is reused.
-    received: Vec<u64>,
 }
 
 impl Book {
     /// An empty book.
     pub fn new(keys: Vec<CountedKey>, regions: usize, facts: RunFacts) -> Self {
-        let open = vec![Vec::new(); keys.len()];
-        let closed_below = vec![WindowId(0); keys.len()];
-        let (lives, alive, weighed, received) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let clocks = ObservedClocks::default();
+        let followed = keys.len().min(facts.followed);
         Self {
             keys,
             regions,
             facts,
-            lives,
-            alive,
-            step_audits: weighed,
-            clocks,
-            met: Vec::new(),
-            open,
-            closed_below,
-            mark: 0,
-            received,
+            lives: Vec::new(),
+            alive: Vec::new(),
+            has_lost: vec![false; regions],
+            fallen: Vec::new(),
+            clocks: ObservedClocks::default(),
+            open: vec![Vec::new(); followed],
+            closed_below: vec![WindowId(0); followed],
         }
     }
 
-    /// The number of changes that lives have received: it dates what each knew.
-    pub const fn mark(&self) -> u64 {
-        self.mark
+    /// The number of keys that it follows, from the first on.
+    pub const fn followed(&self) -> usize {
+        self.open.len()
     }
 
     /// An open window.
     pub fn window(&self, key: usize, window_id: WindowId) -> Option<&WindowBook> {
-        self.open[key].iter().rev().find(|window| window.window_id == window_id)
+        self.open.get(key)?.iter().rev().find(|window| window.window_id == window_id)
     }
 
     /// All open windows.
@@ -351,52 +252,66 @@ impl Book {
         self.open.iter().flatten()
     }
 
-    /// The lives of a region.
-    pub fn lives_of(&self, region: usize) -> impl Iterator<Item = usize> {
-        self.lives.iter().enumerate().filter(move |(_, l)| l.region == region).map(|(n, _)| n)
+    /// The regions whose stores must have the counts of a key: those that share it, and have a living node.
+    pub fn stores_of(&self, key: usize) -> impl Iterator<Item = usize> + Clone {
+        let has_node = |region: usize| {
+            self.lives.iter().zip(&self.alive).any(|(life, alive)| *alive && life.region == region)
+        };
+        (0..self.regions).filter(move |region| {
+            self.keys[key].region.is_none_or(|only| only == *region) && has_node(*region)
+        })
     }
 
-    /// A region's admissions and refunds in a window.
-    pub fn counts_in(&self, window: &WindowBook, region: usize) -> Counts {
-        let lives = self.lives_of(region).map(|life| window.counts_of(life));
-        lives.fold(Counts::default(), Counts::plus)
-    }
-
-    /// The counts of a life that any living node has: what none has is lost.
-    pub fn known_of(&self, window: &WindowBook, life: usize) -> Counts {
-        if self.alive[life] {
-            return window.counts_of(life);
-        }
-        let living = (0..self.lives.len()).filter(|n| self.alive[*n]);
-        living.map(|n| window.counts_known_to(n, life)).fold(Counts::default(), Counts::max)
-    }
-
-    /// Whether a life receives another's counts of a key at all.
-    pub fn receives_counts(&self, key: usize, listener: usize, of: usize) -> bool {
-        let same_region = self.lives[listener].region == self.lives[of].region;
-        listener != of && self.alive[listener] && (same_region || self.keys[key].region.is_none())
-    }
-
-    /// Whether a life must receive another's counts of a window: it must have run for all of it.
-    pub fn must_receive(&self, window: &WindowBook, listener: usize, of: usize) -> bool {
-        let first = window.used.map_or(SimTime(0), |(first, _)| first);
-        self.receives_counts(window.key, listener, of) && self.lives[listener].since <= first
-    }
-
-    /// Whether no fault was active from a window's first use until its counts had to have arrived, and nodes' clocks
-    /// agreed on windows.
+    /// Whether no fault of a link or a node was active from a window's first use until its counts had to have arrived,
+    /// and nodes' clocks agreed on windows.
     pub fn undisturbed(&self, window: &WindowBook) -> bool {
         let Some((start, last)) = window.used else { return true };
         let end = last + self.facts.schedule.converge_within();
-        self.facts.disturbed.iter().all(|(from, to)| *to <= start || end <= *from)
+        self.is_outside(window, &self.facts.disturbed)
             && self.clocks.agree(self.keys[window.key].window, start, end)
     }
 
-    /// Whether a window is the current or the next one by a life's clock; true if the clock is not known.
-    pub fn is_live(&self, key: usize, window_id: WindowId, life: usize, at: SimTime) -> bool {
-        let Some(time) = self.clocks.time_of(life, &self.facts.schedule, at) else { return true };
-        let current = self.keys[key].window.id_at(time);
-        window_id == current || window_id == current.next()
+    /// Whether none of some times falls between a window's first use and when its counts had to have arrived.
+    pub fn is_outside(&self, window: &WindowBook, times: &[(SimTime, SimTime)]) -> bool {
+        let Some((start, last)) = window.used else { return true };
+        let end = last + self.facts.schedule.converge_within();
+        times.iter().all(|(from, to)| *to <= start || end <= *from)
+    }
+
+    /// Whether stores must have the counts of a window at a time. It has not ended by any node's clock, the clocks have
+    /// agreed since its first use, and stores have had no reason to drop it.
+    pub fn is_live(&self, window: &WindowBook, at: SimTime) -> bool {
+        self.lasts(window, window.window_id, at)
+    }
+
+    /// Like [`is_live`](Self::is_live), for counts that last until the window `last` ends.
+    fn lasts(&self, window: &WindowBook, last: WindowId, at: SimTime) -> bool {
+        let windows = self.keys[window.key].window;
+        let latest = self.clocks.latest(&self.alive, &self.facts.schedule, at);
+        let first = window.used.map_or(at, |(first, _)| first);
+        self.facts.roomy
+            && !window.may_expire
+            && windows.id_at(latest) <= last
+            && self.clocks.agree(windows, first, at)
+    }
+
+    /// Whether stores must receive all counts of a live window. What a node drops of a short one is not swept, and false
+    /// counts reach only some stores.
+    pub fn must_converge(&self, window: &WindowBook, at: SimTime) -> bool {
+        let is_swept = self.keys[window.key].window.usual_length() >= SWEPT_MIN;
+        (is_swept || !self.facts.may_overflow) && !window.has_lies && self.is_live(window, at)
+    }
+
+    /// The stores that must have all of an entry. Under rights, a store gets its own use back from its nodes alone. If
+    /// they are lost with it, the window stays closed there.
+    pub fn holders_of<'a>(
+        &'a self,
+        window: &WindowBook,
+        entry: &EntryBook,
+    ) -> impl Iterator<Item = usize> + Clone + use<'a> {
+        let is_exempt = entry.epoch == EpochTag::ALL && self.has_lost[entry.region];
+        let exempt = is_exempt.then_some(entry.region);
+        self.stores_of(window.key).filter(move |region| Some(*region) != exempt)
     }
 
     /// The oldest window of a key that is not over for every node.
@@ -411,22 +326,14 @@ impl Book {
         WindowId(behind.0.saturating_sub(OPEN_MAX)).max(too_many).max(self.closed_below[key])
     }
 
-    /// Whether a window may still be recorded in.
-    pub fn is_open(&self, key: usize, window_id: WindowId) -> bool {
-        window_id >= self.oldest(key, window_id)
-    }
-
     fn window_mut(
         &mut self,
         key: usize,
         window_id: WindowId,
         closed: &mut Vec<WindowBook>,
     ) -> Option<&mut WindowBook> {
-        if key >= self.facts.followed {
-            return None;
-        }
         // The newest window is never closed; almost everything is about it.
-        if self.open[key].last().is_some_and(|newest| newest.window_id == window_id) {
+        if self.open.get(key)?.last().is_some_and(|newest| newest.window_id == window_id) {
             return self.open[key].last_mut();
         }
         let oldest = self.oldest(key, window_id);
@@ -446,128 +353,98 @@ impl Book {
             return None;
         }
         let place = open.partition_point(|window| window.window_id < window_id);
-        open.insert(place, WindowBook::new(key, window_id, self.regions));
+        open.insert(place, WindowBook { key, window_id, ..WindowBook::default() });
         open.get_mut(place)
     }
 
     /// Records an observation. Returns the windows that it closes.
     pub(super) fn record(&mut self, at: SimTime, seen: &Observation<'_>) -> Vec<WindowBook> {
-        let mut closed = Vec::new();
+        let (mut closed, regions) = (Vec::new(), self.regions);
         match *seen {
             Observation::Started(life) => {
                 self.lives.push(life);
                 self.alive.push(true);
-                let met = (0..self.regions).map(|region| region == life.region);
-                self.met.push(met.collect());
             }
             Observation::Stopped { life } => self.alive[life] = false,
             Observation::Clock { life, shows } => {
                 self.clocks.note(life, &self.facts.schedule, at, shows);
             }
             Observation::Sampled { .. } => self.clocks.compare(&self.alive, at),
-            Observation::Delivered { from, to, slots } => {
-                self.mark += 1;
-                self.met[to][self.lives[from].region] = true;
-                let mark = self.mark;
-                for slot in slots {
-                    if let Some(window) = self.window_mut(slot.key, slot.window_id, &mut closed) {
-                        window.learn(mark, to, slot.life, slot.tally.counts);
-                    }
-                }
-            }
-            Observation::StoreExecuted { life, planned, server, steps } => {
-                self.step(at, (life, planned), server, steps, &mut closed);
-            }
-            Observation::Answered { life, planned, store, allowed: true, charges } => {
-                self.step_audits.clear();
-                if store.is_none() {
-                    charges.iter().for_each(|charge| self.audit_answer(at, life, planned, charge));
-                }
-                self.mark += 1;
-                let mark = self.mark;
-                for charge in charges {
-                    if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
-                    {
-                        let counts = at_least(&mut window.counts, life);
-                        counts.used += charge.cost;
-                        let counts = *counts;
-                        window.use_at(at);
-                        window.now += charge.cost;
-                        window.peak = window.peak.max(window.now);
-                        window.without_store += if store.is_none() { charge.cost } else { 0 };
-                        window.learn(mark, life, life, counts);
-                    }
-                }
-            }
-            Observation::Refunded { life, charges, counted } => {
-                self.mark += 1;
-                let (mark, region) = (self.mark, self.lives[life].region);
-                for charge in charges {
-                    if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
-                    {
-                        let counts = at_least(&mut window.counts, life);
-                        counts.refunded += if counted { charge.cost } else { 0 };
-                        let counts = *counts;
-                        window.uncounted += if counted { 0 } else { charge.cost };
-                        window.use_at(at);
-                        window.now = window.now.saturating_sub(charge.cost);
-                        window.given_back[region] += charge.cost;
-                        // The store may include the refund from now on.
-                        let (agreed, record) = (&mut window.agreed, &mut window.record);
-                        for held in [agreed, record, &mut window.replaced] {
-                            held[region] = held[region].saturating_sub(charge.cost);
-                        }
-                        window.learn(mark, life, life, counts);
-                    }
-                }
-            }
-            Observation::RefundCounted { life, charges } => {
-                self.mark += 1;
-                let mark = self.mark;
-                for charge in charges {
-                    if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
-                    {
-                        let counts = at_least(&mut window.counts, life);
-                        counts.refunded += charge.cost;
-                        let counts = *counts;
-                        window.uncounted = window.uncounted.saturating_sub(charge.cost);
-                        window.use_at(at);
-                        window.learn(mark, life, life, counts);
-                    }
-                }
-            }
-            Observation::ChargedLate { life, charge } => {
-                self.mark += 1;
-                let mark = self.mark;
-                if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
-                    let counts = at_least(&mut window.counts, life);
-                    counts.used += charge.cost;
-                    let counts = *counts;
-                    window.charged_late += charge.cost;
-                    window.use_at(at);
-                    window.learn(mark, life, life, counts);
-                }
-            }
-            Observation::StoreSaved { region, loss } => {
-                for window in self.open.iter_mut().flatten() {
-                    let record = window.record[region];
-                    window.saved.push((loss, record, window.given_back[region]));
-                }
-            }
-            Observation::StoreExpired { region } => {
-                for window in self.open.iter_mut().flatten() {
-                    (window.record[region], window.replaced[region]) = (0, 0);
-                }
-            }
-            Observation::StoreLost { region, kept } => {
-                for window in self.open.iter_mut().flatten() {
-                    let held = window.saved.iter().find(|(loss, ..)| Some(*loss) == kept);
-                    // Nodes remember the refunds since then.
-                    let left = |(_, record, given_back): &(usize, u64, u64)| {
-                        record.saturating_sub(window.given_back[region] - given_back)
+            Observation::StoreExecuted { life, steps, .. } => {
+                let region = self.lives[life].region;
+                for step in steps {
+                    let Some(window) = self.window_mut(step.key, step.window_id, &mut closed)
+                    else {
+                        continue;
                     };
-                    let left = held.map_or(0, left);
-                    window.replaced[region] = std::mem::replace(&mut window.record[region], left);
+                    window.entry_mut(region, step.epoch, regions).charged += step.cost;
+                    window.use_at(at);
+                }
+            }
+            Observation::Stored { region, server: ServerChoice::Current, key, entries, .. } => {
+                self.read_record(at, (region, key), entries, &mut closed);
+            }
+            Observation::Cached { life, key, entry, total } => {
+                if let Some(window) = self.window_mut(key, entry.window_id, &mut closed) {
+                    let cached = at_least(
+                        &mut window.entry_mut(entry.region, entry.epoch, regions).cached,
+                        life,
+                    );
+                    *cached = entry.counts.used.max(*cached);
+                    let known = at_least(&mut window.lives, life);
+                    known.total = known.total.max(total);
+                }
+            }
+            Observation::Answered { life, store, allowed: true, is_named, charges } => {
+                for charge in charges {
+                    let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
+                    else {
+                        continue;
+                    };
+                    window.use_at(at);
+                    window.now += charge.cost;
+                    window.peak = window.peak.max(window.now);
+                    if store.is_none() {
+                        let known = at_least(&mut window.lives, life);
+                        known.without_store += charge.cost;
+                        known.named += if is_named { charge.cost } else { 0 };
+                    }
+                }
+            }
+            Observation::SumWritten { life, charge, is_answered } => {
+                if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
+                    let known = at_least(&mut window.lives, life);
+                    known.written += charge.cost;
+                    known.unanswered += if is_answered { 0 } else { charge.cost };
+                }
+            }
+            Observation::Refunded { charges } => {
+                for charge in charges {
+                    let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
+                    else {
+                        continue;
+                    };
+                    window.use_at(at);
+                    window.now = window.now.saturating_sub(charge.cost);
+                    window.has_refunds = true;
+                }
+            }
+            Observation::Lied { key, window_id } => {
+                if let Some(window) = self.window_mut(key, window_id, &mut closed) {
+                    window.has_lies = true;
+                }
+            }
+            Observation::StoreExpired => {
+                self.open.iter_mut().flatten().for_each(|window| window.may_expire = true);
+            }
+            Observation::StoreLost { region } => {
+                self.has_lost[region] = true;
+                for window in self.open.iter_mut().flatten() {
+                    window.has_lost = true;
+                    window
+                        .entries
+                        .iter_mut()
+                        .for_each(|entry| entry.stored[region] = Counts::default());
                 }
             }
             _ => {}
@@ -575,81 +452,45 @@ impl Book {
         closed
     }
 
-    /// Audits an admission without the store. It must respect what the node knows now of its own region, and what it
-    /// knew of the others when it planned.
-    fn audit_answer(&mut self, at: SimTime, life: usize, planned: u64, charge: &Charge) {
-        let Some(window) = self.window(charge.key, charge.window_id) else { return };
-        let region = self.lives[life].region;
-        let known = |mark: u64| {
-            let mut received = Vec::new();
-            window.known_at(&self.lives, self.regions, life, mark, &mut received);
-            received
-        };
-        let (record, received) = (known(self.mark)[region], known(planned));
-        let regional = self.keys[charge.key].region.is_some();
-        let others = if regional { 0 } else { received.iter().sum::<u64>() - received[region] };
-        let Charge { key, window_id, cost } = *charge;
-        let step = StepOperation { key, window_id, cost, holds: record + cost };
-        let refunds = window.has_refunds();
-        let age = at.since(self.lives[life].since);
-        let kept = self.facts.kept((&self.keys[key], window_id), age, &self.met[life], &received);
-        self.step_audits.push(StepAudit { step, others, record, refunds, kept });
-    }
-
-    fn step(
+    /// Takes all entries that a region's store has of a key. Of a window that is over, the book keeps the most.
+    fn read_record(
         &mut self,
         at: SimTime,
-        (life, planned): (usize, u64),
-        server: ServerChoice,
-        steps: &[StepOperation],
+        (store, key): (usize, usize),
+        entries: &[StoredEntry],
         closed: &mut Vec<WindowBook>,
     ) {
-        self.step_audits.clear();
-        let (region, regions) = (self.lives[life].region, self.regions);
-        let followed = self.facts.followed;
-        for step in steps.iter().filter(|step| step.key < followed) {
-            self.window_mut(step.key, step.window_id, closed);
-            let facts = &self.keys[step.key];
-            let (regional, quantity) = (facts.region.is_some(), facts.min_quantity(step.window_id));
-            let ends = facts.window.end(step.window_id);
-            let length = facts.window.kept_until(ends).since(ends) + RECORD_AFTER;
-            let Self { lives, open, step_audits: weighed, received, met, facts: all, .. } = self;
-            let Some(window) =
-                open[step.key].iter_mut().rev().find(|w| w.window_id == step.window_id)
-            else {
-                continue;
-            };
-            window.known_at(lives, regions, life, planned, received);
-            let age = at.since(lives[life].since);
-            let kept = all.kept((facts, step.window_id), age, &met[life], received);
-            // A record outlives the last step by a window at least, but not for ever. A region that restarts as a
-            // whole, with a clock that is behind, may return to a window whose record the store has removed.
-            let touched = std::mem::replace(&mut window.touched[region], at);
-            if at.since(touched) > length {
-                (window.record[region], window.replaced[region]) = (0, 0);
+        let (regions, facts) = (self.regions, &self.keys[key]);
+        let is_sliding = !facts.renews()
+            && facts.meters.first().is_some_and(|meter| meter.kind == MeterKind::SlidingWindow);
+        for entry in entries {
+            if let Some(window) = self.window_mut(key, entry.window_id, closed) {
+                let stored =
+                    &mut window.entry_mut(entry.region, entry.epoch, regions).stored[store];
+                *stored = stored.max(entry.counts);
             }
-            let held = match server {
-                ServerChoice::Current => &mut window.record[region],
-                ServerChoice::Replaced => &mut window.replaced[region],
-            };
-            // Counts of the region that others sent weigh no more than the quantity: that refuses as surely. What was
-            // known at planning may have been refunded.
-            let known = received[region].min(quantity).saturating_sub(window.given_back[region]);
-            let record = (*held).max(known);
-            *held = record + step.cost;
-            let held = *held;
-            let all: u64 = received.iter().sum();
-            let others = if regional { 0 } else { all - received[region] };
-            let refunds = window.has_refunds();
-            weighed.push(StepAudit { step: *step, others, record, refunds, kept });
-            window.agreed[region] += step.cost;
-            if step.cost > 0 {
-                window.use_at(at);
-                let forgotten = window.agreed[region].saturating_sub(held);
-                // Reuses the previous entry: there is one for every admission.
-                let last = window.last_step[region].get_or_insert_default();
-                last.received.clone_from(received);
-                last.forgotten = forgotten;
+        }
+        self.fallen.clear();
+        // A record has the newest three windows at most.
+        for place in (0..self.open[key].len()).rev().take(3) {
+            let window_id = self.open[key][place].window_id;
+            let last = if is_sliding { window_id.next() } else { window_id };
+            for n in 0..self.open[key][place].entries.len() {
+                let window = &self.open[key][place];
+                let EntryBook { region, epoch, .. } = window.entries[n];
+                let is_it = |entry: &&StoredEntry| {
+                    (entry.window_id, entry.region, entry.epoch) == (window_id, region, epoch)
+                };
+                let counts =
+                    entries.iter().find(is_it).map_or_else(Counts::default, |entry| entry.counts);
+                let before = window.entries[n].stored[store];
+                if counts != before && self.lasts(window, last, at) {
+                    self.fallen.push(FallenEntry {
+                        entry: StoredEntry { window_id, region, epoch, counts },
+                        before,
+                    });
+                    self.open[key][place].entries[n].stored[store] = counts;
+                }
             }
         }
     }

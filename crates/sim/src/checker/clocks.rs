@@ -90,29 +90,17 @@ impl ObservedClocks {
         self.apart.iter().filter(meets).all(|apart| apart.by <= most)
     }
 
-    /// Whether they were ever apart.
-    pub fn were_apart(&self) -> bool {
-        self.apart.iter().any(|apart| apart.by > SKEW_TOLERANCE)
-    }
-
-    /// A life's clock, extrapolated from the last sample.
-    pub fn time_of(&self, life: usize, truth: &RunSchedule, at: SimTime) -> Option<ClusterTime> {
-        let offset = self.offsets.get(life).copied().flatten()?;
-        Some(ClusterTime(truth.cluster_time(at).0.saturating_add_signed(offset)))
+    /// The clock that is furthest ahead, extrapolated from the last samples; true time without a living node.
+    pub(super) fn latest(&self, alive: &[bool], truth: &RunSchedule, at: SimTime) -> ClusterTime {
+        ClusterTime(
+            truth.cluster_time(at).0.saturating_add_signed(self.offsets(alive).max().unwrap_or(0)),
+        )
     }
 
     /// The clock that was furthest behind at the last sample.
     pub(super) fn earliest(&self, alive: &[bool], truth: &RunSchedule) -> Option<ClusterTime> {
         let least = self.offsets(alive).min()?;
         Some(ClusterTime(truth.cluster_time(self.looked).0.saturating_add_signed(least)))
-    }
-
-    /// The median of living nodes' clocks.
-    pub fn middle(&self, alive: &[bool], truth: &RunSchedule, at: SimTime) -> ClusterTime {
-        let mut offsets: Vec<i64> = self.offsets(alive).collect();
-        offsets.sort_unstable();
-        let middle = offsets.get(offsets.len() / 2).copied().unwrap_or_default();
-        ClusterTime(truth.cluster_time(at).0.saturating_add_signed(middle))
     }
 }
 
@@ -170,7 +158,7 @@ mod tests {
         assert!(agree(Micros::from_secs(1), 0, 0) && agree(Micros::from_secs(1), 6, 6));
         assert!(!agree(Micros::from_secs(1), 5, 6), "one has stepped back since the fourth second");
         assert!(!agree(Micros::from_millis(700), 2, 3), "400 ms are more than half of it");
-        assert!(!agree(Micros::from_secs(60), 2, 4) && clocks.were_apart());
+        assert!(!agree(Micros::from_secs(60), 2, 4));
     }
 
     #[test]
@@ -180,12 +168,7 @@ mod tests {
         assert_eq!(clocks.earliest(&[true, true], &truth), Some(time));
         assert_eq!(clocks.earliest(&[false, true], &truth), Some(time + Micros::from_millis(200)));
         assert_eq!(clocks.earliest(&[false, false], &truth), None);
-        let later = clocks.time_of(1, &truth, SimTime(SECOND));
-        assert_eq!(later, Some(time + Micros::from_millis(1_200)));
-        assert_eq!(clocks.time_of(7, &truth, SimTime(0)), None);
-        assert_eq!(
-            clocks.middle(&[true, true], &truth, SimTime(0)),
-            time + Micros::from_millis(200)
-        );
+        let later = clocks.latest(&[true, true], &truth, SimTime(SECOND));
+        assert_eq!(later, time + Micros::from_millis(1_200));
     }
 }

@@ -1,18 +1,57 @@
-//! Conservation: every admission is counted exactly once.
+//! Conservation: every admission is counted exactly once, in the store of its region.
 //!
-//! Never more: no slot on the wire and no view of a region exceeds what was admitted to clients. Never less: once a
-//! window is over, every node that must receive its counts has each session's exact count, unless there was a fault
-//! meanwhile (then convergence judges the last window). And a client receives what the store decided.
-
-use tidegate_core::store::Counts;
+//! Never more: no copy of an entry exceeds what its store has charged, and a node's sums do not exceed what it admitted
+//! without the store. Never less: at the end, a store has all sums of its living nodes, and all of its own use that one
+//! of them has cached. And a client receives what the store decided.
+//!
+//! These are the exceptions, as in the design:
+//! - A call that was under way when the store failed may be counted twice.
+//! - A node that is killed loses the sums that it has not written.
+//! - A store that loses its memory loses the counts that no other store and no living node has.
+//!
+//! The sums of a bucket drain while they wait, so only its entries are checked.
 
 use super::{Book, Checker, Observation, Violations, WindowBook};
-use crate::queue::SimTime;
+use crate::{meter::MeterKind, queue::SimTime};
 
 /// Checks that every admission is counted exactly once.
 #[derive(Debug, Default)]
 pub struct Conservation {
     violations: Violations,
+}
+
+/// Whether a node writes all that it has admitted of a key without its store, each unit in its own window.
+pub(super) fn has_exact_sums(book: &Book, key: usize) -> bool {
+    let facts = &book.keys[key];
+    !facts.has_rights() && facts.meters.first().is_none_or(|meter| meter.kind != MeterKind::Bucket)
+}
+
+impl Conservation {
+    fn judge_end(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
+        let of = || book.keys[window.key].show(window.window_id);
+        for (life, known) in window.lives.iter().enumerate() {
+            let units = known.unwritten();
+            if units > 0 && book.alive[life] && has_exact_sums(book, window.key) {
+                let what = format_args!(
+                    "{}: session {life} has not written {units} units that it admitted",
+                    of()
+                );
+                self.violations.record(at, what);
+            }
+        }
+        for entry in window.entries.iter().filter(|_| book.facts.caches_all) {
+            let cached = entry.cached.iter().zip(&book.alive).filter(|(_, alive)| **alive);
+            let cached = cached.map(|(used, _)| *used).max().unwrap_or(0);
+            let (region, stored) = (entry.region, entry.stored[entry.region].used);
+            if stored < cached {
+                let what = format_args!(
+                    "{}: store {region} has {stored} of an entry, and a node has {cached}",
+                    of()
+                );
+                self.violations.record(at, what);
+            }
+        }
+    }
 }
 
 impl Checker for Conservation {
@@ -22,52 +61,43 @@ impl Checker for Conservation {
 
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
-            Observation::UnreadableFrame { from } => {
-                let node = book.lives[from].node;
-                self.violations.record(
-                    at,
-                    format_args!("node {node} sent a frame with an unknown key or session"),
-                );
-            }
             Observation::CorruptFrameAccepted { to } => {
                 let node = book.lives[to].node;
                 self.violations.record(at, format_args!("node {node} accepted a corrupt frame"));
             }
-            Observation::Sent { slots, .. } => {
-                for slot in slots {
-                    // A window that is closed in the book was judged when it closed.
-                    let Some(window) = book.window(slot.key, slot.window_id) else { continue };
-                    let (sent, true_count) = (slot.tally.counts, window.counts_of(slot.life));
-                    if sent.max(true_count) != true_count {
-                        let of = book.keys[slot.key].show(slot.window_id);
-                        self.violations.record(
-                            at,
-                            format_args!(
-                                "{of}: session {} has {true_count:?}, but {sent:?} was sent",
-                                slot.life
-                            ),
+            // Rights that renew carry use over into the next term, without a charge.
+            Observation::Stored { region, key, entries, .. } if !book.keys[key].renews() => {
+                for entry in entries {
+                    let Some(window) = book.window(key, entry.window_id) else { continue };
+                    let charged =
+                        window.entry(entry.region, entry.epoch).map_or(0, |known| known.charged);
+                    if entry.counts.used > charged && !window.has_lies {
+                        let (of, origin, used) =
+                            (book.keys[key].show(entry.window_id), entry.region, entry.counts.used);
+                        let what = format_args!(
+                            "{of}: store {origin} has charged {charged}, but store {region} has {used}"
                         );
+                        self.violations.record(at, what);
                     }
                 }
             }
-            Observation::Viewed { life, key, window_id, regions } => {
-                // A window that is closed in the book was judged when it closed.
-                let window = book.window(key, window_id);
-                if window.is_none() && !book.is_open(key, window_id) {
-                    return;
-                }
-                for (region, counts) in regions.iter().enumerate() {
-                    let true_count =
-                        window.map_or(Counts::default(), |w| book.counts_in(w, region));
-                    if counts.max(true_count) != true_count {
-                        let of = book.keys[key].show(window_id);
-                        self.violations.record(
-                            at,
-                            format_args!(
-                                "{of}: region {region} has {true_count:?}, but session {life} counts {counts:?}"
-                            ),
-                        );
-                    }
+            Observation::SumWritten { life, charge, .. } if has_exact_sums(book, charge.key) => {
+                let Some(window) = book.window(charge.key, charge.window_id) else { return };
+                let known = window.lives[life];
+                // A store may lose the idempotency key of a batch, and get its charge back from elsewhere.
+                let may_forget = book.has_lost[book.lives[life].region] || window.may_expire;
+                if known.written
+                    > known.without_store + if may_forget { known.unanswered } else { 0 }
+                {
+                    let (of, admitted, written) = (
+                        book.keys[charge.key].show(charge.window_id),
+                        known.without_store,
+                        known.written,
+                    );
+                    let what = format_args!(
+                        "{of}: session {life} admitted {admitted} without its store, but wrote {written}"
+                    );
+                    self.violations.record(at, what);
                 }
             }
             Observation::Answered { store: Some(said), allowed, .. } if said != allowed => {
@@ -80,23 +110,9 @@ impl Checker for Conservation {
         }
     }
 
-    fn close(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
-        if !book.undisturbed(window) {
-            return;
-        }
-        for (life, counts) in window.counts.iter().enumerate() {
-            let listeners = (0..book.lives.len()).filter(|n| book.must_receive(window, *n, life));
-            for listener in listeners {
-                let heard = window.counts_known_to(listener, life);
-                // A refund after the window's end for the receiver affects no decision.
-                if heard.used != counts.used || heard.refunded > counts.refunded {
-                    let of = book.keys[window.key].show(window.window_id);
-                    self.violations.record(
-                        at,
-                        format_args!("{of}: session {life} has {counts:?}, but session {listener} received {heard:?}"),
-                    );
-                }
-            }
+    fn finish(&mut self, book: &Book, at: SimTime) {
+        for window in book.windows().filter(|window| book.is_live(window, at)) {
+            self.judge_end(book, at, window);
         }
     }
 
@@ -107,10 +123,8 @@ impl Checker for Conservation {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::time::Micros;
-
     use super::{
-        super::{Charge, LifeFacts, testing::*},
+        super::{Charge, testing::*},
         *,
     };
 
@@ -118,91 +132,72 @@ mod tests {
         CheckerBench::new(book(), Conservation::default())
     }
 
-    #[test]
-    fn what_is_admitted_and_told_is_conserved() {
-        let mut bench = bench();
-        bench.admit(0, 3);
-        bench.replicate(0, 1, 3);
-        bench.admit(0, 2);
-        bench.replicate(0, 1, 5);
-        bench.view(AT, 1, [5, 0]);
-        assert_eq!(bench.finish(), 0);
+    fn write(bench: &mut CheckerBench<Conservation>, cost: u64, is_answered: bool) {
+        let charge = Charge { key: 0, window_id: LABEL, cost };
+        bench.observe(Observation::SumWritten { life: 0, charge, is_answered });
     }
 
     #[test]
-    fn a_count_that_nobody_admitted_is_found() {
-        let mut bench = bench();
-        bench.admit(0, 3);
-        bench.replicate(0, 1, 4);
-        assert!(bench.finish() > 0);
+    fn a_count_that_no_store_has_charged_is_found() {
+        for (used, violations) in [(3, 0), (4, 1)] {
+            let mut bench = bench();
+            bench.admit(0, 3);
+            bench.store(AT, 1, [used, 0]);
+            assert_eq!(bench.finish(), violations);
+        }
     }
 
     #[test]
-    fn a_view_of_more_than_was_admitted_is_found() {
-        let mut bench = bench();
-        bench.admit(0, 3);
-        bench.replicate(0, 1, 3);
-        bench.view(AT, 1, [4, 0]);
-        assert_eq!(bench.finish(), 1);
+    fn a_sum_that_is_written_in_part_or_twice_is_found() {
+        for (written, violations) in [(2, 1), (3, 0), (6, 1)] {
+            let mut bench = bench();
+            bench.admit_without_store(0, 3);
+            write(&mut bench, written, true);
+            assert_eq!(bench.finish(), violations, "{written}");
+        }
     }
 
     #[test]
-    fn an_admission_that_was_never_told_is_found() {
-        let mut bench = bench();
-        bench.admit(0, 3);
-        bench.replicate(0, 1, 3);
-        bench.admit(0, 1);
-        assert_eq!(bench.finish(), 1);
+    fn a_sum_is_repeated_only_if_its_reply_and_the_store_were_lost() {
+        for (is_answered, is_lost, violations) in
+            [(false, true, 0), (true, true, 1), (false, false, 1)]
+        {
+            let mut bench = bench();
+            bench.admit_without_store(0, 3);
+            write(&mut bench, 3, is_answered);
+            if is_lost {
+                bench.observe(Observation::StoreLost { region: 0 });
+            }
+            write(&mut bench, 3, true);
+            assert_eq!(bench.finish(), violations);
+        }
     }
 
     #[test]
-    fn a_node_that_came_later_need_not_hear() {
-        let mut bench = bench();
-        bench.admit(0, 3);
-        bench.replicate(0, 1, 3);
-        bench.observe(Observation::Started(LifeFacts {
-            node: 2,
-            region: 1,
-            since: AT + Micros::from_millis(1),
-        }));
-        assert_eq!(bench.finish(), 0);
+    fn a_lost_store_gets_back_what_a_living_node_has() {
+        for (is_killed, restored, violations) in [(false, 3, 0), (false, 2, 1), (true, 0, 0)] {
+            let mut bench = bench();
+            bench.admit(0, 3);
+            bench.observe(Observation::StoreLost { region: 0 });
+            if is_killed {
+                bench.observe(Observation::Stopped { life: 0 });
+            }
+            bench.store(AT, 0, [restored, 0]);
+            assert_eq!(bench.finish(), violations);
+        }
     }
 
     #[test]
-    fn in_a_disturbed_window_less_may_be_told() {
+    fn an_answer_against_the_store_and_a_corrupt_frame_are_found() {
         let mut bench = bench();
-        bench.book.facts.disturbed.push((SimTime(2_400_000), SimTime(2_600_000)));
-        bench.admit(0, 3);
-        assert_eq!(bench.finish(), 0);
-    }
-
-    #[test]
-    fn an_answer_against_the_store_is_found() {
-        let mut bench = bench();
-        let charges = [Charge { key: 0, window_id: LABEL, cost: 1 }];
-        let store = Some(false);
         bench.observe(Observation::Answered {
             life: 0,
-            planned: 0,
-            store,
+            store: Some(false),
             allowed: true,
-            charges: &charges,
+            is_named: false,
+            charges: &[],
         });
-        bench.replicate(0, 1, 1);
-        assert_eq!(bench.finish(), 1);
-    }
-
-    #[test]
-    fn a_corrupt_frame_that_is_taken_is_found() {
-        let mut bench = bench();
         bench.observe(Observation::CorruptFrameAccepted { to: 1 });
-        assert_eq!(bench.finish(), 1);
-    }
-
-    #[test]
-    fn a_strange_frame_is_found() {
-        let mut bench = bench();
-        bench.observe(Observation::UnreadableFrame { from: 1 });
-        assert_eq!(bench.finish(), 1);
+        assert_eq!(bench.finish(), 2);
     }
 }

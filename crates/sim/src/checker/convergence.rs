@@ -1,132 +1,89 @@
-//! Convergence: once the load has ended and no fault is active, every node soon has the same exact sums.
+//! Convergence: stores that can talk end with equal totals.
 //!
-//! Exact means: for every region what its nodes admitted. Counts that only a dead node had may be missing, but then
-//! they are missing on every node alike.
+//! A store can talk while its region has a living node. Once the load and the last fault have ended, all of them soon
+//! have the same entries of every live window. A window that is over must have had the same use in all of them, unless
+//! there was a fault meanwhile.
 
 use tidegate_core::{
     store::Counts,
     time::{Micros, WindowId},
 };
 
-use super::{Book, Checker, Observation, Violations};
+use super::{Book, Checker, Observation, Violations, WindowBook, conservation::has_exact_sums};
 use crate::queue::SimTime;
 
-/// A window, and a node's view of it, region by region.
-type ObservedWindow = (WindowId, Vec<Counts>);
+/// Changes of a window this long arrive in time, however far apart regions are.
+const LENGTH_MIN: Micros = Micros::from_secs(1);
 
-/// Counts that living nodes lack at the end.
+/// Counts of live windows that stores lack at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Losses {
-    /// Admitted units that some node lacks.
+    /// Admitted units that some store lacks.
     pub lost: u64,
-    /// The part of it that a living node has.
+    /// The part of it that another store has.
     pub though_known: u64,
 }
 
-/// Checks that all nodes have the same exact sums soon after the load and the last fault have ended.
-#[derive(Debug)]
+/// Checks that all stores have equal totals soon after the load and the last fault have ended.
+#[derive(Debug, Default)]
 pub struct Convergence {
-    /// The newest view, by key and life.
-    views: Vec<Vec<Option<ObservedWindow>>>,
     quiet: Option<SimTime>,
-    /// Since when all views are right.
+    /// The windows that were live when the load ended.
+    judged: Vec<(usize, WindowId)>,
+    /// How many of them have been equal once.
+    equal: usize,
+    /// When the last of them became equal.
     since: Option<SimTime>,
     losses: Losses,
     violations: Violations,
 }
 
 impl Convergence {
-    /// A checker of these keys.
-    pub fn new(book: &Book) -> Self {
-        let views = vec![Vec::new(); book.keys.len()];
-        Self {
-            views,
-            quiet: None,
-            since: None,
-            losses: Losses::default(),
-            violations: Violations::default(),
-        }
-    }
-
     /// From quiet to convergence, if it came.
     pub fn after(&self) -> Option<Micros> {
         Some(self.since?.since(self.quiet?))
     }
 
-    /// Counts that living nodes lack at the end of the run.
+    /// Counts that stores lack at the end of the run.
     pub const fn losses(&self) -> Losses {
         self.losses
     }
 
-    /// Adds up what the views of a key lack, by the node that lacks most.
-    fn count_losses(&mut self, book: &Book, key: usize) {
-        let views = self.views[key].iter().enumerate();
-        let living = views.filter(|(life, _)| book.alive[*life]).filter_map(|(_, v)| v.as_ref());
-        let living: Vec<&ObservedWindow> = living.collect();
-        for region in 0..book.regions {
-            let missing = |(window_id, counts): &&ObservedWindow| {
-                let (least, most) = truth(book, key, *window_id, region);
-                let known = counts[region].used;
-                (most.used.saturating_sub(known), least.used.saturating_sub(known))
-            };
-            let (lost, though_known) = living.iter().map(missing).max().unwrap_or_default();
-            self.losses.lost += lost;
-            self.losses.though_known += though_known;
+    fn count_losses(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
+        if has_exact_sums(book, window.key) {
+            self.losses.lost += window.lives.iter().map(|life| life.unwritten()).sum::<u64>();
+        }
+        for entry in &window.entries {
+            let used = |region: usize| entry.stored[region].used;
+            let least = book.stores_of(window.key).map(used).min().unwrap_or(entry.charged);
+            let most = book.stores_of(window.key).map(used).max().unwrap_or(0);
+            self.losses.lost += entry.charged.saturating_sub(least);
+            if book.must_converge(window, at) {
+                self.losses.though_known +=
+                    most - book.holders_of(window, entry).map(used).min().unwrap_or(most);
+            }
         }
     }
 
-    /// The keys that are viewed at all.
-    fn watched(&self) -> impl Iterator<Item = usize> {
-        (0..self.views.len()).filter(|key| !self.views[*key].is_empty())
-    }
-
-    /// What is wrong with the views of a key, if anything.
-    fn wrong(&self, book: &Book, key: usize) -> Option<String> {
-        let views = &self.views[key];
-        let live = (0..book.lives.len()).filter(|life| book.alive[*life]);
-        // The nodes of another region receive nothing of a regional key.
-        let concerned = live.filter(|life| {
-            book.keys[key].region.is_none_or(|region| book.lives[*life].region == region)
-        });
-        let mut first: Option<&ObservedWindow> = None;
-        for life in concerned {
-            let Some(view) = views.get(life).and_then(Option::as_ref) else {
-                return Some(format!("the counts of session {life} were never read"));
-            };
-            let (window_id, counts) = view;
-            for (region, known) in counts.iter().enumerate() {
-                if book.keys[key].region.is_some_and(|only| only != region) {
-                    continue;
-                }
-                let (least, most) = truth(book, key, *window_id, region);
-                if known.max(least) != *known || known.max(most) != most {
-                    let of = book.keys[key].show(*window_id);
-                    return Some(format!(
-                        "{of}: region {region} has {most:?}, but session {life} counts {known:?}"
-                    ));
-                }
-            }
-            match first {
-                Some(other) if other != view => {
-                    let of = book.keys[key].show(*window_id);
-                    return Some(format!(
-                        "{of}: two nodes have different counts, {other:?} and {view:?}"
-                    ));
-                }
-                _ => first = Some(view),
-            }
-        }
-        None
+    fn report(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
+        let totals: Vec<_> =
+            book.stores_of(window.key).map(|region| window.stored_in(region)).collect();
+        let of = book.keys[window.key].show(window.window_id);
+        self.violations.record(at, format_args!("{of}: the stores have {totals:?}"));
     }
 }
 
-/// A region's admissions and refunds in a window: the least, which some living node has, and the most, which is all of
-/// it.
-fn truth(book: &Book, key: usize, window_id: WindowId, region: usize) -> (Counts, Counts) {
-    let Some(window) = book.window(key, window_id) else { return Default::default() };
-    let known = |life: usize| book.known_of(window, life);
-    let least = book.lives_of(region).map(known).fold(Counts::default(), Counts::plus);
-    (least, book.counts_in(window, region))
+/// Whether all stores of a window have some part of the largest copy of each entry.
+fn agree<T: PartialEq>(book: &Book, window: &WindowBook, part: impl Fn(Counts) -> T) -> bool {
+    window.entries.iter().all(|entry| {
+        let copies = book.stores_of(window.key).map(|region| entry.stored[region]);
+        let largest = part(copies.fold(Counts::default(), Counts::max));
+        book.holders_of(window, entry).all(|region| part(entry.stored[region]) == largest)
+    })
+}
+
+fn is_equal(book: &Book, window: &WindowBook) -> bool {
+    agree(book, window, |counts| counts)
 }
 
 impl Checker for Convergence {
@@ -136,40 +93,44 @@ impl Checker for Convergence {
 
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
-            Observation::Quiet => self.quiet = Some(at),
-            Observation::Viewed { life, key, window_id, regions } if self.quiet.is_some() => {
-                let views = &mut self.views[key];
-                if views.len() <= life {
-                    views.resize(life + 1, None);
-                }
-                views[life] = Some((window_id, regions.to_vec()));
+            Observation::Quiet => {
+                self.quiet = Some(at);
+                let live = book.windows().filter(|window| book.is_live(window, at));
+                self.judged = live.map(|window| (window.key, window.window_id)).collect();
             }
-            Observation::Sampled { .. } if self.quiet.is_some() => {
-                let right = self.watched().next().is_some()
-                    && self.watched().all(|key| self.wrong(book, key).is_none());
-                self.since = if right { self.since.or(Some(at)) } else { None };
+            Observation::Sampled { .. } if self.quiet.is_some() && self.since.is_none() => {
+                let is_done = |(key, window_id): &&(usize, WindowId)| {
+                    book.window(*key, *window_id).is_none_or(|window| {
+                        is_equal(book, window) || !book.must_converge(window, at)
+                    })
+                };
+                self.equal += self.judged[self.equal..].iter().take_while(is_done).count();
+                self.since = (self.equal == self.judged.len()).then_some(at);
             }
             _ => {}
         }
     }
 
-    fn finish(&mut self, book: &Book, at: SimTime) {
-        let watched: Vec<usize> = self.watched().collect();
-        watched.into_iter().for_each(|key| self.count_losses(book, key));
-        // Nodes whose clocks differ count in other windows, and a run of streams follows no key: there is nothing to
-        // compare.
-        let has_reason = book.clocks.were_apart() || book.facts.followed == 0;
-        let incomparable = self.watched().next().is_none() && has_reason;
-        if self.since.is_some() || incomparable {
-            return;
+    fn close(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
+        let length = book.keys[window.key].window.usual_length();
+        let is_calm = book.facts.roomy
+            && !(book.facts.may_overflow || window.has_lost || window.has_lies)
+            && length >= LENGTH_MIN.min(book.facts.schedule.converge_within())
+            && book.undisturbed(window)
+            && book.is_outside(window, &book.facts.store_failures);
+        // A refund after the window's end affects no decision.
+        if is_calm && !book.is_live(window, at) && !agree(book, window, |counts| counts.used) {
+            self.report(book, at, window);
         }
-        let wrong: Vec<_> = self.watched().filter_map(|key| self.wrong(book, key)).collect();
-        wrong.into_iter().for_each(|what| self.violations.record(at, what));
-        if self.violations.count == 0 {
-            self.violations.record(
-                at,
-                "the nodes' counts were never read after the load, or did not stay equal",
-            );
+    }
+
+    fn finish(&mut self, book: &Book, at: SimTime) {
+        for window in book.windows().filter(|window| book.is_live(window, at)) {
+            self.count_losses(book, at, window);
+            if book.must_converge(window, at) && !is_equal(book, window) {
+                self.since = None;
+                self.report(book, at, window);
+            }
         }
     }
 
@@ -182,87 +143,55 @@ impl Checker for Convergence {
 mod tests {
     use super::{super::testing::*, *};
 
-    const QUIET: SimTime = SimTime(3_500_000);
-
+    /// The regions have admitted 3 and 4 units, and the second store has both.
     fn bench() -> CheckerBench<Convergence> {
-        let book = book();
-        let checker = Convergence::new(&book);
-        let mut bench = CheckerBench::new(book, checker);
+        let mut bench = CheckerBench::new(book(), Convergence::default());
         bench.admit(0, 3);
         bench.admit(1, 4);
-        bench.observe_at(QUIET, Observation::Quiet);
+        bench.store(AT, 1, [3, 4]);
+        bench.observe(Observation::Quiet);
         bench
     }
 
-    fn sample(bench: &mut CheckerBench<Convergence>, ms: u64, first: [u64; 2], second: [u64; 2]) {
-        let at = QUIET + Micros::from_millis(ms);
-        bench.view(at, 0, first);
-        bench.view(at, 1, second);
-        bench.observe_at(at, Observation::Sampled { unfit: 0 });
-    }
-
     #[test]
-    fn the_time_until_all_know_the_exact_sums_is_measured() {
+    fn the_time_until_all_stores_are_equal_is_measured() {
         let mut bench = bench();
-        sample(&mut bench, 0, [3, 0], [3, 4]);
-        sample(&mut bench, 10, [3, 4], [3, 4]);
-        sample(&mut bench, 20, [3, 4], [3, 4]);
+        for (ms, used) in [(0, 2), (10, 4), (20, 4)] {
+            let at = AT + Micros::from_millis(ms);
+            bench.store(at, 0, [3, used]);
+            bench.observe_at(at, Observation::Sampled { unfit: 0 });
+        }
         assert_eq!(bench.checker.after(), Some(Micros::from_millis(10)));
         assert_eq!(bench.finish(), 0);
     }
 
     #[test]
-    fn an_accord_that_does_not_last_is_none() {
+    fn a_store_that_lacks_a_count_is_found_whatever_has_failed() {
         let mut bench = bench();
-        sample(&mut bench, 0, [3, 4], [3, 4]);
-        bench.admit(0, 1);
-        sample(&mut bench, 10, [4, 4], [3, 4]);
-        assert_eq!(bench.checker.after(), None);
-        assert!(bench.finish() > 0);
+        bench.book.facts.disturbed.push((SimTime(0), AT + Micros(1)));
+        bench.store(AT, 0, [3, 3]);
+        bench.checker.finish(&bench.book, AT);
+        assert_eq!(bench.checker.losses(), Losses { lost: 1, though_known: 1 });
+        assert_eq!(bench.checker.violations().count, 1);
     }
 
     #[test]
-    fn one_node_that_knows_too_little_is_found() {
+    fn a_region_without_nodes_cannot_talk() {
         let mut bench = bench();
-        sample(&mut bench, 0, [3, 4], [2, 4]);
-        assert!(bench.finish() > 0);
+        bench.observe(Observation::Stopped { life: 0 });
+        assert_eq!(bench.finish(), 0);
     }
 
     #[test]
-    fn a_node_that_is_not_viewed_is_no_accord() {
-        let mut bench = bench();
-        bench.view(QUIET, 0, [3, 4]);
-        bench.observe_at(QUIET, Observation::Sampled { unfit: 0 });
-        assert_eq!(bench.checker.after(), None);
-        assert!(bench.finish() > 0);
-    }
-
-    #[test]
-    fn without_any_view_nothing_has_converged() {
-        let mut bench = bench();
-        bench.observe_at(QUIET, Observation::Sampled { unfit: 0 });
-        assert!(bench.finish() > 0);
-    }
-
-    #[test]
-    fn what_only_the_dead_had_known_may_be_missing_but_alike() {
-        let start = |second: [u64; 2]| {
+    fn a_window_that_is_over_is_judged_unless_there_was_a_fault() {
+        for (is_disturbed, violations) in [(false, 1), (true, 0)] {
             let mut bench = bench();
-            bench.replicate(1, 0, 2);
-            bench.observe(Observation::Stopped { life: 1 });
-            bench.observe(Observation::Started(super::super::LifeFacts {
-                node: 1,
-                region: 1,
-                since: SimTime(0),
-            }));
-            let at = QUIET + Micros::from_millis(5);
-            bench.view(at, 0, [3, 2]);
-            bench.view(at, 2, second);
-            bench.observe_at(at, Observation::Sampled { unfit: 0 });
-            bench.finish()
-        };
-        assert_eq!(start([3, 2]), 0);
-        assert!(start([3, 3]) > 0, "two nodes know different sums");
-        assert!(start([3, 1]) > 0, "one forgot what the other knows");
+            bench
+                .book
+                .facts
+                .store_failures
+                .extend(is_disturbed.then_some((SimTime(0), AT + Micros(1))));
+            assert_eq!(bench.finish_at(AT + Micros::from_secs(1)), violations);
+        }
     }
 }

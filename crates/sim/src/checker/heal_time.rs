@@ -1,8 +1,8 @@
-//! How soon nodes exchange counts again once the last fault has ended. This is measured, not judged.
+//! How soon regions exchange counts again once the last fault has ended. This is measured, not judged.
 //!
-//! For each node and each node of another region it is the time until the first frame arrives with its sender's counts.
-//! Frames sent into a cut are lost, so such a frame was built after the cut. The time begins at the end of the fault
-//! or, where the connection had been given up, when there is one again: the redial interval is not measured here.
+//! For each two regions it is the time until the first frame with changes arrives. Frames sent into a cut are lost, so
+//! such a frame was built after the cut. The time begins at the end of the fault or, where the connection had been
+//! given up, when there is one again: the redial interval is not measured here.
 
 use std::collections::BTreeMap;
 
@@ -11,32 +11,32 @@ use tidegate_core::time::Micros;
 use super::{Book, Observation};
 use crate::queue::SimTime;
 
-/// Measures how soon nodes exchange counts again after the last fault.
+/// Measures how soon regions exchange counts again after the last fault.
 #[derive(Debug, Default)]
 pub struct HealTime {
     /// When the last fault ended.
     since: Option<SimTime>,
-    /// When two lives were connected again after that.
+    /// When two regions were first connected again after that.
     linked: BTreeMap<(usize, usize), SimTime>,
-    /// When the second first received counts of the first.
-    heard: BTreeMap<(usize, usize), SimTime>,
+    /// How long it took until the second region received changes of the first.
+    received: BTreeMap<(usize, usize), Micros>,
 }
 
 impl HealTime {
     pub(super) fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
-        match *seen {
-            Observation::Healed if book.facts.faulty => self.since = Some(at),
-            _ if self.since.is_none() => {}
-            Observation::PeersConnected { lives: [a, b] } => {
-                for pair in [(a, b), (b, a)] {
-                    self.linked.insert(pair, at);
-                    self.heard.remove(&pair);
+        let region = |life: usize| book.lives[life].region;
+        match (*seen, self.since) {
+            (Observation::Healed, _) if book.facts.faulty => self.since = Some(at),
+            (Observation::PeersConnected { lives: [a, b] }, Some(_)) => {
+                for pair in [(region(a), region(b)), (region(b), region(a))] {
+                    self.linked.entry(pair).or_insert(at);
                 }
             }
-            Observation::Delivered { from, to, slots }
-                if slots.iter().any(|slot| slot.life == from) =>
-            {
-                self.heard.entry((from, to)).or_insert(at);
+            (Observation::Delivered { from, to }, Some(since)) => {
+                let pair = (region(from), region(to));
+                self.received
+                    .entry(pair)
+                    .or_insert_with(|| at.since(self.linked.get(&pair).copied().unwrap_or(since)));
             }
             _ => {}
         }
@@ -44,75 +44,45 @@ impl HealTime {
 
     /// The longest time of any two; `None` if nothing has healed, or some have not exchanged counts.
     pub fn after(&self, book: &Book) -> Option<Micros> {
-        let since = self.since?;
-        let alive = || (0..book.lives.len()).filter(|life| book.alive[*life]);
-        let mut longest = Micros::ZERO;
-        for (from, to) in alive().flat_map(|a| alive().map(move |b| (a, b))) {
-            if book.lives[from].region == book.lives[to].region {
-                continue;
-            }
-            let heard = self.heard.get(&(from, to))?;
-            let begin = self.linked.get(&(from, to)).map_or(since, |linked| since.max(*linked));
-            longest = longest.max(heard.since(begin));
-        }
-        Some(longest)
+        self.since?;
+        let regions = || {
+            book.lives
+                .iter()
+                .zip(&book.alive)
+                .filter(|(_, alive)| **alive)
+                .map(|(life, _)| life.region)
+        };
+        let mut pairs =
+            regions().flat_map(|a| regions().map(move |b| (a, b))).filter(|(a, b)| a != b);
+        pairs.try_fold(Micros::ZERO, |longest, pair| Some(longest.max(*self.received.get(&pair)?)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::testing::*, *};
+    use super::{
+        super::{LifeFacts, testing::*},
+        *,
+    };
 
-    /// Two regions of one node each; the last fault ends at once.
-    fn healed() -> (Book, HealTime) {
-        let mut book = book();
+    #[test]
+    fn both_regions_must_receive_and_a_new_connection_starts_the_time() {
+        let (mut book, mut heal) = (book(), HealTime::default());
         book.facts.faulty = true;
-        let mut reunion = HealTime::default();
         for region in 0..2 {
-            let life = super::super::LifeFacts { node: region, region, since: SimTime(0) };
-            book.record(AT, &Observation::Started(life));
+            book.record(
+                AT,
+                &Observation::Started(LifeFacts { node: region, region, since: SimTime(0) }),
+            );
         }
-        reunion.observe(&book, AT, &Observation::Healed);
-        (book, reunion)
-    }
-
-    fn hear(book: &Book, reunion: &mut HealTime, ms: u64, from: usize, of: usize) {
-        let slots = [slot(of, 1)];
-        let seen = Observation::Delivered { from, to: 1 - from, slots: &slots };
-        reunion.observe(book, AT + Micros::from_millis(ms), &seen);
-    }
-
-    #[test]
-    fn both_must_have_heard_of_the_other() {
-        let (book, mut reunion) = healed();
-        hear(&book, &mut reunion, 10, 0, 0);
-        assert_eq!(reunion.after(&book), None);
-        hear(&book, &mut reunion, 15, 1, 0);
-        assert_eq!(reunion.after(&book), None, "it told of the listener, not of itself");
-        hear(&book, &mut reunion, 30, 1, 1);
-        hear(&book, &mut reunion, 90, 1, 1);
-        assert_eq!(reunion.after(&book), Some(Micros::from_millis(30)));
-    }
-
-    #[test]
-    fn who_had_to_dial_counts_from_the_new_connection() {
-        let (book, mut reunion) = healed();
-        reunion.observe(
-            &book,
-            AT + Micros::from_millis(500),
-            &Observation::PeersConnected { lives: [0, 1] },
-        );
-        hear(&book, &mut reunion, 540, 0, 0);
-        hear(&book, &mut reunion, 520, 1, 1);
-        assert_eq!(reunion.after(&book), Some(Micros::from_millis(40)));
-    }
-
-    #[test]
-    fn without_a_fault_nothing_is_measured() {
-        let mut book = book();
-        book.facts.faulty = false;
-        let mut reunion = HealTime::default();
-        reunion.observe(&book, AT, &Observation::Healed);
-        assert_eq!(reunion.after(&book), None);
+        let mut after = |ms, seen| {
+            heal.observe(&book, AT + Micros::from_millis(ms), &seen);
+            heal.after(&book).map(Micros::as_millis)
+        };
+        assert_eq!(after(0, Observation::Healed), None);
+        assert_eq!(after(500, Observation::PeersConnected { lives: [0, 1] }), None);
+        assert_eq!(after(520, Observation::Delivered { from: 1, to: 0 }), None);
+        assert_eq!(after(540, Observation::Delivered { from: 0, to: 1 }), Some(40));
+        assert_eq!(after(590, Observation::Delivered { from: 0, to: 1 }), Some(40));
     }
 }

@@ -1,24 +1,25 @@
 //! Liveness: soon after the last fault has ended, everything is as if there had been none.
 //!
-//! That is: every request is answered, and by the store's decision; every node runs and is ready, and every link is up.
-//! And the counts that any living node had at the end of the last fault have reached every node that needs them. The
-//! time for this is measured; what still fails after the stated time is a violation. (That nodes then have the same
-//! sums is for convergence, which needs quiet.)
+//! That is: every request is answered, and by the store's decision; every node runs, and every link is up. And the
+//! counts that any store had at the end of the last fault have reached every store that needs them. The time for this
+//! is measured; what still fails after the stated time is a violation. (That stores then have equal totals is for
+//! convergence, which needs quiet.)
 
 use tidegate_core::{
     store::Counts,
     time::{Micros, WindowId},
 };
 
-use super::{Book, Checker, Observation, Violations};
+use super::{Book, Checker, Observation, Violations, WindowBook};
 use crate::queue::SimTime;
 
-/// A count that some node had when the last fault ended, and another one still lacks.
+/// A count that some store had when the last fault ended, and another one still lacks.
 #[derive(Debug, Clone, Copy)]
 struct UndeliveredCount {
     key: usize,
     window_id: WindowId,
-    of: usize,
+    /// Its place among the entries of the window.
+    entry: usize,
     counts: Counts,
 }
 
@@ -26,7 +27,7 @@ struct UndeliveredCount {
 #[derive(Debug, Default)]
 pub struct Liveness {
     healed: bool,
-    /// Counts that have not reached every node yet.
+    /// Counts that have not reached every store yet.
     backlog: Vec<UndeliveredCount>,
     /// When something was last wrong.
     last_bad: Option<SimTime>,
@@ -56,22 +57,18 @@ impl Liveness {
     }
 
     fn remember(&mut self, book: &Book) {
-        for window in book.windows() {
-            for of in 0..book.lives.len() {
-                let counts = book.known_of(window, of);
-                if counts.used > 0 {
-                    self.backlog.push(UndeliveredCount {
-                        key: window.key,
-                        window_id: window.window_id,
-                        of,
-                        counts,
-                    });
-                }
+        for window @ &WindowBook { key, window_id, .. } in book.windows() {
+            for (entry, known) in window.entries.iter().enumerate() {
+                let counts = book
+                    .stores_of(key)
+                    .map(|region| known.stored[region])
+                    .fold(Counts::default(), Counts::max);
+                self.backlog.push(UndeliveredCount { key, window_id, entry, counts });
             }
         }
     }
 
-    /// Removes counts that have reached every node that needs them.
+    /// Removes counts that have reached every store that needs them.
     fn drop_delivered(&mut self, book: &Book, at: SimTime) {
         let before = self.backlog.len();
         self.backlog.retain(|item| find_uninformed(book, at, item).is_some());
@@ -81,22 +78,13 @@ impl Liveness {
     }
 }
 
-/// Finds a node that must have a count and lacks it; its clock must not have passed the window. Counts from times of
-/// clock skew are exempt: a node that is ahead drops a window before it begins for one that is behind.
+/// Finds a store that must have a count and lacks it.
 fn find_uninformed(book: &Book, at: SimTime, item: &UndeliveredCount) -> Option<usize> {
-    let window = book.window(item.key, item.window_id)?;
-    let (first, _) = window.used?;
-    if !book.clocks.agree(book.keys[item.key].window, first, at) {
-        return None;
-    }
-    (0..book.lives.len()).find(|listener| {
-        book.receives_counts(item.key, *listener, item.of)
-            && book.is_live(item.key, item.window_id, *listener, at)
-            && {
-                let heard = window.counts_known_to(*listener, item.of);
-                heard.max(item.counts) != heard
-            }
-    })
+    let window =
+        book.window(item.key, item.window_id).filter(|window| book.must_converge(window, at))?;
+    let entry = &window.entries[item.entry];
+    book.holders_of(window, entry)
+        .find(|region| entry.stored[*region].max(item.counts) != entry.stored[*region])
 }
 
 impl Checker for Liveness {
@@ -131,12 +119,9 @@ impl Checker for Liveness {
                     self.bad(book, at, &format!("{unfit} nodes or links do not work"));
                 }
                 for item in std::mem::take(&mut self.backlog) {
-                    let Some(listener) = find_uninformed(book, at, &item) else { continue };
-                    let (of, UndeliveredCount { of: life, counts, .. }) =
-                        (book.keys[item.key].show(item.window_id), item);
-                    let what = format!(
-                        "{of}: session {listener} has not received {counts:?} of session {life}"
-                    );
+                    let Some(region) = find_uninformed(book, at, &item) else { continue };
+                    let (of, counts) = (book.keys[item.key].show(item.window_id), item.counts);
+                    let what = format!("{of}: store {region} has not received {counts:?}");
                     self.bad(book, at, &what);
                 }
             }
@@ -172,7 +157,7 @@ mod tests {
 
     fn answer(bench: &mut CheckerBench<Liveness>, after: u64, store: Option<bool>) {
         let seen =
-            Observation::Answered { life: 0, planned: 0, store, allowed: false, charges: &[] };
+            Observation::Answered { life: 0, store, is_named: false, allowed: false, charges: &[] };
         bench.observe_at(ms(after), seen);
     }
 
@@ -185,7 +170,7 @@ mod tests {
         answer(&mut bench, 100, None);
         sample(&mut bench, 150, 1);
         answer(&mut bench, 160, Some(true));
-        bench.replicate(0, 1, 3);
+        bench.store(ms(170), 1, [3, 0]);
         sample(&mut bench, 200, 0);
         sample(&mut bench, 500, 0);
         assert_eq!(bench.checker.normal_after(&bench.book), Some(Micros::from_millis(200)));
@@ -221,14 +206,14 @@ mod tests {
     fn news_that_does_not_arrive_is_found() {
         let mut bench = bench();
         bench.admit(0, 3);
-        bench.replicate(0, 1, 2);
+        bench.store(AT, 1, [2, 0]);
         bench.observe(Observation::Healed);
         sample(&mut bench, 450, 0);
         assert_eq!(bench.finish(), 1);
     }
 
     #[test]
-    fn what_only_the_dead_knew_need_not_arrive() {
+    fn counts_of_a_region_without_nodes_need_not_arrive() {
         let mut bench = bench();
         bench.admit(0, 3);
         bench.observe(Observation::Stopped { life: 0 });

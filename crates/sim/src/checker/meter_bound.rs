@@ -186,7 +186,7 @@ impl Checker for MeterBound {
             Observation::Answered { store: Some(true), charges, .. } => {
                 charges.iter().for_each(|charge| self.judge_without_rights(book, at, charge));
             }
-            Observation::Refunded { charges, .. } => {
+            Observation::Refunded { charges } => {
                 charges
                     .iter()
                     .for_each(|charge| self.keys[charge.key].credit += charge.cost as f64);

@@ -7,26 +7,24 @@ use std::fmt::Display;
 
 use tidegate_core::{
     breaker::{BreakerTransition, CallOutcome},
-    counts::Tally,
     invariants::Invariant,
-    store::Counts,
+    store::{Counts, EpochTag},
     time::{ClusterTime, Micros, WindowId},
 };
 
 pub use availability::Availability;
-pub use book::{Book, LastStep, LifeFacts, RunFacts, StepAudit, WindowBook};
+pub use book::{Book, EntryBook, FallenEntry, LifeBook, LifeFacts, RunFacts, WindowBook};
 pub use breaker::BreakerChecker;
 pub use budget::BudgetChecker;
 pub use clocks::ObservedClocks;
 pub use conservation::Conservation;
 pub use convergence::{Convergence, Losses};
+pub use durability::Durability;
 pub use gate::GateChecker;
 pub use heal_time::HealTime;
 pub use invariants::Invariants;
 pub use liveness::Liveness;
-pub use merge_laws::MergeLaws;
 pub use meter_bound::MeterBound;
-pub use plain_bound::PlainBound;
 pub use rights_bound::RightsBound;
 
 use crate::{queue::SimTime, store::ServerChoice};
@@ -38,13 +36,12 @@ mod budget;
 mod clocks;
 mod conservation;
 mod convergence;
+mod durability;
 mod gate;
 mod heal_time;
 mod invariants;
 mod liveness;
-mod merge_laws;
 mod meter_bound;
-mod plain_bound;
 mod rights_bound;
 #[cfg(test)]
 mod testing;
@@ -63,32 +60,30 @@ pub struct Charge {
     pub cost: u64,
 }
 
-/// One operation of a step that a store carried out.
+/// A charge that a store carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepOperation {
     /// Which key.
     pub key: usize,
     /// In which window.
     pub window_id: WindowId,
-    /// The amount charged; 0 if nothing was.
+    /// The epoch of the entry that it has raised.
+    pub epoch: EpochTag,
+    /// The amount charged.
     pub cost: u64,
-    /// The record's count afterwards, as the store reported it.
-    pub holds: u64,
 }
 
-/// One slot in a frame.
+/// One entry of a store's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SentSlot {
-    /// The life whose slot it is.
-    pub life: usize,
-    /// Which key.
-    pub key: usize,
+pub struct StoredEntry {
     /// In which window.
     pub window_id: WindowId,
+    /// The region whose store has counted it.
+    pub region: usize,
+    /// The epoch of that store.
+    pub epoch: EpochTag,
     /// How much.
-    pub tally: Tally,
-    /// Whether it was sent as third-party counts.
-    pub third_party: bool,
+    pub counts: Counts,
 }
 
 /// Something that the world observed. A *life* is one run of one node, numbered from 0.
@@ -101,47 +96,59 @@ pub enum Observation<'a> {
         /// The life that ended.
         life: usize,
     },
-    /// A store's memory was copied, to be restored by a later loss.
-    StoreSaved {
-        /// The region.
-        region: usize,
-        /// For which loss.
-        loss: usize,
-    },
-    /// A store lost its memory.
+    /// A store lost its memory, or a part of it. Its records are read next.
     StoreLost {
         /// The region.
         region: usize,
-        /// It has again what was copied for this loss; `None`: nothing.
-        kept: Option<usize>,
     },
-    /// A store's clock was set forward: any record of its servers may have expired.
-    StoreExpired {
-        /// The region.
+    /// A store's clock was set forward: any of its records may expire early.
+    StoreExpired,
+    /// A store's record was read, after a step or as a sample.
+    Stored {
+        /// The region of the store.
         region: usize,
+        /// Which of the region's servers.
+        server: ServerChoice,
+        /// Which key.
+        key: usize,
+        /// All entries of the record; none if there is no record.
+        entries: &'a [StoredEntry],
+        /// The window in which the step has admitted a request, if it has.
+        admitted_in: Option<WindowId>,
     },
-    /// A node sent a frame.
-    Sent {
-        /// The sender.
-        from: usize,
-        /// For which node.
-        to: usize,
-        /// What it sent.
-        slots: &'a [SentSlot],
+    /// A node received a reply that admitted a request.
+    Cached {
+        /// The life.
+        life: usize,
+        /// Which key.
+        key: usize,
+        /// The store's own entry in the reply.
+        entry: StoredEntry,
+        /// The net use of all entries in the reply.
+        total: u64,
     },
-    /// A frame had sessions or keys that never existed, or could not be parsed.
-    UnreadableFrame {
-        /// The sender.
-        from: usize,
+    /// A store charged a sum that a node had admitted without it.
+    SumWritten {
+        /// The life.
+        life: usize,
+        /// The sum.
+        charge: Charge,
+        /// Whether the reply has reached the node.
+        is_answered: bool,
     },
-    /// A node received a frame.
+    /// A node sent false counts.
+    Lied {
+        /// Of which key.
+        key: usize,
+        /// In which window.
+        window_id: WindowId,
+    },
+    /// A node received a frame with changes.
     Delivered {
         /// The sender.
         from: usize,
         /// The receiver.
         to: usize,
-        /// What it sent.
-        slots: &'a [SentSlot],
     },
     /// A node quarantined an honest peer.
     Quarantined {
@@ -159,11 +166,9 @@ pub enum Observation<'a> {
     StoreExecuted {
         /// The life that sent it.
         life: usize,
-        /// The [`Book::mark`] at the time it planned.
-        planned: u64,
         /// Which of the region's servers.
         server: ServerChoice,
-        /// Its operations.
+        /// Its charges.
         steps: &'a [StepOperation],
     },
     /// An open store carried out an operation on rights that renew.
@@ -186,12 +191,12 @@ pub enum Observation<'a> {
     Answered {
         /// The life that answered.
         life: usize,
-        /// The [`Book::mark`] at the time it planned.
-        planned: u64,
         /// The store's decision, if it was queried and answered in time.
         store: Option<bool>,
         /// Whether it may pass.
         allowed: bool,
+        /// Whether it has an idempotency key.
+        is_named: bool,
         /// What the request is charged.
         charges: &'a [Charge],
     },
@@ -204,26 +209,8 @@ pub enum Observation<'a> {
     },
     /// A client's refund was carried out, or may have been.
     Refunded {
-        /// The life that it was requested from.
-        life: usize,
         /// What.
         charges: &'a [Charge],
-        /// Whether that life has counted it. If not, only its store may have it.
-        counted: bool,
-    },
-    /// A node has counted refunds that only its store had made until then: those of reservations that ended without it.
-    RefundCounted {
-        /// The life.
-        life: usize,
-        /// What.
-        charges: &'a [Charge],
-    },
-    /// A node has counted use of a reservation that expired while its settlement waited for the store.
-    ChargedLate {
-        /// The life.
-        life: usize,
-        /// What.
-        charge: Charge,
     },
     /// A region admitted a request whose cost is not known yet.
     StreamAdmitted {
@@ -298,17 +285,6 @@ pub enum Observation<'a> {
         /// Where it came.
         region: usize,
     },
-    /// A node's view of a key.
-    Viewed {
-        /// The life.
-        life: usize,
-        /// Which key.
-        key: usize,
-        /// The window that is current for it.
-        window_id: WindowId,
-        /// By region.
-        regions: &'a [Counts],
-    },
     /// A broken invariant of an engine, as counted by the end of its life.
     InvariantBroken {
         /// The life.
@@ -322,7 +298,7 @@ pub enum Observation<'a> {
     Healed,
     /// The load has ended, and no fault is active.
     Quiet,
-    /// All nodes' views were sampled once more.
+    /// All nodes' clocks were sampled once more.
     Sampled {
         /// Nodes that are down, paused or not ready, and links that are down.
         unfit: usize,
@@ -368,10 +344,9 @@ pub trait Checker {
 /// All checkers of a run, and the book that they share.
 pub struct Checkers {
     book: Book,
-    merge_laws: MergeLaws,
+    durability: Durability,
     conservation: Conservation,
     gate: GateChecker,
-    plain_bound: PlainBound,
     rights_bound: RightsBound,
     meter_bound: MeterBound,
     availability: Availability,
@@ -386,18 +361,16 @@ pub struct Checkers {
 impl Checkers {
     /// All checkers, with an empty book.
     pub fn new(book: Book) -> Self {
-        let convergence = Convergence::new(&book);
         Self {
             book,
-            merge_laws: MergeLaws::new(Tally::merge),
+            durability: Durability::default(),
             conservation: Conservation::default(),
             gate: GateChecker::default(),
-            plain_bound: PlainBound::default(),
             rights_bound: RightsBound::default(),
             meter_bound: MeterBound::default(),
             availability: Availability::default(),
             liveness: Liveness::default(),
-            convergence,
+            convergence: Convergence::default(),
             invariants: Invariants::default(),
             breaker: BreakerChecker::default(),
             budget: BudgetChecker::default(),
@@ -410,7 +383,7 @@ impl Checkers {
         &self.book
     }
 
-    /// From the end of the load until every node had the same exact sums; `None` if they never did.
+    /// From the end of the load until all stores had equal totals; `None` if they never did.
     pub fn converged_after(&self) -> Option<Micros> {
         self.convergence.after()
     }
@@ -420,12 +393,12 @@ impl Checkers {
         self.liveness.normal_after(&self.book)
     }
 
-    /// Admissions that some node lacks at the end, and which of them a living node has.
+    /// Admissions that some store lacks at the end, and which of them another store has.
     pub const fn losses(&self) -> Losses {
         self.convergence.losses()
     }
 
-    /// From the end of the last fault until every node had received counts of every other again; `None` if there was no
+    /// From the end of the last fault until every region had received changes of every other again; `None` if there was no
     /// fault, or some had not.
     pub fn heal_time(&self) -> Option<Micros> {
         self.reunion.after(&self.book)
@@ -433,7 +406,7 @@ impl Checkers {
 
     /// Units admitted beyond what the limit's mode allows.
     pub const fn wrongly_admitted(&self) -> u64 {
-        self.plain_bound.excess() + self.rights_bound.excess() + self.meter_bound.excess()
+        self.gate.excess() + self.rights_bound.excess() + self.meter_bound.excess()
     }
 
     /// The checker of buckets and sliding windows, which also measures them.
@@ -442,13 +415,12 @@ impl Checkers {
     }
 
     /// The book, and every checker.
-    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 12]) {
+    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 11]) {
         let Self {
             book,
-            merge_laws,
+            durability,
             conservation,
             gate,
-            plain_bound,
             rights_bound,
             meter_bound,
             availability,
@@ -459,11 +431,10 @@ impl Checkers {
             budget,
             reunion: _,
         } = self;
-        let checkers: [&mut dyn Checker; 12] = [
-            merge_laws,
+        let checkers: [&mut dyn Checker; 11] = [
+            durability,
             conservation,
             gate,
-            plain_bound,
             rights_bound,
             meter_bound,
             availability,
@@ -488,7 +459,7 @@ impl Checkers {
         // Frequent observations are passed only to the checkers that use them.
         let book = &self.book;
         match seen {
-            Observation::Clock { .. } => return,
+            Observation::Clock { .. } | Observation::Cached { .. } => return,
             Observation::StreamAdmitted { .. } | Observation::UseConfirmed { .. } => {
                 return self.budget.observe(book, at, seen);
             }
@@ -499,15 +470,16 @@ impl Checkers {
             Observation::Renewed { .. } | Observation::Admitted { .. } => {
                 return self.meter_bound.observe(book, at, seen);
             }
-            Observation::Sent { .. } => {
-                self.merge_laws.observe(book, at, seen);
-                return self.conservation.observe(book, at, seen);
-            }
             Observation::Delivered { .. } => return self.reunion.observe(book, at, seen),
             Observation::StoreExecuted { .. } => {
-                self.gate.observe(book, at, seen);
                 self.meter_bound.observe(book, at, seen);
+                self.budget.observe(book, at, seen);
                 return self.rights_bound.observe(book, at, seen);
+            }
+            Observation::Stored { .. } => {
+                self.durability.observe(book, at, seen);
+                self.conservation.observe(book, at, seen);
+                return self.gate.observe(book, at, seen);
             }
             Observation::CallStarted { .. } | Observation::CallEnded { .. } => {
                 return self.breaker.observe(book, at, seen);
@@ -525,11 +497,9 @@ impl Checkers {
             }
             _ => {}
         }
-        self.merge_laws.observe(book, at, seen);
         self.conservation.observe(book, at, seen);
         self.gate.observe(book, at, seen);
         self.meter_bound.observe(book, at, seen);
-        self.plain_bound.observe(book, at, seen);
         self.rights_bound.observe(book, at, seen);
         self.availability.observe(book, at, seen);
         self.liveness.observe(book, at, seen);

@@ -50,7 +50,7 @@ impl ClusterMemory {
         self.lost.resize(book.regions, None);
         let mut lives = book.lives.iter().zip(&book.alive);
         match *seen {
-            Observation::StoreLost { region, .. } => {
+            Observation::StoreLost { region } => {
                 let before = self.lost[region].is_none_or(|(_, is_known)| is_known);
                 // A session that has just started may not be admitted yet, and then lacks the region's use.
                 let survives = |(life, alive): (&LifeFacts, &bool)| {
@@ -174,7 +174,7 @@ impl Checker for RightsBound {
             Observation::Answered { store: Some(true), charges, .. } => {
                 charges.iter().for_each(|charge| self.admit_unfollowed(book, at, charge));
             }
-            Observation::Refunded { charges, .. } => {
+            Observation::Refunded { charges } => {
                 for charge in charges {
                     if let Some(used) = self.unfollowed_use(book, charge) {
                         *used = used.saturating_sub(charge.cost);
@@ -201,7 +201,7 @@ impl Checker for RightsBound {
         let facts = &book.keys[window.key];
         let Some(bound) = bound(book, facts, window.window_id) else { return };
         // Units admitted without a store are reported already.
-        let admitted = window.most().saturating_sub(window.without_store);
+        let admitted = window.most().saturating_sub(window.without_store());
         if admitted > bound && !self.memory.excuses(window) {
             let of = facts.show(window.window_id);
             self.excess += admitted - bound;
@@ -266,8 +266,7 @@ mod tests {
     fn a_step_whose_answer_was_lost_admits_nobody() {
         let mut bench = bench(Consistency::Strict);
         bench.admit(0, 6);
-        let planned = bench.book.mark();
-        bench.step(1, planned, 5);
+        bench.step(1, 5);
         assert_eq!(bench.finish(), 0);
     }
 
@@ -276,7 +275,7 @@ mod tests {
     fn a_store_that_forgets_gives_nothing_again() {
         let mut bench = bench(Consistency::Strict);
         bench.admit(0, 10);
-        bench.observe(Observation::StoreLost { region: 0, kept: None });
+        bench.observe(Observation::StoreLost { region: 0 });
         bench.admit(0, 1);
         assert_eq!(bench.finish(), 1);
     }
@@ -288,7 +287,7 @@ mod tests {
             let mut bench = bench(Consistency::Strict);
             bench.book.facts.weights = vec![vec![1, 1], weights.to_vec(), weights.to_vec()];
             bench.admit(1, 10);
-            bench.observe(Observation::StoreLost { region: 1, kept: None });
+            bench.observe(Observation::StoreLost { region: 1 });
             bench.observe(Observation::Stopped { life: 1 });
             bench.admit(1, 10);
             bench.finish()

@@ -1,14 +1,13 @@
 //! A small world for the checkers' own tests: two regions, one node each, one global limit of 10 a second.
 
 use tidegate_core::{
-    counts::Tally,
     ids::{Caller, Key, LimitId},
     policy::{Consistency, OnStoreFailure},
-    store::Counts,
+    store::{Counts, EpochTag},
     time::{ClusterTime, Micros, Window, WindowId},
 };
 
-use super::{Book, Charge, Checker, LifeFacts, Observation, RunFacts, SentSlot, StepOperation};
+use super::{Book, Charge, Checker, LifeFacts, Observation, RunFacts, StepOperation, StoredEntry};
 use crate::{
     queue::SimTime,
     scenario::{RunSchedule, StoreSettings},
@@ -17,7 +16,7 @@ use crate::{
 };
 
 pub(super) const AT: SimTime = SimTime(2_500_000);
-pub(super) const QUANTITY: u64 = 10;
+const QUANTITY: u64 = 10;
 
 /// The window that is current at [`AT`].
 pub(super) const LABEL: WindowId = WindowId(102);
@@ -49,10 +48,13 @@ pub(super) fn book() -> Book {
     let facts = RunFacts {
         schedule,
         disturbed: Vec::new(),
+        store_failures: Vec::new(),
         faulty: false,
         healed: schedule.load_start,
         recover_within: Micros::from_secs(8),
         roomy: true,
+        caches_all: true,
+        may_overflow: false,
         store: StoreSettings::default(),
         steady: true,
         followed: usize::MAX,
@@ -66,12 +68,13 @@ pub(super) fn book() -> Book {
 pub(super) struct CheckerBench<C> {
     pub(super) book: Book,
     pub(super) checker: C,
-    charged: [u64; 2],
+    /// The use of each region, by store.
+    stored: [[u64; 2]; 2],
 }
 
 impl<C: Checker> CheckerBench<C> {
     pub(super) fn new(book: Book, checker: C) -> Self {
-        let mut bench = Self { book, checker, charged: [0; 2] };
+        let mut bench = Self { book, checker, stored: [[0; 2]; 2] };
         bench.observe(Observation::Started(LifeFacts { node: 0, region: 0, since: SimTime(0) }));
         bench.observe(Observation::Started(LifeFacts { node: 1, region: 1, since: SimTime(0) }));
         bench
@@ -90,74 +93,70 @@ impl<C: Checker> CheckerBench<C> {
 
     /// A node admits by its store's decision.
     pub(super) fn admit(&mut self, life: usize, cost: u64) {
-        let charges = [Charge { key: 0, window_id: LABEL, cost }];
-        let planned = self.book.mark();
-        self.step(life, planned, cost);
-        let store = Some(true);
-        self.observe(Observation::Answered {
+        self.step(life, cost);
+        let region = self.book.lives[life].region;
+        let used = self.stored[region];
+        self.observe(Observation::Cached {
             life,
-            planned,
-            store,
-            allowed: true,
-            charges: &charges,
+            key: 0,
+            entry: entry(region, used[region]),
+            total: used[0] + used[1],
         });
+        self.answer(life, Some(true), cost);
     }
 
     /// A node admits without its store.
     pub(super) fn admit_without_store(&mut self, life: usize, cost: u64) {
-        let charges = [Charge { key: 0, window_id: LABEL, cost }];
-        let planned = self.book.mark();
+        self.answer(life, None, cost);
+    }
+
+    fn answer(&mut self, life: usize, store: Option<bool>, cost: u64) {
+        let charges = &[Charge { key: 0, window_id: LABEL, cost }];
         self.observe(Observation::Answered {
             life,
-            planned,
-            store: None,
+            store,
             allowed: true,
-            charges: &charges,
+            is_named: false,
+            charges,
         });
     }
 
-    /// A store charges, and its record has only its own charges.
-    pub(super) fn step(&mut self, life: usize, planned: u64, cost: u64) {
+    /// A store charges a request.
+    pub(super) fn step(&mut self, life: usize, cost: u64) {
         let region = self.book.lives[life].region;
-        self.charged[region] += cost;
-        self.step_at(ServerChoice::Current, life, planned, (cost, self.charged[region]));
+        let steps = &[StepOperation { key: 0, window_id: LABEL, epoch: EPOCH, cost }];
+        self.observe(Observation::StoreExecuted { life, server: ServerChoice::Current, steps });
+        self.stored[region][region] += cost;
+        self.read(AT, region, Some(LABEL));
     }
 
-    /// A server charges, and its record then holds this much.
-    pub(super) fn step_at(
-        &mut self,
-        server: ServerChoice,
-        life: usize,
-        planned: u64,
-        (cost, holds): (u64, u64),
-    ) {
-        let steps = [StepOperation { key: 0, window_id: LABEL, cost, holds }];
-        self.observe(Observation::StoreExecuted { life, planned, server, steps: &steps });
+    /// A region's store has this use of each region.
+    pub(super) fn store(&mut self, at: SimTime, region: usize, used: [u64; 2]) {
+        self.stored[region] = used;
+        self.read(at, region, None);
     }
 
-    /// A node replicates its own count to the other.
-    pub(super) fn replicate(&mut self, from: usize, to: usize, used: u64) {
-        self.replicate_life(from, from, to, used);
-    }
-
-    /// A node replicates a life's count to the other.
-    pub(super) fn replicate_life(&mut self, of: usize, from: usize, to: usize, used: u64) {
-        let slots = [slot(of, used)];
-        self.observe(Observation::Sent { from, to, slots: &slots });
-        self.observe(Observation::Delivered { from, to, slots: &slots });
-    }
-
-    pub(super) fn view(&mut self, at: SimTime, life: usize, used: [u64; 2]) {
-        let regions = used.map(|used| Counts { used, refunded: 0 });
+    fn read(&mut self, at: SimTime, region: usize, admitted_in: Option<WindowId>) {
+        let entries = (0..2).map(|origin| entry(origin, self.stored[region][origin]));
+        let entries = &entries.filter(|entry| entry.counts.used > 0).collect::<Vec<_>>();
         self.observe_at(
             at,
-            Observation::Viewed { life, key: 0, window_id: LABEL, regions: &regions },
+            Observation::Stored {
+                region,
+                server: ServerChoice::Current,
+                key: 0,
+                entries,
+                admitted_in,
+            },
         );
     }
 
-    /// Ends the run and counts the violations.
-    pub(super) fn finish(mut self) -> u64 {
-        let end = self.book.facts.schedule.end;
+    /// Ends the run while the window is live, and counts the violations.
+    pub(super) fn finish(self) -> u64 {
+        self.finish_at(AT)
+    }
+
+    pub(super) fn finish_at(mut self, end: SimTime) -> u64 {
         self.checker.finish(&self.book, end);
         for window in self.book.close_all() {
             self.checker.close(&self.book, end, &window);
@@ -166,13 +165,8 @@ impl<C: Checker> CheckerBench<C> {
     }
 }
 
-pub(super) fn slot(life: usize, used: u64) -> SentSlot {
-    let counts = Counts { used, refunded: 0 };
-    SentSlot {
-        life,
-        key: 0,
-        window_id: LABEL,
-        tally: Tally { counts, offered: used },
-        third_party: false,
-    }
+const EPOCH: EpochTag = EpochTag(7);
+
+const fn entry(region: usize, used: u64) -> StoredEntry {
+    StoredEntry { window_id: LABEL, region, epoch: EPOCH, counts: Counts { used, refunded: 0 } }
 }

@@ -26,6 +26,8 @@ pub struct Restart {
     pub down: Option<Micros>,
     /// The fate of its region's store.
     pub store: StoreFate,
+    /// Whether it first hands over its changes, in a part of the time that it is down.
+    pub is_orderly: bool,
     /// By how much its wall clock is behind the truth when it comes back.
     pub clock_back: Micros,
 }
@@ -186,11 +188,6 @@ impl ScenarioFaults {
         lies.map(|lie| lie.claims)
     }
 
-    /// Whether a node sends false counts, or has.
-    pub fn is_liar(&self, node: usize, now: SimTime) -> bool {
-        self.lies.iter().any(|lie| lie.node == node && lie.start <= now)
-    }
-
     /// The error of a region's store clock at an instant, in µs.
     pub fn store_clock_error(&self, region: usize, now: SimTime) -> i64 {
         let of = |fault: &ClockFault| match *fault {
@@ -209,14 +206,8 @@ impl ScenarioFaults {
     fn spans(&self) -> impl Iterator<Item = (SimTime, SimTime)> {
         let restarts = self.restarts.iter().map(|r| (r.at, r.over()));
         let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.lasts));
-        let stores = self.store_faults.iter().map(|f| (f.start, f.end));
-        let losses = self.store_losses.iter().map(|l| (l.at, l.at + l.lingers));
         let lies = self.lies.iter().map(|l| (l.start, l.end));
-        let steps = self.clocks.iter().filter_map(|fault| match fault {
-            ClockFault::Store { at, .. } if *at > SimTime(0) => Some((*at, *at)),
-            _ => None,
-        });
-        restarts.chain(pauses).chain(stores).chain(losses).chain(lies).chain(steps)
+        restarts.chain(pauses).chain(lies).chain(self.store_failures())
     }
 
     /// When the last fault ends, those of links included; `None` if there is none that ends.
@@ -224,6 +215,17 @@ impl ScenarioFaults {
         let cuts = topology.cuts.iter().map(|cut| cut.end);
         let links = topology.link_faults.iter().map(|fault| fault.end);
         self.spans().map(|(_, end)| end).chain(cuts).chain(links).max()
+    }
+
+    /// Times in which a store fails, loses its memory, or has its clock set.
+    pub fn store_failures(&self) -> Vec<(SimTime, SimTime)> {
+        let faults = self.store_faults.iter().map(|f| (f.start, f.end));
+        let losses = self.store_losses.iter().map(|l| (l.at, l.at + l.lingers));
+        let steps = self.clocks.iter().filter_map(|fault| match fault {
+            ClockFault::Store { at, .. } if *at > SimTime(0) => Some((*at, *at)),
+            _ => None,
+        });
+        faults.chain(losses).chain(steps).collect()
     }
 
     /// Times in which counts may not be replicated as usual, faults of links included.

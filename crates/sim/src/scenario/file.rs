@@ -13,7 +13,7 @@ pub(super) use super::file_faults::{
     RestartTable, StoreFaultTable, StoreLossTable,
 };
 pub(super) use super::file_load::{Bursty, CostValue, Distribution, LoadTable, SplitTable};
-use super::{Expectations, RetryTiming, ScenarioError, StoreSettings};
+use super::{Expectations, NodeSettings, RetryTiming, ScenarioError, StoreSettings};
 
 /// A duration as text, such as `"50ms"`.
 #[derive(Debug, Clone, Copy)]
@@ -87,6 +87,8 @@ pub(super) struct ScenarioFile {
     pub(super) topology: TopologyTable,
     #[serde(default)]
     pub(super) store: ScenarioStoreTable,
+    #[serde(default)]
+    pub(super) node: NodeSettings,
     #[serde(default)]
     pub(super) load: Vec<LoadTable>,
     pub(super) refunds: Option<RefundsTable>,

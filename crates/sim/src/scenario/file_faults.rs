@@ -63,6 +63,8 @@ pub(super) struct RestartTable {
     pub(super) at: DurationText,
     pub(super) down: Option<DurationText>,
     pub(super) store: StoreFate,
+    #[serde(default)]
+    pub(super) orderly: bool,
     pub(super) clock_back: Option<DurationText>,
 }
 

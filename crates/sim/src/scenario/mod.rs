@@ -37,7 +37,7 @@ mod reloads;
 pub(crate) mod settings;
 mod variants;
 
-/// Virtual time before the load begins: links come up, clocks are compared, nodes get ready.
+/// Virtual time before the load begins: links come up, and clocks are compared.
 pub const LEAD_IN: Micros = Micros::from_secs(2);
 /// Regions, at most.
 pub const REGIONS_MAX: usize = 32;
@@ -119,6 +119,22 @@ impl Default for StoreSettings {
     }
 }
 
+/// The bounds of a node's tables, with a server's defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct NodeSettings {
+    /// The most records in its cache.
+    pub cached_max: usize,
+    /// The most changes that wait for one other region.
+    pub outbox_max: usize,
+}
+
+impl Default for NodeSettings {
+    fn default() -> Self {
+        Self { cached_max: 262_144, outbox_max: 65_536 }
+    }
+}
+
 /// The times of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunSchedule {
@@ -133,14 +149,14 @@ pub struct RunSchedule {
     /// The load ends, within one more window and before its limit is spent. So there are counts left to converge, in a
     /// window that is still live.
     pub load_end: SimTime,
-    /// The run ends: every node must have the same exact sums by then.
+    /// The run ends: all stores must have equal totals by then.
     pub end: SimTime,
     /// Cluster time at the beginning of virtual time.
     pub epoch: ClusterTime,
 }
 
 impl RunSchedule {
-    /// How long views may take to converge once the load has ended.
+    /// How long stores may take to converge once the load has ended.
     pub const fn converge_within(&self) -> Micros {
         self.end.since(self.load_end)
     }
@@ -173,6 +189,8 @@ pub struct Scenario {
     pub reclaim_after: Micros,
     /// Settings of the stores.
     pub store: StoreSettings,
+    /// Settings of the nodes.
+    pub node: NodeSettings,
     /// The traffic.
     pub loads: Vec<ScenarioLoad>,
     /// Refunds of admitted requests.

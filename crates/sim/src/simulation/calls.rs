@@ -2,17 +2,16 @@
 
 use tidegate_core::{
     engine::{Completion, StoreResult},
-    store::{Access, Basis, StoreCommand, StoreReply, Work},
+    store::{Basis, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
     time::Micros,
 };
 
 use super::{CallInFlight, PendingCheck, Request, SimEvent, Simulation};
 use crate::{
-    checker::{Charge, Observation, StepOperation},
+    checker::{Charge, Observation, StoredEntry},
     guard::SimCallPermit,
     queue::SimTime,
-    store::ServerChoice,
 };
 
 impl Simulation<'_> {
@@ -70,7 +69,6 @@ impl Simulation<'_> {
         command: StoreCommand,
         pending: PendingCheck,
     ) {
-        let request = Request { planned: self.panel.book().mark(), ..request };
         let again = (request.idempotency_key > 0).then(|| command.clone());
         let pending = PendingCheck { asked: now, again, ..pending };
         let fate = self.stores[request.region].draw_timing(now);
@@ -105,69 +103,29 @@ impl Simulation<'_> {
         }
     }
 
-    /// Carries out a command that has arrived at the store.
+    /// Carries out the command of a check that has arrived at the store.
     fn apply(&mut self, now: SimTime, request: Request, command: &StoreCommand) -> StoreResult {
-        let time = self.store_time(request.region, now);
-        let server = self.server_of(now, request.node);
-        self.by_replaced += u64::from(server == ServerChoice::Replaced);
-        let Ok(reply) = self.stores[request.region].apply(server, command, time) else {
-            return Err(StoreFailure::Full);
-        };
-        self.show_renewals(now, (command, &reply), request.number);
-        if let StoreReply::Done { admitted, operations, .. } = &reply {
-            self.trace_event(2, request.subject as u64, u64::from(*admitted));
-            let subject = &self.subjects.all[request.subject];
-            let met = subject.limits.iter().zip(&command.operations).zip(operations);
-            let steps = met.map(|((met, operation), reply)| StepOperation {
-                key: met.key_in(request.region),
-                window_id: operation.label,
-                cost: if *admitted && reply.passes { request.cost } else { 0 },
-                holds: reply.counts.net(),
-            });
-            let mut list = std::mem::take(&mut self.steps);
-            list.extend(steps.filter(|step| self.subjects.keys[step.key].has_counts()));
-            let Request { life, planned, .. } = request;
-            self.panel
-                .observe(now, &Observation::StoreExecuted { life, planned, server, steps: &list });
+        let reply = self
+            .run_step(now, request.life, command, request.number)
+            .map_err(|_| StoreFailure::Full)?;
+        if let StoreReply::Done { admitted, .. } = reply {
+            self.trace_event(2, request.subject as u64, u64::from(admitted));
             let mut counted =
                 command.operations.iter().filter(|operation| operation.basis != Basis::Places);
             let hold = counted.find_map(|operation| match operation.work {
-                Work::Charge { hold: Some(hold), .. } => Some(hold),
+                Work::Charge { hold, .. } => hold,
                 _ => None,
             });
-            if let Some(hold) = hold.filter(|_| *admitted) {
-                let charged = list.iter().filter(|step| step.cost > 0);
-                let charged = charged.map(|step| Charge {
+            if let Some(hold) = hold.filter(|_| admitted) {
+                let charged = self.steps.iter().map(|step| Charge {
                     key: step.key,
                     window_id: step.window_id,
                     cost: step.cost,
                 });
-                self.track_hold(now, life, hold, charged.collect());
+                self.track_hold(now, request.life, hold, charged.collect());
             }
-            list.clear();
-            self.steps = list;
         }
         Ok(reply)
-    }
-
-    /// Shows the checkers up to which times a command has renewed rights. `request` is its check, or 0.
-    pub(super) fn show_renewals(
-        &mut self,
-        now: SimTime,
-        (command, reply): (&StoreCommand, &StoreReply),
-        request: u64,
-    ) {
-        let StoreReply::Done { operations, .. } = reply else { return };
-        for (operation, reply) in command.operations.iter().zip(operations) {
-            if let Basis::Rights(rights) = &operation.basis
-                && let Some(renewal) = rights.renewal
-                && reply.rights.as_ref().is_some_and(|state| state.access == Access::Open)
-                && operation.work != Work::Lift
-                && let Some(key) = self.subjects.key_index(&operation.key, 0)
-            {
-                self.panel.observe(now, &Observation::Renewed { key, shows: renewal.at, request });
-            }
-        }
     }
 
     /// Releases one event's reference to the call; frees the call after the last.
@@ -247,8 +205,28 @@ impl Simulation<'_> {
             }
             _ => (None, true),
         };
+        self.replies.clear();
+        if let Ok(StoreReply::Done { operations, .. }) = &answer {
+            self.replies
+                .extend(operations.iter().map(|reply| (reply.epoch, reply.counts, reply.total())));
+        }
         match life.engine.complete(mono, ticket, answer) {
             Completion::Decided(decision) => {
+                let limits = self.subjects.all[request.subject].limits.iter().zip(&decision.limits);
+                for ((met, verdict), &(epoch, counts, total)) in limits.zip(&self.replies) {
+                    let Request { life, region, .. } = request;
+                    let (key, entry) = (
+                        met.key_in(region),
+                        StoredEntry { window_id: verdict.label, region, epoch, counts },
+                    );
+                    if decision.allowed
+                        && !decision.degraded
+                        && verdict.allowed
+                        && self.subjects.keys[key].has_counts()
+                    {
+                        self.panel.observe(now, &Observation::Cached { life, key, entry, total });
+                    }
+                }
                 self.decide(now, request, store, is_charged, &decision);
                 self.end_call(now, request.node, &permit);
             }

@@ -1,42 +1,14 @@
 //! The path of a frame: a node's timer, the link, the engine at the other end.
 
-use std::borrow::Cow;
-
-use tidegate_core::{
-    FrameError,
-    ids::{Key, RegionNumber, Session},
-    store::COUNT_MAX,
-};
+use tidegate_core::{ids::Session, store::EpochTag};
 
 use super::{FrameInFlight, SimEvent, Simulation};
 use crate::{
-    checker::{Observation, SentSlot},
-    frames,
+    checker::Observation,
+    frames::{self, Forgery},
     queue::SimTime,
     scenario::Claims,
-    subjects::Subjects,
 };
-
-/// The keys that a large run follows through every frame, sorted.
-pub(super) struct FollowedKeys(Vec<Key>);
-
-impl FollowedKeys {
-    /// The first `count` keys; `None` if there are no more.
-    pub(super) fn new(subjects: &Subjects, count: usize) -> Option<Self> {
-        let mut keys: Vec<Key> =
-            subjects.keys.get(..count)?.iter().map(|facts| facts.key).collect();
-        keys.sort_unstable();
-        Some(Self(keys))
-    }
-
-    fn has(&self, key: &Key) -> bool {
-        let first = self.0.partition_point(|other| other.caller.0[0] < key.caller.0[0]);
-        self.0[first..]
-            .iter()
-            .take_while(|other| other.caller == key.caller)
-            .any(|other| other == key)
-    }
-}
 
 impl Simulation<'_> {
     /// Sets a node's timer to its engine's next deadline.
@@ -45,7 +17,6 @@ impl Simulation<'_> {
         let Some(life) = &mut self.nodes[node].life else { return };
         // Something has happened to the node, perhaps to its clock, and perhaps for a moment only.
         let shows = life.engine.cluster_time(life.mono(now));
-        life.shown = life.shown.max(shows);
         self.panel.observe(now, &Observation::Clock { life: life.number, shows });
         // A timer that rang in a pause would be ignored after it.
         let at = life.next_wake(now, reachable).max(life.paused_until);
@@ -68,142 +39,93 @@ impl Simulation<'_> {
         while let Some(life) = &self.nodes[node].life
             && let Some((to, bytes)) = life.engine.poll_frame(mono)
         {
-            self.send(now, node, life.number, &to, &bytes);
+            self.send(now, node, &to, bytes);
         }
         self.read_clock(now, node);
         self.call_store(now, node);
+        self.hand_over(now, node);
         self.schedule_wake(now, node);
     }
 
-    pub(super) fn send(
-        &mut self,
-        now: SimTime,
-        node: usize,
-        life: usize,
-        to: &Session,
-        bytes: &[u8],
-    ) {
+    fn send(&mut self, now: SimTime, node: usize, to: &Session, bytes: Vec<u8>) {
         self.trace_event(4, node as u64, bytes.len() as u64);
-        self.trace.bytes(bytes);
-        let slots = self.read(now, life, bytes);
+        self.trace.bytes(&bytes);
         let Some(peer) = self.nodes.iter().position(|other| other.id == to.id) else { return };
-        match &slots {
-            Some(slots) => {
-                self.panel.observe(now, &Observation::Sent { from: life, to: peer, slots });
-            }
-            None => self.panel.observe(now, &Observation::UnreadableFrame { from: life }),
-        }
-        let at = self.network.between(node, peer);
-        let link = self.network.link(at);
+        let link = self.network.between(node, peer);
         // A frame for a session that has ended is dropped.
         let current = self.nodes[peer].life.as_ref().is_some_and(|life| life.session == *to);
-        if !link.up || !current {
-            return;
-        }
-        let epoch = link.epoch;
-        let bytes = &self.with_lies(now, node, peer, slots.as_deref().unwrap_or_default(), bytes);
-        let fate = self.network.send(node, peer, bytes.len(), now);
-        let (bytes, corrupt) = if fate.corrupt {
-            match self.corrupt(node, peer, bytes) {
-                Some(mangled) => (mangled, true),
-                None => return,
+        if self.network.link(link).up && current {
+            let lies = self.forge_frames(now, node, peer, &bytes);
+            for bytes in [bytes].into_iter().chain(lies) {
+                self.transmit(now, node, peer, bytes);
             }
-        } else {
-            (bytes.to_vec(), false)
-        };
+        }
+    }
+
+    fn transmit(&mut self, now: SimTime, from: usize, to: usize, mut bytes: Vec<u8>) {
+        let link = self.network.between(from, to);
+        let epoch = self.network.link(link).epoch;
+        let fate = self.network.send(from, to, bytes.len(), now);
+        if fate.corrupt {
+            bytes = self.network.mangle(from, to, &bytes);
+            // A result that can still be parsed is dropped, as by a transport that authenticates its data. The receiver
+            // must refuse the rest.
+            if frames::outline(&bytes).is_some() {
+                return;
+            }
+        }
         for arrival in fate.arrivals.into_iter().flatten() {
             let flight = FrameInFlight {
-                link: at,
+                link,
                 epoch,
-                from: node,
-                to: peer,
+                from,
+                to,
                 bytes: bytes.clone(),
-                corrupt,
-                slots: slots.clone(),
+                corrupt: fate.corrupt,
             };
             let frame = self.flights.insert(flight);
             self.queue.push(arrival, SimEvent::Frame { frame });
         }
     }
 
-    /// A frame with the false claims that a lying node adds for another region, about every limit in the frame's own
-    /// slots. Checkers use the honest frame.
-    fn with_lies<'b>(
-        &self,
+    /// The frames with false claims that a lying node sends to another region after an honest frame with changes. They
+    /// are about every global key that is followed.
+    fn forge_frames(
+        &mut self,
         now: SimTime,
         node: usize,
         peer: usize,
-        slots: &[SentSlot],
-        bytes: &'b [u8],
-    ) -> Cow<'b, [u8]> {
-        let (from, to) = (&self.nodes[node], &self.nodes[peer]);
-        let mut bytes = Cow::Borrowed(bytes);
-        let Some(life) = from
-            .life
-            .as_ref()
-            .filter(|_| from.region != to.region && self.scenario.faults.is_liar(node, now))
-        else {
-            return bytes;
-        };
-        let own = |slot: &&SentSlot| slot.life == life.number && !slot.third_party;
-        let others = self.scenario.topology.regions.iter().enumerate();
-        let others = others.filter(|(region, _)| *region != from.region);
-        let mut others: Vec<_> = others.map(|(_, r)| RegionNumber::of(&r.name)).collect();
-        others.sort_unstable();
-        for claims in self.scenario.faults.claims(node, now) {
-            for slot in slots.iter().filter(own) {
-                let facts = &self.subjects.keys[slot.key];
-                let (key, window, window_id) = (&facts.key, facts.window, slot.window_id);
-                let bytes = bytes.to_mut();
-                match claims {
-                    Claims::Used => frames::claim_used(bytes, key, window, window_id, COUNT_MAX),
-                    Claims::Granted if facts.has_rights() => {
-                        let all = (&others[..], COUNT_MAX);
-                        frames::claim_transferred(bytes, key, window, window_id, all);
+        honest: &[u8],
+    ) -> Vec<Vec<u8>> {
+        let (from, to, mut forged) = (self.nodes[node].region, self.nodes[peer].region, Vec::new());
+        for claims in self.scenario.faults.claims(node, now).filter(|_| from != to) {
+            let Some(honest) = frames::outline(honest).filter(|honest| honest.has_changes) else {
+                break;
+            };
+            let epoch = EpochTag::of(self.stores[from].epoch());
+            let forgery = Forgery {
+                sent: honest.sent,
+                from: self.region_numbers[from],
+                epoch,
+                to: self.region_numbers[to],
+                regions: &self.region_numbers,
+            };
+            for (key, facts) in
+                self.subjects.keys.iter().enumerate().take(self.panel.book().followed())
+            {
+                if facts.region.is_none()
+                    && facts.has_counts()
+                    && (claims == Claims::Used || facts.has_rights())
+                {
+                    let window_id = facts.window.id_at(self.scenario.schedule.cluster_time(now));
+                    forged.push(forgery.frame(claims, facts, window_id));
+                    if claims == Claims::Used {
+                        self.panel.observe(now, &Observation::Lied { key, window_id });
                     }
-                    Claims::Granted => {}
                 }
             }
         }
-        bytes
-    }
-
-    /// Corrupts a frame's bytes. A result that can still be parsed is dropped, as by a transport that authenticates its
-    /// data; the receiver must refuse the rest.
-    fn corrupt(&mut self, from: usize, to: usize, bytes: &[u8]) -> Option<Vec<u8>> {
-        let mangled = self.network.mangle(from, to, bytes);
-        frames::slots_of(&mangled).is_none().then_some(mangled)
-    }
-
-    /// Parses a frame for the checkers; `None` if anything in it is unexpected.
-    pub(super) fn read(&self, now: SimTime, sender: usize, bytes: &[u8]) -> Option<Vec<SentSlot>> {
-        let lives = &self.panel.book().lives;
-        let slots = frames::slots_where(bytes, |key| {
-            self.followed.as_ref().is_none_or(|followed| followed.has(key))
-        })?;
-        slots
-            .into_iter()
-            .map(|slot| {
-                let life = match &slot.of {
-                    Some(session) => *self.sessions.get(session)?,
-                    None => sender,
-                };
-                let key = self.subjects.key_index(&slot.key, lives[life].region)?;
-                let (window_id, tally, third_party) =
-                    (slot.window_id, slot.tally, slot.third_party);
-                Some(SentSlot { life, key, window_id, tally, third_party })
-            })
-            .filter(|slot| slot.as_ref().is_none_or(|slot| !self.is_lie(now, slot)))
-            .collect()
-    }
-
-    /// Whether a slot has a false count of a lying node: a node that forwards it is not at fault.
-    fn is_lie(&self, now: SimTime, slot: &SentSlot) -> bool {
-        let book = self.panel.book();
-        let window = book.window(slot.key, slot.window_id);
-        let truth = || window.map(|window| window.counts_of(slot.life)).unwrap_or_default();
-        self.scenario.faults.is_liar(book.lives[slot.life].node, now)
-            && slot.tally.counts.max(truth()) != truth()
+        forged
     }
 
     pub(super) fn deliver(&mut self, now: SimTime, frame: usize) {
@@ -217,54 +139,23 @@ impl Simulation<'_> {
         else {
             return;
         };
-        // Counts of a connected peer are accepted only from its own region, from the receiver's region, or during the
-        // sender's initial sync.
-        let (mut deaf_to, mut walking) = (Vec::new(), false);
-        let has_others = flight.slots.iter().flatten().any(|slot| slot.life != from.number);
-        if has_others && self.nodes[flight.from].region != self.nodes[flight.to].region {
-            for peer in to.engine.peers(to.mono(now)).into_iter().filter(|peer| peer.connected) {
-                walking |= peer.session == from.session && !peer.answered;
-                deaf_to.extend(self.sessions.get(&peer.session).copied());
-            }
-        }
-        let sender = from.number;
-        let lives = &self.panel.book().lives;
-        let heard = |slot: &SentSlot| {
-            let of_sender = lives[slot.life].region == lives[sender].region;
-            of_sender || (walking && !slot.third_party) || !deaf_to.contains(&slot.life)
-        };
-        let slots: Option<Vec<SentSlot>> =
-            flight.slots.map(|slots| slots.into_iter().filter(heard).collect());
         // An honest peer did not send the corrupt bytes: they must not count against it.
         let said_by = if flight.corrupt { &self.unknown_session } else { &from.session };
-        // If a frame has windows that are too far ahead, the rest is accepted, and is sent again with them.
-        let keys = &self.panel.book().keys;
-        let cluster = to.engine.cluster_time(to.mono(now));
-        let fits = |slot: &SentSlot| {
-            let current = keys[slot.key].window.id_at(cluster);
-            (current.previous()..=current.next()).contains(&slot.window_id)
-        };
-        let fitting = || slots.iter().flatten().copied().filter(fits).collect::<Vec<_>>();
-        let taken = to.engine.handle_frame(to.mono(now), said_by, &flight.bytes);
-        let slots = if taken == Err(FrameError::WindowAhead) { Some(fitting()) } else { slots };
-        let (from, to) = (from.number, to.number);
-        while let Some(life) = &self.nodes[flight.to].life
-            && let Some(sentence) = life.engine.poll_quarantine()
+        let is_taken = to.engine.handle_frame(to.mono(now), said_by, &flight.bytes).is_ok();
+        while let Some(notice) = to.engine.poll_quarantine() {
+            if notice.session != self.unknown_session {
+                self.panel
+                    .observe(now, &Observation::Quarantined { life: to.number, peer: from.number });
+            }
+        }
+        if is_taken && flight.corrupt {
+            self.panel.observe(now, &Observation::CorruptFrameAccepted { to: to.number });
+        } else if is_taken && frames::outline(&flight.bytes).is_some_and(|frame| frame.has_changes)
         {
-            if sentence.session != self.unknown_session {
-                self.panel.observe(now, &Observation::Quarantined { life: to, peer: from });
-            }
+            self.panel.observe(now, &Observation::Delivered { from: from.number, to: to.number });
         }
-        match (taken, &slots) {
-            (Ok(()), _) if flight.corrupt => {
-                self.panel.observe(now, &Observation::CorruptFrameAccepted { to });
-            }
-            (Ok(()) | Err(FrameError::WindowAhead), Some(slots)) => {
-                self.panel.observe(now, &Observation::Delivered { from, to, slots });
-            }
-            _ => {}
-        }
-        self.trace_event(6, u64::from(taken.is_ok()), 0);
+        self.trace_event(6, u64::from(is_taken), 0);
+        self.serve_store(now, flight.to);
         self.schedule_wake(now, flight.to);
     }
 }

@@ -5,7 +5,7 @@ use tidegate_core::time::{ClusterTime, Micros};
 use super::{SimEvent, Simulation};
 use crate::{
     checker::{LifeFacts, Observation},
-    node::{NodeLife, StartClocks},
+    node::{NodeLife, StartClocks, StopStage},
     queue::SimTime,
     scenario::{ClockFault, Restart, StoreFate},
     store::ServerChoice,
@@ -14,6 +14,10 @@ use crate::{
 /// How often stores remove expired records, and how many entries they visit.
 const SWEEP: Micros = Micros::from_millis(100);
 const SWEEP_BUDGET: usize = 256;
+/// How long an orderly stop may take.
+const STOP_MAX: Micros = Micros::from_secs(5);
+/// How long the last frames of an orderly stop have to arrive.
+const CLOSING: Micros = Micros::from_millis(20);
 
 impl Simulation<'_> {
     pub(super) fn start(&mut self, now: SimTime, node: usize) {
@@ -28,6 +32,7 @@ impl Simulation<'_> {
         for link in self.network.of_node(node) {
             self.queue.push(now, SimEvent::Dial { link });
         }
+        self.read_clock(now, node);
         self.schedule_wake(now, node);
     }
 
@@ -66,11 +71,10 @@ impl Simulation<'_> {
     }
 
     /// Copies a store for a later loss.
-    pub(super) fn save_store(&mut self, now: SimTime, loss: usize) {
+    pub(super) fn save_store(&mut self, loss: usize) {
         let region = self.scenario.faults.store_losses[loss].region;
         self.trace_event(13, region as u64, loss as u64);
         self.stores[region].save(loss);
-        self.panel.observe(now, &Observation::StoreSaved { region, loss });
     }
 
     /// A store loses its memory while its nodes go on.
@@ -81,11 +85,8 @@ impl Simulation<'_> {
         let time = self.store_time(facts.region, now);
         let lingers = (facts.lingers > Micros::ZERO).then(|| now + facts.lingers);
         self.stores[facts.region].lose_memory(kept, time, lingers);
-        // Restored records may have expired by a clock that was set forward since they were copied.
-        let error = |at| self.scenario.faults.store_clock_error(facts.region, at);
-        let saved = facts.back.map(|back| SimTime(facts.at.0.saturating_sub(back.0)));
-        let kept = kept.filter(|_| saved.is_some_and(|saved| error(now) <= error(saved)));
-        self.panel.observe(now, &Observation::StoreLost { region: facts.region, kept });
+        self.panel.observe(now, &Observation::StoreLost { region: facts.region });
+        self.show_store(now, facts.region);
     }
 
     /// Which of its region's servers a node uses: the first node of a region is the last to notice a replacement.
@@ -95,30 +96,67 @@ impl Simulation<'_> {
         self.stores[region].server(now, is_first)
     }
 
+    /// Kills a node, or begins its orderly stop.
     pub(super) fn stop(&mut self, now: SimTime, restart: usize) {
-        let restart = self.scenario.faults.restarts[restart];
-        let node = restart.node;
-        let Some(life) = self.nodes[node].life.take() else { return };
-        let store_lost = restart.store == StoreFate::Lost;
-        self.trace_event(11, node as u64, u64::from(store_lost));
+        let Restart { node, down, store, is_orderly, .. } = self.scenario.faults.restarts[restart];
+        let Some(life) = &mut self.nodes[node].life else { return };
+        let number = life.number;
+        if is_orderly {
+            life.stop = Some(StopStage::Draining(now + self.scenario.store.timeout.times(2)));
+            let deadline = now + down.map_or(STOP_MAX, |down| down.min(STOP_MAX));
+            self.queue.push(deadline, SimEvent::End { node, life: number });
+        } else {
+            self.end(now, node, number);
+        }
+        if store == StoreFate::Lost {
+            let region = self.nodes[node].region;
+            let time = self.store_time(region, now);
+            self.stores[region].lose_memory(None, time, None);
+            self.panel.observe(now, &Observation::StoreLost { region });
+        }
+        if let Some(down) = down {
+            self.queue.push(now + down, SimEvent::Start { node });
+        }
+    }
+
+    /// Moves an orderly stop to its next stage, as a server does.
+    pub(super) fn hand_over(&mut self, now: SimTime, node: usize) {
+        let Some(life) = &mut self.nodes[node].life else { return };
+        match life.stop {
+            Some(StopStage::Draining(until))
+                if until <= now && !life.engine.status(life.mono(now)).has_unwritten =>
+            {
+                life.engine.leave();
+                life.stop = Some(StopStage::HandingOver);
+            }
+            Some(StopStage::HandingOver)
+                if life.engine.has_left() && life.engine.has_handed_over() =>
+            {
+                life.stop = Some(StopStage::Closing);
+                self.queue.push(now + CLOSING, SimEvent::End { node, life: life.number });
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends a life, unless it has ended already. After an orderly stop, its peers notice that at once.
+    pub(super) fn end(&mut self, now: SimTime, node: usize, life: usize) {
+        let Some(life) = self.nodes[node].life.take_if(|here| here.number == life) else { return };
+        self.trace_event(11, node as u64, life.number as u64);
         for at in self.network.of_node(node) {
+            let is_closed = life.stop.is_some() && self.network.is_whole(at, now);
             self.network.break_link(at);
             let link = self.network.link(at);
             let side = usize::from(link.ends[1] == node);
             link.believes[side] = None;
-            self.expect_silence(now, at);
+            if is_closed {
+                self.forget_peers(now, at);
+            } else {
+                self.expect_silence(now, at);
+            }
         }
         self.examine(now, &life);
         self.panel.observe(now, &Observation::Stopped { life: life.number });
-        if store_lost {
-            let region = self.nodes[node].region;
-            let time = self.store_time(region, now);
-            self.stores[region].lose_memory(None, time, None);
-            self.panel.observe(now, &Observation::StoreLost { region, kept: None });
-        }
-        if let Some(down) = restart.down {
-            self.queue.push(now + down, SimEvent::Start { node });
-        }
     }
 
     /// At the end of a life: reports its engine's broken invariants, and adds up its breaker's openings.

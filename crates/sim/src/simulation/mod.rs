@@ -8,13 +8,13 @@ use tidegate_core::{
     engine::StoreResult,
     ids::{Boot, HoldId, NodeId, RegionNumber, Session},
     policy::PolicySet,
-    store::StoreCommand,
-    time::{Micros, StoreTime},
+    store::{Counts, EpochTag, StoreCommand},
+    time::{Micros, StoreTime, WindowId},
 };
 
 use crate::{
     central::CentralLimiter,
-    checker::{Book, Charge, Checkers, Observation, RunFacts, SentSlot, StepOperation},
+    checker::{Book, Charge, Checkers, Observation, RunFacts, StepOperation, StoredEntry},
     guard::SimCallPermit,
     ledger::{AdmissionLedger, TooManyWindowsError},
     network::SimNetwork,
@@ -31,7 +31,6 @@ use crate::{
     trace::TraceHash,
     workload::ArrivalSource,
 };
-use frames::FollowedKeys;
 use leases::{ClientCall, SimClients};
 use reservations::{ClientSettlement, OpenHold, ReservationPlan};
 use streams::SimStreams;
@@ -42,6 +41,7 @@ mod leases;
 mod lifecycle;
 mod links;
 mod recording;
+mod records;
 mod refunds;
 mod requests;
 mod reservations;
@@ -55,8 +55,10 @@ const RECOVERY: Micros = Micros::from_secs(4);
 
 /// Room for the idempotency keys of any run that is judged by how much its stores can hold.
 const IDEMPOTENCY_KEYS_MAX: usize = 500_000;
+/// Room for the batches of sums in such a run. A full store refuses a batch, and its units are lost.
+const SUM_BATCHES_MAX: usize = 10_000;
 
-/// Following a key through every frame costs more than simulating it. A run with more requests than this follows only
+/// Following a key through every step costs more than simulating it. A run with more requests than this follows only
 /// some keys. Accuracy, and the bounds of limits under rights, are always measured for all.
 const LARGE_RUN: f64 = 100_000.0;
 const FOLLOWED_IN_LARGE_RUN: usize = 64;
@@ -82,6 +84,7 @@ enum SimEvent {
     LinkTimeout { link: usize, epoch: u64, since: SimTime },
     PeerLost { node: usize, life: usize, peer: usize },
     Stop { restart: usize },
+    End { node: usize, life: usize },
     Start { node: usize },
     Pause { pause: usize },
     StoreSaved { loss: usize },
@@ -144,8 +147,6 @@ struct Request {
     node: usize,
     life: usize,
     region: usize,
-    /// The book's mark when it was planned.
-    planned: u64,
     /// When it is refunded, in microseconds after its admission; 0: never.
     refunded: u32,
     /// How often it was refused before.
@@ -197,7 +198,6 @@ struct FrameInFlight {
     bytes: Vec<u8>,
     /// Whether the bytes were changed on the way.
     corrupt: bool,
-    slots: Option<Vec<SentSlot>>,
 }
 
 /// A run in progress.
@@ -208,8 +208,8 @@ pub struct Simulation<'a> {
     trace: TraceHash,
     events: u64,
     checks: u64,
-    /// The keys that are followed through every frame, unless all are.
-    followed: Option<FollowedKeys>,
+    /// How records name each region.
+    region_numbers: Vec<RegionNumber>,
     subjects: Subjects,
     nodes: Vec<SimNode>,
     stores: Vec<SimStore>,
@@ -228,8 +228,7 @@ pub struct Simulation<'a> {
     /// Draws which requests are refunded, and when.
     refunding: RandomStream,
     refunded: u64,
-    /// Refunded units that no node has counted, since the store's answer was lost: other regions cannot spend them in the
-    /// window.
+    /// Units that count as refunded, although a store may not have refunded them.
     refunds_lost: u64,
     /// Draws which requests are sent again with the same idempotency key, when, and to which node.
     repeating: RandomStream,
@@ -253,12 +252,16 @@ pub struct Simulation<'a> {
     /// Steps that replaced servers carried out.
     by_replaced: u64,
     quiet: bool,
-    /// The key that was viewed last under load.
-    next_view: usize,
+    /// The key that was sampled last.
+    next_read: usize,
     bytes_before_load: u64,
     bytes_under_load: u64,
-    /// Buffers that are reused for each request.
+    /// The charges of the last step of any store.
     steps: Vec<StepOperation>,
+    /// Buffers that are reused for each request.
+    records: Vec<(usize, Option<WindowId>)>,
+    entries: Vec<StoredEntry>,
+    replies: Vec<(EpochTag, Counts, u64)>,
     charges: Vec<Charge>,
 }
 
@@ -327,7 +330,11 @@ impl<'a> Simulation<'a> {
             trace: TraceHash::new(),
             events: 0,
             checks: 0,
-            followed: FollowedKeys::new(&subjects, book.facts.followed),
+            region_numbers: topology
+                .regions
+                .iter()
+                .map(|region| RegionNumber::of(&region.name))
+                .collect(),
             nodes: topology.nodes().into_iter().map(|(r, id)| SimNode::new(id, r)).collect(),
             stores: stores.collect(),
             network: SimNetwork::new(topology.clone(), seed),
@@ -361,10 +368,13 @@ impl<'a> Simulation<'a> {
             opened: [0; TripReason::ALL.len()],
             by_replaced: 0,
             quiet: false,
-            next_view: 0,
+            next_read: 0,
             bytes_before_load: 0,
             bytes_under_load: 0,
             steps: Vec::new(),
+            records: Vec::new(),
+            entries: Vec::new(),
+            replies: Vec::new(),
             charges: Vec::new(),
             subjects,
         };
@@ -429,6 +439,7 @@ impl<'a> Simulation<'a> {
         let end = self.scenario.schedule.end;
         self.run_until(end);
         self.audit_streams(end);
+        (0..self.stores.len()).for_each(|region| self.show_store(end, region));
         for node in 0..self.nodes.len() {
             if let Some(life) = self.nodes[node].life.take() {
                 self.examine(end, &life);
@@ -483,12 +494,13 @@ impl<'a> Simulation<'a> {
             }
             SimEvent::PeerLost { node, life, peer } => self.lose_peer(now, node, life, peer),
             SimEvent::Stop { restart } => self.stop(now, restart),
+            SimEvent::End { node, life } => self.end(now, node, life),
             SimEvent::Pause { pause } => self.pause(now, pause),
-            SimEvent::StoreSaved { loss } => self.save_store(now, loss),
+            SimEvent::StoreSaved { loss } => self.save_store(loss),
             SimEvent::StoreLost { loss } => self.lose_store(now, loss),
             SimEvent::StoreSetForward { region } => {
                 // Records with a lifetime shorter than the step have expired: the checkers assume that all have.
-                self.panel.observe(now, &Observation::StoreExpired { region });
+                self.panel.observe(now, &Observation::StoreExpired);
                 self.expire_holds_of(now, region);
             }
             SimEvent::Healed => self.panel.observe(now, &Observation::Healed),
@@ -560,17 +572,18 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
     } else {
         faults.delays(topology)
     };
-    disturbed.iter_mut().for_each(|(_, to)| *to = *to + RECOVERY);
+    let mut store_failures = faults.store_failures();
+    disturbed.iter_mut().chain(&mut store_failures).for_each(|(_, to)| *to = *to + RECOVERY);
     let healed = scenario.healed();
     // A store without room for every key refuses some for good.
     let held = |region: usize| {
         subjects.keys.iter().filter(|key| key.region.is_none_or(|r| r == region)).count()
     };
-    // It stores idempotency keys too.
+    // It stores idempotency keys too: those of clients, and one for each batch of sums.
     let has_streams = scenario.loads.iter().any(|load| load.streams.is_some());
     let has_keys = has_streams || scenario.loads.iter().any(|load| load.retries > 0.0);
-    let room =
-        scenario.store.records.saturating_sub(if has_keys { IDEMPOTENCY_KEYS_MAX } else { 0 });
+    let reserved = if has_keys { IDEMPOTENCY_KEYS_MAX } else { SUM_BATCHES_MAX };
+    let room = scenario.store.records.saturating_sub(reserved);
     let roomy = (0..topology.regions.len()).all(|region| held(region) <= room);
     let seconds = schedule.load_end.since(schedule.load_start).0 as f64 / 1e6;
     let requests: f64 = scenario.loads.iter().map(|load| load.per_second() * seconds).sum();
@@ -585,6 +598,7 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
         },
         schedule: *schedule,
         disturbed,
+        store_failures,
         faulty: healed.is_some(),
         healed: healed.unwrap_or(schedule.load_start).max(schedule.load_start),
         recover_within: scenario.recover_within,
@@ -593,6 +607,10 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
             && faults.store_faults.is_empty()
             && faults.store_losses.iter().all(|loss| loss.lingers == Micros::ZERO),
         roomy,
+        // Shards do not fill evenly.
+        caches_all: scenario.node.cached_max >= 2 * subjects.keys.len(),
+        may_overflow: scenario.node.cached_max.min(scenario.node.outbox_max)
+            < 2 * subjects.keys.len(),
         store: scenario.store,
         weights: weights_of(scenario),
         reclaim_after: scenario.reclaim_after,

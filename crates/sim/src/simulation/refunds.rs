@@ -1,6 +1,6 @@
 //! Refunds of admitted requests, by nodes and by the central limiter alike.
 
-use tidegate_core::{check::CheckSubject, ids::Key, store::StoreReply, time::WindowId};
+use tidegate_core::{check::CheckSubject, store::StoreReply, time::WindowId};
 
 use super::{Refund, SimEvent, Simulation};
 use crate::{
@@ -14,14 +14,14 @@ use crate::{
 pub(super) struct RefundedKey {
     pub(super) key: usize,
     pub(super) window_id: WindowId,
-    /// Units that the node has refunded in its slot.
+    /// Units that the store has refunded.
     pub(super) counted: u64,
-    /// Other units that its store has refunded, or may have.
+    /// Other units that it may refund later, or never.
     pub(super) uncounted: u64,
 }
 
 impl RefundedKey {
-    /// A refund that only the store has made.
+    /// A refund that the store has not made yet.
     pub(super) const fn uncounted(charge: &Charge, uncounted: u64) -> Self {
         Self { key: charge.key, window_id: charge.window_id, counted: 0, uncounted }
     }
@@ -81,7 +81,11 @@ impl Simulation<'_> {
         cost: u64,
     ) {
         // Admissions of a dead node are never refunded.
-        let Some(here) = self.nodes[node].life.as_ref().filter(|here| here.number == life) else {
+        let Some(here) = self.nodes[node]
+            .life
+            .as_ref()
+            .filter(|here| here.number == life && here.stop.is_none())
+        else {
             return;
         };
         let attributes = &self.subjects.all[subject].attributes;
@@ -94,11 +98,11 @@ impl Simulation<'_> {
         let Some((command, ticket)) = planned else { return };
         let places: Vec<_> =
             command.operations.iter().map(|operation| (operation.key, window_id)).collect();
-        let before = self.refunds_in_slots(node, &places);
+        let before = self.stored_refunds(now, node, &places);
         let result = self.run_command(now, node, &command);
         let Some(here) = &self.nodes[node].life else { return };
         here.engine.handle_caller_refund(mono, ticket, &result);
-        let after = self.refunds_in_slots(node, &places);
+        let after = self.stored_refunds(now, node, &places);
         // Without an answer, the store may have refunded all of it.
         let by_store = |at: usize| match &result {
             Ok(StoreReply::Done { operations, .. }) => operations[at].refund,
@@ -108,8 +112,8 @@ impl Simulation<'_> {
         let mut refunds = Vec::new();
         for (at, (key, window_id)) in places.iter().enumerate() {
             let Some(key) = self.subjects.key_index(key, self.nodes[node].region) else { continue };
-            let counted = after[at] - before[at];
-            let uncounted = by_store(at).saturating_sub(counted);
+            let counted = after[at].saturating_sub(before[at]).min(by_store(at));
+            let uncounted = by_store(at) - counted;
             refunds.push(RefundedKey { key, window_id: *window_id, counted, uncounted });
         }
         let counted = refunds.iter().filter(|refund| refund.counted > 0).count();
@@ -125,36 +129,18 @@ impl Simulation<'_> {
             self.ledger.take_back(&self.subjects.keys[key], true_time, &refund);
             self.chart_refund(now, life, &refund);
         }
-        self.show_refunds(now, life, refunds);
+        self.show_refunds(now, refunds);
     }
 
     /// Shows refunds to the checkers.
-    pub(super) fn show_refunds(&mut self, now: SimTime, life: usize, refunds: &[RefundedKey]) {
-        let (mut counted, mut uncounted) = (Vec::new(), Vec::new());
-        for refund in refunds {
-            let RefundedKey { key, window_id, .. } = *refund;
-            for (charges, cost) in
-                [(&mut counted, refund.counted), (&mut uncounted, refund.uncounted)]
-            {
-                if cost > 0 {
-                    charges.push(Charge { key, window_id, cost });
-                }
-            }
-            self.refunded += refund.counted;
-            self.refunds_lost += refund.uncounted;
+    pub(super) fn show_refunds(&mut self, now: SimTime, refunds: &[RefundedKey]) {
+        let mut charges = Vec::new();
+        for &RefundedKey { key, window_id, counted, uncounted } in refunds {
+            let cost = counted + uncounted;
+            charges.extend((cost > 0).then_some(Charge { key, window_id, cost }));
+            self.refunded += cost;
+            self.refunds_lost += uncounted;
         }
-        for (charges, counted) in [(&counted, true), (&uncounted, false)] {
-            self.panel.observe(now, &Observation::Refunded { life, charges, counted });
-        }
-    }
-
-    /// The refunds of keys in their windows, as a node has them.
-    pub(super) fn refunds_in_slots(&self, node: usize, places: &[(Key, WindowId)]) -> Vec<u64> {
-        let Some(life) = &self.nodes[node].life else { return vec![0; places.len()] };
-        let refunded = |(key, window_id): &(Key, WindowId)| {
-            let regions = life.engine.regions_of(*key, *window_id);
-            regions.iter().map(|(_, tally)| tally.counts.refunded).sum()
-        };
-        places.iter().map(refunded).collect()
+        self.panel.observe(now, &Observation::Refunded { charges: &charges });
     }
 }

@@ -114,7 +114,9 @@ impl Simulation<'_> {
 
     /// Draws a living node of a region, with its life. A paused one receives requests all the same, and answers later.
     pub(super) fn draw_node(&mut self, region: usize) -> Option<(usize, usize)> {
-        let alive = |node: &&SimNode| node.region == region && node.life.is_some();
+        let alive = |node: &&SimNode| {
+            node.region == region && node.life.as_ref().is_some_and(|life| life.stop.is_none())
+        };
         let count = self.nodes.iter().filter(alive).count();
         // One draw per request, so that a node's death does not change which node gets later ones.
         let drawn = self.balance.below(count.max(1) as u64) as usize;
@@ -164,14 +166,14 @@ impl Simulation<'_> {
     }
 
     pub(super) fn check(&mut self, now: SimTime, node: usize, life: usize, what: RequestSpec) {
-        let peers = self.nodes.len() - 1;
         let policies = self.policies(now, node);
         let asked = &mut self.nodes[node];
         let region = asked.region;
-        let Some(life) = asked.life.as_mut().filter(|here| here.number == life) else {
+        let Some(life) =
+            asked.life.as_mut().filter(|here| here.number == life && here.stop.is_none())
+        else {
             return self.record_unanswered(now, region, what.client);
         };
-        let planned = self.panel.book().mark();
         let (subject, cost) = (what.subject as usize, u64::from(what.cost));
         self.checks += 1;
         let request = Request {
@@ -183,14 +185,12 @@ impl Simulation<'_> {
             node,
             life: life.number,
             region,
-            planned,
             refunded: what.refunded,
             again: what.again,
             idempotency_key: what.idempotency_key,
             reserve: what.reserve,
             client: what.client,
         };
-        let ready = life.is_ready(now, peers);
         let key = (what.idempotency_key > 0).then(|| format!("request-{}", what.idempotency_key));
         let options = CheckOptions {
             limits: &[],
@@ -207,7 +207,7 @@ impl Simulation<'_> {
         };
         match life.plan(policies, &self.subjects.all[subject], cost, now, &options) {
             CheckPlan::Unmatched | CheckPlan::Unlimited => self.count_answer(&request, true),
-            CheckPlan::Send(command, ticket) if ready => match self.admit(now, node) {
+            CheckPlan::Send(command, ticket) => match self.admit(now, node) {
                 Ok(permit) => {
                     let pending = PendingCheck { ticket, permit, asked: now, again: None };
                     self.submit(now, request, command, pending);
@@ -217,9 +217,6 @@ impl Simulation<'_> {
                     self.answer_without_store(now, request, ticket, why);
                 }
             },
-            CheckPlan::Send(_, ticket) => {
-                self.answer_without_store(now, request, ticket, StoreFailure::Unreachable);
-            }
             CheckPlan::Full(ticket) => {
                 self.answer_without_store(now, request, ticket, StoreFailure::Full);
             }
@@ -256,7 +253,7 @@ impl Simulation<'_> {
         is_charged: bool,
         decision: &Decision,
     ) {
-        let Request { subject, life, region, node, planned, idempotency_key, .. } = request;
+        let Request { subject, life, region, node, idempotency_key, .. } = request;
         // A node that has restored its store uses no answer of an older epoch.
         let is_too_old = !decision.allowed && decision.reason == Some(Reason::StoreUnavailable);
         let store = store.filter(|admitted| !(*admitted && is_too_old));
@@ -308,7 +305,13 @@ impl Simulation<'_> {
                 &Observation::Admitted { request: request.number, charges: &charges },
             );
         }
-        let seen = Observation::Answered { life, planned, store, allowed, charges: &charges };
+        let seen = Observation::Answered {
+            life,
+            store,
+            allowed,
+            is_named: idempotency_key > 0,
+            charges: &charges,
+        };
         self.panel.observe(now, &seen);
         if request.refunded > 0 {
             let refund = Refund { by: Some((node, life)), subject, charges: charges.clone() };

@@ -3,16 +3,13 @@
 use tidegate_core::{
     check::Reservation,
     engine::{UpdateAnswer, UpdateError, UpdateStep},
-    ids::{HoldId, Key},
-    store::{HoldTerms, OnExpiry, StoreCommand, Work},
-    time::{Micros, WindowId},
+    ids::HoldId,
+    store::{HoldTerms, OnExpiry},
+    time::Micros,
 };
 
 use super::{SimEvent, Simulation, refunds::RefundedKey};
-use crate::{
-    checker::{Charge, Observation},
-    queue::SimTime,
-};
+use crate::{checker::Charge, queue::SimTime};
 
 /// How long a reservation lasts, unless it is settled before.
 pub(super) const RESERVATION_TTL: Micros = Micros::from_secs(2);
@@ -98,7 +95,7 @@ impl Simulation<'_> {
         self.queue.push(expires, SimEvent::HoldExpires { id });
     }
 
-    /// A store refunds what a hold still has. The node that counted the charge finds out later.
+    /// A store refunds what a hold still has. The node that made it reads the record later.
     pub(super) fn expire_hold(&mut self, now: SimTime, id: HoldId) {
         let Some(OpenHold { life, charges }) = self.holds.remove(&id) else { return };
         let refunds: Vec<_> =
@@ -115,7 +112,7 @@ impl Simulation<'_> {
         refunds: &[RefundedKey],
     ) {
         if self.clients.is_lease(id) {
-            self.show_refunds(now, life, refunds);
+            self.show_refunds(now, refunds);
         } else {
             self.record_refunds(now, life, refunds);
         }
@@ -152,7 +149,11 @@ impl Simulation<'_> {
     pub(super) fn settle(&mut self, now: SimTime, settlement: usize) {
         let Some(settlement) = self.settlements.remove(settlement) else { return };
         let ClientSettlement { by: (node, life), reservation, actual } = settlement;
-        let Some(here) = self.nodes[node].life.as_ref().filter(|here| here.number == life) else {
+        let Some(here) = self.nodes[node]
+            .life
+            .as_ref()
+            .filter(|here| here.number == life && here.stop.is_none())
+        else {
             return;
         };
         let (id, mono) = (reservation.id, here.mono(now));
@@ -160,9 +161,9 @@ impl Simulation<'_> {
         let places: Vec<_> = charged.iter().map(|charged| (charged.key, charged.label)).collect();
         let policies = self.policies(now, node);
         let first = here.engine.settle(policies, mono, reservation, actual, true);
-        let before = self.refunds_in_slots(node, &places);
+        let before = self.stored_refunds(now, node, &places);
         let answer = self.run_update(now, node, first).and_then(Result::ok);
-        let after = self.refunds_in_slots(node, &places);
+        let after = self.stored_refunds(now, node, &places);
         let is_written = answer.as_ref().is_some_and(|answer| !answer.decision.degraded);
         self.trace_event(26, node as u64, u64::from(is_written));
         // A queued settlement may refund the unused part at any time.
@@ -174,8 +175,8 @@ impl Simulation<'_> {
                 continue;
             };
             let by_store = if may_be_refunded { charged.cost.saturating_sub(actual) } else { 0 };
-            let counted = after[at] - before[at];
-            let uncounted = by_store.saturating_sub(counted);
+            let counted = after[at].saturating_sub(before[at]).min(by_store);
+            let uncounted = by_store - counted;
             refunds.push(RefundedKey { key, window_id: charged.label, counted, uncounted });
         }
         if is_written {
@@ -203,80 +204,9 @@ impl Simulation<'_> {
                 UpdateStep::Send(command, ticket) => (command, ticket),
                 UpdateStep::Done(answer) => return Some(answer),
             };
-            let before = self.reported_slots(node, &command);
             let result = self.run_command(now, node, &command);
             let life = self.nodes[node].life.as_ref()?;
             step = life.engine.handle_update(life.mono(now), ticket, &result);
-            self.record_late_charges(now, node, &before);
-        }
-    }
-
-    /// The use that a node has counted in each window that a command may report to. An earlier try may have been in an
-    /// earlier window.
-    pub(super) fn reported_slots(
-        &self,
-        node: usize,
-        command: &StoreCommand,
-    ) -> Vec<(Key, WindowId, u64)> {
-        let reports = command
-            .operations
-            .iter()
-            .filter(|operation| matches!(operation.work, Work::Report { cost: 1.. }));
-        let places = reports.flat_map(|report| {
-            [report.label.previous(), report.label].map(|label| (report.key, label))
-        });
-        places.map(|(key, label)| (key, label, self.used_in_slots(node, key, label))).collect()
-    }
-
-    fn used_in_slots(&self, node: usize, key: Key, window_id: WindowId) -> u64 {
-        let regions =
-            self.nodes[node].life.iter().flat_map(|life| life.engine.regions_of(key, window_id));
-        regions.map(|(_, tally)| tally.counts.used).sum()
-    }
-
-    /// Shows the checkers what a node has counted since [`reported_slots`](Self::reported_slots).
-    pub(super) fn record_late_charges(
-        &mut self,
-        now: SimTime,
-        node: usize,
-        before: &[(Key, WindowId, u64)],
-    ) {
-        let Some(life) = self.nodes[node].life.as_ref().map(|life| life.number) else { return };
-        for &(key, window_id, used) in before {
-            let cost = self.used_in_slots(node, key, window_id) - used;
-            if let Some(key) =
-                self.subjects.key_index(&key, self.nodes[node].region).filter(|_| cost > 0)
-            {
-                self.panel.observe(
-                    now,
-                    &Observation::ChargedLate { life, charge: Charge { key, window_id, cost } },
-                );
-            }
-        }
-    }
-
-    /// Records refunds that a node has counted after it found out how reservations had ended. `before` are the refunds
-    /// in its slots until then.
-    pub(super) fn record_counted_refunds(
-        &mut self,
-        now: SimTime,
-        node: usize,
-        places: &[(Key, WindowId)],
-        before: &[u64],
-    ) {
-        let Some(life) = self.nodes[node].life.as_ref().map(|life| life.number) else { return };
-        let after = self.refunds_in_slots(node, places);
-        let mut charges = Vec::new();
-        for (at, (key, window_id)) in places.iter().enumerate() {
-            let cost = after[at] - before[at];
-            let key = self.subjects.key_index(key, self.nodes[node].region);
-            if let Some(key) = key.filter(|_| cost > 0) {
-                charges.push(Charge { key, window_id: *window_id, cost });
-                self.refunded += cost;
-            }
-        }
-        if !charges.is_empty() {
-            self.panel.observe(now, &Observation::RefundCounted { life, charges: &charges });
         }
     }
 }

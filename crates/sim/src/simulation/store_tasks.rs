@@ -2,13 +2,17 @@
 
 use tidegate_core::{
     engine::{StoreAnswer, StoreRequest, StoreResult, StoreTask},
-    store::{CallerBucket, RosterCall, RosterReply, StoreCommand},
+    store::{CallerBucket, StoreCommand},
     store_guard::StoreFailure,
     time::{Micros, MonoTime},
 };
 
 use super::Simulation;
-use crate::queue::SimTime;
+use crate::{
+    checker::{Charge, Observation},
+    queue::SimTime,
+    store::{ServerChoice, SimStore},
+};
 
 /// How often a node reads its store's clock, and how soon again if the store does not answer.
 const READ_EVERY: Micros = Micros::from_secs(1);
@@ -36,63 +40,60 @@ impl Simulation<'_> {
         }
     }
 
-    /// Carries out the background calls of a node's engine that are due. They take no time of their own, but are subject
-    /// to the guard and the store's faults as a check is.
-    pub(super) fn call_store(&mut self, now: SimTime, node: usize) {
-        let region = self.nodes[node].region;
-        // Calls to an unreachable store would only count as failures.
-        while self.stores[region].is_reachable(now)
-            && let Some(life) = &self.nodes[node].life
-            && let Some(call) = life.engine.poll_store(self.policies(now, node), life.mono(now))
-        {
-            let kind = match call.task() {
-                StoreTask::Heal => 20,
-                StoreTask::Roster => 21,
-                StoreTask::Transfer => 23,
-                StoreTask::Places => 24,
-                StoreTask::Settle => 25,
-                StoreTask::Reset => 26,
-                StoreTask::Update => 28,
-            };
-            // The node learns how reservations have ended, and counts their refunds.
-            let (mut settled, mut reported) = (Vec::new(), Vec::new());
-            if let (StoreTask::Settle | StoreTask::Update, StoreRequest::Command(command)) =
-                (call.task(), &call.request)
-            {
-                let holds =
-                    command.operations.iter().filter(|operation| operation.work.hold().is_some());
-                settled.extend(holds.map(|operation| (operation.key, operation.label)));
-                reported = self.reported_slots(node, command);
-            }
-            let refunds_before = self.refunds_in_slots(node, &settled);
-            let answer = match &call.request {
-                StoreRequest::Command(command) => {
-                    self.trace_event(kind, node as u64, command.operations.len() as u64);
-                    self.run_command(now, node, command).map(StoreAnswer::Command)
-                }
-                StoreRequest::Roster(_, call) => {
-                    self.trace_event(kind, node as u64, 0);
-                    self.answer_roster(now, node, call).map(StoreAnswer::Roster)
-                }
-            };
-            let Some(life) = &self.nodes[node].life else { return };
-            let policies = self.policies(now, node);
-            life.engine.handle_store(policies, life.mono(now), call.ticket, answer);
-            self.record_late_charges(now, node, &reported);
-            self.record_counted_refunds(now, node, &settled, &refunds_before);
+    /// Carries out the background calls of a node at once, if a frame or a reply has made one due.
+    pub(super) fn serve_store(&mut self, now: SimTime, node: usize) {
+        if self.nodes[node].life.as_ref().is_some_and(|life| life.engine.wants_store()) {
+            self.call_store(now, node);
         }
     }
 
-    /// The result of a call about the roster, which no guard holds back.
-    fn answer_roster(
+    /// Carries out the background calls of a node's engine that are due. They take no time of their own, but are subject
+    /// to the guard and the store's faults as a check is.
+    pub(super) fn call_store(&mut self, now: SimTime, node: usize) {
+        let (region, policies) = (self.nodes[node].region, self.policies(now, node));
+        while let Some(life) = &self.nodes[node].life {
+            if !self.stores[region].is_reachable(now) {
+                // Calls would only count as failures.
+                return life.engine.drop_received();
+            }
+            let Some(call) = life.engine.poll_store(policies, life.mono(now)) else { return };
+            let (task, number) = (call.task(), life.number);
+            self.trace_event(20, node as u64, task as u64);
+            self.steps.clear();
+            let time = self.store_time(region, now);
+            let answer = match &call.request {
+                StoreRequest::Command(command) => {
+                    self.run_command(now, node, command).map(StoreAnswer::Command)
+                }
+                StoreRequest::Roster(_, call) => self.call_unguarded(now, node, |store, server| {
+                    StoreAnswer::Roster(store.answer_roster(server, call))
+                }),
+                StoreRequest::Page(cursor) => self.call_unguarded(now, node, |store, server| {
+                    StoreAnswer::Page(store.read_page(server, *cursor, time))
+                }),
+            };
+            for step in self.steps.iter().filter(|_| task == StoreTask::Sums) {
+                let charge = Charge { key: step.key, window_id: step.window_id, cost: step.cost };
+                self.panel.observe(
+                    now,
+                    &Observation::SumWritten { life: number, charge, is_answered: answer.is_ok() },
+                );
+            }
+            let Some(life) = &self.nodes[node].life else { return };
+            life.engine.handle_store(policies, life.mono(now), call.ticket, answer);
+        }
+    }
+
+    /// The result of a call that no guard holds back.
+    fn call_unguarded(
         &mut self,
         now: SimTime,
         node: usize,
-        call: &RosterCall,
-    ) -> Result<RosterReply, StoreFailure> {
+        call: impl FnOnce(&mut SimStore, ServerChoice) -> StoreAnswer,
+    ) -> Result<StoreAnswer, StoreFailure> {
         let (region, server) = (self.nodes[node].region, self.server_of(now, node));
         let fate = self.stores[region].draw_timing(now);
-        let reply = fate.step.map(|_| self.stores[region].answer_roster(server, call));
+        let reply = fate.step.map(|_| call(&mut self.stores[region], server));
         let in_time = fate.answers[0].is_some_and(|after| after <= self.scenario.store.timeout);
         reply.filter(|_| in_time).ok_or(StoreFailure::Timeout)
     }
@@ -122,13 +123,9 @@ impl Simulation<'_> {
         node: usize,
         command: &StoreCommand,
     ) -> (Micros, StoreResult) {
-        let (region, server) = (self.nodes[node].region, self.server_of(now, node));
-        let fate = self.stores[region].draw_timing(now);
-        let time = self.store_time(region, now);
-        let reply = fate.step.map(|_| self.stores[region].apply(server, command, time));
-        if let Some(Ok(reply)) = &reply {
-            self.show_renewals(now, (command, reply), 0);
-        }
+        let fate = self.stores[self.nodes[node].region].draw_timing(now);
+        let life = self.nodes[node].life.as_ref().map(|life| life.number);
+        let reply = fate.step.and(life).map(|life| self.run_step(now, life, command, 0));
         let timeout = self.scenario.store.timeout;
         let took = fate.answers[0].filter(|after| *after <= timeout);
         match (reply, fate.refused) {

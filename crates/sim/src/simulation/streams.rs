@@ -139,13 +139,12 @@ impl Simulation<'_> {
         subject: usize,
         settings: StreamSettings,
     ) -> Option<Decision> {
-        let (policies, peers) = (self.policies(now, node), self.nodes.len() - 1);
-        let life = self.nodes[node].life.as_mut()?;
+        let policies = self.policies(now, node);
+        let life = self.nodes[node].life.as_ref()?;
         let (id, lasts) = (life.engine.hold_id(), settings.time_to_live());
         let reserve =
             settings.reserve.map(|_| ReservationTerms { id, lasts, charge_on_expiry: false });
         let options = CheckOptions { reserve, ..CheckOptions::default() };
-        let is_ready = life.is_ready(now, peers);
         let mut next = match life.plan(
             policies,
             &self.subjects.all[subject],
@@ -153,8 +152,8 @@ impl Simulation<'_> {
             now,
             &options,
         ) {
-            CheckPlan::Send(command, ticket) if is_ready => Completion::Retry(command, ticket),
-            CheckPlan::Send(_, ticket) | CheckPlan::Full(ticket) => {
+            CheckPlan::Send(command, ticket) => Completion::Retry(command, ticket),
+            CheckPlan::Full(ticket) => {
                 life.engine.complete(life.mono(now), ticket, Err(StoreFailure::Unreachable))
             }
             _ => return None,
@@ -169,7 +168,7 @@ impl Simulation<'_> {
         let store = (!decision.degraded).then_some(allowed);
         self.panel.observe(
             now,
-            &Observation::Answered { life, planned: 0, store, allowed, charges: &[] },
+            &Observation::Answered { life, store, allowed, is_named: false, charges: &[] },
         );
         self.trace_event(27, node as u64, allowed.into());
         self.schedule_wake(now, node);

@@ -62,11 +62,15 @@ pub enum FaultKind {
     OlderClock,
     /// Most nodes are restarted, with other weights of regions.
     Reconfigure,
+    /// A node hands over its changes, stops, and comes back.
+    OrderlyStop,
+    /// Caches and outboxes hold only a few keys, from beginning to end.
+    SmallTables,
 }
 
 impl FaultKind {
     /// All of them, in the order in which they are drawn.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 30] = [
         Self::Cut,
         Self::OneWayCut,
         Self::Flap,
@@ -95,6 +99,8 @@ impl FaultKind {
         Self::ClockStep,
         Self::OlderClock,
         Self::Reconfigure,
+        Self::OrderlyStop,
+        Self::SmallTables,
     ];
 
     /// Its name in files.
@@ -128,6 +134,8 @@ impl FaultKind {
             Self::ClockStep => "clock-step",
             Self::OlderClock => "older-clock",
             Self::Reconfigure => "reconfigure",
+            Self::OrderlyStop => "orderly-stop",
+            Self::SmallTables => "small-tables",
         }
     }
 

@@ -158,6 +158,13 @@ impl<'a> FaultWriter<'a> {
                 }
                 FaultKind::Crash => self.crash("kept", ""),
                 FaultKind::CrashWithStore => self.crash("lost", ""),
+                FaultKind::OrderlyStop => self.crash("kept", "orderly = true"),
+                FaultKind::SmallTables if round > 0 => {}
+                FaultKind::SmallTables => {
+                    let [cached, outbox] =
+                        [(); 2].map(|()| [2, 16, 100, 10_000][self.pick(4) as usize]);
+                    self.line(format_args!("[node]\ncached_max = {cached}\noutbox_max = {outbox}"));
+                }
                 FaultKind::OlderClock => {
                     let back = 1 + self.pick(600);
                     self.crash("kept", &format!("clock_back = \"{back}s\""));

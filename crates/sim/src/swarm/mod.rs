@@ -6,8 +6,8 @@
 //! changing the others.
 //!
 //! All faults fall into the *safety phase*, under load. When the last has ended the *liveness phase* begins, under load
-//! too, in which everything must become normal within the stated time. Then the load ends, and all nodes must converge
-//! to the same exact sums.
+//! too, in which everything must become normal within the stated time. Then the load ends, and all stores must
+//! converge to equal totals.
 //!
 //! The result is a scenario file like any other: it can be printed, kept, changed and run by itself.
 
@@ -131,7 +131,7 @@ pub struct Swarm {
     pub safety: Micros,
     /// How soon after the last fault everything must be normal.
     pub recover_within: Micros,
-    /// How soon after the load all nodes must have the same exact sums.
+    /// How soon after the load all stores must have equal totals.
     pub converge_within: Micros,
     /// The modes that global limits may have.
     pub modes: Vec<Mode>,

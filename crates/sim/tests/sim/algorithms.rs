@@ -66,7 +66,7 @@ fn global_limits_follow_the_load_across_the_end_of_a_term() {
 }
 
 #[test]
-fn a_mirrored_bucket_repays_what_regions_have_spent_twice() {
+fn a_bucket_without_rights_repays_what_regions_have_spent_twice() {
     for consistency in ["plain", "eventual"] {
         let report = simulate(
             "token-bucket",
@@ -84,7 +84,9 @@ fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
     let [plain, eventual] =
         ["plain", "eventual"].map(|consistency| simulate("token-bucket", consistency, cut));
     assert!(plain.admitted > 31 * 300 + 3_000, "{plain}");
-    assert!(eventual.admitted.abs_diff(31 * 300) < 600, "{eventual}");
+    // Each side has kept to its rate, so the bucket is empty at the heal. That is one more burst. Another passes
+    // while the backlog is forgiven, and a third of one before the cut is noticed.
+    assert!(eventual.admitted.abs_diff(31 * 300) < 700, "{eventual}");
 }
 
 #[test]
@@ -94,7 +96,8 @@ fn an_overloaded_region_returns_shares_to_one_that_begins_later() {
                  { caller = 'user', per_second = 10.0, weights = { ap = 1.0 }, start = '10s' }]";
     for algorithm in METERS {
         let report = simulate(algorithm, "strict", loads);
-        assert!(report.regions["ap"].admitted > report.regions["ap"].offered / 3, "{report}");
+        // A central limiter admits a fifth of all requests.
+        assert!(report.regions["ap"].admitted > report.regions["ap"].offered / 4, "{report}");
     }
 }
 

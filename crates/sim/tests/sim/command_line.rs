@@ -62,7 +62,7 @@ fn json_stands_alone_on_stdout_with_the_promised_fields() {
     }
     assert!(json["regions"]["eu"]["offered"].is_u64());
     let names: Vec<_> = json["checkers"].as_array().expect("a list").iter().collect();
-    assert_eq!(names.len(), 12);
+    assert_eq!(names.len(), 11);
     assert!(names.iter().all(|c| c["name"].is_string() && c["violations"] == 0), "{json}");
 }
 
@@ -80,7 +80,7 @@ fn a_table_is_for_people_and_files_get_what_is_asked_for() {
     ]);
     assert_eq!(output.status.code(), Some(0));
     let table = text(&output.stdout);
-    assert!(table.contains("| region") && table.contains("| plain-bound"), "{table}");
+    assert!(table.contains("| region") && table.contains("| durability"), "{table}");
     assert_eq!(fs::read_to_string(report).expect("written"), table);
     let json = fs::read_to_string(json).expect("written");
     let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");

@@ -11,6 +11,14 @@ use tidegate_sim::{
     scenario::Scenario,
 };
 
+use crate::documents::assert_documented;
+
+/// The head of the table in docs/simulator.md.
+const HEAD: &str = "\
+| scenario | requests | without store | of which shed | breakers opened | unanswered | wrong admits | lost | lost though known | time to normal |
+|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|
+";
+
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/faults")
 }
@@ -29,7 +37,7 @@ fn line(name: &str, report: &RunReport) -> String {
     let all = |of: fn(&RegionReport) -> u64| report.regions.values().map(of).sum::<u64>();
     let normal = report.normal_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0} ms"));
     format!(
-        "| [`{name}`](../config/scenarios/faults/{name}.toml) | {} | {} | {} | {} | {} | {} | {} | {} | {normal} |",
+        "| [`{name}`](../config/scenarios/faults/{name}.toml) | {} | {} | {} | {} | {} | {} | {} | {} | {normal} |\n",
         report.offered,
         all(|r| r.without_store),
         all(|r| r.shed),
@@ -147,14 +155,16 @@ fn every_fault_by_itself_holds_and_is_felt() {
     names.sort();
     assert_eq!(names, expected.map(|(name, _)| name));
     let calm = result(&Scenario::load(&folder.join("store-full.toml")).expect("good"), 1);
-    let mut lines = Vec::new();
+    let (mut table, mut unexpected) = (HEAD.to_owned(), String::new());
     for (name, felt) in expected {
         let path = folder.join(format!("{name}.toml"));
         let scenario = Scenario::load(&path).unwrap_or_else(|error| panic!("{error}"));
         let report = result(&scenario, 1);
         assert!(report.holds() && report.convergence_ms.is_some(), "{report}");
-        lines.push(line(name, &report));
-        assert!(felt(&report), "{name}: {report}");
+        table += &line(name, &report);
+        if !felt(&report) {
+            unexpected += &format!("{name}: {report}\n");
+        }
         assert_eq!((report.wrong_admits, report.lost_though_known), (0, 0), "{name}: {report}");
         // Three policies have a load each, a surge is one more, and some scenarios have other regions.
         let other_traffic = [
@@ -187,11 +197,8 @@ fn every_fault_by_itself_holds_and_is_felt() {
             );
         }
     }
-    let documented = include_str!("../../../../docs/simulator.md");
-    let (_, table) = documented.split_once("<!-- faults -->\n").expect("it is marked");
-    let (table, _) = table.split_once("<!-- faults end -->").expect("it is marked");
-    let table: Vec<_> = table.lines().skip(2).collect();
-    assert!(table == lines, "docs/simulator.md should say\n{}", lines.join("\n"));
+    assert!(unexpected.is_empty(), "{unexpected}");
+    assert_documented("simulator.md", ["<!-- faults -->\n", "<!-- faults end -->"], &table);
 }
 
 #[test]

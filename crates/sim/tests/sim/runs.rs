@@ -12,6 +12,8 @@ use tidegate_sim::{
     source::ScenarioSource,
 };
 
+use crate::documents::assert_documented;
+
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios")
 }
@@ -259,7 +261,7 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
     for (region, counts) in &with.regions {
         assert_eq!(counts.without_store > 50, region == "us-east", "{with}");
     }
-    // Each policy answers in its own way, and all nodes have its admissions in the end.
+    // Each policy answers in its own way, and all stores have its admissions in the end.
     for only in ["open", "closed"] {
         let changes: Vec<_> =
             [("open", "\"open\"\n"), ("closed", "\"closed\"\n"), ("degrade", "\"degrade\"\n")]
@@ -301,13 +303,10 @@ fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
 }
 
 #[test]
-fn the_readme_shows_what_is_printed() {
-    let readme = include_str!("../../../../docs/getting-started.md");
+fn the_guide_shows_what_is_printed() {
     let report = result(&shipped("three-regions.toml", &[]), 1).to_string();
-    // Except for the trace hash, which every change of the engine changes.
-    for line in report.lines().filter(|line| !line.starts_with("Seed ")) {
-        assert!(readme.contains(line), "{line}");
-    }
+    let command = "tidegate-sim run config/scenarios/three-regions.toml\n";
+    assert_documented("getting-started.md", [command, "```"], &report);
 }
 
 /// Two regions that are cut off from each other each admit the whole of a monthly quota, in a run of 10 s.

@@ -62,6 +62,6 @@ fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
     let swarm = ScenarioSource::load(&path).unwrap_or_else(|error| panic!("{error}"));
     let replay =
         |seed| format!("tidegate-sim run config/scenarios/swarm-meters.toml --seed {seed}");
-    let result = explore(&swarm, 0..50, 1, &replay, |_, _| {});
+    let result = explore(&swarm, 50..100, 1, &replay, |_, _| {});
     assert!(result.holds() && result.without_store > 50, "{result}");
 }

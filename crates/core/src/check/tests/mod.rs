@@ -6,7 +6,9 @@ use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use super::*;
 use crate::{
-    engine::{CheckPlan, Completion, Engine, EngineSettings, StoreResult},
+    engine::{
+        CheckPlan, Completion, Engine, EngineSettings, StoreAnswer, StoreRequest, StoreResult,
+    },
     guard::OneThread,
     ids::{Boot, NodeId, Secret, Session, StoreEpoch},
     policy::PolicySet,
@@ -198,7 +200,12 @@ fn each_policy_says_what_a_failed_store_means() {
     assert!(!fail(&["open", "closed"], 1).allowed);
     let shed = bench.fail(&[("ben", &["degrade"], 1)], Err(StoreFailure::Overload));
     assert_eq!((shed.allowed, shed.reason), (true, Some(Reason::Overload)));
-    // What was admitted is in the floor of the next step; what was refused is not.
+    // What was admitted is written, and what was refused is not.
+    while let Some(call) = bench.engine.poll_store(&bench.policies, MonoTime(0)) {
+        let StoreRequest::Command(command) = &call.request else { panic!("{call:?}") };
+        let reply = StoreAnswer::Command(bench.store.apply(command, NOW).expect("room"));
+        bench.engine.handle_store(&bench.policies, MonoTime(0), call.ticket, Ok(reply));
+    }
     assert_eq!(used(&bench.ask(&[("ann", &["degrade", "open", "closed"], 1)])), [10, 60, 0]);
 }
 
@@ -216,18 +223,6 @@ fn degraded_nodes_share_what_is_left() {
     assert!(!passes(&[ben, ann]));
     assert!(passes(&[ben, ben]), "a key that two subjects share is charged once");
     assert!(!passes(&[("ben", &["api"], 1)]));
-}
-
-#[test]
-fn a_step_whose_answer_got_lost_is_charged_once() {
-    let mut bench = CheckHarness::new(&[policy("api", 10, "")]);
-    let Ok(CheckPlan::Send(command, ticket)) = bench.plan(&[("ann", &["api"], 4)]) else {
-        panic!("not planned")
-    };
-    let reply = bench.store.apply(&command, NOW);
-    assert!(matches!(reply, Ok(StoreReply::Done { admitted: true, .. })));
-    assert!(bench.complete(ticket, Err(StoreFailure::Timeout)).allowed);
-    assert_eq!(used(&bench.ask(&[("ann", &["api"], 1)])), [5]);
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The engine's background calls to its store, one way for all of its tasks: healing, the roster of sessions that may
-//! spend rights, queued updates, reservations, resets, and transfers of rights.
+//! spend rights, queued updates and sums, reservations, resets, transfers of rights, merges, and the sweep.
 //!
 //! [`Engine::poll_store`] returns the next call that is due. The caller sends it to the store, and passes the result to
 //! [`Engine::handle_store`]. Each task is a module that plans its own calls and handles their results.
@@ -11,26 +11,34 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     policy::PolicySet,
-    store::{CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::{MonoTime, StoreTime},
 };
 
 pub use heal::HealStatus;
 pub(super) use heal::{BucketEpoch, HealProgress};
-pub(super) use reservations::{BRIEF, OpenReservations, SETTLING_KEPT};
+pub use merge::MergeStats;
+pub(super) use merge::{MergeQueue, MergeReason};
+pub(super) use refresh::RefreshQueue;
+pub(super) use reservations::{BRIEF, LOOK_AFTER, OpenReservations, SETTLING_KEPT};
 pub use reservations::{RESERVATIONS_MAX, ReserveStats};
 pub(super) use reset::Resets;
 pub use reset::{CallerReset, RESET_KEPT};
 pub use roster::RosterStatus;
 pub(super) use roster::Rosters;
-pub(super) use transfer::{Debts, PendingTransfers};
+pub(super) use sums::SumWriter;
+pub(super) use transfer::{Debts, Deliveries, PendingTransfers};
 
 mod heal;
+mod merge;
 mod places;
+mod refresh;
 mod reservations;
 mod reset;
 mod roster;
+mod sums;
+mod sweep;
 mod transfer;
 
 /// A background call to the store.
@@ -49,6 +57,8 @@ pub enum StoreRequest {
     Command(StoreCommand),
     /// A call about the roster of one bucket of callers.
     Roster(CallerBucket, RosterCall),
+    /// A read of the page of records at this cursor.
+    Page(u64),
 }
 
 /// The store's answer to a [`StoreRequest`], of the same kind.
@@ -58,6 +68,8 @@ pub enum StoreAnswer {
     Command(StoreReply),
     /// To a call about the roster.
     Roster(RosterReply),
+    /// To a read of a page.
+    Page(RecordPage),
 }
 
 /// The purpose of a background call.
@@ -69,8 +81,14 @@ pub enum StoreTask {
     Roster,
     /// Restores held places of concurrency limits in a store that has lost them.
     Places,
-    /// Queries the result of a reservation.
-    Settle,
+    /// Merges changes of other regions, or what the store has lost of a record.
+    Merge,
+    /// Reads records again that the store has changed without a reply.
+    Refresh,
+    /// Writes what was admitted without the store.
+    Sums,
+    /// Reads records for other regions.
+    Sweep,
     /// Writes a report or a settlement that has waited for the store.
     Update,
     /// Gives rights to other regions.
@@ -93,7 +111,11 @@ enum TaskState {
     Heal(heal::HealTicket),
     Roster(roster::RosterTicket),
     Places(places::PlacesTicket),
-    Settle(reservations::ReservationQuery),
+    Merge(merge::MergeTicket),
+    Refresh(refresh::RefreshTicket),
+    Sums(sums::SumBatch),
+    /// The number of the pass.
+    Sweep(u64),
     Update(Box<UpdateTicket>),
     Transfer(transfer::TransferTicket),
     Reset(reset::ResetTicket),
@@ -103,7 +125,7 @@ enum TaskState {
 /// these.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SentCall {
-    asked_at: MonoTime,
+    pub(super) asked_at: MonoTime,
     bucket: CallerBucket,
 }
 
@@ -114,7 +136,10 @@ impl StoreCall {
             TaskState::Heal(_) => StoreTask::Heal,
             TaskState::Roster(_) => StoreTask::Roster,
             TaskState::Places(_) => StoreTask::Places,
-            TaskState::Settle(_) => StoreTask::Settle,
+            TaskState::Merge(_) => StoreTask::Merge,
+            TaskState::Refresh(_) => StoreTask::Refresh,
+            TaskState::Sums(_) => StoreTask::Sums,
+            TaskState::Sweep(_) => StoreTask::Sweep,
             TaskState::Update(_) => StoreTask::Update,
             TaskState::Transfer(_) => StoreTask::Transfer,
             TaskState::Reset(_) => StoreTask::Reset,
@@ -127,13 +152,15 @@ impl StoreAnswer {
         match self {
             Self::Command(reply) => reply.epoch(),
             Self::Roster(reply) => reply.epoch(),
+            // Its records have their own epochs.
+            Self::Page(_) => StoreEpoch(0),
         }
     }
 
     const fn clock(&self) -> Option<StoreTime> {
         match self {
             Self::Command(reply) => Some(reply.now()),
-            Self::Roster(_) => None,
+            Self::Roster(_) | Self::Page(_) => None,
         }
     }
 
@@ -141,13 +168,13 @@ impl StoreAnswer {
     fn into_reply(self) -> StoreResult {
         match self {
             Self::Command(reply) => Ok(reply),
-            Self::Roster(_) => Err(StoreFailure::Broken),
+            Self::Roster(_) | Self::Page(_) => Err(StoreFailure::Broken),
         }
     }
 
     fn into_roster_reply(self) -> Option<RosterReply> {
         match self {
-            Self::Command(_) => None,
+            Self::Command(_) | Self::Page(_) => None,
             Self::Roster(reply) => Some(reply),
         }
     }
@@ -174,15 +201,31 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((command, ticket)) = self.poll_updates(now) {
             return Some(self.command_call(now, command, TaskState::Update(ticket)));
         }
-        if let Some((command, state)) = self.poll_reservations(policies, now) {
-            return Some(self.command_call(now, command, state));
+        if let Some((command, batch)) = self.poll_sums(now) {
+            return Some(self.command_call(now, command, TaskState::Sums(batch)));
+        }
+        if let Some((command, ticket)) = self.poll_reservations(policies, now) {
+            return Some(self.command_call(now, command, TaskState::Places(ticket)));
+        }
+        if let Some((command, ticket)) = self.poll_refresh(now) {
+            return Some(self.command_call(now, command, TaskState::Refresh(ticket)));
         }
         if let Some((command, ticket)) = self.poll_reset(policies, now) {
             return Some(self.command_call(now, command, TaskState::Reset(ticket)));
         }
-        // They come last, since only their number depends on other regions.
-        let (command, ticket) = self.poll_transfers(policies, now)?;
-        Some(self.command_call(now, command, TaskState::Transfer(ticket)))
+        // These come last, since their number depends on other regions.
+        if let Some((command, ticket)) = self.poll_transfers(policies, now) {
+            return Some(self.command_call(now, command, TaskState::Transfer(ticket)));
+        }
+        if let Some((command, ticket)) = self.poll_merges(policies, now) {
+            return Some(self.command_call(now, command, TaskState::Merge(ticket)));
+        }
+        let (pass, cursor) = self.exchange.with(|exchange| exchange.poll_sweep(now))?;
+        let sent = SentCall { asked_at: now, bucket: CallerBucket::ALL };
+        Some(StoreCall {
+            request: StoreRequest::Page(cursor),
+            ticket: TaskTicket { sent, state: TaskState::Sweep(pass) },
+        })
     }
 
     /// Handles the result of a background call.
@@ -197,6 +240,7 @@ impl<G: GuardFamily> Engine<G> {
         if let Ok(answer) = &result {
             self.note_reply(now, sent, answer.epoch(), answer.clock());
         }
+        let times = (sent.asked_at, now);
         let reply = |result: Result<StoreAnswer, _>| result.and_then(StoreAnswer::into_reply);
         match state {
             TaskState::Heal(ticket) => self.handle_healed(now, &ticket, &reply(result)),
@@ -208,29 +252,47 @@ impl<G: GuardFamily> Engine<G> {
                 self.end_reservation_call(now);
                 self.handle_places(now, ticket, &reply(result));
             }
-            TaskState::Settle(ticket) => {
-                self.end_reservation_call(now);
-                self.handle_query(now, &ticket, &reply(result));
+            TaskState::Merge(ticket) => self.handle_merged(times, ticket, &reply(result)),
+            TaskState::Refresh(ticket) => self.handle_refreshed(times, ticket, &reply(result)),
+            TaskState::Sums(batch) => self.handle_sums(times, batch, &reply(result)),
+            TaskState::Sweep(pass) => {
+                let page = if let Ok(StoreAnswer::Page(page)) = result { Some(page) } else { None };
+                self.handle_page(policies, now, pass, page);
             }
             TaskState::Update(ticket) => self.handle_queued(now, ticket, &reply(result)),
-            TaskState::Transfer(ticket) => self.handle_transferred(now, &ticket, &reply(result)),
-            TaskState::Reset(ticket) => self.handle_reset(now, &ticket, &reply(result)),
+            TaskState::Transfer(ticket) => self.handle_transferred(times, &ticket, &reply(result)),
+            TaskState::Reset(ticket) => self.handle_reset(times, &ticket, &reply(result)),
         }
     }
 
     /// When to call [`poll_store`](Self::poll_store) again. It may be sooner after an answer, or if
-    /// [`wants_transfers`](Self::wants_transfers) after a frame.
+    /// [`wants_store`](Self::wants_store).
     pub fn next_store(&self, now: MonoTime) -> MonoTime {
         if self.is_leaving() {
             return self.next_roster(now).max(now);
         }
-        if self.wants_transfers() {
+        if self.pace.are_transfers_wanted() {
             return now;
         }
         let next_update = self.updates.with(|updates| updates.next_call());
-        let others =
-            [self.next_heal(now), next_update, self.next_reservation_call(now), self.next_reset()];
+        let others = [
+            self.next_heal(now),
+            next_update,
+            self.next_reservation_call(),
+            self.next_reset(),
+            self.deliveries.with(|deliveries| deliveries.next_round()),
+            self.sums.with(|writer| writer.next_call()),
+            self.refreshes.with(|queue| queue.next_call()),
+            self.merges.with(|queue| queue.next_call()),
+            self.exchange.with(|exchange| exchange.next_page()),
+        ];
         others.into_iter().flatten().fold(self.next_roster(now), MonoTime::min).max(now)
+    }
+
+    /// Whether to call [`poll_store`](Self::poll_store) at once: a frame has brought changes or requests for rights, or a
+    /// reply has shown a loss. Read it after each frame and each check. Reading clears it.
+    pub fn wants_store(&self) -> bool {
+        self.pace.take_store_wanted()
     }
 
     fn command_call(&self, now: MonoTime, command: StoreCommand, state: TaskState) -> StoreCall {

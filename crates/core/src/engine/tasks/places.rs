@@ -57,7 +57,7 @@ impl<G: GuardFamily> Engine<G> {
                 let (id, in_force) = (*id, self.epochs_of(&open.reservation));
                 let (before, mut operations) = (open.epochs.clone(), Vec::new());
                 for (at, now) in in_force.into_iter().enumerate() {
-                    // Only places are restored here. Floors restore counts, which can no longer be settled.
+                    // Only places are restored here. Counts return as entries, and can no longer be settled.
                     if open.epochs[at] < now
                         && let Some(told) =
                             restore_operation(policies, open, at, (clock, shows, cluster))

@@ -1,84 +1,61 @@
 //! Reservations (leases): checks whose charge is held until it is settled, or until it expires.
 //!
-//! A reservation is charged like a check, and counted by the session that admitted it. The unused part is refunded
-//! twice: in the store, when any node settles the reservation or it expires, and in the slot of the session that
-//! counted it, by that session. So each node tracks its reservations, and queries the store for their results, since
-//! another node may have settled or renewed them.
+//! The store refunds the unused part when any node settles the reservation, or in the first step after it has expired.
+//! A quiet caller has no such step. So the node that made a reservation refreshes its records when its time is over.
 //!
-//! A store in a new epoch has lost its holds. Their charges stay until the window ends, since it is unknown what was
-//! used. Places of concurrency limits are restored: each node sends the store those that it was granted and that were
-//! not released through it.
+//! A store in a new epoch may have lost its holds. Their charges stay until the window ends, since it is unknown what
+//! was used. Places of concurrency limits are restored: each node sends the store those that it was granted and that
+//! were not released through it.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     vec::Vec,
 };
 
-use super::{Engine, StoreResult, TaskState};
+use super::{Engine, places::PlacesTicket};
 use crate::{
-    check::{CheckTicket, LimitCharge, Reservation, ReservationTerms, plan::PlannedLimit},
+    check::{CheckTicket, Reservation, ReservationTerms, plan::PlannedLimit},
     guard::{Guard, GuardFamily},
     ids::{Key, StoreEpoch},
     memory,
     policy::{Algorithm, PolicySet},
-    store::{
-        COUNT_MAX, HoldId, HoldTerms, OnExpiry, Operation, Progress, StoreCommand, StoreReply, Work,
-    },
+    store::{HoldId, HoldTerms, OnExpiry, StoreCommand},
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
-/// Most reservations that this node tracks. Others stay charged until their window ends, unless this node settles them
-/// before they expire.
+/// Most reservations that this node tracks. The sweep ends the others, if their callers stay quiet.
 pub const RESERVATIONS_MAX: usize = 65_536;
-/// Time from a reservation's expiry to the query for its result, since clocks differ.
-const LOOK_AFTER: Micros = Micros::from_secs(1);
-/// If the region has other nodes, an open reservation is queried after half of its age, and this time at least.
-const QUERY_MIN: Micros = Micros::from_secs(2);
-/// How long the query is retried if the store does not answer.
-const LOOK_FOR: Micros = Micros::from_secs(300);
-/// How long a store remembers a settlement after the reservation's expiry: longer than any node queries it.
+/// Time from a reservation's expiry to its refresh, since clocks differ.
+pub(in crate::engine) const LOOK_AFTER: Micros = Micros::from_millis(500);
+/// How long a store remembers a settlement after the reservation's expiry.
 pub(in crate::engine) const SETTLING_KEPT: Micros = Micros::from_secs(900);
-/// The settlement of a reservation that lasts no longer than this is remembered only this long, where that is safe.
+/// The settlement of a reservation that lasts no longer than this is remembered only this long.
 /// Clients with leases settle many, and their records would fill the store.
 pub(in crate::engine) const BRIEF: Micros = Micros::from_secs(60);
 /// Time between two tries.
 pub(super) const RETRY_AFTER: Micros = Micros::from_secs(1);
-/// Most calls about reservations under way at a time.
-const CALLS_MAX: usize = 16;
 /// How often expired reservations and lost places are looked for.
 const LOOK_EVERY: Micros = Micros::from_millis(100);
-
-/// A query for the result of a reservation that this node has made.
-#[derive(Debug)]
-pub(super) struct ReservationQuery {
-    reservation: Reservation,
-    /// Whether its time is over, unless it was renewed.
-    is_over: bool,
-}
 
 /// Metrics of reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReserveStats {
     /// Reservations that are tracked now.
     pub open: usize,
-    /// Units of cost without a known result: there was no room to track them, or the store did not answer or has lost
-    /// them.
-    pub unsettled: u64,
 }
 
 /// Reservations (leases) and places of concurrency limits that a node tracks.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct OpenReservations {
     pub(super) by_id: BTreeMap<HoldId, OpenReservation>,
-    /// When the query for each one's result is due.
+    /// When each one's time is over.
     due: BTreeSet<(MonoTime, HoldId)>,
     /// How many of them have only places of concurrency limits.
     places: usize,
-    /// Calls under way.
-    calls: usize,
+    /// Whether a call that restores places is under way.
+    is_restoring: bool,
     /// When the next call may be due.
     next_look: MonoTime,
-    unsettled: u64,
     /// The number of new store epochs at the last scan for places to restore, and the position of that scan.
     pub(super) looked: u64,
     pub(super) looking_at: Option<HoldId>,
@@ -91,24 +68,17 @@ pub(super) struct OpenReservation {
     pub(super) reservation: Reservation,
     /// The store's epoch for each charge when it was made. For a place, the epoch that it was last restored in.
     pub(super) epochs: Vec<Option<StoreEpoch>>,
-    /// When the next query is due.
+    /// When its time is over, as far as renewals are known.
     due: MonoTime,
-    /// When its time is over for certain, as far as renewals are known.
-    over: MonoTime,
-    unsettled: IfUnsettled,
     /// Whether it has only places of concurrency limits, which expire by themselves.
     places_only: bool,
 }
 
-/// What becomes of a reservation that its client does not settle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum IfUnsettled {
-    /// The store refunds all of it, and so does this session.
-    Refund,
-    /// All of it stays charged.
-    Charge,
-    /// This node settles it in full. It was admitted without the store, which may hold it all the same.
-    SettleInFull,
+impl OpenReservation {
+    /// Whether its expiry refunds counts.
+    const fn is_refunded(&self) -> bool {
+        !self.places_only && !self.reservation.charge_on_expiry
+    }
 }
 
 impl OpenReservations {
@@ -120,7 +90,6 @@ impl OpenReservations {
             }
             self.places += 1;
         } else if others >= RESERVATIONS_MAX {
-            self.unsettled = self.unsettled.saturating_add(open.reservation.cost());
             return;
         }
         self.due.insert((open.due, open.reservation.id));
@@ -135,18 +104,35 @@ impl OpenReservations {
         Some(open)
     }
 
-    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So their end
-    /// refunds no later use, and no place is restored.
+    fn take_expired(&mut self, now: MonoTime) -> Vec<OpenReservation> {
+        let mut expired = Vec::new();
+        while let Some((due, id)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
+            self.due.pop_first();
+            // Another reservation may have the id by now.
+            let open = self
+                .by_id
+                .get(&id)
+                .is_some_and(|open| open.due == due)
+                .then(|| self.by_id.remove(&id))
+                .flatten();
+            self.places -= usize::from(open.as_ref().is_some_and(|open| open.places_only));
+            expired.extend(open);
+        }
+        expired
+    }
+
+    /// The keys of the reservations that are refunded when they expire.
+    pub(super) fn refunding_keys(&self) -> Vec<Key> {
+        let refunding = self.by_id.values().filter(|open| open.is_refunded());
+        refunding.flat_map(|open| &open.reservation.charged).map(|charge| charge.key).collect()
+    }
+
+    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So no place
+    /// is restored.
     pub(super) fn empty_through(&mut self, key: Key, window: WindowId) {
         let charges = self.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
         for charge in charges.filter(|charge| charge.key == key && charge.label <= window) {
             charge.cost = 0;
-        }
-    }
-
-    fn forget(&mut self, id: HoldId) {
-        if let Some(open) = self.by_id.remove(&id) {
-            self.places -= usize::from(open.places_only);
         }
     }
 
@@ -159,10 +145,7 @@ impl OpenReservations {
 impl<G: GuardFamily> Engine<G> {
     /// Metrics of reservations.
     pub(in crate::engine) fn reserve_stats(&self) -> ReserveStats {
-        self.reserved.with(|reserved| ReserveStats {
-            open: reserved.by_id.len(),
-            unsettled: reserved.unsettled,
-        })
+        self.reserved.with(|reserved| ReserveStats { open: reserved.by_id.len() })
     }
 
     /// The terms of the hold on a planned limit's charge, if it is held.
@@ -232,19 +215,16 @@ impl<G: GuardFamily> Engine<G> {
         if ticket.planned.iter().all(|plan| plan.hold.is_none()) {
             return;
         }
-        let charges = ticket.reserve.is_some_and(|reserve| reserve.charge_on_expiry);
-        let unsettled = if charges { IfUnsettled::Charge } else { IfUnsettled::Refund };
         let open = |reservation: Reservation, places_only: bool| {
             let first = ticket.planned.first().map(|plan| self.bucket_of(plan.key.caller));
-            let over = now + reservation.lasts + LOOK_AFTER;
-            let due = if places_only { over } else { self.next_query(now, Micros::ZERO, over) };
+            let due = now + reservation.lasts + LOOK_AFTER;
             // The store may have begun a newer epoch since it answered.
             let in_force = reservation.charged.iter().map(|charged| {
                 let bucket = self.bucket_of(charged.key.caller);
                 if Some(bucket) == first { Some(epoch) } else { self.epoch_of(bucket) }
             });
             let epochs = in_force.collect();
-            OpenReservation { reservation, epochs, due, over, places_only, unsettled }
+            OpenReservation { reservation, epochs, due, places_only }
         };
         if let Some(reservation) = reservation {
             let of_places = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
@@ -262,151 +242,45 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Tracks a reservation that was admitted without the store, which may have made it all the same. No client can
-    /// settle it, and it is not refunded.
-    pub(in crate::engine) fn track_unanswered(&self, now: MonoTime, ticket: &CheckTicket) {
-        let Some(ReservationTerms { id, lasts, .. }) = ticket.reserve else { return };
-        let charged =
-            ticket.planned.iter().filter(|plan| plan.limit().algorithm != Algorithm::Concurrency);
-        let charged: Vec<_> = charged.map(PlannedLimit::charge).collect();
-        if charged.is_empty() {
-            return;
-        }
-        let epochs = charged.iter().map(|_| None).collect();
-        let open = OpenReservation {
-            reservation: Reservation::new(id, StoreTime(0), Micros::ZERO, charged),
-            epochs,
-            due: now,
-            over: now + lasts,
+    /// Ends the tracking of a reservation that is settled for good, if this node has made it.
+    pub(in crate::engine) fn close_reservation(&self, reservation: &Reservation) {
+        self.reserved.with(|reserved| reserved.remove(reservation));
+    }
+
+    /// Tracks a reservation until its new expiry, also if another node has made it.
+    pub(in crate::engine) fn renew_reservation(&self, now: MonoTime, reservation: &Reservation) {
+        let due = now + reservation.renews_for() + LOOK_AFTER;
+        let known = self.reserved.with(|reserved| reserved.remove(reservation));
+        let open = known.unwrap_or_else(|| OpenReservation {
+            reservation: reservation.clone(),
+            epochs: self.epochs_of(reservation),
+            due,
             places_only: false,
-            unsettled: IfUnsettled::SettleInFull,
-        };
-        self.reserved.with(|reserved| reserved.add(open));
-    }
-
-    /// When a reservation of some age is queried next. Until then, other regions do not learn of a sibling's refund.
-    fn next_query(&self, now: MonoTime, age: Micros, over: MonoTime) -> MonoTime {
-        let has_siblings = self.views.with(|views| views.live_nodes > 1);
-        if has_siblings { over.min(now + age.divided_by(2).max(QUERY_MIN)) } else { over }
-    }
-
-    /// How long the store must remember a final settlement within the reserved amount, after the reservation's end.
-    pub(in crate::engine) fn settlement_kept(
-        &self,
-        reservation: &Reservation,
-        limits: &[PlannedLimit],
-    ) -> Micros {
-        // A query that finds no record takes the reservation for expired. Under rights, it must not refund used units.
-        let has_rights =
-            limits.len() < reservation.charged.len() || limits.iter().any(PlannedLimit::has_rights);
-        let is_own = self.reserved.with(|reserved| reserved.by_id.contains_key(&reservation.id));
-        let is_brief =
-            is_own && reservation.lasts <= BRIEF && (reservation.charge_on_expiry || !has_rights);
-        if is_brief { BRIEF } else { SETTLING_KEPT }
-    }
-
-    /// Ends the tracking of a reservation that is settled for good, if this session has made it.
-    pub(in crate::engine) fn close_reservation(
-        &self,
-        now: MonoTime,
-        reservation: &Reservation,
-        progress: Progress,
-    ) {
-        let Some(open) = self.reserved.with(|reserved| reserved.remove(reservation)) else {
-            return;
-        };
-        self.refund_unkept(now, &open.reservation, progress.kept);
-    }
-
-    /// Handles the result of a query, whose epoch and clock reading are noted already.
-    pub(super) fn handle_query(
-        &self,
-        now: MonoTime,
-        query: &ReservationQuery,
-        result: &StoreResult,
-    ) {
-        let stored = match result {
-            Ok(StoreReply::Repeated { first, .. }) => Some((first.settlement(), first.at)),
-            _ => None,
-        };
-        if let Some((progress, _)) = stored.filter(|(progress, _)| progress.is_final) {
-            return self.close_reservation(now, &query.reservation, progress);
-        }
-        let Some(mut open) = self.reserved.with(|reserved| reserved.remove(&query.reservation))
-        else {
-            return;
-        };
-        match result {
-            Ok(reply) => {
-                let lasts = open.reservation.lasts;
-                let left = stored
-                    .map_or(Micros::ZERO, |(_, renewed)| (renewed + lasts).since(reply.now()));
-                if left > Micros::ZERO {
-                    open.over = now + left.min(lasts) + LOOK_AFTER;
-                } else if query.is_over {
-                    return self.handle_expired(
-                        now,
-                        &open,
-                        stored.map_or(0, |(progress, _)| progress.kept),
-                    );
-                }
-                open.due =
-                    self.next_query(now, reply.now().since(open.reservation.made()), open.over);
-            }
-            Err(_) if now + RETRY_AFTER < open.over + LOOK_FOR => open.due = now + RETRY_AFTER,
-            Err(_) => return self.note_unsettled(&open.reservation),
-        }
-        self.reserved.with(|reserved| reserved.add(open));
-    }
-
-    /// Counts the end of a reservation of which only `kept` units were settled in time.
-    fn handle_expired(&self, now: MonoTime, open: &OpenReservation, kept: u64) {
-        match open.unsettled {
-            IfUnsettled::Refund if open.epochs == self.epochs_of(&open.reservation) => {
-                self.refund_unkept(now, &open.reservation, kept);
-            }
-            IfUnsettled::Refund => self.note_unsettled(&open.reservation),
-            IfUnsettled::Charge | IfUnsettled::SettleInFull => {}
-        }
-    }
-
-    fn note_unsettled(&self, reservation: &Reservation) {
-        self.reserved.with(|reserved| {
-            reserved.unsettled = reserved.unsettled.saturating_add(reservation.cost());
         });
+        self.reserved.with(|reserved| reserved.add(OpenReservation { due, ..open }));
     }
 
-    /// Refunds the unused part of a reservation in this session's slots.
-    fn refund_unkept(&self, now: MonoTime, reservation: &Reservation, kept: u64) {
-        let store_time = self.clock.with(|clock| clock.store_time(now));
-        let age = store_time.map_or(Micros::ZERO, |time| time.since(reservation.made()));
-        for LimitCharge { key, label, cost, .. } in &reservation.charged {
-            self.refund_slot(now, *key, *label, cost.saturating_sub(kept), age);
-        }
-        self.pace.note_change(now, self.settings.gossip);
-    }
-
-    /// The next command about reservations, if one is due: to restore lost places, or to query the result of a
-    /// reservation.
+    /// Refreshes the records of expired reservations, and returns the next command that restores places, if one is due.
     pub(super) fn poll_reservations(
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> Option<(StoreCommand, TaskState)> {
-        let calls = self.reserved.with(|reserved| {
-            let is_due = !reserved.by_id.is_empty() && reserved.next_look <= now;
-            is_due.then_some(reserved.calls).filter(|calls| *calls < CALLS_MAX)
+    ) -> Option<(StoreCommand, PlacesTicket)> {
+        let (expired, is_restoring) = self.reserved.with(|reserved| {
+            (!reserved.by_id.is_empty() && reserved.next_look <= now)
+                .then(|| (reserved.take_expired(now), reserved.is_restoring))
         })?;
+        for open in expired.iter().filter(|open| open.is_refunded()) {
+            for mut plan in PlannedLimit::of_reservation(policies, &open.reservation) {
+                let charge = open.reservation.charged.iter().find(|charge| charge.key == plan.key);
+                plan.label = charge.map_or(plan.label, |charge| charge.label);
+                self.refresh_limit(now, &plan);
+            }
+        }
         // One after the other: checks need the store most when it has just lost its memory.
-        let places = if calls == 0 { self.poll_places(policies, now) } else { None };
-        let next = if let Some((command, ticket)) = places {
-            Some((command, TaskState::Places(ticket)))
-        } else {
-            let settlement = self.poll_settle(policies, now);
-            settlement.map(|(command, ticket)| (command, TaskState::Settle(ticket)))
-        };
+        let next = if is_restoring { None } else { self.poll_places(policies, now) };
         self.reserved.with(|reserved| match next {
-            Some(_) => reserved.calls += 1,
+            Some(_) => reserved.is_restoring = true,
             None => reserved.next_look = now + LOOK_EVERY,
         });
         next
@@ -415,59 +289,13 @@ impl<G: GuardFamily> Engine<G> {
     /// Makes room for another call about reservations.
     pub(super) fn end_reservation_call(&self, now: MonoTime) {
         self.reserved.with(|reserved| {
-            reserved.calls = reserved.calls.saturating_sub(1);
+            reserved.is_restoring = false;
             reserved.next_look = now;
         });
     }
 
     /// When the next call about reservations may be due; `None` while there are no reservations.
-    pub(super) fn next_reservation_call(&self, now: MonoTime) -> Option<MonoTime> {
-        self.reserved.with(|reserved| {
-            let next =
-                if reserved.calls < CALLS_MAX { reserved.next_look } else { now + LOOK_EVERY };
-            (!reserved.by_id.is_empty()).then_some(next)
-        })
-    }
-
-    /// The next query for the result of a reservation, if one is due.
-    pub(super) fn poll_settle(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-    ) -> Option<(StoreCommand, ReservationQuery)> {
-        let (reservation, unsettled, is_over) = self.reserved.with(|reserved| {
-            loop {
-                let (due, id) = reserved.due.first().copied().filter(|(due, _)| *due <= now)?;
-                reserved.due.pop_first();
-                match reserved.by_id.get(&id) {
-                    // Another reservation has the id by now.
-                    Some(open) if open.due != due => continue,
-                    Some(open) if !open.places_only => {
-                        let is_over =
-                            open.over <= now || open.unsettled == IfUnsettled::SettleInFull;
-                        return Some((open.reservation.clone(), open.unsettled, is_over));
-                    }
-                    Some(_) => reserved.forget(id),
-                    None => continue,
-                };
-            }
-        })?;
-        let keep = if unsettled == IfUnsettled::Refund { 0 } else { COUNT_MAX };
-        // No reservation rolls back. So before its time is over, the command only reads the progress.
-        let on_expiry = if is_over { OnExpiry::Refund } else { OnExpiry::Rollback };
-        let work = Work::Settle {
-            hold: HoldTerms { id: reservation.id, lasts: Micros::ZERO, on_expiry },
-            keep,
-        };
-        let limits = PlannedLimit::of_reservation(policies, &reservation);
-        let operation = |charge: &LimitCharge| {
-            let plan = limits.iter().find(|plan| plan.key == charge.key);
-            Operation { enforce: false, ..self.hold_operation(now, charge, plan, work) }
-        };
-        let command = StoreCommand {
-            once: Some(reservation.idempotency(Micros::ZERO)),
-            ..StoreCommand::new(reservation.charged.iter().map(operation).collect())
-        };
-        Some((command, ReservationQuery { reservation, is_over }))
+    pub(super) fn next_reservation_call(&self) -> Option<MonoTime> {
+        self.reserved.with(|reserved| (!reserved.by_id.is_empty()).then_some(reserved.next_look))
     }
 }

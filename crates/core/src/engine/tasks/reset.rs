@@ -1,22 +1,23 @@
 //! Resets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
 //! Its reservations and places then hold nothing.
 //!
-//! Every node of every region is told of a reset, and carries it out once. In a region, the first call to the store
-//! refunds the region's records. It has an idempotency key, so that the other nodes' calls change nothing. Each node
-//! refunds its own slots, which the other regions see. The slots of departed sessions are refunded by the node whose
-//! call came first.
-
+//! Every node of every region receives a reset, and carries it out once. In a region, the first call to the store
+//! refunds the region's own entries. It has an idempotency key, so that the other nodes' calls change nothing. The node
+//! that the operator has called also refunds the other regions' entries, which frees the use of a region that is gone.
 use alloc::collections::BTreeMap;
 
+use super::MergeReason;
 use super::{Engine, StoreResult};
 use crate::{
-    check::plan::{self, WindowValidity},
-    counts::{CountSource, Tick},
+    check::plan::WindowValidity,
+    counts::Change,
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, LimitId, RequestIdHasher},
-    policy::{Algorithm, Limit, PolicySet},
-    store::{COUNT_MAX, Idempotency, Operation, StoreCommand, StoreReply},
-    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
+    policy::{Algorithm, Limit, LimitShape, PolicySet},
+    store::{
+        COUNT_MAX, Counts, Entries, Entry, Idempotency, Operation, StoreCommand, StoreReply, Work,
+    },
+    time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
 /// Most resets that a node remembers.
@@ -52,13 +53,19 @@ struct ResetStep {
     limit: usize,
     /// The window before the current one, which still counts in a sliding window.
     is_previous: bool,
+    /// The region has made the refund already, and the origin only reads the other regions' entries.
+    only_reads: bool,
 }
 
 impl ResetStep {
-    const FIRST: Self = Self { limit: 0, is_previous: false };
+    const FIRST: Self = Self { limit: 0, is_previous: false, only_reads: false };
 
     const fn next(self) -> Self {
-        Self { limit: self.limit + self.is_previous as usize, is_previous: !self.is_previous }
+        Self {
+            limit: self.limit + self.is_previous as usize,
+            is_previous: !self.is_previous,
+            only_reads: false,
+        }
     }
 
     /// Whether a limit has something to refund in this window.
@@ -77,6 +84,8 @@ struct KnownReset {
     reset: CallerReset,
     /// The next step; `None` once all is done.
     next: Option<ResetStep>,
+    /// Whether the operator has requested it of this node.
+    is_origin: bool,
     is_under_way: bool,
     not_before: MonoTime,
     until: MonoTime,
@@ -92,14 +101,17 @@ pub(super) struct ResetTicket {
     id: u64,
     step: ResetStep,
     key: Key,
-    window: Window,
+    /// `None` for a concurrency limit.
+    shape: Option<LimitShape>,
+    is_origin: bool,
     window_id: WindowId,
 }
 
 impl<G: GuardFamily> Engine<G> {
     /// Begins to carry out a reset. One that this node knows already is ignored, and so is one from before this run of
-    /// the node: the region has carried it out. Returns false if there are too many.
-    pub fn reset_caller(&self, now: MonoTime, reset: CallerReset) -> bool {
+    /// the node: the region has carried it out. `is_origin`: the operator has requested it of this node. Returns false if
+    /// there are too many.
+    pub fn reset_caller(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
         let cluster = self.cluster_time(now);
         let age = cluster.since(reset.at);
         let is_from_before = age > now.since(self.began);
@@ -117,6 +129,7 @@ impl<G: GuardFamily> Engine<G> {
             let known = KnownReset {
                 reset,
                 next: Some(ResetStep::FIRST),
+                is_origin,
                 is_under_way: false,
                 not_before: now,
                 until: now + RESET_KEPT + AHEAD_MAX,
@@ -133,19 +146,19 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
     ) -> Option<(StoreCommand, ResetTicket)> {
         loop {
-            let (reset, step) = self.resets.with(|resets| {
+            let (reset, step, is_origin) = self.resets.with(|resets| {
                 let due = |known: &&mut KnownReset| !known.is_under_way && known.not_before <= now;
                 let mut waiting = resets.0.values_mut().filter(|known| known.next.is_some());
                 let known = waiting.find(due)?;
                 known.is_under_way = true;
-                Some((known.reset, known.next?))
+                Some((known.reset, known.next?, known.is_origin))
             })?;
             let Some(limit) = policies.versions_of_limit(reset.limit).nth(step.limit) else {
                 self.end_reset_step(reset.id, None, now);
                 continue;
             };
             if step.applies_to(limit) {
-                return Some(self.plan_reset(policies, now, reset, step, limit));
+                return Some(self.plan_reset(now, (reset, is_origin), step, limit));
             }
             self.end_reset_step(reset.id, Some(step.next()), now);
         }
@@ -153,21 +166,15 @@ impl<G: GuardFamily> Engine<G> {
 
     fn plan_reset(
         &self,
-        policies: &PolicySet,
         now: MonoTime,
-        reset: CallerReset,
+        (reset, is_origin): (CallerReset, bool),
         step: ResetStep,
         limit: &Limit,
     ) -> (StoreCommand, ResetTicket) {
         let current = limit.term().id_at(self.cluster_time(now));
         let window_id = if step.is_previous { current.previous() } else { current };
         let key = Key { caller: reset.caller, limit: limit.id };
-        let known = self.with_shard(key, |shard| shard.known(key, window_id));
-        // The caller's own quantity is unknown here. With the largest one, all of its use fits.
-        let largest = policies.largest_limit(limit.id);
-        let floor = largest.map(|(policy, limit)| plan::floor(policy, limit, &known));
-        let floor = floor.unwrap_or_default();
-        let refund = self.refund_operation(now, limit, (key, window_id), floor, COUNT_MAX);
+        let refund = self.refund_operation(now, limit, (key, window_id), COUNT_MAX);
         let (clock, shows) = self.clock.with(|c| (c.store_offset(now), c.store_time(now)));
         // The previous window takes no more requests, but still counts.
         let validity = WindowValidity::of(limit.term(), current, clock);
@@ -180,62 +187,91 @@ impl<G: GuardFamily> Engine<G> {
             ttl: STORE_REMEMBERS,
             refusals: false,
         };
-        let operations = [Operation { not_after, ..refund }].into();
-        let command = StoreCommand { once: Some(once), ..StoreCommand::new(operations) };
-        (command, ResetTicket { id: reset.id, step, key, window: limit.term(), window_id })
+        // The caller's own quantity is unknown here.
+        let refund = Operation { not_after, quantity: 0, ..refund };
+        let command = if step.only_reads {
+            StoreCommand::new([Operation { work: Work::Refresh, ..refund }].into())
+        } else {
+            StoreCommand { once: Some(once), ..StoreCommand::new([refund].into()) }
+        };
+        (
+            command,
+            ResetTicket {
+                id: reset.id,
+                step,
+                key,
+                shape: self.shape_of(limit),
+                is_origin,
+                window_id,
+            },
+        )
     }
 
     /// Handles the result of a reset's command. One that refunded nothing although something is used is sent again: the
     /// store was not reached in time, or cannot refund rights yet.
-    pub(super) fn handle_reset(&self, now: MonoTime, ticket: &ResetTicket, result: &StoreResult) {
+    pub(super) fn handle_reset(
+        &self,
+        (asked_at, now): (MonoTime, MonoTime),
+        ticket: &ResetTicket,
+        result: &StoreResult,
+    ) {
         let is_done = match result {
             Ok(StoreReply::Done { operations, .. }) => {
-                let answers = operations.iter();
-                let (key, window, window_id) = (ticket.key, ticket.window, ticket.window_id);
-                self.note_answer(answers.map(|reply| (key, window, window_id, reply)));
-                let is_free = operations.iter().all(|op| op.passes && op.counts.net() == 0);
-                if is_free {
-                    self.refund_slots(now, ticket, true);
+                for (shape, reply) in ticket.shape.iter().zip(operations) {
+                    let (key, window_id) = (ticket.key, ticket.window_id);
+                    // A reset does not know the caller's quantity, which the cache may have.
+                    let shape = self.with_shard(key, |shard| {
+                        shard.cache.get(&key).map_or(*shape, |record| record.shape)
+                    });
+                    self.observe_refund((asked_at, now), (key, window_id), shape, reply);
+                    if ticket.is_origin && !shape.has_rights() {
+                        self.reset_other_regions(ticket, shape, &reply.entries);
+                    }
                 }
-                is_free
+                ticket.step.only_reads
+                    || operations.iter().all(|op| op.passes && op.counts.net() == 0)
             }
-            Ok(StoreReply::Repeated { now: reading, first, .. }) => {
-                // A session that began after the region's reset has counted only what was used since.
-                let is_older = now.since(self.began) > reading.since(first.at);
-                let is_same = first.answer.operations.iter().all(|(id, _)| *id == ticket.window_id);
-                if is_older && is_same {
-                    self.refund_slots(now, ticket, false);
-                }
+            Ok(StoreReply::Repeated { .. })
+                if ticket.is_origin
+                    && ticket
+                        .shape
+                        .is_some_and(|shape| shape.is_global() && !shape.has_rights()) =>
+            {
+                let read = ResetStep { only_reads: true, ..ticket.step };
+                return self.end_reset_step(ticket.id, Some(read), now);
+            }
+            Ok(StoreReply::Repeated { .. }) => {
+                // If it was this node's own call, no node has sent its result.
+                ticket
+                    .shape
+                    .inspect(|shape| self.refresh_at(now, ticket.key, *shape, ticket.window_id));
                 true
             }
             Ok(StoreReply::IdempotencyMismatch { .. }) => true,
             Ok(StoreReply::WrongWindow { .. }) | Err(_) => false,
         };
+        if is_done {
+            self.reserved.with(|reserved| reserved.empty_through(ticket.key, ticket.window_id));
+        }
         let (next, not_before) =
             if is_done { (ticket.step.next(), now) } else { (ticket.step, now + RETRY_AFTER) };
         self.end_reset_step(ticket.id, Some(next), not_before);
     }
 
-    /// Refunds all that this session has counted, and with `departed` also what departed sessions of this region have.
-    fn refund_slots(&self, now: MonoTime, ticket: &ResetTicket, departed: bool) {
-        let live = self.exchange.with(|exchange| exchange.live());
-        let (key, window_id) = (ticket.key, ticket.window_id);
-        self.reserved.with(|reserved| reserved.empty_through(key, window_id));
-        self.with_shard(key, |shard| {
-            let tick = Tick::of(now);
-            let refunded = shard.refund_own(key, window_id, COUNT_MAX, tick);
-            if departed {
-                shard.refund_departed(key, window_id, &live, tick);
-            }
-            shard.update_mirror(now, (key, window_id), CountSource::OWN, Micros::ZERO);
-            if let Some(mirror) = shard.mirrors.get_mut(&key) {
-                mirror.set_level(now, 0.0);
-            }
-            if let Some(forecast) = shard.hot_keys.touch(&key, now) {
-                forecast.handle_refund(window_id, refunded);
-            }
-        });
-        self.pace.note_change(now, self.settings.gossip);
+    /// Refunds all that the other regions' entries have, by a merge.
+    fn reset_other_regions(&self, ticket: &ResetTicket, shape: LimitShape, entries: &Entries) {
+        let free = |entry: &Entry| Entry {
+            counts: Counts { refunded: entry.counts.used, ..entry.counts },
+            ..*entry
+        };
+        let freed: Entries =
+            entries.of(ticket.window_id).filter(|entry| entry.counts.net() > 0).map(free).collect();
+        if !freed.is_empty() {
+            let change = Change::copy(ticket.key.caller, shape, ticket.window_id, &freed);
+            self.merges.with(|queue| {
+                queue.push(self.bucket_of(change.caller), change, MergeReason::Reset);
+            });
+        }
     }
 
     fn end_reset_step(&self, id: u64, next: Option<ResetStep>, not_before: MonoTime) {

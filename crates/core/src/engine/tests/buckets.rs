@@ -1,9 +1,8 @@
 //! A store on several servers: each bucket of callers is on one of them, and in an epoch of its own.
 
-use alloc::{collections::BTreeSet, format, string::String};
+use alloc::collections::BTreeSet;
 
 use super::*;
-use crate::store::{BUCKETS, CallerBucket};
 
 const SERVERS: usize = 4;
 
@@ -16,35 +15,24 @@ struct ClusterStore {
     servers: Vec<(RecordTable, Micros)>,
 }
 
-/// The outcome of a healing command.
-#[derive(Debug, Clone, Copy)]
-enum CommandResult {
-    Done,
-    AnswerLost,
-    Refused,
-    NotAsked,
-}
-
 impl ClusterStore {
     fn new(buckets: usize) -> Self {
-        let session = session("eu", "eu-0", 1);
+        let session = session(EU, 0, 1);
         let settings = EngineSettings {
             shards: 4,
             buckets,
-            cells_max: 10_000,
             call_max: Some(Micros::from_millis(30)),
             ..EngineSettings::new(session)
         };
-        let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
         let server = |at| (RecordTable::new(4_000, StoreEpoch(at + 1)), Micros::ZERO);
         let servers = (0..SERVERS as u64).map(server).collect();
-        let engine = Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
-        Self { engine, policies: policies(), now: MonoTime(0), servers }
+        let engine = engine(settings, MonoTime(0));
+        Self { engine, policies: parse(POLICIES), now: MonoTime(0), servers }
     }
 
     fn key(&self, name: &str, limit: usize) -> Key {
         let policy = &self.policies.policies[0];
-        let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", name)];
+        let attributes = &[("api_key", name)];
         Key { caller: policy.caller(&SECRET, attributes), limit: policy.limits[limit].id }
     }
 
@@ -64,7 +52,7 @@ impl ClusterStore {
 
     /// Requests units. Returns the decision, and how often the store was called.
     fn ask(&mut self, name: &str, cost: u64) -> (Decision, u32) {
-        let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", name)];
+        let attributes = &[("api_key", name)];
         let subject = [CheckSubject { attributes, cost }];
         let plan = self.engine.plan(&self.policies, &SECRET, self.now, &subject, Purpose::Charge);
         let CheckPlan::Send(mut command, mut ticket) = plan.expect("planned") else {
@@ -99,21 +87,21 @@ impl ClusterStore {
         all.filter(move |bucket| bucket % SERVERS == at).map(|bucket| CallerBucket(bucket as u16))
     }
 
-    /// Executes healing commands for a while; `fate` gives the outcome of each by its server.
-    fn heal(&mut self, steps: u64, mut fate: impl FnMut(usize) -> CommandResult) {
+    /// Carries out healing commands for a while; `fate` decides for each by its server.
+    fn heal(&mut self, steps: u64, mut fate: impl FnMut(usize) -> Fate) {
         for _ in 0..steps {
-            while let Some((command, ticket)) = self.engine.poll_command(&self.policies, self.now) {
-                let at = self.bucket_of(&command).index() % SERVERS;
-                let outcome = match fate(at) {
-                    CommandResult::Done => Ok(self.apply(&command)),
-                    CommandResult::AnswerLost => {
-                        self.apply(&command);
-                        Err(StoreFailure::Timeout)
-                    }
-                    CommandResult::Refused => Err(StoreFailure::Record),
-                    CommandResult::NotAsked => Err(StoreFailure::Refused),
-                };
-                self.engine.handle_command(&self.policies, self.now, ticket, outcome);
+            while let Some(StoreCall { request, ticket }) =
+                self.engine.poll_store(&self.policies, self.now)
+            {
+                let StoreRequest::Command(command) = request else { panic!("{request:?}") };
+                let result =
+                    fate(self.bucket_of(&command).index() % SERVERS).of(|| self.apply(&command));
+                self.engine.handle_store(
+                    &self.policies,
+                    self.now,
+                    ticket,
+                    result.map(StoreAnswer::Command),
+                );
             }
             self.now += Micros::from_millis(5);
         }
@@ -122,16 +110,12 @@ impl ClusterStore {
     fn stored(&self, name: &str) -> u64 {
         let key = self.key(name, 0);
         let (table, ahead) = &self.servers[self.engine.bucket_of(key.caller).index() % SERVERS];
-        table.get(&key, wall(self.now) + *ahead).map_or(0, |record| record.current.used)
+        table.get(&key, wall(self.now) + *ahead).map_or(0, |record| record.total(HOUR))
     }
 
     fn is_at(&self, name: &str, at: usize) -> bool {
         self.engine.bucket_of(self.key(name, 0).caller).index() % SERVERS == at
     }
-}
-
-fn names(count: usize) -> Vec<String> {
-    (0..count).map(|n| format!("key-{n}")).collect()
 }
 
 #[test]
@@ -152,11 +136,11 @@ fn only_buckets_that_begin_a_new_epoch_are_healed() {
         let mut commands = [0; SERVERS];
         spread.heal(600, |at| {
             commands[at] += 1;
-            CommandResult::Done
+            Fate::Done
         });
         let status = spread.engine.heal_status();
         assert!(!status.running, "{buckets}: {status:?}");
-        assert_eq!(status.healed as usize, 4 * lost, "two limits, in two passes");
+        assert_eq!(status.healed as usize, 2 * lost, "two limits");
         assert!(commands[1] > 0 && commands.iter().sum::<u32>() == commands[1], "{commands:?}");
         assert!(names.iter().all(|name| spread.stored(name) == 3));
     }
@@ -172,7 +156,7 @@ fn buckets_that_cannot_be_healed_hold_up_no_others() {
     }
     spread.wipe(0);
     spread.wipe(1);
-    spread.heal(500, |at| if at == 0 { CommandResult::NotAsked } else { CommandResult::Done });
+    spread.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Refused) } else { Fate::Done });
     let status = spread.engine.heal_status();
     let left = spread.buckets_of(0).filter(|bucket| {
         names.iter().any(|name| spread.engine.bucket_of(spread.key(name, 0).caller) == *bucket)
@@ -181,7 +165,7 @@ fn buckets_that_cannot_be_healed_hold_up_no_others() {
     for name in &names {
         assert_eq!(spread.stored(name), if spread.is_at(name, 0) { 0 } else { 3 });
     }
-    spread.heal(600, |_| CommandResult::Done);
+    spread.heal(600, |_| Fate::Done);
     assert!(!spread.engine.heal_status().running);
     assert!(names.iter().all(|name| spread.stored(name) == 3));
 }
@@ -220,52 +204,31 @@ proptest! {
         mut luck in any::<u32>(),
     ) {
         let mut spread = ClusterStore::new(1 << buckets);
-        let names = names(60);
+        let (names, mut admitted) = (names(60), [0; 60]);
         (0..SERVERS).for_each(|at| spread.look(at));
         for (key, cost, what) in steps {
             match what {
                 0 => spread.wipe(key % SERVERS),
-                1..4 => spread.heal(5, |_| {
-                    luck = luck.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-                    [CommandResult::Done, CommandResult::AnswerLost, CommandResult::Refused, CommandResult::NotAsked][luck as usize >> 30]
-                }),
-                _ => { spread.ask(&names[key], cost); }
+                1..4 => spread.heal(5, |_| FATES[draw(&mut luck)]),
+                _ => admitted[key] += cost * u64::from(spread.ask(&names[key], cost).0.allowed),
             }
         }
         for at in 0..SERVERS {
             spread.wipe(at);
         }
-        spread.heal(1_500, |_| CommandResult::Done);
+        spread.heal(1_500, |_| Fate::Done);
         prop_assert!(!spread.engine.heal_status().running);
-        for name in &names {
-            let known = spread.engine.known(spread.key(name, 0), WindowId(START.0 / 3_600_000_000));
-            prop_assert_eq!(spread.stored(name), known.own_region());
-        }
+        prop_assert_eq!(names.iter().map(|name| spread.stored(name)).collect::<Vec<_>>(), admitted);
     }
 }
 
 /// A limit under rights, and a store on several servers of which one begins anew.
 #[test]
 fn only_the_bucket_that_began_anew_waits_for_reports() {
-    use crate::rights::{RegionWeights, Regions};
-    const STRICT: &str = r#"
-[[policy]]
-name = "a"
-key = ["user"]
-[[policy.limit]]
-name = "long"
-quantity = 1000
-window = "10m"
-scope = "global"
-consistency = "strict"
-"#;
-    let of = |name: &str| RegionNumber::of(&RegionName::new(name).expect("a name"));
     let mut spread = ClusterStore::new(BUCKETS);
-    let regions = Regions::first(RegionWeights::even(&[of("eu")]).expect("a split"));
-    let settings = EngineSettings { regions, ..spread.engine.settings.clone() };
-    let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
-    spread.engine = Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
-    spread.policies = PolicySet::parse(STRICT).expect("right");
+    let settings = EngineSettings { regions: sharing(1), ..spread.engine.settings.clone() };
+    spread.engine = engine(settings, MonoTime(0));
+    spread.policies = parse(&global(1_000, "strict", "window = '10m'"));
     // Returns the buckets whose rosters were called about, and the most that were closed at a time.
     let run = |spread: &mut ClusterStore, tables: &mut Vec<RecordTable>| {
         spread.now += Micros::from_millis(300);

@@ -1,71 +1,121 @@
-//! Global buckets: what must not refill them.
+//! Global buckets: how levels travel between regions, and what must not refill them.
+use super::*;
+use crate::policy::RequestLimit;
 
-use alloc::format;
-
-use super::{reserve::ATTRIBUTES, *};
-use crate::{check::CheckOptions, policy::RequestLimit};
-
-/// Policies with one global bucket of 100 tokens a second. Requests may bring another quantity.
-fn bucket(consistency: &str) -> PolicySet {
-    let text = format!(
-        "[[policy]]\nname = 'p'\nkey = ['api_key']\nrequest_limits = true\n\
-         [[policy.limit]]\nname = 'l'\nquantity = 100\nwindow = '1s'\nalgorithm = 'token-bucket'\n\
-         scope = 'global'\nconsistency = '{consistency}'"
-    );
-    PolicySet::parse(&text).expect("a policy")
+/// One global bucket of 100 tokens, which drains in `window`. Requests may bring another quantity.
+fn bucket(consistency: &str, window: &str) -> String {
+    let lines = format!("window = '{window}'\nalgorithm = 'token-bucket'");
+    global(100, consistency, &lines).replace("key =", "request_limits = true\nkey =")
 }
 
 /// One region with one node, whose store is open for rights.
 fn one_region(consistency: &str) -> World {
-    let mut world = World::new(vec![session("eu", "eu-0", 1)]);
-    let eu = RegionNumber::of(&RegionName::new("eu").expect("a name"));
-    let regions = Regions::first(RegionWeights::even(&[eu]).expect("a split"));
-    let settings = EngineSettings { regions, ..world.nodes[0].0.settings.clone() };
-    let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
-    world.nodes[0].0 = Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
-    world.policies = bucket(consistency);
-    world.nodes[0].0.handle_store_clock(world.now, world.now, wall(world.now));
-    world.run_with_store(6_000);
+    let mut world =
+        World::tuned(&bucket(consistency, "1s"), &[EU], |settings| settings.regions = sharing(1));
+    world.run(6_000);
+    world
+}
+
+fn two_regions(window: &str) -> World {
+    let mut world = World::of(&bucket("plain", window), &[EU, US]);
+    world.run(5_000);
     world
 }
 
 impl World {
-    /// Lets time pass, and carries out the background calls of the first node.
-    fn run_with_store(&mut self, ms: u64) {
-        for _ in 0..ms / 10 {
-            self.run(10, |_, _| true);
-            let (engine, store) = &mut self.nodes[0];
-            while let Some(StoreCall { request, ticket }) =
-                engine.poll_store(&self.policies, self.now)
-            {
-                let answer = match request {
-                    StoreRequest::Command(command) => {
-                        StoreAnswer::Command(store.apply(&command, wall(self.now)).expect("room"))
-                    }
-                    StoreRequest::Roster(_, call) => {
-                        StoreAnswer::Roster(store.answer_roster(&call))
-                    }
-                };
-                engine.handle_store(&self.policies, self.now, ticket, Ok(answer));
-            }
-        }
-    }
-
     /// Whether a check passes that brings its own quantity.
     fn passes_with(&mut self, quantity: u64, cost: u64) -> bool {
         let limits = [RequestLimit { name: "l".into(), quantity, ..RequestLimit::default() }];
-        self.ask_in(0, cost, &CheckOptions { limits: &limits, ..CheckOptions::default() }, true)
+        self.check_with(0, cost, &CheckOptions { limits: &limits, ..CheckOptions::default() })
             .allowed
+    }
+
+    /// Asserts each node's level of `k`, to within the token that rounding may add.
+    #[track_caller]
+    fn assert_levels(&mut self, expected: u64) {
+        let levels = self.used_everywhere();
+        assert!(
+            levels.iter().all(|level| level.abs_diff(expected) <= 1),
+            "{levels:?} for {expected}"
+        );
     }
 }
 
 #[test]
-fn reading_usage_does_not_refill_a_mirror_of_another_quantity() {
+fn fresh_use_raises_the_level_in_all_regions() {
+    let mut world = two_regions("100s");
+    assert!(world.ask(0, "k", 30) && world.ask(1, "k", 40));
+    world.run(10_000);
+    world.assert_levels(60);
+    // The entries have more than the level when the next window begins.
+    world.run(80_000);
+    assert!(world.ask(0, "k", 20));
+    world.run(6_000);
+    assert!(world.ask(1, "k", 20));
+    world.run(1_000);
+    world.assert_levels(33);
+}
+
+#[test]
+fn use_that_returns_after_a_loss_raises_the_level_only_by_what_has_not_drained() {
+    for loses_node in [false, true] {
+        let mut world = two_regions("100s");
+        assert!(world.ask(0, "k", 50) && world.ask(1, "k", 50));
+        world.run(70_000);
+        world.wipe(EU);
+        if loses_node {
+            world.restart(0);
+        }
+        world.run(1_000);
+        world.assert_levels(29);
+    }
+}
+
+#[test]
+fn a_fresh_change_of_an_entry_that_was_evicted_raises_the_level_no_higher_than_the_senders() {
+    let mut world = two_regions("100s");
+    assert!(world.ask(1, "k", 100));
+    world.run(70_000);
+    world.stores[EU] = RecordTable::new(100, StoreEpoch(1));
+    assert!(world.ask(1, "k", 1));
+    world.run(1_000);
+    assert!((30..=33).contains(&world.used(0, "k")), "{}", world.used(0, "k"));
+}
+
+#[test]
+fn after_a_cut_the_higher_level_holds() {
+    let mut world = two_regions("100s");
+    assert!(world.ask(0, "k", 100) && world.ask(1, "k", 60));
+    world.run_cut(30_000, |_, _| false);
+    world.run(3_000);
+    world.assert_levels(67);
+}
+
+#[test]
+fn a_sweep_does_not_refill_a_bucket_whose_quantity_has_changed() {
+    // During a cut, `us` keeps the first quantity.
+    for is_cut in [false, true] {
+        let mut world = two_regions("10h");
+        assert!(world.passes_with(10, 1));
+        world.run(1_000);
+        assert!(world.passes_with(1_000, 900));
+        world.run_cut(70_000, |from, _| !is_cut || from == 1);
+        assert!(world.nodes[1].stats().exchange.swept > 0);
+        assert!(!world.passes_with(1_000, 200), "{is_cut}");
+
+        world.run(3_000);
+        let record = world.stores[US].get(&world.key("k", 0), wall(world.now)).expect("a record");
+        assert_eq!(record.quantity, 1_000, "{is_cut}");
+    }
+}
+
+#[test]
+fn reading_usage_does_not_refill_a_bucket_of_another_quantity() {
     for quantity in [10, 1_000] {
         let mut world = one_region("plain");
         assert!(world.passes_with(quantity, quantity));
         world.used(0, "k");
-        world.run_with_store(200);
+        world.run(200);
         assert!(!world.passes_with(quantity, quantity / 2), "{quantity}");
         assert!(world.passes_with(quantity, quantity / 10), "{quantity}");
     }
@@ -76,51 +126,37 @@ fn reading_usage_does_not_renew_rights_of_another_quantity() {
     // The second run crosses the end of a term.
     for wait in [0, 53_900] {
         let mut world = one_region("strict");
-        world.run_with_store(wait);
+        world.run(wait);
         assert!(world.passes_with(10, 10), "{wait}");
         assert_eq!(world.used(0, "k"), 10, "{wait}");
-        world.run_with_store(200);
+        world.run(200);
         world.used(0, "k");
-        assert!(!world.passes_with(10, 3), "{wait}");
-        assert!(world.passes_with(10, 2), "{wait}");
+        assert!(!world.passes_with(10, 3) && world.passes_with(10, 2), "{wait}");
     }
 }
 
 #[test]
 fn usage_shows_rights_that_the_node_has_not_spent_itself() {
     let mut world = one_region("strict");
-    let subject = [CheckSubject { attributes: &ATTRIBUTES("k"), cost: 40 }];
-    let (engine, store) = &mut world.nodes[0];
-    let plan = engine.plan(&world.policies, &SECRET, world.now, &subject, Purpose::Charge);
     // The node never receives the reply, as if a sibling had sent the command.
-    let Ok(CheckPlan::Send(command, _)) = plan else { panic!("no command") };
-    store.apply(&command, wall(world.now)).expect("room");
-    world.run_with_store(100);
-    let usage = world.ask_with(0, "k", 1, Purpose::Usage, true).limits.remove(0);
+    let (command, _) = world.plan(0, 40, &CheckOptions::default());
+    world.apply(0, &command).expect("carried out");
+    world.run(100);
+    let usage = world.usage(0, "k").limits.remove(0);
     assert_eq!((usage.used, usage.regions[0].counts.used), (30, 30));
 }
 
-/// Two connected regions with a `plain` bucket.
-fn two_regions() -> World {
-    let mut world = World::new(vec![session("eu", "eu-0", 1), session("us", "us-0", 2)]);
-    world.policies = bucket("plain");
-    world.connect(0, 1);
-    world.run(2_000, |_, _| true);
-    world
-}
-
 #[test]
-fn a_mirror_refunds_only_tokens_that_have_not_drained() {
-    // The node that has reserved counts from the charge, and its peer from the end of the window.
+fn a_settlement_refunds_only_tokens_that_have_not_drained() {
+    // The region that has reserved counts from the charge, and the other from the end of the window.
     for (wait, cost, free) in [(1_700, 100, [15, 25]), (500, 45, [60, 100]), (50, 1, [95, 100])] {
-        let mut world = two_regions();
-        let reservation = world.reserve(0, 100).expect("room");
-        world.run(wait, |_, _| true);
+        let mut world = two_regions("1s");
+        let reservation = world.reserve(0, 100);
+        world.run(wait);
         assert!(world.ask(0, "k", cost));
-        world.run(100, |_, _| true);
-        let cancel = world.nodes[0].0.settle(&world.policies, world.now, reservation, 0, true);
-        world.run_update(0, 0, cancel).expect("accepted");
-        world.run(100, |_, _| true);
+        world.run(100);
+        world.settle(0, &reservation, 0).expect("accepted");
+        world.run(100);
         for (at, free) in free.into_iter().enumerate() {
             // The result depends a little on when frames are sent.
             let found = 100 - world.used(at, "k");
@@ -131,42 +167,15 @@ fn a_mirror_refunds_only_tokens_that_have_not_drained() {
 
 #[test]
 fn a_healed_store_keeps_the_debt_of_a_bucket() {
-    for is_checked_first in [false, true] {
-        let mut world = one_region("strict");
-        let subject = CheckSubject { attributes: &ATTRIBUTES("k"), cost: 10_000 };
-        let options = CheckOptions::default();
-        let report =
-            world.nodes[0].0.report(&world.policies, &SECRET, world.now, subject, &options);
-        world.run_update(0, 0, report.expect("planned")).expect("accepted");
-        world.run_with_store(100);
-        world.wipe(0);
-        if is_checked_first {
-            assert!(!world.ask(0, "k", 1));
-        } else {
-            assert!(!world.ask(0, "another", 1));
-        }
-        world.run_with_store(10_000);
+    for (consistency, first) in [("strict", "k"), ("strict", "another"), ("plain", "another")] {
+        let mut world = one_region(consistency);
+        world.run_update(0, world.report(0, 10_000, &CheckOptions::default())).expect("accepted");
+        world.run(100);
+        world.wipe(EU);
+        assert_eq!(world.ask(0, first, 1), consistency == "plain");
+        world.run(10_000);
         assert!(world.ask(0, "another", 1), "the store is open again");
-        assert!(!world.ask(0, "k", 1), "{is_checked_first}");
-        assert!((8_900..9_200).contains(&world.used(0, "k")), "{is_checked_first}");
+        assert!(!world.ask(0, "k", 1), "{consistency}, {first}");
+        assert!((8_900..9_200).contains(&world.used(0, "k")), "{consistency}, {first}");
     }
-}
-
-#[test]
-fn a_refused_check_does_not_hide_the_charge_of_one_under_way() {
-    let mut world = one_region("plain");
-    let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", "k")];
-    let (engine, store) = &mut world.nodes[0];
-    let plans = [101, 100].map(|cost| {
-        let subjects = [CheckSubject { attributes, cost }];
-        engine
-            .plan(&world.policies, &SECRET, world.now, &subjects, Purpose::Charge)
-            .expect("planned")
-    });
-    for plan in plans {
-        let CheckPlan::Send(command, ticket) = plan else { panic!("it needs the store") };
-        let reply = store.apply(&command, wall(world.now)).expect("room");
-        let _ = engine.complete(world.now, ticket, Ok(reply));
-    }
-    assert!(!world.ask_with(0, "k", 50, Purpose::Charge, true).allowed);
 }

@@ -4,41 +4,39 @@ use super::*;
 
 /// One node, whose limit has these lines: 10 in ten seconds.
 fn world(lines: &str) -> World {
-    let mut world = World::new(vec![session("eu", "eu-0", 1)]);
-    let text = alloc::format!(
-        "[[policy]]\nname = \"api\"\nmatch = {{ route = \"/api/**\" }}\nkey = [\"api_key\"]\n\
-         [[policy.limit]]\nname = \"l\"\nquantity = 10\nwindow = \"10s\"\nscope = 'region'\n{lines}\n"
-    );
-    world.policies = PolicySet::parse(&text).expect("the policies are right");
-    world
+    World::of(
+        &policy("", &format!("quantity = 10\nwindow = '10s'\nscope = 'region'\n{lines}")),
+        &[EU],
+    )
 }
 
 const ALGORITHMS: [&str; 4] = ["sliding-window", "sliding-log", "token-bucket", "leaky-bucket"];
 
 fn each(test: impl Fn(&str, World)) {
     for algorithm in ALGORITHMS {
-        test(algorithm, world(&alloc::format!("algorithm = \"{algorithm}\"")));
+        test(algorithm, world(&format!("algorithm = \"{algorithm}\"")));
     }
 }
 
 impl World {
     /// How many of `asked` requests pass; `answers`: whether the store does.
     fn passing(&mut self, asked: u64, answers: bool) -> u64 {
-        let ask = |_: &u64| self.ask_with(0, "k", 1, Purpose::Charge, answers).allowed;
-        (0..asked).filter(ask).count() as u64
+        self.down = (!answers).then_some(EU);
+        (0..asked).filter(|_| self.ask(0, "k", 1)).count() as u64
     }
 
     /// The time until the current window ends.
     fn until_next_label(&self) -> u64 {
-        10_000 - self.nodes[0].0.cluster_time(self.now).0 / 1_000 % 10_000
+        10_000 - self.nodes[0].cluster_time(self.now).0 / 1_000 % 10_000
     }
 }
 
 #[test]
-fn a_store_that_forgot_is_told_what_was_used() {
+fn a_store_that_lost_a_meter_is_healed() {
     each(|algorithm, mut world| {
         assert_eq!(world.passing(8, true), 8, "{algorithm}");
-        world.wipe(0);
+        world.wipe(EU);
+        world.run(300);
         assert_eq!(world.passing(5, true), 2, "{algorithm}");
     });
 }
@@ -49,6 +47,8 @@ fn what_was_admitted_without_the_store_weighs_when_it_is_back() {
         assert_eq!(world.passing(3, true), 3, "{algorithm}");
         assert_eq!(world.passing(20, false), 7, "{algorithm}");
         assert_eq!(world.passing(5, true), 0, "{algorithm}");
+        world.run(300);
+        assert_eq!((world.used(0, "k"), world.passing(5, true)), (10, 0), "{algorithm}");
     });
 }
 
@@ -64,16 +64,17 @@ fn a_store_that_fails_answers_and_fails_again_adds_no_units() {
 fn what_was_admitted_without_the_store_weighs_in_the_next_label_too() {
     each(|algorithm, mut world| {
         let wait = world.until_next_label() - 1_000;
-        world.run(wait, |_, _| true);
+        world.run(wait);
         assert_eq!(world.passing(20, false), 10, "{algorithm}");
         // Two seconds on, in the next window, two tokens have come back, and a tenth of the window is over.
-        world.run(2_000, |_, _| true);
+        world.run(2_000);
         let expected = match algorithm {
             "sliding-log" => 0,
             "sliding-window" => 1,
-            // The time of the use within the window is unknown, so it counts as if at the end.
-            _ => 1,
+            _ => 2,
         };
+        world.down = None;
+        world.run(200);
         assert_eq!(world.passing(5, true), expected, "{algorithm}");
     });
 }
@@ -84,10 +85,18 @@ fn a_bucket_goes_on_at_its_rate_without_the_store() {
     assert_eq!(world.passing(5, false), 3);
     // One token a second, across windows.
     for _ in 0..25 {
-        world.run(1_000, |_, _| true);
+        world.run(1_000);
         assert_eq!(world.passing(5, false), 1);
     }
     assert_eq!(world.passing(5, true), 0);
+}
+
+#[test]
+fn a_bucket_drains_without_the_store_through_windows_without_a_request() {
+    let mut world = world("algorithm = \"token-bucket\"\nburst = 100");
+    assert_eq!(world.passing(60, false), 60);
+    world.now += Micros::from_secs(30);
+    assert_eq!(world.passing(100, false), 70);
 }
 
 #[test]
@@ -96,7 +105,7 @@ fn a_bucket_that_is_full_when_the_store_fails_drains_all_the_same() {
     assert_eq!(world.passing(10, true), 10);
     for _ in 0..15 {
         assert_eq!(world.passing(3, false), 0);
-        world.run(1_000, |_, _| true);
+        world.run(1_000);
         assert_eq!(world.passing(3, false), 1);
     }
 }
@@ -104,16 +113,18 @@ fn a_bucket_that_is_full_when_the_store_fails_drains_all_the_same() {
 #[test]
 fn a_cost_above_a_nodes_share_waits_for_the_store() {
     let mut world = world("algorithm = \"token-bucket\"");
-    world.nodes[0].0.views.with(|views| views.live_nodes = 3);
-    let refused = world.ask_with(0, "k", 4, Purpose::Charge, false).limits.remove(0);
+    world.nodes[0].views.with(|views| views.live_nodes = 3);
+    world.down = Some(EU);
+    let refused = world.check(0, 5).limits.remove(0);
     assert_eq!((refused.allowed, refused.remaining, refused.retry_after), (false, 3, None));
+    assert!(world.check(0, 4).allowed, "a third of 10, rounded up");
 }
 
 #[test]
 fn a_bucket_says_without_the_store_when_the_next_request_passes() {
     let mut world = world("algorithm = \"token-bucket\"");
-    let ask =
-        |world: &mut World| world.ask_with(0, "k", 1, Purpose::Charge, false).limits.remove(0);
+    world.down = Some(EU);
+    let ask = |world: &mut World| world.check(0, 1).limits.remove(0);
     for left in (0..10).rev() {
         assert_eq!(ask(&mut world).remaining, left);
     }
@@ -122,9 +133,9 @@ fn a_bucket_says_without_the_store_when_the_next_request_passes() {
         let refused = ask(&mut world);
         assert_eq!((refused.allowed, refused.remaining), (false, 0));
         assert_eq!(refused.retry_after, Some(Micros::from_secs(1)));
-        world.run(990, |_, _| true);
+        world.run(990);
         assert!(!ask(&mut world).allowed);
-        world.run(10, |_, _| true);
+        world.run(10);
         assert!(ask(&mut world).allowed);
     }
 }
@@ -136,19 +147,15 @@ fn a_smaller_quantity_after_a_reload_makes_nobody_wait_for_the_larger_one_to_dra
     let waits = [Micros::from_secs(120), Micros::from_secs(60), buckets, buckets, buckets];
     let shaper = "leaky-bucket\"\nshaper = true #";
     for (algorithm, longest) in ALGORITHMS.into_iter().chain([shaper]).zip(waits) {
-        let lines = alloc::format!("algorithm = \"{algorithm}\"");
+        let lines = format!("algorithm = \"{algorithm}\"");
         let mut world = world(&lines);
         let of = |quantity: u64| {
-            let text = alloc::format!(
-                "[[policy]]\nname = \"api\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
-                 quantity = {quantity}\nwindow = \"1m\"\n{lines}\n"
-            );
-            PolicySet::parse(&text).expect("the policies are right")
+            parse(&policy("", &format!("quantity = {quantity}\nwindow = '1m'\n{lines}")))
         };
         world.policies = of(1_000);
         assert!(world.ask(0, "k", 995), "{algorithm}");
         world.policies = of(50);
-        let refused = world.ask_with(0, "k", 1, Purpose::Charge, true);
+        let refused = world.check(0, 1);
         let wait = refused.limits[0].retry_after.expect("it may pass later");
         assert!(!refused.allowed && wait <= longest, "{algorithm}: {wait:?}");
         world.now += wait;
@@ -158,35 +165,16 @@ fn a_smaller_quantity_after_a_reload_makes_nobody_wait_for_the_larger_one_to_dra
 
 #[test]
 fn what_callers_refund_late_in_a_window_comes_back() {
-    use crate::engine::CallerRefundResult;
     each(|algorithm, mut world| {
         let late = world.until_next_label() - 2_000;
-        world.run(late, |_, _| true);
+        world.run(late);
         assert!(world.ask(0, "k", 5), "{algorithm}");
-        world.run(1_000, |_, _| true);
-        let attributes: &Attributes<'_> = &[("route", "/api/x"), ("api_key", "k")];
-        let cluster = world.nodes[0].0.cluster_time(world.now);
-        let label = world.policies.policies[0].limits[0].window.id_at(cluster);
-        let refund = |world: &mut World, cost: u64| {
-            let subject = CheckSubject { attributes, cost };
-            let (engine, store) = &mut world.nodes[0];
-            let planned = engine.plan_caller_refund(
-                &world.policies,
-                &SECRET,
-                world.now,
-                &subject,
-                label,
-                None,
-            );
-            let (command, ticket) = planned.expect("the window is known");
-            let reply = store.apply(&command, wall(world.now)).expect("room");
-            engine.handle_caller_refund(world.now, ticket, &Ok(reply))
-        };
+        world.run(1_000);
         // What stays charged of each: nothing; four of six, since no more was used.
-        let charged = [3, 6].map(|cost| refund(&mut world, cost));
+        let charged = [3, 6].map(|cost| world.refund(0, cost));
         let expected = [0, 4].map(CallerRefundResult::Charged);
         assert_eq!(charged, expected, "{algorithm}");
-        let usage = world.ask_with(0, "k", 1, Purpose::Usage, true);
+        let usage = world.usage(0, "k");
         assert_eq!((usage.limits[0].used, usage.limits[0].remaining), (0, 10), "{algorithm}");
         assert!(world.ask(0, "k", 10), "{algorithm}");
     });

@@ -1,103 +1,108 @@
-//! Resets: every region refunds what a caller has used.
-
+//! Resets: an operator frees a caller in all regions.
 use super::*;
-use crate::engine::CallerReset;
 
-/// The reset of `k` under the first limit, with this number, requested now.
-fn request(world: &World, id: u64) -> CallerReset {
-    let policy = &world.policies.policies[0];
-    let caller = policy.caller(&SECRET, &[("api_key", "k")]);
-    let at = world.nodes[0].0.cluster_time(world.now);
-    CallerReset { id, at, caller, limit: policy.limits[0].id }
-}
+impl World {
+    /// Requests the reset of `k` under a limit at the first node.
+    fn reset(&mut self, limit: usize) -> CallerReset {
+        let (key, at) = (self.key("k", limit), self.nodes[0].cluster_time(self.now));
+        let reset =
+            CallerReset { id: self.nodes[0].hold_id().0, at, caller: key.caller, limit: key.limit };
+        assert!(self.nodes[0].reset_caller(self.now, reset, true));
+        self.run(500);
+        reset
+    }
 
-/// Tells a node of a reset, and lets it carry out what is due.
-fn carry_out(world: &mut World, at: usize, reset: CallerReset) {
-    let (now, policies) = (world.now, world.policies.clone());
-    let (engine, store) = &mut world.nodes[at];
-    assert!(engine.reset_caller(now, reset));
-    while let Some((command, ticket)) = engine.poll_command(&policies, now) {
-        let reply = store.apply(&command, wall(now)).expect("room");
-        engine.handle_command(&policies, now, ticket, Ok(reply));
+    /// Another node receives a reset.
+    fn pass_on(&mut self, at: usize, reset: CallerReset) {
+        assert!(self.nodes[at].reset_caller(self.now, reset, false));
+        self.run(500);
     }
 }
 
 #[test]
-fn a_reset_frees_a_caller_in_every_region_that_has_heard_of_it() {
+fn a_reset_frees_a_caller_in_all_regions_once() {
     let mut world = three_regions();
-    for at in 0..3 {
-        assert!(world.ask(at, "k", 30));
+    (0..3).for_each(|at| assert!(world.ask(at, "k", 30)));
+    world.run(5_000);
+    let reset = world.reset(0);
+    assert_eq!(world.used_everywhere(), [0; 3]);
+    assert!(!world.ask(0, "k", 21), "the other limit keeps its count");
+    (1..3).for_each(|at| world.pass_on(at, reset));
+    world.reset(1);
+    assert!(world.ask(0, "k", 50));
+    world.pass_on(0, reset);
+    // A node that starts later ignores it, although the store has forgotten it.
+    world.run(61_000);
+    world.restart(0);
+    world.pass_on(0, reset);
+    assert_eq!(world.used_everywhere(), [50; 3]);
+}
+
+#[test]
+fn a_region_that_misses_a_reset_takes_it_from_its_own_entry_and_keeps_its_later_use() {
+    let mut world = World::new(&[EU, US]);
+    assert!(world.ask(1, "k", 30));
+    world.run(5_000);
+    world.disconnect(0, 1);
+    world.reset(0);
+    assert!(world.ask(1, "k", 5));
+    world.connect(0, 1);
+    world.run(500);
+    assert_eq!(world.used_everywhere(), [5; 2]);
+}
+
+#[test]
+fn a_reset_frees_every_algorithm_and_the_use_of_a_dead_region() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let mut world = World::of(
+            &global(100, "plain", &format!("window = '1m'\nalgorithm = '{algorithm}'")),
+            &[EU, US, AP],
+        );
+        world.run(55_000);
+        (0..3).for_each(|at| assert!(world.ask(at, "k", 30)));
+        world.run(if algorithm == "fixed-window" { 1_000 } else { 6_000 });
+        world.kill(2);
+        let reset = world.reset(0);
+        world.pass_on(1, reset);
+        assert_eq!([0, 1].map(|at| world.used(at, "k")), [0; 2], "{algorithm}");
     }
-    world.settle();
-    assert!(!world.ask(0, "k", 20));
-    let reset = request(&world, 7);
-    carry_out(&mut world, 0, reset);
-    carry_out(&mut world, 1, reset);
-    world.settle();
-    assert_eq!([0, 1, 2].map(|at| world.used(at, "k")), [30; 3], "only `ap` has not heard of it");
-    carry_out(&mut world, 2, reset);
-    world.settle();
-    assert_eq!([0, 1, 2].map(|at| world.used(at, "k")), [0; 3]);
-    assert!(!world.ask(1, "k", 50), "the other limit keeps its count");
-    let limit = world.policies.policies[0].limits[1].id;
-    let other = CallerReset { limit, ..request(&world, 8) };
-    carry_out(&mut world, 1, other);
-    assert!(world.ask(1, "k", 50));
-    world.settle();
-    carry_out(&mut world, 1, reset);
-    world.settle();
-    assert_eq!([0, 1, 2].map(|at| world.used(at, "k")), [50; 3], "a reset is carried out once");
 }
 
 #[test]
-fn what_a_departed_session_has_counted_is_refunded_too() {
-    let mut world = three_regions();
-    assert!(world.ask(0, "k", 40));
-    world.settle();
-    world.restart(0);
-    world.connect(0, 1);
-    world.connect(0, 2);
-    world.settle();
-    assert_eq!(world.used(1, "k"), 40);
-    let reset = request(&world, 7);
-    carry_out(&mut world, 0, reset);
-    world.settle();
-    assert_eq!([0, 1, 2].map(|at| world.used(at, "k")), [0; 3]);
-
-    // A node that starts later ignores the reset: what was used since stays.
-    assert!(world.ask(0, "k", 40));
-    world.settle();
-    world.restart(0);
-    world.connect(0, 1);
-    world.settle();
-    carry_out(&mut world, 0, reset);
-    assert_eq!(world.used(1, "k"), 40);
+fn a_reset_frees_the_use_of_other_regions_whichever_sibling_is_first() {
+    let mut world = World::new(&[EU, US, EU]);
+    assert!(world.ask(0, "k", 10) && world.ask(1, "k", 30));
+    world.run(5_000);
+    let (key, at) = (world.key("k", 0), world.nodes[0].cluster_time(world.now));
+    let reset = CallerReset { id: 7, at, caller: key.caller, limit: key.limit };
+    world.pass_on(2, reset);
+    assert!(world.nodes[0].reset_caller(world.now, reset, true));
+    world.run(500);
+    assert_eq!(world.used_everywhere(), [0; 3]);
 }
 
 #[test]
-fn a_store_that_does_not_answer_is_called_again() {
+fn a_reset_waits_for_its_store_and_outlives_a_loss_of_it() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 40));
-    let (now, policies, reset) = (world.now, world.policies.clone(), request(&world, 7));
-    let (engine, _) = &world.nodes[0];
-    assert!(engine.reset_caller(now, reset));
-    let (_, ticket) = engine.poll_command(&policies, now).expect("a command");
-    engine.handle_command(&policies, now, ticket, Err(StoreFailure::Timeout));
-    assert!(engine.poll_command(&policies, now).is_none(), "not at once");
-    assert!(engine.next_store(now) <= now + Micros::from_secs(1));
-    assert!(engine.poll_command(&policies, now + Micros::from_secs(1)).is_some());
+    world.down = Some(EU);
+    world.reset(0);
+    world.down = None;
+    world.run(1_500);
+    assert_eq!(world.used_everywhere(), [0; 3]);
+    world.wipe(EU);
+    world.run(1_000);
+    assert_eq!(world.used_everywhere(), [0; 3]);
 }
 
 #[test]
 fn a_reservation_from_before_a_reset_refunds_no_later_use() {
     let mut world = three_regions();
-    let reservation = world.reserve(0, 20).expect("there is room");
-    let reset = request(&world, 7);
-    carry_out(&mut world, 0, reset);
+    let reservation = world.reserve(0, 20);
+    world.reset(0);
     assert!(world.ask(0, "k", 30));
-    let settlement = world.nodes[0].0.settle(&world.policies, world.now, reservation, 0, true);
-    world.run_update(0, 0, settlement).expect("it is still settled");
-    world.settle();
-    assert_eq!([0, 1].map(|at| world.used(at, "k")), [30; 2]);
+    world.settle(0, &reservation, 0).expect("it is still settled");
+    world.run(500);
+    assert_eq!(world.used_everywhere(), [30; 3]);
     assert!(world.ask(0, "k", 20), "the limit that was not reset has its refund");
 }

@@ -26,7 +26,7 @@ impl<G: GuardFamily> Engine<G> {
         let each = || check.planned.iter().zip(replies);
         // As refusals, so that they have a waiting time.
         let verdicts = each()
-            .map(|(plan, reply)| plan.verdict(false, reply.counts, reply.status, peers.cluster));
+            .map(|(plan, reply)| plan.verdict(false, reply.total(), reply.status, peers.cluster));
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
             if reply.rights.as_ref().is_none_or(|state| state.access == Access::Open) {
@@ -48,8 +48,10 @@ impl<G: GuardFamily> Engine<G> {
             let kept = ticket.parts.iter().map(|part| part.result.0.kept).max().unwrap_or(0);
             ticket.known = Progress { kept, ..ticket.goal };
         }
-        if let Some(reservation) = ticket.reservation.as_ref().filter(|_| ticket.known.is_final) {
-            self.close_reservation(now, reservation, ticket.known);
+        match &ticket.reservation {
+            Some(reservation) if ticket.known.is_final => self.close_reservation(reservation),
+            Some(reservation) => self.renew_reservation(now, reservation),
+            None => {}
         }
         self.updates.with(|updates| updates.remember(now, &ticket));
         let verdicts = ticket.parts.iter_mut().flat_map(|part| part.result.1.drain(..)).collect();
@@ -80,7 +82,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             self.charge_fallback((now, cluster), &part.check);
             part.check.planned.iter_mut().for_each(|plan| plan.cost = 0);
-            verdicts.extend(self.answer_fallback(now, &part.check, reason).limits);
+            verdicts.extend(self.answer_fallback(now, &part.check, reason, false).limits);
         }
         if let Some(shows) =
             self.clock.with(|clock| clock.store_time(now)).filter(|_| !progress.is_final)

@@ -8,7 +8,11 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{Engine, idempotency::idempotency_of, tasks::SETTLING_KEPT};
+use super::{
+    Engine,
+    idempotency::idempotency_of,
+    tasks::{BRIEF, SETTLING_KEPT},
+};
 use crate::{
     check::{
         CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict, MatchedLimit,
@@ -221,17 +225,20 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// The ID of a report without an idempotency key, which the store remembers for `ttl`.
-    fn unnamed(&self, ttl: Micros) -> Idempotency {
+    pub(super) fn unnamed(&self, ttl: Micros) -> Idempotency {
         let id = RequestId([self.next_random(), self.next_random()]);
         Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
     }
 
-    fn begin_report(&self, now: MonoTime, mut ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
-        for plan in ticket.parts.iter_mut().flat_map(|part| &mut part.check.planned) {
+    fn begin_report(&self, now: MonoTime, ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
+        for plan in ticket
+            .parts
+            .iter()
+            .flat_map(|part| &part.check.planned)
+            .filter(|plan| plan.has_rights())
+        {
             let label = plan.limit().term().id_at(self.cluster_time(now));
-            plan.countable = self.with_shard(plan.key, |shard| plan.can_be_counted(shard, label));
-            // As for a check, only spent rights must be counted in the node too.
-            if !plan.countable && plan.has_rights() {
+            if !self.with_shard(plan.key, |shard| shard.accounts.has_room(&plan.key, label)) {
                 return UpdateStep::Done(Err(UpdateError::Full));
             }
         }
@@ -250,8 +257,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> UpdateStep {
         let planned = PlannedLimit::of_reservation(policies, &reservation);
         let is_simple = is_final && reservation.charged.iter().all(|charge| actual <= charge.cost);
-        let kept =
-            if is_simple { self.settlement_kept(&reservation, &planned) } else { SETTLING_KEPT };
+        let kept = if is_simple && reservation.lasts <= BRIEF { BRIEF } else { SETTLING_KEPT };
         let once = reservation.idempotency(reservation.renews_for() + kept);
         self.begin_update(
             now,
@@ -407,7 +413,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Operation {
         let clock = self.clock.with(|clock| clock.store_offset(now));
         let basis = plan.map_or(Basis::Count, |plan| {
-            WindowValidity::of(plan.limit().term(), charge.label, clock).basis(plan.limit(), 0)
+            WindowValidity::of(plan.limit().term(), charge.label, clock).basis(plan.limit())
         });
         Operation::new(charge.key, charge.label, basis, work)
     }

@@ -133,12 +133,19 @@ impl<G: GuardFamily> Engine<G> {
         }
         if admitted {
             self.clock.with(|clock| clock.settle());
-            self.count_check(
-                now,
-                &part.check,
-                true,
-                of_limits.iter().map(|reply| (reply.passes, Some(reply.counts))),
-            );
+            for (hold, reply) in part.holds.iter().zip(of_holds) {
+                if let Some(shape) =
+                    part.plan_of(hold.key).and_then(|plan| self.shape_of(plan.limit()))
+                {
+                    self.observe_refund(
+                        (part.check.asked_at, now),
+                        (hold.key, hold.label),
+                        shape,
+                        reply,
+                    );
+                }
+            }
+            self.observe_check((now, self.cluster_time(now)), &part.check, true, of_limits);
             return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
         }
         if part
@@ -185,17 +192,17 @@ impl<G: GuardFamily> Engine<G> {
         let mut replies = Vec::new();
         for (plan, (label, reply)) in part.check.planned.iter_mut().zip(then.unwrap_or_default()) {
             plan.label = *label;
-            plan.set_known(&self.known(plan.key, *label));
             replies.push(reply.clone());
         }
         if core::mem::take(&mut part.is_unanswered) && stored.writer == ticket.goal.writer {
-            part.set_costs(stored, ticket.known);
-            self.count_check(
-                now,
-                &part.check,
-                true,
-                replies.iter().map(|reply| (reply.passes, Some(reply.counts))),
-            );
+            // The store has carried out this node's command, and no node has sent its result.
+            for plan in &part.check.planned {
+                self.refresh_limit(now, plan);
+                let hold = part.holds.iter().find(|hold| hold.key == plan.key);
+                if let Some((hold, shape)) = hold.zip(self.shape_of(plan.limit())) {
+                    self.refresh_at(now, hold.key, shape, hold.label);
+                }
+            }
         }
         if stored.is_final {
             return self.finish_part(now, ticket, step, stored, &replies);

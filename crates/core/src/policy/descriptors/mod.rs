@@ -261,7 +261,7 @@ impl DomainSettings {
             algorithm,
             scope,
             consistency,
-            meter: None,
+            renews: false,
             id,
         };
         Some(Policy {

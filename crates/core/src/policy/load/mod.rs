@@ -3,8 +3,8 @@
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
 use super::{
-    AdjustedLimit, Algorithm, Consistency, Draft, GlobalMeter, Limit, OnStoreFailure, Overrides,
-    Policy, PolicySet, QUANTITY_MAX, Scope, TextPosition,
+    AdjustedLimit, Algorithm, Consistency, Draft, Limit, OnStoreFailure, Overrides, Policy,
+    PolicySet, QUANTITY_MAX, Scope, TextPosition,
     error::{ErrorCollector, PolicyError, QuotedText},
     fields::{Field, Fields},
 };
@@ -272,10 +272,10 @@ fn limit<'a>(
         fields.notes.add(fields.at, &fields.place, message);
     }
     let (quantity, consistency) = (quantity?, consistency?);
-    let meter =
-        GlobalMeter::of(algorithm, consistency.has_rights()).filter(|_| scope == Scope::Global);
+    let renews =
+        consistency.has_rights() && scope == Scope::Global && algorithm != Algorithm::FixedWindow;
     let limit =
-        Limit { name: name.into(), quantity, window, algorithm, scope, consistency, meter, id };
+        Limit { name: name.into(), quantity, window, algorithm, scope, consistency, renews, id };
     match limit.check_term() {
         Ok(()) => Some(limit),
         Err(wrong) => fields.get("burst").or_else(|| fields.get("quantity"))?.refuse(wrong),

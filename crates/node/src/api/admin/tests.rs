@@ -165,7 +165,7 @@ impl Admin for FakeAdmin {
     }
 
     fn render_metrics(&self) -> String {
-        "tidegate_keys 9\n".into()
+        "tidegate_cached_records 9\n".into()
     }
 }
 
@@ -225,7 +225,7 @@ async fn metrics_are_text() {
     let reply = get(&front(FakeAdmin::default()), "/metrics").await;
     let kind = "text/plain; version=0.0.4; charset=utf-8";
     assert_eq!(reply.header("content-type"), Some(kind));
-    assert_eq!(reply.body, "tidegate_keys 9\n");
+    assert_eq!(reply.body, "tidegate_cached_records 9\n");
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@ pub enum ConnectionState {
     Connected,
     /// A connection is open, but nothing has been received for a while.
     HalfOpen,
+    /// A live node of another region has no connection with this one, but its region is connected. Not for regions.
+    Indirect,
     /// There is no connection.
     Missing,
 }
@@ -23,7 +25,7 @@ pub struct Readiness {
     pub ready: bool,
     /// `ok`, or what is wrong with the store.
     pub store: String,
-    /// `done`, or how far initial sync is.
+    /// `running` while a starting node waits for the clocks of its seeds, and then `done`.
     pub sync: String,
     /// The other regions.
     pub peers: BTreeMap<String, ConnectionState>,
@@ -68,7 +70,7 @@ pub enum ProblemKind {
     Webhooks,
     /// The node's certificate has expired.
     Certificate,
-    /// No counts arrive from another region.
+    /// No counts arrive from another region, or it acknowledges none.
     SilentRegion,
     /// The node is stopping.
     Stopping,

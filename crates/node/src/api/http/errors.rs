@@ -52,7 +52,7 @@ impl From<SettleError> for HttpProblem {
             SettleError::Plan(error) => error.into(),
             SettleError::Full => {
                 let detail = "this node has no room: too many reports wait for its store, or it has `counts_max` \
-                              callers. Try again later, or at another node";
+                              callers of `strict` and `bounded` limits. Try again later, or at another node";
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
             SettleError::NotFound => {

@@ -21,8 +21,8 @@ use tidegate_core::{
 
 use super::trace::{Trace, TraceRequest};
 
-/// The most counts that are kept at a time: one for each caller, limit and live window.
-const COUNTS_MAX: usize = 50_000_000;
+/// The most records that are kept at a time: one for each caller and limit.
+const RECORDS_MAX: usize = 50_000_000;
 /// How many records are looked at for each request, to drop those that have expired.
 const SWEEP_BUDGET: usize = 4;
 
@@ -65,13 +65,13 @@ impl ReplayNode {
     fn new(policies: PolicySet, start: u64) -> Self {
         let id = NodeId::new("plan", "plan-0").expect("the names are valid");
         let mut settings = EngineSettings::new(Session { id, boot: Boot(1) });
-        settings.cells_max = COUNTS_MAX;
+        settings.cached_max = 0;
         let random = Box::new(StdRng::seed_from_u64(0));
         Self {
             policies: policies.for_replay(),
             engine: Engine::new(settings, MonoTime(0), ClusterTime(start), random)
                 .expect("its settings are constants"),
-            store: RecordTable::new(COUNTS_MAX, StoreEpoch(1)),
+            store: RecordTable::new(RECORDS_MAX, StoreEpoch(1)),
             start,
             next_upkeep: MonoTime(0),
         }
@@ -85,7 +85,7 @@ impl ReplayNode {
     ) -> Result<Option<Decision>, String> {
         let full = || {
             format!(
-                "the trace has more than {COUNTS_MAX} callers and limits at a time: use a shorter one"
+                "the trace has more than {RECORDS_MAX} callers and limits at a time: use a shorter one"
             )
         };
         let (now, clock) = (MonoTime(request.time - self.start), StoreTime(request.time));

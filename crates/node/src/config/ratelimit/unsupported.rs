@@ -31,10 +31,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "the pause before a new connection grows from 0.25 s to 10 s; remove it",
     ),
     ("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", "a response may have 64 MiB; remove it"),
-    (
-        "LOCAL_CACHE_SIZE_IN_BYTES",
-        "counts_max in the file of TIDEGATE_CONFIG bounds the counts in memory; remove the variable",
-    ),
+    ("LOCAL_CACHE_SIZE_IN_BYTES", "the cache of records has a fixed size; remove it"),
     ("EXPIRATION_JITTER_MAX_SECONDS", "Tidegate sets the expiry of its keys itself; remove it"),
     (
         "USE_CALENDAR_* WEEK_RATE_LIMIT_RESET_DAY YEAR_RATE_LIMIT_START_MONTH",

@@ -37,7 +37,7 @@ const REGION: &str = "local";
 const REMEMBER: Micros = Micros::from_secs(3_600);
 const REMEMBER_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(86_400);
 const COUNTS: usize = 4_000_000;
-/// A shard finds counts by 32 bits of a hash. With more counts, too many have the same.
+/// A shard finds accounts by 32 bits of a hash. With more accounts, too many have the same.
 const COUNTS_RANGE: RangeInclusive<usize> = 1_000..=100_000_000;
 const CONNECTIONS: usize = 10_000;
 const CONNECTIONS_MAX: usize = 1_000_000;

@@ -3,14 +3,13 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
-use tidegate_core::{PeerStatus, QuarantineNotice, engine::Engine, time::Micros};
+use tidegate_core::{PeerStatus, QuarantineNotice, RegionStatus, engine::Engine, time::Micros};
 use tokio::{sync::watch, time};
 use tracing::{debug, info, warn};
 
 use crate::{
     certs::Validity,
     clock::SystemClock,
-    config::NodeConfig,
     guard::Mutexes,
     membership::{Member, Membership, NodeFacts},
     service::Limiter,
@@ -24,16 +23,17 @@ mod tests;
 const EVENTS_AT_ONCE: usize = 64;
 /// How long a rejected peer keeps its connection, and so how often it is tried again.
 const REJECTED_PEER_PAUSE: Duration = Duration::from_secs(2);
-/// For how many gossip periods a stopping node still sends, so that peers receive its last counts.
-const FINAL_PERIODS: u64 = 4;
-/// The longest time for that.
-const FINAL_PERIODS_MAX: Micros = Micros::from_secs(2);
+/// How long a stopping node waits at most until other regions have acknowledged its last changes.
+const HAND_OVER_MAX: Duration = Duration::from_secs(2);
+/// It does not wait for a region that has acknowledged nothing for this long.
+const UNANSWERED_MAX: Micros = Micros::from_secs(1);
+/// The time for its last frames to leave, since closing the transport drops those that wait.
+const LAST_FRAMES: Duration = Duration::from_millis(50);
 
 /// Runs the replication with peers; without a cluster, only its timer.
 pub(super) struct ReplicationDriver {
     engine: Arc<Engine<Mutexes>>,
     clock: SystemClock,
-    gossip: Micros,
     /// Its checks may request that frames are sent at once.
     limiter: Limiter,
     network: Arc<ClusterNetwork>,
@@ -61,7 +61,7 @@ impl ClusterNetwork {
         self.0.as_ref().map(|(transport, _)| transport.advertised())
     }
 
-    /// Whether the peer at `seed` has sent all counts that it had when it connected.
+    /// Whether the peer at `seed` has sent a reading of its clock.
     pub(super) fn has_answered(&self, seed: SocketAddr, peers: &[PeerStatus]) -> bool {
         let session = self.0.as_ref().and_then(|(transport, _)| transport.peer_at(seed));
         session.is_some_and(|session| peers.iter().any(|p| p.answered && p.session == session))
@@ -137,17 +137,14 @@ impl ReplicationDriver {
     pub(super) fn new(
         engine: Arc<Engine<Mutexes>>,
         clock: SystemClock,
-        config: &NodeConfig,
         limiter: Limiter,
         cluster: Option<(Transport, Inbox<TransportEvent>, Membership)>,
     ) -> Self {
-        let gossip =
-            config.cluster.as_ref().map_or(Micros::from_secs(1), |c| crate::clock::span(c.gossip));
         let (network, events) = match cluster {
             Some((transport, events, membership)) => (Some((transport, membership)), Some(events)),
             None => (None, None),
         };
-        Self { engine, clock, gossip, limiter, network: Arc::new(ClusterNetwork(network)), events }
+        Self { engine, clock, limiter, network: Arc::new(ClusterNetwork(network)), events }
     }
 
     pub(super) fn network(&self) -> Arc<ClusterNetwork> {
@@ -160,19 +157,45 @@ impl ReplicationDriver {
     ///
     /// Why this node cannot receive from peers any more. Peers that are still connected receive the remaining counts.
     pub(super) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), TransportDown> {
-        tokio::pin!(stop);
+        tokio::select! {
+            ended = self.run_until(|_| false) => ended?,
+            () = stop => {}
+        }
+        let network = self.network();
+        let Some((transport, _)) = &network.0 else { return Ok(()) };
+        if let Ok(ended) = time::timeout(HAND_OVER_MAX, self.run_until(Self::may_end)).await {
+            ended?;
+        }
+        if !self.engine.has_handed_over() {
+            let changes = self.engine.status(self.clock.now()).unacknowledged;
+            info!(
+                changes,
+                "other regions have not acknowledged all changes: a sweep of the store sends them later"
+            );
+        }
+        time::sleep(LAST_FRAMES).await;
+        // Checked first, since `close` ends the transport too.
+        let failure = self.network.transport_down().now_or_never();
+        transport.close().await;
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Handles events and sends frames until `is_done`. No event is lost if this is cancelled.
+    async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), TransportDown> {
         let mut batch = Vec::with_capacity(EVENTS_AT_ONCE);
         let mut was_idle = false;
         loop {
             let deadline = self.tick();
+            if is_done(self) {
+                return Ok(());
+            }
             let is_idle = self.engine.is_idle();
             if was_idle && !is_idle {
                 // The timer of calls to the store was deferred too.
-                self.limiter.wake_transfers();
+                self.limiter.wake_store_calls();
             }
             was_idle = is_idle;
             tokio::select! {
-                () = &mut stop => break,
                 events = receive(&mut self.events, &mut batch) => match events {
                     0 => return Err(TransportDown("its stream of events ended".into())),
                     _ => self.handle(&mut batch),
@@ -181,17 +204,15 @@ impl ReplicationDriver {
                 () = time::sleep_until(self.clock.timer_at(deadline)) => {}
             }
         }
-        let Some((transport, _)) = &self.network.0 else { return Ok(()) };
-        let end = self.clock.now() + self.gossip.times(FINAL_PERIODS).min(FINAL_PERIODS_MAX);
-        while self.clock.now() < end {
-            // Nothing wakes an idle node here, and a late reply of the store may still bring a count.
-            let deadline = self.tick().min(self.clock.now() + self.gossip).min(end);
-            time::sleep_until(self.clock.timer_at(deadline)).await;
-        }
-        // Checked first, since `close` ends the transport too.
-        let failure = self.network.transport_down().now_or_never();
-        transport.close().await;
-        failure.map_or(Ok(()), Err)
+    }
+
+    /// Whether a stopping node has handed over its changes, or waits only for regions that do not take them.
+    fn may_end(&self) -> bool {
+        let mut waiting = self.engine.other_regions(self.clock.now());
+        waiting.retain(|region| region.unacknowledged > 0);
+        let is_cut_off =
+            |region: &RegionStatus| !region.has_route || region.unanswered > UNANSWERED_MAX;
+        self.engine.has_handed_over() || !waiting.is_empty() && waiting.iter().all(is_cut_off)
     }
 
     fn handle(&self, batch: &mut Vec<TransportEvent>) {
@@ -227,8 +248,8 @@ impl ReplicationDriver {
                 }
             }
         }
-        if self.engine.wants_transfers() {
-            self.limiter.wake_transfers();
+        if self.engine.wants_store() {
+            self.limiter.wake_store_calls();
         }
         self.quarantine();
     }

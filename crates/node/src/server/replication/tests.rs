@@ -1,10 +1,11 @@
-//! Nodes whose transport breaks under them, and nodes that are refused.
+//! Nodes that stop, whose transport breaks under them, or that are refused.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
+    sync::oneshot,
     time,
 };
 
@@ -14,10 +15,12 @@ use crate::{
         ServerError,
         tests::{config, node, start},
     },
+    service::{CheckRequest, RateLimiter as _},
     store::snapshot::{self, LoadedSnapshot},
 };
 
 const PATIENCE: Duration = Duration::from_secs(20);
+const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
     let wait = async {
@@ -123,4 +126,50 @@ async fn a_copy_of_a_running_node_is_refused_and_says_so() {
     for running in [eu_running, us_running, copy_running] {
         running.abort();
     }
+}
+
+#[tokio::test]
+async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
+    let home = tempfile::tempdir().unwrap();
+    // The change waits for the next gossip period when the node stops.
+    let us_config = config(home.path(), "us", None, "");
+    let eu = start(config(home.path(), "eu", Some(&us_config), "gossip = \"1s\"\n")).await;
+    let us = start(us_config).await;
+    let (eu_view, us_view) = (Arc::clone(&eu.view), Arc::clone(&us.view));
+    let (stop, stopped) = oneshot::channel::<()>();
+    let eu_running = tokio::spawn(eu.run(async { stopped.await.unwrap() }, pending::<bool>));
+    let us_running = tokio::spawn(us.run(pending(), pending::<bool>));
+    let is_settled = || {
+        let is_swept = !eu_view.engine.status(eu_view.clock.now()).needs_sweep;
+        eu_view.is_ready() && us_view.is_ready() && !eu_view.ready().peers.is_empty() && is_swept
+    };
+    until("a connection", is_settled).await;
+
+    assert!(eu_view.limiter.check(CheckRequest::new(&CALLER, 7)).await.unwrap().allowed);
+    stop.send(()).unwrap();
+    time::timeout(PATIENCE, eu_running).await.expect("it ends in time").unwrap().unwrap();
+    assert_eq!(us_view.limiter.usage(&CALLER).await.unwrap().limits[0].used, 7);
+    us_running.abort();
+}
+
+#[tokio::test]
+async fn a_region_without_its_store_is_reported_and_does_not_hold_up_a_stop() {
+    let home = tempfile::tempdir().unwrap();
+    let no_store = "[store]\nkind = \"redis\"\nurl = \"redis://127.0.0.1:1/0\"\n";
+    let us_config = config(home.path(), "us", None, no_store);
+    let eu = start(config(home.path(), "eu", Some(&us_config), "")).await;
+    let view = Arc::clone(&eu.view);
+    let (stop, stopped) = oneshot::channel::<()>();
+    let us_running = tokio::spawn(start(us_config).await.run(pending(), pending::<bool>));
+    let eu_running = tokio::spawn(eu.run(async { stopped.await.unwrap() }, pending::<bool>));
+    until("readiness", || view.is_ready()).await;
+
+    assert!(view.limiter.check(CheckRequest::new(&CALLER, 1)).await.unwrap().allowed);
+    let is_named = |reason: &String| reason.contains("region us does not acknowledge");
+    until("a reason", || view.ready().reasons.iter().any(is_named)).await;
+    assert!(view.is_ready());
+    assert!(view.render_metrics().contains("tidegate_outbox_changes{region=\"us\"} 1\n"));
+    stop.send(()).unwrap();
+    time::timeout(PATIENCE, eu_running).await.expect("it ends in time").unwrap().unwrap();
+    us_running.abort();
 }

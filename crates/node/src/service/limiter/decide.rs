@@ -117,26 +117,30 @@ impl Limiter {
         }
         // The call to the store goes on, and completes its own ticket.
         let why = StoreFailure::Timeout.into();
-        let answer = self.decide_without_reply(check, why);
+        let answer = self.decide_without_reply(check, why, true);
         if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
             early.note_refusal();
         }
         answer
     }
 
-    /// Decides a check by `on_store_failure`, with a ticket of its own. The first ticket is lost, or still waits for the
-    /// store.
+    /// Decides a check by `on_store_failure`, with a ticket of its own. `is_early`: the first ticket still waits for the
+    /// store, and counts the check. Otherwise it is lost.
     fn decide_without_reply(
         &self,
         check: &PendingCheck<'_>,
         why: StoreError,
+        is_early: bool,
     ) -> Result<LimiterDecision, CheckError> {
         let (inner, PendingCheck { subjects, purpose, options, .. }) = (&self.0, *check);
         let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
         let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
         Ok(match plan? {
             CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
-            CheckPlan::Full(ticket) | CheckPlan::Send(_, ticket) => {
+            CheckPlan::Full(mut ticket) | CheckPlan::Send(_, mut ticket) => {
+                if is_early {
+                    ticket.give_early_answer();
+                }
                 inner.without_store(ticket, why)
             }
             CheckPlan::Replayed(decision) => (*decision, None),
@@ -190,7 +194,7 @@ impl Limiter {
         answered.unwrap_or_else(|| {
             error!("a check failed unexpectedly; it is answered by on_store_failure");
             let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
-            self.decide_without_reply(check, why)
+            self.decide_without_reply(check, why, false)
         })
     }
 }
@@ -258,9 +262,7 @@ impl LimiterInner {
     #[inline]
     fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
         let completion = self.engine.complete(now, ticket, result);
-        if self.engine.is_urgent() {
-            self.frames_requested.notify_one();
-        }
+        self.wake_tasks();
         completion
     }
 

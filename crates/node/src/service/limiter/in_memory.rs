@@ -33,8 +33,7 @@ impl Limiter {
     ) -> Result<LimiterDecision, CheckError> {
         let (policies, secret) = (self.0.policies.load(), self.secret());
         let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
-        // Both indexes load together. Then the record loads while the plan waits for the counts.
-        self.0.engine.prefetch(check.now, slice::from_ref(&limits), PrefetchStep::Index);
+        // The record loads while the command is planned.
         store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
         self.decide_limits(store, limits, &secret, check)
     }
@@ -56,7 +55,6 @@ impl Limiter {
             let mut now = inner.clock.now();
             let of_group = &limits.as_slice()[..group.len()];
             for step in [PrefetchStep::Index, PrefetchStep::Entry] {
-                inner.engine.prefetch(now, of_group, step);
                 store.prefetch(of_group, step);
             }
             for (request, limits) in group.iter().zip(&mut limits) {

@@ -90,8 +90,8 @@ struct LimiterInner {
     started: AtomicBool,
     /// Wakes the task that sends frames, when peers should receive a check's result at once.
     frames_requested: Notify,
-    /// Wakes the task that calls the store in the background, when other regions have requested rights.
-    transfers_requested: Notify,
+    /// Wakes the task that calls the store in the background, when a frame or a reply has brought work for it.
+    store_calls_requested: Notify,
 }
 
 impl Limiter {
@@ -120,13 +120,14 @@ impl Limiter {
             coalescer: CheckCoalescer::default(),
             started: AtomicBool::new(false),
             frames_requested: Notify::new(),
-            transfers_requested: Notify::new(),
+            store_calls_requested: Notify::new(),
         }))
     }
 
-    /// Initial sync is over: sends checks to the store from now on.
+    /// Sends checks to the store from now on.
     pub fn start(&self) {
         self.0.started.store(true, Ordering::Release);
+        self.wake_store_calls();
     }
 
     /// Whether checks go to the store.
@@ -144,14 +145,14 @@ impl Limiter {
         self.0.frames_requested.notify_one();
     }
 
-    /// Completes when another region has requested rights.
-    pub async fn transfers_requested(&self) {
-        self.0.transfers_requested.notified().await;
+    /// Completes when a background call to the store is due at once.
+    pub async fn store_calls_requested(&self) {
+        self.0.store_calls_requested.notified().await;
     }
 
-    /// Reports that another region has requested rights.
-    pub fn wake_transfers(&self) {
-        self.0.transfers_requested.notify_one();
+    /// Requests that the background calls to the store that are due are made at once.
+    pub fn wake_store_calls(&self) {
+        self.0.store_calls_requested.notify_one();
     }
 
     /// The policies in force.
@@ -244,6 +245,17 @@ impl Limiter {
 }
 
 impl LimiterInner {
+    /// Wakes the background tasks for which the store's last reply has brought work.
+    #[inline]
+    fn wake_tasks(&self) {
+        if self.engine.is_urgent() {
+            self.frames_requested.notify_one();
+        }
+        if self.engine.wants_store() {
+            self.store_calls_requested.notify_one();
+        }
+    }
+
     /// Runs a command at the store, if the guard admits it.
     async fn call(
         &self,

@@ -106,9 +106,7 @@ impl Limiter {
             let outcome = limiter.run_idempotent("refund", &command).await;
             let inner = &limiter.0;
             let result = inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome);
-            if inner.engine.is_urgent() {
-                limiter.wake_frames();
-            }
+            inner.wake_tasks();
             result
         });
         task.await.unwrap_or(CallerRefundResult::NoReply)
@@ -135,9 +133,7 @@ impl Limiter {
                     Err(StoreFailure::Unreachable)
                 };
                 step = inner.engine.handle_update(inner.clock.now(), ticket, &result);
-                if inner.engine.is_urgent() {
-                    limiter.wake_frames();
-                }
+                inner.wake_tasks();
             }
         });
         task.await.unwrap_or(Err(SettleError::StoreUnavailable))

@@ -18,7 +18,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use redis::{ErrorKind, RedisError, ServerErrorKind, Value, aio::ConnectionLike};
 use tidegate_core::{
     ids::Secret,
-    store::{CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
     store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
 };
 use tokio::{sync::watch, time};
@@ -52,8 +52,11 @@ mod cluster;
 mod connection;
 mod grouped_writes;
 mod names;
+mod pack;
+mod page;
 mod probe;
 mod protocol;
+mod record;
 mod roster;
 mod side_connection;
 mod tls;
@@ -130,6 +133,8 @@ pub struct RedisStore {
     identity: ArcSwapOption<String>,
     /// Why the server is unsafe for limits under rights.
     unsafe_for_rights: watch::Sender<Option<UnsafeForRights>>,
+    /// Its memory, at the last probe that read it.
+    fill: ArcSwapOption<super::StoreFill>,
     /// The script's SHA-1 in hex, for `EVALSHA`.
     hash: String,
     names: KeyNames,
@@ -148,6 +153,7 @@ impl RedisStore {
             epoch: AtomicU64::new(0),
             identity: ArcSwapOption::empty(),
             unsafe_for_rights: watch::Sender::new(Some(UnsafeForRights::NotChecked)),
+            fill: ArcSwapOption::empty(),
             hash: hash(),
         }
     }
@@ -218,6 +224,11 @@ impl RedisStore {
     /// Answers a node's call about the roster.
     pub async fn answer_roster(&self, call: &RosterCall) -> Result<RosterReply, StoreError> {
         Box::pin(roster::answer(self, CallerBucket::ALL, call)).await
+    }
+
+    /// Reads a page of the records under global limits.
+    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+        Box::pin(page::read_page(self, CallerBucket::ALL, cursor)).await
     }
 
     async fn apply_on(

@@ -78,14 +78,15 @@ impl KeyNames {
         name
     }
 
-    /// A pattern that the keys of a bucket's records match, and perhaps others.
-    pub(super) fn records(&self, bucket: CallerBucket) -> Vec<u8> {
+    /// A pattern that the keys of a bucket's records match, or those of all buckets. Other keys may match too.
+    pub(super) fn records(&self, bucket: Option<CallerBucket>) -> Vec<u8> {
         let special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b']' | b'\\');
         let escaped = self.namespace.bytes().flat_map(|byte| {
             let escape = special(&byte).then_some(b'\\');
             escape.into_iter().chain([byte])
         });
-        let tag = if self.in_cluster { format!(":{{{}}}*", bucket.0) } else { ":*".into() };
+        let bucket = bucket.filter(|_| self.in_cluster);
+        let tag = bucket.map_or(":*".into(), |bucket| format!(":{{{}}}*", bucket.0));
         escaped.chain(tag.into_bytes()).collect()
     }
 

@@ -12,7 +12,10 @@ use tokio::{sync::watch, time};
 use tracing::{info, warn};
 
 use super::{ConnectionManager, RedisStore, STEP_SCRIPT, StoreError, UnsafeForRights};
-use crate::store::rights_safety::{RedisStatus, ReplicaHistory};
+use crate::store::{
+    StoreFill,
+    rights_safety::{RedisStatus, ReplicaHistory},
+};
 
 /// How often an unreachable Redis is tried, and a reachable one probed.
 pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
@@ -21,7 +24,7 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to connect, to check all permissions and to probe for the first time: more than a dozen round
 /// trips, each of which has its own bound.
 pub(super) const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// Probes between two checks of settings that seldom change.
+/// Probes between two readings of the server's memory and its eviction policy.
 pub(super) const PROBES_PER_LOOK: u32 = 40;
 /// Probes between two queries of the sentinels: about a second.
 const PROBES_PER_QUESTION: u32 = 4;
@@ -113,6 +116,7 @@ impl RedisStore {
         let ProbeState { probes, policy, seen } = memory;
         if is_first || probes.is_multiple_of(PROBES_PER_LOOK) {
             let memory_info = info(&mut connection, "memory").await?;
+            self.fill.store(StoreFill::of_redis(&memory_info).map(Arc::new));
             // A server that does not report it has the default.
             *policy = field(&memory_info, "maxmemory_policy").unwrap_or("noeviction").to_owned();
         }
@@ -178,6 +182,11 @@ impl RedisStore {
     /// The server's identity, if the last probe was answered.
     pub fn identity(&self) -> Option<String> {
         self.identity.load_full().map(|identity| (*identity).clone())
+    }
+
+    /// How full the server is, as of the last ten seconds.
+    pub fn fill(&self) -> Option<StoreFill> {
+        self.fill.load().as_deref().copied()
     }
 
     /// Why the last probe failed, if it did.

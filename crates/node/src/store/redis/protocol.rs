@@ -3,31 +3,30 @@
 //! The numbers that both sides know are in one table, which also writes the first lines of the script.
 
 use redis::Value;
-use rmp::{
-    decode,
-    encode::{self, ByteBuf},
-};
 use tidegate_core::{
-    algorithm::{self, Bucket, LimitStatus, Renewal, RenewalMark, Rule, WindowBounds},
-    ids::{Key, LimitId, RegionNumber, StoreEpoch},
-    rights::{RegionTotals, RightsAccount},
+    algorithm::{self, Bucket, Level, LimitStatus, Renewal, Rule},
+    ids::{Key, RegionNumber, StoreEpoch},
     store::{
         self, Access, Basis, CallerBucket, CommandAnswer, Counts, HoldStatus, HoldTerms,
-        IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress, ProgressChange,
-        RenewalRequest, RightsRequest, RightsState, StoreCommand, StoreReply, Work,
+        Idempotency, IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress,
+        ProgressChange, Record, RenewalRequest, RightsRequest, RightsState, StoreCommand,
+        StoreReply, Work,
     },
-    time::{ClusterTime, Micros, StoreTime, WindowId},
+    time::{Micros, StoreTime, WindowId},
 };
 
 #[cfg(any(test, feature = "fuzzing"))]
 use super::answer_limit;
-use super::{KeyNames, StoreError};
-use crate::sanitize::sanitize;
+use super::{
+    KeyNames, StoreError,
+    pack::{Packer, Unpacker},
+    record::{entry_numbers, read_record},
+};
 
 /// Defines each number as a constant of this module, and as a local of the script.
 macro_rules! numbers_of_the_script {
     ($($(#[$comment:meta])* $name:ident = $value:literal;)*) => {
-        $($(#[$comment])* const $name: u64 = $value;)*
+        $($(#[$comment])* pub(super) const $name: u64 = $value;)*
 
         /// The script that carries out a command: the Lua translation of the core's `step`.
         pub const STEP_SCRIPT: &str = concat!(
@@ -35,23 +34,25 @@ macro_rules! numbers_of_the_script {
             "\n", include_str!("step/arguments.lua"),
             "\n", include_str!("step/epoch.lua"),
             "\n", include_str!("step/records.lua"),
-            "\n", include_str!("step/counts.lua"),
+            "\n", include_str!("step/entries.lua"),
+            "\n", include_str!("step/sliding_window.lua"),
+            "\n", include_str!("step/bucket.lua"),
+            "\n", include_str!("step/charges.lua"),
+            "\n", include_str!("step/sliding_log.lua"),
             "\n", include_str!("step/meters.lua"),
+            "\n", include_str!("step/merge.lua"),
+            "\n", include_str!("step/counts.lua"),
             "\n", include_str!("step/holds.lua"),
             "\n", include_str!("step/rights.lua"),
             "\n", include_str!("step/drafts.lua"),
+            "\n", include_str!("step/idempotency.lua"),
             "\n", include_str!("step/step.lua"),
         );
     };
 }
 
 numbers_of_the_script! {
-    /// Numbers of each operation, before those of its hold terms and its basis.
-    FIELDS = 12;
-    /// Numbers of hold terms.
-    HOLD_FIELDS = 4;
-
-    // An operation's second number is its work + WORKS × its basis, + WITH_HOLD if it has hold terms.
+    // An operation's work.
     PEEK = 0;
     CHARGE = 1;
     LIFT = 2;
@@ -62,15 +63,17 @@ numbers_of_the_script! {
     CONFIRM = 7;
     REPORT = 8;
     EXTEND = 9;
-    WORKS = 16;
-    /// Also of limits under rights, which the script knows by the numbers that follow.
+    MERGE = 10;
+    REFRESH = 11;
+
+    // An operation's basis. A meter in a record begins with SLIDING_LOG, BUCKET or RENEWAL.
     COUNT = 0;
-    // Records in Redis have the numbers of these three as well.
     SLIDING_WINDOW = 1;
     SLIDING_LOG = 2;
     BUCKET = 3;
     PLACES = 4;
-    WITH_HOLD = 128;
+    RIGHTS = 5;
+    RENEWAL = 6;
 
     // How a hold ends that is not settled; also in records.
     EXPIRY_REFUND = 0;
@@ -82,12 +85,20 @@ numbers_of_the_script! {
     REPEATED = 3;
     IDEMPOTENCY_MISMATCH = 4;
 
-    // Whether the store lets a request under rights spend.
-    OPEN = 0;
-    CLOSED = 1;
-    NOT_ADMITTED = 2;
+    // The detail of an operation's reply: none, a status, or whether the store lets a request under rights spend.
+    NO_DETAIL = 0;
+    STATUS = 1;
+    OPEN = 2;
+    CLOSED = 3;
+    NOT_ADMITTED = 4;
+
+    // The first number of a record.
+    RECORD_VERSION = 7;
 
     // Constants of the core.
+    OWN_REGION = 0;
+    ALL_EPOCHS = 0;
+    ENTRIES_MAX = 64;
     HOLDS_MAX = 1_000;
     COUNT_MAX = 9_007_199_254_740_991;
     EPOCHS_APART = 1;
@@ -96,7 +107,10 @@ numbers_of_the_script! {
 }
 
 const _: () = assert!(
-    HOLDS_MAX == store::HOLDS_MAX as u64
+    OWN_REGION == RegionNumber::OWN.0 as u64
+        && ALL_EPOCHS == store::EpochTag::ALL.0 as u64
+        && ENTRIES_MAX == store::ENTRIES_MAX as u64
+        && HOLDS_MAX == store::HOLDS_MAX as u64
         && COUNT_MAX == store::COUNT_MAX
         && EPOCHS_APART == StoreEpoch::APART
         && DRAINS_MAX == algorithm::DRAINS_MAX.0
@@ -104,10 +118,8 @@ const _: () = assert!(
     "the script has other constants than the core"
 );
 
-/// Room for the numbers of one operation. Only a request under rights, or a bucket with a hold, has more.
-const USUAL_NUMBERS: usize = 20;
-/// The most bytes of a number in MessagePack.
-const NUMBER_BYTES_MAX: usize = 9;
+/// Room for an operation, or for what comes before the first, in bytes. Few need more.
+const USUAL_BYTES: usize = 96;
 
 impl KeyNames {
     /// Builds a call of the script: a command whose records are in one bucket. It carries the server's replication ID,
@@ -119,56 +131,51 @@ impl KeyNames {
         (history, newest): (&str, u64),
         command: &StoreCommand,
     ) -> redis::Cmd {
-        let mut keys: Vec<Key> = Vec::with_capacity(command.operations.len());
-        let mut numbers = Vec::with_capacity(command.operations.len() * USUAL_NUMBERS);
-        let once = command.once.as_ref().filter(|_| !command.operations.is_empty());
-        if let Some(once) = once {
-            let answer = command.answer.as_deref().map_or_else(Vec::new, answer_numbers);
-            let fixed = [once.fingerprint, once.nonce, once.refusals.into(), answer.len() as u64];
-            numbers.extend(fixed.into_iter().chain(answer));
-            let progress = command.progress.as_deref().map_or_else(Vec::new, progress_numbers);
-            numbers.push(progress.len() as u64);
-            numbers.extend(progress);
+        let operations = &command.operations;
+        let has_merges = operations.first().is_some_and(|first| first.work == Work::Merge);
+        let once = command.once.as_ref().filter(|_| !operations.is_empty() && !has_merges);
+        // `step/arguments.lua` describes this list.
+        let mut list = Packer::with_capacity((1 + operations.len()) * USUAL_BYTES);
+        list.list(3 + operations.len());
+        list.text(history);
+        list.numbers(&[newest]);
+        match once {
+            Some(once) => pack_idempotency(&mut list, once, command),
+            None => list.numbers(&[0]),
         }
-        for operation in &command.operations {
+        let mut keys: Vec<Key> = Vec::with_capacity(operations.len());
+        let pack = if has_merges { pack_merge } else { pack_operation };
+        for operation in operations {
             let known = keys.iter().position(|key| *key == operation.key);
             let place = known.unwrap_or_else(|| {
                 keys.push(operation.key);
                 keys.len() - 1
             });
             // The marker is the first of the keys, and Lua counts from one.
-            add_operation(&mut numbers, place as u64 + 2, operation);
+            pack(&mut list, place as u64 + 2, operation);
         }
         let record = once.zip(keys.first()).map(|(once, key)| self.request(bucket, key, &once.id));
-        let ttl_millis = match once.map(|once| once.ttl.as_millis_ceil()) {
-            None => 0,
-            Some(0) => -1,
-            Some(millis) => millis.min(COUNT_MAX).cast_signed(),
-        };
-        let argument = pack(history, newest, ttl_millis, &numbers);
-        self.call(hash, bucket, &keys, record, &argument)
+        self.call(hash, bucket, &keys, record, &list.into_bytes())
     }
 }
 
-/// The script's one argument: a list in MessagePack, as `step/arguments.lua` describes it.
-fn pack(history: &str, newest: u64, ttl_millis: i64, numbers: &[u64]) -> Vec<u8> {
-    let items = 3 + numbers.len();
-    let mut list = ByteBuf::with_capacity(history.len() + items * NUMBER_BYTES_MAX);
-    let written = encode::write_array_len(&mut list, items as u32)
-        .and_then(|_| encode::write_str(&mut list, history))
-        .and_then(|()| encode::write_uint(&mut list, newest.min(COUNT_MAX)))
-        .and_then(|_| encode::write_sint(&mut list, ttl_millis))
-        .and_then(|_| {
-            let write = |number: &u64| encode::write_uint(&mut list, COUNT_MAX.min(*number));
-            numbers.iter().map(write).try_for_each(|written| written.map(drop))
-        });
-    written.expect("a buffer takes every byte");
-    list.into_vec()
+fn pack_idempotency(list: &mut Packer, once: &Idempotency, command: &StoreCommand) {
+    list.list(6);
+    list.numbers(&[once.ttl.as_millis_ceil(), once.fingerprint, once.nonce, once.refusals.into()]);
+    list.list_of(&command.answer.as_deref().map_or_else(Vec::new, answer_numbers));
+    list.list_of(&command.progress.as_deref().map_or_else(Vec::new, progress_numbers));
 }
 
-/// Appends the numbers of an operation, whose record is at `place` in the script's keys.
-fn add_operation(numbers: &mut Vec<u64>, place: u64, operation: &Operation) {
-    let (work, cost) = match operation.work {
+/// The first numbers of an operation or a merge, whose record is at `place` in the script's keys.
+fn head(place: u64, work: u64, operation: &Operation) -> [u64; 6] {
+    // A scan needs the limit's number to read a key. Other records are smaller without it.
+    let is_scanned = operation.quantity > 0 || matches!(operation.basis, Basis::Rights(_));
+    let limit = if is_scanned { operation.key.limit.0.into() } else { 0 };
+    [place, work, operation.label.0, operation.expires.0, limit, operation.quantity]
+}
+
+fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
+    let (work, amount) = match operation.work {
         Work::Peek => (PEEK, 0),
         Work::Charge { cost, .. } => (CHARGE, cost),
         Work::Report { cost } => (REPORT, cost),
@@ -179,69 +186,83 @@ fn add_operation(numbers: &mut Vec<u64>, place: u64, operation: &Operation) {
         Work::Settle { keep, .. } => (SETTLE, keep),
         Work::Restore { amount, .. } => (RESTORE, amount),
         Work::Confirm { .. } => (CONFIRM, 0),
+        Work::Merge => (MERGE, 0),
+        Work::Refresh => (REFRESH, 0),
     };
     let max_used = match operation.work {
         Work::Transfer { to, .. } => u64::from(to.0),
         _ => operation.max_used,
     };
-    let hold: Option<[u64; HOLD_FIELDS as usize]> = operation.work.hold().map(|terms| {
-        let HoldTerms { id, lasts, on_expiry } = terms;
+    let Operation { not_before, not_after, enforce, refused, .. } = *operation;
+    let head = head(place, work, operation);
+    let tail = [amount, not_before.0, not_after.0, max_used, enforce.into(), refused];
+    let hold = operation.work.hold();
+    let has_basis = hold.is_some() || operation.basis != Basis::Count;
+    list.list(head.len() + tail.len() + 2 * usize::from(has_basis) + usize::from(hold.is_some()));
+    list.numbers(&head);
+    list.numbers(&tail);
+    if has_basis {
+        pack_basis(list, operation);
+    }
+    if let Some(HoldTerms { id, lasts, on_expiry }) = hold {
         let on_expiry = match on_expiry {
             OnExpiry::Refund => EXPIRY_REFUND,
             OnExpiry::Rollback => EXPIRY_ROLLBACK,
             OnExpiry::Charge => EXPIRY_CHARGE,
         };
-        [id.0, lasts.0, on_expiry, operation.max_held]
-    });
-    let (basis, of_basis) = match &operation.basis {
-        Basis::Count => (COUNT, Vec::new()),
-        Basis::Places => (PLACES, Vec::new()),
-        Basis::Rights(request) => (COUNT, rights_numbers(operation.key.limit, request)),
-        Basis::Meter(rule) => rule_numbers(rule),
-    };
-    let with_hold = if hold.is_some() { WITH_HOLD } else { 0 };
-    let hold = hold.as_ref().map_or(&[][..], |terms| terms);
-    let fields: [u64; FIELDS as usize] = [
-        place,
-        work + WORKS * basis + with_hold,
-        cost,
-        operation.label.0,
-        operation.not_before.0,
-        operation.not_after.0,
-        max_used,
-        operation.floor.used,
-        operation.floor.refunded,
-        operation.enforce.into(),
-        operation.expires.0,
-        (hold.len() + of_basis.len()) as u64,
-    ];
-    numbers.extend(fields);
-    numbers.extend(hold);
-    numbers.extend(of_basis);
+        list.list_of(&[id.0, lasts.0, on_expiry, operation.max_held]);
+    }
 }
 
-/// Encodes a rule: its number, and the parameters that the script reads.
-fn rule_numbers(rule: &Rule) -> (u64, Vec<u64>) {
-    let window = |at: &WindowBounds| vec![at.starts.0, at.length.0, at.before];
-    match rule {
-        Rule::SlidingWindow(at) => (SLIDING_WINDOW, window(at)),
-        Rule::SlidingLog(at) => (SLIDING_LOG, window(at)),
-        Rule::Bucket(at, Bucket { capacity, unit, drain, tick, shapes }) => {
-            let bucket = vec![*capacity, *unit, *drain, *tick, u64::from(*shapes)];
-            (BUCKET, [window(at), bucket].concat())
-        }
+fn pack_merge(list: &mut Packer, place: u64, operation: &Operation) {
+    let merge = operation.merge.as_deref();
+    let has_meter = matches!(operation.basis, Basis::Meter(Rule::Bucket(..) | Rule::SlidingLog(_)));
+    let level = merge.filter(|_| has_meter).and_then(|merge| Some((merge.level?, merge.is_recent)));
+    let head = head(place, MERGE, operation);
+    list.list(head.len() + 1 + 2 * usize::from(has_meter) + usize::from(level.is_some()));
+    list.numbers(&head);
+    let entries = merge.into_iter().flat_map(|merge| &merge.entries);
+    let entries = entries.filter(|entry| entry.label == operation.label);
+    list.list(entries.clone().count());
+    for (numbers, count) in entries.map(entry_numbers) {
+        list.list_of(&numbers[..count]);
     }
+    if has_meter {
+        pack_basis(list, operation);
+    }
+    if let Some((Level { units, unit, debt }, is_recent)) = level {
+        list.list_of(&[is_recent.into(), unit, units, debt]);
+    }
+}
+
+/// Writes two values: the number of an operation's basis, and the list of its parameters.
+fn pack_basis(list: &mut Packer, operation: &Operation) {
+    let (basis, parameters): (u64, &[u64]) = match operation.basis {
+        Basis::Count => (COUNT, &[]),
+        Basis::Places => (PLACES, &[]),
+        Basis::Rights(ref request) => (RIGHTS, &rights_numbers(request, operation.floor)),
+        Basis::Meter(Rule::SlidingWindow(at)) => (SLIDING_WINDOW, &[at.starts.0, at.length.0]),
+        Basis::Meter(Rule::SlidingLog(at)) => (SLIDING_LOG, &[at.starts.0, at.length.0]),
+        Basis::Meter(Rule::Bucket(at, Bucket { capacity, unit, drain, tick, shapes })) => {
+            (BUCKET, &[at.starts.0, at.length.0, capacity, unit, drain, tick, shapes.into()])
+        }
+    };
+    list.numbers(&[basis]);
+    list.list_of(parameters);
 }
 
 /// Encodes the answer that an idempotency record keeps, as the numbers that the script reads.
 fn answer_numbers(answer: &CommandAnswer) -> Vec<u64> {
     let mut numbers = vec![u64::from(answer.admitted)];
-    for (window_id, reply) in &answer.operations {
-        let Counts { used, refunded } = reply.counts;
-        numbers.extend([window_id.0, u64::from(reply.passes) + reply.refund, used, refunded]);
+    for (label, reply) in &answer.operations {
+        let (passes, Counts { used, refunded }) =
+            (u64::from(reply.passes) + reply.refund, reply.counts);
+        numbers.extend([label.0, passes, used, refunded, reply.others]);
         match reply.status {
-            Some(LimitStatus { used, wait, reset }) => numbers.extend([3, used, wait.0, reset.0]),
-            None => numbers.push(0),
+            Some(LimitStatus { used, wait, reset }) => {
+                numbers.extend([STATUS, used, wait.0, reset.0]);
+            }
+            None => numbers.push(NO_DETAIL),
         }
     }
     numbers
@@ -254,12 +275,11 @@ fn progress_numbers(ProgressChange { from, to }: &ProgressChange) -> Vec<u64> {
 }
 
 /// Encodes a request under rights, as the numbers that the script reads.
-fn rights_numbers(limit: LimitId, request: &RightsRequest) -> Vec<u64> {
+fn rights_numbers(request: &RightsRequest, floor: Counts) -> Vec<u64> {
     let RightsRequest { session, epoch, config, base, allowance, window_start, account, .. } =
         request;
-    let limit = u64::from(limit.0);
-    let mut numbers = vec![limit, session.0, epoch.0, config.0, *base, *allowance, window_start.0];
-    numbers.extend([request.is_first_epoch.into(), request.quantity]);
+    let mut numbers = vec![session.0, epoch.0, config.0, *base, *allowance, window_start.0];
+    numbers.extend([request.is_first_epoch.into(), request.quantity, floor.used, floor.refunded]);
     for row in [&account.given, &account.received] {
         numbers.push(row.iter().len() as u64);
         numbers.extend(row.iter().flat_map(|(region, amount)| [u64::from(region.0), amount]));
@@ -276,93 +296,83 @@ pub(super) fn read_answer(
     command: &StoreCommand,
     answer: &Value,
 ) -> Result<StoreReply, StoreError> {
-    read_reply(answer, command.operations.len())
+    let operations = &command.operations;
+    let reply = match answer {
+        Value::BulkString(bytes) => read_reply(bytes, operations),
+        _ => None,
+    };
+    reply.ok_or_else(|| {
+        StoreError::unreadable(format!("no reply to {} operations", operations.len()))
+    })
 }
 
-/// Parses the answer to this number of operations.
-fn read_reply(value: &Value, operations: usize) -> Result<StoreReply, StoreError> {
-    let unreadable = |why: String| StoreError::unreadable(sanitize(&why));
-    let numbers = numbers_in(value).ok_or_else(|| unreadable("no list of numbers".into()))?;
-    match *numbers {
-        [WRONG_WINDOW, now, epoch, ref newest @ ..] if newest.len() == operations => {
-            Ok(StoreReply::WrongWindow {
-                now: StoreTime(now),
-                epoch: StoreEpoch(epoch),
-                newest: newest.iter().copied().map(WindowId).collect(),
-            })
+/// Parses the two lists of a reply: its numbers, and the records of its operations.
+fn read_reply(bytes: &[u8], operations: &[Operation]) -> Option<StoreReply> {
+    let mut values = Unpacker(bytes);
+    let numbers = values.list_of_numbers()?;
+    let [kind, now, epoch, ref rest @ ..] = *numbers else { return None };
+    let (now, epoch, mut rest) = (StoreTime(now), StoreEpoch(epoch), rest);
+    let records = values.list()?;
+    let mut next_record = || match values.bytes()? {
+        [] => Some(None),
+        bytes => Some(Some(read_record(bytes)?.1)),
+    };
+    let reply = match kind {
+        WRONG_WINDOW if rest.len() == operations.len() => {
+            let newest = rest.iter().copied().map(WindowId).collect();
+            StoreReply::WrongWindow { now, epoch, newest }
         }
-        [REPEATED, now, epoch, count, ref rest @ ..] => {
-            let split = usize::try_from(count).ok().and_then(|count| rest.split_at_checked(count));
-            let repeated = || {
-                let (mut now_numbers, rest) = split?;
-                let mut current = Vec::new();
-                while !now_numbers.is_empty() {
-                    current.push(read_operation(StoreEpoch(epoch), &mut now_numbers)?);
-                }
-                let (progress, rest) = match *rest {
-                    [0, ref rest @ ..] => (None, rest),
-                    [4, used, kept, is_final, writer, ref rest @ ..] => {
-                        (Some(Progress { used, kept, is_final: is_final == 1, writer }), rest)
-                    }
-                    _ => return None,
-                };
-                let [says, at, admitted @ (0 | 1), ref rest @ ..] = *rest else { return None };
-                let (mut rest, mut operations) = (rest, Vec::new());
-                while let Some(window_id) = rest.split_off_first() {
-                    operations.push((
-                        WindowId(*window_id),
-                        read_operation(StoreEpoch(epoch), &mut rest)?,
-                    ));
-                }
-                let answer = CommandAnswer { admitted: admitted == 1, operations };
-                // The reply does not repeat the fingerprint: it is that of the command.
-                let first = Box::new(IdempotencyRecord {
-                    fingerprint: 0,
-                    nonce: says,
-                    at: StoreTime(at),
-                    answer,
-                    progress,
-                });
-                let (now, epoch) = (StoreTime(now), StoreEpoch(epoch));
-                Some(StoreReply::Repeated { now, epoch, first, current })
-            };
-            repeated().ok_or_else(|| {
-                unreadable(format!("{} numbers for a repeated answer", numbers.len()))
-            })
+        IDEMPOTENCY_MISMATCH if rest.is_empty() => StoreReply::IdempotencyMismatch { now, epoch },
+        REPEATED if records == 0 || records == operations.len() => {
+            let current =
+                |operation: &Operation| Some(current(next_record()?, operation.label, epoch));
+            let current = operations[..records].iter().map(current).collect::<Option<_>>()?;
+            StoreReply::Repeated { now, epoch, first: Box::new(read_first(rest)?), current }
         }
-        [IDEMPOTENCY_MISMATCH, now, epoch] => {
-            Ok(StoreReply::IdempotencyMismatch { now: StoreTime(now), epoch: StoreEpoch(epoch) })
+        0 | 1 if records == operations.len() => {
+            let mut replies = Vec::with_capacity(records);
+            for operation in operations {
+                replies.push(read_operation(&mut rest, next_record()?, operation, epoch)?);
+            }
+            let operations = with_holds(replies, rest)?;
+            StoreReply::Done { admitted: kind == 1, now, epoch, operations }
         }
-        [admitted @ (0 | 1), now, epoch, ref rest @ ..] => {
-            let mut rest = rest;
-            let replies: Option<Vec<_>> =
-                (0..operations).map(|_| read_operation(StoreEpoch(epoch), &mut rest)).collect();
-            let operations =
-                replies.and_then(|replies| with_holds(replies, rest)).ok_or_else(|| {
-                    unreadable(format!("{} numbers for {operations} operations", numbers.len()))
-                })?;
-            Ok(StoreReply::Done {
-                admitted: admitted == 1,
-                now: StoreTime(now),
-                epoch: StoreEpoch(epoch),
-                operations,
-            })
-        }
-        _ => Err(unreadable(format!("{} numbers for {operations} operations", numbers.len()))),
-    }
+        _ => return None,
+    };
+    values.is_at_end().then_some(reply)
 }
 
-/// The numbers of a reply, which is one list in MessagePack.
-fn numbers_in(reply: &Value) -> Option<Vec<u64>> {
-    let Value::BulkString(bytes) = reply else { return None };
-    let mut rest = &bytes[..];
-    let count = decode::read_array_len(&mut rest).ok()? as usize;
-    // Each number has a byte at least.
-    let mut numbers = Vec::with_capacity(count.min(rest.len()));
-    for _ in 0..count {
-        numbers.push(decode::read_int(&mut rest).ok()?);
+/// The present record of an operation whose command is repeated.
+fn current(record: Option<Record>, label: WindowId, epoch: StoreEpoch) -> OperationReply {
+    let Some(record) = record.filter(|record| record.label == label) else {
+        return OperationReply::new(true, Counts::default());
+    };
+    let (account, mark) = (record.account_of(label).cloned().unwrap_or_default(), record.mark());
+    let rights = Some(Box::new(RightsState { epoch, access: Access::Open, account, mark }));
+    OperationReply { rights, ..OperationReply::new(true, record.current) }
+}
+
+/// Parses the idempotency record of a repeated command.
+fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
+    let (progress, rest) = match *numbers {
+        [0, ref rest @ ..] => (None, rest),
+        [4, used, kept, is_final, writer, ref rest @ ..] => {
+            (Some(Progress { used, kept, is_final: is_final == 1, writer }), rest)
+        }
+        _ => return None,
+    };
+    let [nonce, at, admitted @ (0 | 1), ref rest @ ..] = *rest else { return None };
+    let (mut rest, mut operations) = (rest, Vec::new());
+    while !rest.is_empty() {
+        let &[label, passes, used, refunded, others] = rest.split_off(..5)? else { return None };
+        let (status, None) = read_detail(&mut rest)? else { return None };
+        let reply = OperationReply::new(passes > 0, Counts { used, refunded });
+        let refund = passes.saturating_sub(1);
+        operations.push((WindowId(label), OperationReply { others, refund, status, ..reply }));
     }
-    rest.is_empty().then_some(numbers)
+    let answer = CommandAnswer { admitted: admitted == 1, operations };
+    // The reply does not repeat the fingerprint: it is that of the command.
+    Some(IdempotencyRecord { fingerprint: 0, nonce, at: StoreTime(at), answer, progress })
 }
 
 /// Adds the numbers at the end of a reply to their operations: the reservations in the way of refused charges.
@@ -375,49 +385,53 @@ fn with_holds(mut replies: Vec<OperationReply>, numbers: &[u64]) -> Option<Vec<O
     Some(replies)
 }
 
-/// Parses one operation's answer from the front of `numbers`.
-fn read_operation(epoch: StoreEpoch, numbers: &mut &[u64]) -> Option<OperationReply> {
-    let (head, rest) = numbers.split_first_chunk::<4>()?;
-    let [passes, used, refunded, count] = *head;
-    let (mut more, rest) = rest.split_at_checked(usize::try_from(count).ok()?)?;
-    *numbers = rest;
-    let reply = OperationReply::new(passes > 0, Counts { used, refunded });
-    let reply = OperationReply { refund: passes.saturating_sub(1), ..reply };
-    if more.is_empty() {
-        return Some(reply);
-    }
-    if let [used, wait, reset] = *more {
-        let weighed = LimitStatus { used, wait: Micros(wait), reset: Micros(reset) };
-        return Some(OperationReply { status: Some(weighed), ..reply });
-    }
-    let mut next = || more.split_off_first().copied();
-    let access = match next()? {
-        OPEN => Access::Open,
-        CLOSED => Access::Closed,
-        NOT_ADMITTED => Access::NotAdmitted,
+/// Parses the detail of an operation's reply from the front of `numbers`.
+fn read_detail(numbers: &mut &[u64]) -> Option<(Option<LimitStatus>, Option<Access>)> {
+    Some(match *numbers.split_off_first()? {
+        NO_DETAIL => (None, None),
+        STATUS => {
+            let &[used, wait, reset] = numbers.split_off(..3)? else { return None };
+            (Some(LimitStatus { used, wait: Micros(wait), reset: Micros(reset) }), None)
+        }
+        OPEN => (None, Some(Access::Open)),
+        CLOSED => (None, Some(Access::Closed)),
+        NOT_ADMITTED => (None, Some(Access::NotAdmitted)),
         _ => return None,
-    };
-    let mut row = || {
-        let region = |number: u64| u32::try_from(number).ok().map(RegionNumber);
-        (0..next()?).map(|_| Some((region(next()?)?, next()?))).collect::<Option<RegionTotals>>()
-    };
-    let account = RightsAccount { given: row()?, received: row()? };
-    let mark = next().zip(next()).map(|(at, rest)| RenewalMark {
-        at: ClusterTime(at),
-        rest,
-        in_debt: next() == Some(1),
+    })
+}
+
+/// Parses one operation's reply from the front of `numbers`. An operation that was skipped has no record.
+fn read_operation(
+    numbers: &mut &[u64],
+    record: Option<Record>,
+    &Operation { label, work, .. }: &Operation,
+    epoch: StoreEpoch,
+) -> Option<OperationReply> {
+    let passes = *numbers.split_off_first()?;
+    let (status, access) = read_detail(numbers)?;
+    let Some(record) = record else { return Some(OperationReply::new(false, Counts::default())) };
+    // A merge reads no account, and a reply has a status or an account, never both.
+    let account = record.account_of(label).filter(|_| work != Work::Merge && status.is_none());
+    let rights = (access.is_some() || account.is_some()).then(|| {
+        let (access, mark) = (access.unwrap_or_default(), account.and(record.mark()));
+        Box::new(RightsState { epoch, access, account: account.cloned().unwrap_or_default(), mark })
     });
-    let state = RightsState { epoch, access, account, mark };
-    Some(OperationReply { rights: Some(Box::new(state)), ..reply })
+    let refund = passes.saturating_sub(1);
+    Some(OperationReply { refund, rights, status, ..record.reply(label, passes > 0) })
 }
 
 /// Every answer of Redis is parsed or refused.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::store) fn fuzz_reply(bytes: &[u8]) {
+    use tidegate_core::ids::{Caller, LimitId};
+
     answer_limit::fuzz(bytes);
+    read_record(bytes);
     let Ok(value) = redis::parse_redis_value(bytes) else { return };
+    let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };
     for expected in 0..4 {
-        let reply = read_reply(&value, expected);
+        let peek = Operation::new(key, WindowId(1), Basis::Count, Work::Peek);
+        let reply = read_answer(&StoreCommand::new(vec![peek; expected]), &value);
         if let Ok(StoreReply::Done { operations, .. }) = reply {
             assert_eq!(operations.len(), expected);
         }
@@ -426,127 +440,63 @@ pub(in crate::store) fn fuzz_reply(bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use redis::Arg;
+    use proptest::prelude::*;
     use tidegate_core::{
-        ids::{Caller, ConfigEpoch, SessionNumber},
-        store::{HoldId, Idempotency, RequestId},
-        time::ClusterTime,
+        ids::{Caller, LimitId},
+        store::{Entry, EpochTag},
     };
 
     use super::*;
 
-    /// The items of a call's argument.
-    fn arguments(command: &StoreCommand) -> String {
-        let call = KeyNames::on_one("a").step(CallerBucket::ALL, "hash", ("id", 8), command);
-        let Some(Arg::Simple(mut list)) = call.args_iter().last() else { panic!("no argument") };
-        let items = decode::read_array_len(&mut list).unwrap();
-        let mut text = decode::read_str(&mut list, &mut [0; 40]).unwrap().to_owned();
-        for _ in 1..items {
-            text = format!("{text} {}", decode::read_int::<i64, _>(&mut list).unwrap());
-        }
-        assert!(list.is_empty());
-        text
+    /// Window 5, epoch 9, used 3 and before that 2, limit 4 with the quantity 10, and region 8 with 6 in window 4.
+    const RECORD: &[u8] = b"\x07\x05\x09\x03\x02\x04\x0a\x91\x94\xff\x08\x01\x06";
+
+    fn read(numbers: &[u8], record: &[u8], after: &[u8]) -> Option<StoreReply> {
+        let key = Key { caller: Caller([1, 2]), limit: LimitId(4) };
+        let peek = Operation::new(key, WindowId(4), Basis::Count, Work::Peek);
+        let heads = ([0x90 | numbers.len() as u8], [0x91, 0xd9, record.len() as u8]);
+        read_reply(&[&heads.0, numbers, &heads.1, record, after].concat(), &[peek])
+    }
+
+    /// Nodes of two versions may share a Redis. Each sends its own script, but they must read the same records.
+    #[test]
+    fn a_record_has_these_bytes() {
+        let (limit, record) = read_record(RECORD).expect("a record");
+        let used = |used| Counts { used, refunded: 0 };
+        let entry = Entry::new(RegionNumber(8), EpochTag(1), WindowId(4), used(6));
+        let expected = Record {
+            current: used(3),
+            previous: used(2),
+            quantity: 10,
+            entries: [entry].into_iter().collect(),
+            ..Record::fresh(WindowId(5), StoreTime(u64::MAX), EpochTag(9))
+        };
+        assert_eq!((limit, record), (LimitId(4), expected));
     }
 
     #[test]
-    fn a_reply_is_a_whole_list_of_whole_numbers() {
-        let read = |bytes: &[u8]| numbers_in(&Value::BulkString(bytes.into()));
-        assert_eq!(read(b"\x92\x07\xcd\x01\x00"), Some(vec![7, 256]));
-        for (mistake, bytes) in [
-            ("empty", &b""[..]),
-            ("too short", b"\xdd\xff\xff\xff\xff\x01"),
-            ("too long", b"\x91\x01\x01"),
-            ("negative", b"\x91\xff"),
-            ("no list", b"\x01"),
+    fn a_reply_is_whole_or_refused() {
+        let numbers = [1, 20, 30, 1, NO_DETAIL as u8];
+        let reply = read(&numbers, RECORD, b"");
+        let Some(StoreReply::Done { operations, .. }) = reply else { panic!("{reply:?}") };
+        assert_eq!((operations[0].counts.used, operations[0].total()), (2, 8));
+        for (mistake, numbers, record, after) in [
+            ("too few numbers", &numbers[..4], RECORD, &b""[..]),
+            ("too many numbers", &[1, 20, 30, 1, 0, 0], RECORD, b""),
+            ("a negative number", &[1, 20, 0xff, 1, 0], RECORD, b""),
+            ("more after its end", &numbers, RECORD, b"\x01"),
+            ("a record that is cut", &numbers, &RECORD[..12], b""),
+            ("another version", &numbers, b"\x06\x05", b""),
+            ("more refunded than used", &numbers, b"\x07\x05\x09\x03\0\0\0\0\x04", b""),
         ] {
-            assert_eq!(read(bytes), None, "{mistake}");
+            assert_eq!(read(numbers, record, after), None, "{mistake}");
         }
     }
 
-    /// Nodes of two versions may share a Redis. Each sends its own script, so a change here is safe if records stay the
-    /// same.
-    #[test]
-    fn the_script_receives_these_numbers() {
-        let key = |limit| Key { caller: Caller([1, 2]), limit: LimitId(limit) };
-        let operation = |limit, basis, work| Operation {
-            max_used: 10,
-            not_before: StoreTime(1),
-            expires: StoreTime(7),
-            ..Operation::new(key(limit), WindowId(5), basis, work)
-        };
-        let hold = |on_expiry| HoldTerms { id: HoldId(9), lasts: Micros(6), on_expiry };
-        let window = WindowBounds { starts: StoreTime(100), length: Micros(60), before: 4 };
-        let bucket = Bucket { capacity: 20, unit: 3, drain: 2, tick: 1, shapes: true };
-        let request = RightsRequest {
-            renewal: None,
-            session: SessionNumber(11),
-            epoch: StoreEpoch(12),
-            is_first_epoch: true,
-            config: ConfigEpoch(13),
-            quantity: 20,
-            base: 14,
-            allowance: 15,
-            window_start: ClusterTime(16),
-            account: RightsAccount {
-                given: RegionTotals::from_iter([(RegionNumber(17), 18)]),
-                received: RegionTotals::default(),
-            },
-        };
-        let charge = Work::Charge { cost: 3, hold: Some(hold(OnExpiry::Refund)) };
-        let floor = Counts { used: 2, refunded: 1 };
-        let transfer = Work::Transfer { to: RegionNumber(17), total: 19 };
-        let settle = Work::Settle { hold: hold(OnExpiry::Rollback), keep: 2 };
-        let restore = Work::Restore { hold: hold(OnExpiry::Refund), amount: 3 };
-        let confirm = Work::Confirm { hold: hold(OnExpiry::Refund) };
-        let command = StoreCommand::new(vec![
-            Operation { floor, ..operation(1, Basis::Count, charge) },
-            operation(1, Basis::Meter(Rule::SlidingWindow(window)), Work::Peek),
-            operation(2, Basis::Meter(Rule::SlidingLog(window)), Work::Refund { amount: 2 }),
-            operation(2, Basis::Meter(Rule::Bucket(window, bucket)), Work::Lift),
-            operation(3, Basis::Rights(Box::new(request)), transfer),
-            operation(3, Basis::Count, settle),
-            operation(4, Basis::Places, restore),
-            Operation { enforce: false, ..operation(4, Basis::Places, confirm) },
-        ]);
-        let expected = [
-            "id 8 0",
-            "2 129 3 5 1 9007199254740991 10 2 1 1 7 4 9 6 0 9007199254740991",
-            "2 16 0 5 1 9007199254740991 10 0 0 1 7 3 100 60 4",
-            "3 36 2 5 1 9007199254740991 10 0 0 1 7 3 100 60 4",
-            "3 50 0 5 1 9007199254740991 10 0 0 1 7 8 100 60 4 20 3 2 1 1",
-            "4 3 19 5 1 9007199254740991 17 0 0 1 7 13 3 11 12 13 14 15 16 1 20 1 17 18 0",
-            "4 133 2 5 1 9007199254740991 10 0 0 1 7 4 9 6 1 9007199254740991",
-            "5 198 3 5 1 9007199254740991 10 0 0 1 7 4 9 6 0 9007199254740991",
-            "5 199 0 5 1 9007199254740991 10 0 0 0 7 4 9 6 0 9007199254740991",
-        ];
-        assert_eq!(arguments(&command), expected.join(" "));
-    }
-
-    #[test]
-    fn an_idempotency_key_comes_before_the_operations() {
-        let key = Key { caller: Caller([1, 2]), limit: LimitId(3) };
-        let peek = Operation::new(key, WindowId(5), Basis::Count, Work::Peek);
-        let once = |ttl| Idempotency {
-            id: RequestId([1, 2]),
-            fingerprint: 4,
-            nonce: 5,
-            ttl,
-            refusals: true,
-        };
-        let with = |ttl, answer| StoreCommand {
-            progress: None,
-            once: Some(once(ttl)),
-            answer,
-            operations: vec![peek.clone()],
-        };
-        let operation = "2 0 0 5 0 9007199254740991 0 0 0 1 0 0";
-        let command = with(Micros::from_secs(2), None);
-        assert_eq!(arguments(&command), format!("id 8 2000 4 5 1 0 0 {operation}"));
-        let status = LimitStatus { used: 6, wait: Micros(7), reset: Micros(8) };
-        let reply = OperationReply::new(true, Counts { used: 3, refunded: 1 });
-        let reply = OperationReply { refund: 1, status: Some(status), ..reply };
-        let answer = CommandAnswer { admitted: true, operations: vec![(WindowId(9), reply)] };
-        let command = with(Micros::ZERO, Some(Box::new(answer)));
-        assert_eq!(arguments(&command), format!("id 8 -1 4 5 1 9 1 9 2 3 1 3 6 7 8 0 {operation}"));
+    proptest! {
+        #[test]
+        fn a_damaged_record_never_panics(at in 0..RECORD.len(), more in prop::collection::vec(any::<u8>(), 0..40)) {
+            read(&[1, 20, 30, 1, 0], &[&RECORD[..at], &more].concat(), b"");
+        }
     }
 }

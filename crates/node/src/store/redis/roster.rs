@@ -3,13 +3,12 @@
 
 use redis::{Cmd, FromRedisValue, Value};
 use tidegate_core::{
-    ids::{Key, LimitId, RegionNumber},
-    rights::{RegionTotals, RightsAccount},
-    store::{CallerBucket, Counts, RosterCall, RosterReply, StoreReply},
-    time::{Micros, WindowId},
+    ids::Key,
+    store::{CallerBucket, Record, RecordPage, RosterCall, RosterReply, StoreReply},
+    time::Micros,
 };
 
-use super::{KeyNames, StoreError};
+use super::{KeyNames, StoreError, page};
 use crate::store::marker::Marker;
 
 pub(super) const ROSTER_SCRIPT: &str = include_str!("../roster.lua");
@@ -39,7 +38,7 @@ pub(super) async fn answer(
 ) -> Result<RosterReply, StoreError> {
     let (made_for, change) = match call {
         RosterCall::Change(epoch, change) => (*epoch, change),
-        RosterCall::ReadAccounts(page) => return read_page(store, bucket, *page).await,
+        RosterCall::ReadAccounts(page) => return read_accounts(store, bucket, *page).await,
     };
     let mut until = None;
     for _ in 0..TRIES {
@@ -77,41 +76,17 @@ pub(super) async fn answer(
     )))
 }
 
-async fn read_page(
+async fn read_accounts(
     store: &impl Markers,
     bucket: CallerBucket,
-    page: u64,
+    cursor: u64,
 ) -> Result<RosterReply, StoreError> {
-    let pattern = store.names().records(bucket);
-    let page = page.to_string();
-    let reply = store.run(bucket, &[b"page", page.as_bytes(), &pattern]).await?;
-    let unreadable = || StoreError::unreadable("an invalid page of accounts".into());
-    let Value::Array(parts) = reply else { return Err(unreadable()) };
-    let mut parts = parts.into_iter();
-    let next = parts.next().and_then(|cursor| u64::from_redis_value(cursor).ok());
-    let next = next.ok_or_else(unreadable)?;
-    let mut accounts = Vec::new();
-    while let Some(name) = parts.next() {
-        let name = Vec::<u8>::from_redis_value(name).map_err(|_| unreadable())?;
-        let mut number = || u64::from_redis_value(parts.next()?).ok();
-        let account = (|| {
-            let limit = LimitId(u32::try_from(number()?).ok()?);
-            let (window_id, used, refunded) = (WindowId(number()?), number()?, number()?);
-            number()?;
-            let mut row = || {
-                let pairs = (0..number()?)
-                    .map(|_| Some((RegionNumber(u32::try_from(number()?).ok()?), number()?)));
-                pairs.collect::<Option<RegionTotals>>()
-            };
-            let account = RightsAccount { given: row()?, received: row()? };
-            Some((limit, window_id, Counts { used, refunded }, account))
-        })();
-        let (limit, window_id, counts, account) = account.ok_or_else(unreadable)?;
-        if let Some(caller) = store.names().caller_of(&name, limit) {
-            accounts.push((Key { caller, limit }, window_id, counts, account));
-        }
-    }
+    let pattern = store.names().records(Some(bucket));
+    let RecordPage { records, next } = page::scan(store, bucket, &pattern, cursor).await?;
+    let account =
+        |(key, record): (Key, Record)| Some((key, record.label, record.current, *record.account?));
+    let accounts = records.into_iter().filter_map(account).collect();
     // All pages must be of one epoch: a later one would show here.
     let epoch = store.empty_step(bucket).await?.epoch();
-    Ok(RosterReply::Accounts { epoch, accounts, next: (next > 0).then_some(next) })
+    Ok(RosterReply::Accounts { epoch, accounts, next })
 }

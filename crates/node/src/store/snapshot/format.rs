@@ -1,6 +1,6 @@
 //! The bytes of a snapshot: a header, records, and a checksum of all before it.
 //!
-//! Version 4, all numbers little-endian:
+//! Version 5, all numbers little-endian:
 //!
 //! | bytes | what |
 //! |---|---|
@@ -9,7 +9,7 @@
 //! | 8 | epoch that the records are of |
 //! | 1 | 0: the secret of the records is in the file; 1: it is configured, and a fingerprint of it is here |
 //! | 16 | the secret, or the fingerprint |
-//! | 69 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires; then its meter: |
+//! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, refused, quantity, tag of its epoch; then its meter: |
 //! | 1 or 9 | 0: none; 1: a level, 2: a log, 3: a mark of renewal; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
 //! | 8 | of a level with a debt (kind 4): the debt. Kind 5 is a mark with a debt |
@@ -18,6 +18,7 @@
 //! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback, 2: charge |
 //! | 4, and 12 each | sent transfers of rights: how many; region and units of each |
 //! | 4, and 12 each | received transfers, likewise |
+//! | 4, and 72 each | entries: how many; of each region, tag of its epoch, window, used, refunded, refused, time, given, received, rest |
 //! | 1 | 0: there is no further record |
 //! | 16 | SipHash-2-4, 128 bits, of all before it |
 
@@ -31,15 +32,18 @@ use tidegate_core::{
     algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
     ids::{Caller, CallerHasher, Key, LimitId, RegionNumber, Secret, StoreEpoch},
     rights::{REGIONS_MAX, RegionTotals, RightsAccount},
-    store::{COUNT_MAX, Counts, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry, Record},
+    store::{
+        COUNT_MAX, Counts, Entries, Entry, EpochTag, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry,
+        Record,
+    },
     time::{ClusterTime, StoreTime, WindowId},
 };
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
-const VERSION: u32 = 4;
-const RECORD_BYTES: usize = 68;
+const VERSION: u32 = 5;
+const RECORD_BYTES: usize = 84;
 const CHECKSUM_BYTES: usize = 16;
-/// Entries of a log, at most; no record has as many.
+/// Entries of a log or of a record, at most; no record has as many.
 const ENTRIES_MAX: u32 = 1 << 20;
 
 /// The secret that hashes a node's callers, and where it comes from.
@@ -108,18 +112,54 @@ impl<W: Write> SnapshotWriter<W> {
         let mut bytes = [0; RECORD_BYTES];
         bytes[..16].copy_from_slice(&key.caller.to_bytes());
         bytes[16..20].copy_from_slice(&key.limit.0.to_le_bytes());
-        let Record { label, current, previous, expires, account, meter, holds } = record;
-        let numbers =
-            [label.0, current.used, current.refunded, previous.used, previous.refunded, expires.0];
+        let Record {
+            label,
+            current,
+            previous,
+            epoch,
+            refused,
+            entries,
+            quantity,
+            expires,
+            account,
+            meter,
+            holds,
+        } = record;
+        let numbers = [
+            label.0,
+            current.used,
+            current.refunded,
+            previous.used,
+            previous.refunded,
+            expires.0,
+            *refused,
+            *quantity,
+        ];
         for (place, number) in bytes[20..].chunks_exact_mut(8).zip(numbers) {
             place.copy_from_slice(&number.to_le_bytes());
         }
         self.write(&bytes)?;
+        self.write(&epoch.0.to_le_bytes())?;
         self.meter(meter.as_deref())?;
         self.holds(holds.as_ref().map_or(&[], |holds| holds.all()))?;
         let account = account.as_deref();
         self.row(account.map(|account| &account.given))?;
-        self.row(account.map(|account| &account.received))
+        self.row(account.map(|account| &account.received))?;
+        self.entries(entries.all())
+    }
+
+    fn entries(&mut self, entries: &[Entry]) -> io::Result<()> {
+        self.write(&u32::try_from(entries.len()).map_err(io::Error::other)?.to_le_bytes())?;
+        for &Entry { region, epoch, label, counts, refused, at, given, received, rest } in entries {
+            self.write(&region.0.to_le_bytes())?;
+            self.write(&epoch.0.to_le_bytes())?;
+            for number in
+                [label.0, counts.used, counts.refunded, refused, at.0, given, received, rest]
+            {
+                self.number(number)?;
+            }
+        }
+        Ok(())
     }
 
     fn row(&mut self, row: Option<&RegionTotals>) -> io::Result<()> {
@@ -265,6 +305,7 @@ impl<R: Read> SnapshotReader<R> {
             let sound = counts.refunded <= counts.used && counts.used <= COUNT_MAX;
             sound.then_some(counts).ok_or(SnapshotError::Damaged("an impossible count"))
         };
+        let epoch = EpochTag(u32::from_le_bytes(self.read()?));
         let (meter, holds) = (self.meter()?.map(Box::new), self.holds()?.map(Box::new));
         let account = RightsAccount { given: self.row()?, received: self.row()? };
         let renews =
@@ -273,12 +314,42 @@ impl<R: Read> SnapshotReader<R> {
             label: WindowId(number(0)),
             current: counts(1)?,
             previous: counts(3)?,
+            epoch,
+            refused: number(6).min(COUNT_MAX),
+            entries: self.entries()?,
+            quantity: number(7).min(COUNT_MAX),
             expires: StoreTime(number(5)),
             account: (renews || !account.is_empty()).then(|| account.into()),
             meter,
             holds,
         };
         Ok(Some((Key { caller: Caller::from_bytes(caller), limit: LimitId(limit) }, record)))
+    }
+
+    fn entries(&mut self) -> Result<Entries, SnapshotError> {
+        let count = u32::from_le_bytes(self.read()?);
+        if count > ENTRIES_MAX {
+            return Err(SnapshotError::Damaged("too many entries"));
+        }
+        let mut entries = Entries::new();
+        for _ in 0..count {
+            let entry = Entry {
+                region: RegionNumber(u32::from_le_bytes(self.read()?)),
+                epoch: EpochTag(u32::from_le_bytes(self.read()?)),
+                label: WindowId(self.number()?),
+                counts: Counts { used: self.number()?, refunded: self.number()? },
+                refused: self.number()?,
+                at: ClusterTime(self.number()?),
+                given: self.number()?,
+                received: self.number()?,
+                rest: self.number()?,
+            };
+            if !entry.is_sound() {
+                return Err(SnapshotError::Damaged("an impossible entry"));
+            }
+            entries.merge(entry);
+        }
+        Ok(entries)
     }
 
     fn meter(&mut self) -> Result<Option<Meter>, SnapshotError> {

@@ -5,6 +5,9 @@
 //!
 //! The last snapshot is written when nothing is spent any more, and a second file marks it as complete. Then the region
 //! has lost nothing, and goes on with its limits under rights. That file is removed before anything is spent.
+//!
+//! The first start after a complete snapshot also keeps the store's epoch, so that a deploy adds no entry to any record.
+//! Every other start begins a new epoch: other regions may have larger counts of the old one.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -24,6 +27,9 @@ pub use lock::{Lock, LockError};
 
 /// The extension of the file beside a complete snapshot.
 const ROSTER: &str = "complete";
+/// The history in that file if the next start may keep the epoch, and if it keeps only the roster.
+const SAME_EPOCH: &str = "stopped";
+const NEW_EPOCH: &str = "snapshot";
 
 mod format;
 mod lock;
@@ -35,7 +41,7 @@ mod tests;
 pub enum LoadedSnapshot {
     /// No file.
     Nothing,
-    /// A whole snapshot: a store with its live records, in an epoch of its own.
+    /// A whole snapshot: a store with its live records.
     Store {
         /// The store.
         store: MemoryStore,
@@ -60,7 +66,7 @@ pub enum LoadedSnapshot {
 ///
 /// # Errors
 ///
-/// If the file is there and cannot be read.
+/// If the file is there and cannot be read, or the file beside a complete one cannot be changed.
 pub fn load(
     path: &Path,
     cluster: Option<Secret>,
@@ -120,21 +126,28 @@ fn read(
         (note, Some(secret)) if note == Owner::Cluster(secret).note() => None,
         _ => return Err(SnapshotError::AnotherSecret),
     };
-    let store = MemoryStore::after(Some(epoch), records_max, clock);
-    if let Some((marker, file)) = roster.filter(|(marker, _)| marker.epoch == epoch) {
-        store.restore_roster(marker.roster, file);
-    }
+    let complete = roster.filter(|(marker, _)| marker.epoch == epoch);
+    let keeps_epoch = complete.as_ref().is_some_and(|(marker, _)| marker.history == SAME_EPOCH);
+    let present = if keeps_epoch { epoch } else { epoch.next_at(clock.store_time()) };
+    let store = MemoryStore::in_epoch(present, records_max, clock);
     let (mut live, mut left_out) = (0, 0_u64);
     while let Some((key, record)) = reader.record()? {
         live += u64::from(record.expires > clock.store_time());
         left_out += u64::from(!store.restore(&key, record));
     }
     reader.finish()?;
-    Ok(if left_out > 0 {
-        SnapshotContent::TooLarge { records: live }
-    } else {
-        SnapshotContent::Fits(store, secret)
-    })
+    if left_out > 0 {
+        return Ok(SnapshotContent::TooLarge { records: live });
+    }
+    if let Some((mut marker, file)) = complete {
+        if keeps_epoch {
+            // If this run is killed, the snapshot lacks what it has counted in the epoch.
+            marker.history = NEW_EPOCH.into();
+            write_roster(&file, &marker)?;
+        }
+        store.restore_roster(marker.roster, file);
+    }
+    Ok(SnapshotContent::Fits(store, secret))
 }
 
 /// Writes a snapshot in place of the old one, if any, and returns how many records it has. The old one stays until the
@@ -181,11 +194,18 @@ fn write(file: File, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
 ///
 /// # Errors
 ///
-/// If the file cannot be written. Then the running windows of limits under rights are closed after the next start.
+/// If the file cannot be written. Then the next start begins an epoch, and closes the running windows of limits under
+/// rights.
 pub fn complete(path: &Path, store: &MemoryStore) -> io::Result<()> {
     let roster = (*store.roster()).clone();
-    let marker = Marker { history: "snapshot".into(), epoch: store.epoch(), roster };
-    let file = File::create(beside(path, ROSTER))?;
+    // A snapshot has no idempotency keys. Under rights, only a new epoch keeps a repeated refund from counting twice.
+    let history = if store.may_repeat_refunds() { NEW_EPOCH } else { SAME_EPOCH };
+    let marker = Marker { history: history.into(), epoch: store.epoch(), roster };
+    write_roster(&beside(path, ROSTER), &marker)
+}
+
+fn write_roster(path: &Path, marker: &Marker) -> io::Result<()> {
+    let file = File::create(path)?;
     (&file).write_all(marker.to_text().as_bytes())?;
     file.sync_all()
 }

@@ -6,10 +6,11 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 use tidegate_core::{
     algorithm::{Bucket, Renewal, Rule, WindowBounds},
-    ids::{Caller, ConfigEpoch, Key, LimitId, SessionNumber, StoreEpoch},
+    ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
     rights::RightsAccount,
     store::{
-        Basis, Counts, Operation, RenewalRequest, RightsRequest, StoreCommand, StoreReply, Work,
+        Basis, Counts, Entry, EpochTag, Idempotency, Merge, Operation, RenewalRequest, RequestId,
+        RightsRequest, StoreCommand, StoreReply, Work,
     },
     time::{ClusterTime, Micros, StoreTime, Window, WindowId},
 };
@@ -73,7 +74,7 @@ impl SnapshotDirectory {
     /// What a caller has used.
     fn used(&self, store: &MemoryStore, caller: u64) -> u64 {
         match self.charge(store, caller, 1, Micros::from_secs(60)) {
-            StoreReply::Done { operations, .. } => operations[0].counts.used - 1,
+            StoreReply::Done { operations, .. } => operations[0].total() - 1,
             other => panic!("{other:?}"),
         }
     }
@@ -87,6 +88,21 @@ fn operation(now: StoreTime, cost: u64, lives: Micros) -> Operation {
         max_used: u64::MAX,
         expires: now + lives,
         ..Operation::new(key, WindowId(5), Basis::Count, work)
+    }
+}
+
+fn rights_request(store: &MemoryStore) -> RightsRequest {
+    RightsRequest {
+        session: SessionNumber(1),
+        epoch: store.epoch(),
+        is_first_epoch: true,
+        config: ConfigEpoch(0),
+        quantity: 10,
+        base: 10,
+        allowance: 0,
+        window_start: ClusterTime(0),
+        account: RightsAccount::default(),
+        renewal: None,
     }
 }
 
@@ -106,12 +122,55 @@ fn every_live_record_comes_back_in_a_later_epoch() {
 }
 
 #[test]
+fn entries_and_what_the_sweep_needs_come_back() {
+    let place = SnapshotDirectory::new();
+    let store = place.store(1);
+    let charge = operation(place.clock.store_time(), 1, Micros::from_secs(60));
+    let counts = Counts { used: 4, refunded: 3 };
+    let entry = Entry::new(RegionNumber(1), EpochTag(2), charge.label, counts);
+    let entry = Entry { refused: 6, at: ClusterTime(7), given: 8, received: 9, rest: 10, ..entry };
+    let merge = charge.clone().merging(Merge { entries: vec![entry], ..Merge::default() });
+    for operation in [merge, Operation { quantity: 11, refused: 12, ..charge }] {
+        store.apply(&StoreCommand::new(vec![operation])).unwrap();
+    }
+    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
+    let page = place.restored(None).0.read_page(0);
+    assert_eq!(page.records[0].1.entries.all(), [entry]);
+    assert_eq!(page, store.read_page(0));
+}
+
+#[test]
+fn only_the_first_start_after_an_orderly_stop_keeps_the_epoch() {
+    let place = SnapshotDirectory::new();
+    let store = place.store(3);
+    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
+    complete(&place.file(), &store).unwrap();
+    assert_eq!(place.restored(None).0.epoch(), store.epoch());
+    // That run was killed, and other regions may have what it has counted.
+    assert!(place.restored(None).0.epoch() > store.epoch());
+}
+
+#[test]
+fn a_refund_under_rights_that_may_be_repeated_ends_the_epoch() {
+    let place = SnapshotDirectory::new();
+    let (store, ttl) = (place.store(3), Micros::from_secs(60));
+    let (basis, work) = (Basis::Rights(rights_request(&store).into()), Work::Refund { amount: 1 });
+    let refund = Operation { basis, work, ..operation(place.clock.store_time(), 1, ttl) };
+    let once =
+        Some(Idempotency { id: RequestId([1, 2]), fingerprint: 0, nonce: 0, ttl, refusals: false });
+    store.apply(&StoreCommand { once, ..StoreCommand::new(vec![refund]) }).unwrap();
+    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
+    complete(&place.file(), &store).unwrap();
+    assert!(place.restored(None).0.epoch() > store.epoch());
+}
+
+#[test]
 fn meters_come_back() {
     let place = SnapshotDirectory::new();
     let now = place.clock.store_time();
     let length = Micros::from_secs(3_600);
     let hour = Window::new(length).unwrap();
-    let label = WindowBounds { starts: now, length, before: 0 };
+    let label = WindowBounds { starts: now, length };
     let bucket = Bucket::new(10, hour, 10).unwrap();
     let rules = [Rule::SlidingWindow(label), Rule::SlidingLog(label), Rule::Bucket(label, bucket)];
     let charge = |store: &MemoryStore, n: usize, cost: u64| {
@@ -136,18 +195,8 @@ fn the_mark_of_renewal_comes_back() {
     let place = SnapshotDirectory::new();
     let mark_after = |store: &MemoryStore, work, at| {
         let (rule, at) = (Renewal::Bucket(Micros(100)), ClusterTime(at));
-        let request = RightsRequest {
-            session: SessionNumber(1),
-            epoch: store.epoch(),
-            is_first_epoch: true,
-            config: ConfigEpoch(0),
-            quantity: 10,
-            base: 10,
-            allowance: 0,
-            window_start: ClusterTime(0),
-            account: RightsAccount::default(),
-            renewal: Some(RenewalRequest { rule, term: Micros(100), at, kept: 0, in_debt: false }),
-        };
+        let renewal = RenewalRequest { rule, term: Micros(100), at, kept: 0, in_debt: false };
+        let request = RightsRequest { renewal: Some(renewal), ..rights_request(store) };
         let (basis, floor) = (Basis::Rights(request.into()), Counts { used: 5, refunded: 0 });
         let operation = Operation {
             work,
@@ -172,10 +221,9 @@ fn the_mark_of_renewal_comes_back() {
 fn a_later_epoch_is_later_whatever_the_clock_says() {
     let place = SnapshotDirectory::new();
     let ahead = StoreEpoch(u64::MAX / 2);
-    let store = MemoryStore::after(Some(ahead), MAX, place.clock);
+    let store = MemoryStore::in_epoch(ahead, MAX, place.clock);
     save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    let twice = ahead.0 + 2 * StoreEpoch::APART;
-    assert_eq!(place.restored(None).0.epoch(), StoreEpoch(twice));
+    assert_eq!(place.restored(None).0.epoch(), StoreEpoch(ahead.0 + StoreEpoch::APART));
 }
 
 #[test]
@@ -324,7 +372,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), whole: bool) {
         let place = SnapshotDirectory::new();
-        let mut text = if whole { b"TGSNAP\r\n\x01\0\0\0".to_vec() } else { Vec::new() };
+        let mut text = if whole { b"TGSNAP\r\n\x05\0\0\0".to_vec() } else { Vec::new() };
         text.extend(bytes);
         fs::write(place.file(), text).unwrap();
         let taken = matches!(place.load(None), LoadedSnapshot::Store { .. });

@@ -38,8 +38,10 @@ const BUCKETS: [f64; 15] = [
 ];
 
 /// The operations of the store, by which its response times are labelled.
-const STORE_OPS: [&str; 8] =
-    ["check", "report", "usage", "heal", "grant", "settle", "refund", "hold"];
+const STORE_OPS: [&str; 11] = [
+    "check", "report", "usage", "heal", "grant", "settle", "refund", "hold", "merge", "refresh",
+    "sweep",
+];
 
 /// The results of a limit's verdict on a check.
 const RESULTS: [&str; 4] = ["allowed", "refused", "shadow_refused", "error"];

@@ -17,7 +17,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             algorithm: Algorithm::FixedWindow,
             scope: Scope::Global,
             consistency: Consistency::Plain,
-            meter: None,
+            renews: false,
             id: LimitId::of(&[name, "hourly"]),
         };
         let mut policy = Policy::new(name, vec![limit]);
@@ -185,17 +185,17 @@ fn what_gateways_send_wrong_is_counted() {
 #[test]
 fn what_others_count_is_written_as_declared() {
     let mut sample = MetricsSample::default();
-    sample.gauge("tidegate_keys", "Keys held in memory", 9_usize);
+    sample.gauge("tidegate_cached_records", "Records in the cache", 9_usize);
     sample.gauge("tidegate_clock_error_seconds", "How far the clock is ahead", -0.75);
-    sample.counter("tidegate_repaired", "Counts that were repaired", 16);
+    sample.counter("tidegate_read_repairs", "Counts that were repaired", 16);
     sample.gauges("tidegate_table_bytes", "Memory", [([("table", "peers")], 24_u64)]);
     let labels = [("region", "us"), ("node", "us-0")];
     sample.counters("tidegate_peer_frames", "Frames", [(labels, 4)]);
     let lines = lines(&Metrics::new(), sample);
-    assert_has(&lines, "# HELP tidegate_keys Keys held in memory.");
-    assert_has(&lines, "tidegate_keys 9");
+    assert_has(&lines, "# HELP tidegate_cached_records Records in the cache.");
+    assert_has(&lines, "tidegate_cached_records 9");
     assert_has(&lines, "tidegate_clock_error_seconds -0.75");
-    assert_has(&lines, "tidegate_repaired_total 16");
+    assert_has(&lines, "tidegate_read_repairs_total 16");
     assert_has(&lines, r#"tidegate_table_bytes{table="peers"} 24"#);
     assert_has(&lines, r#"tidegate_peer_frames_total{region="us",node="us-0"} 4"#);
 }
@@ -206,7 +206,7 @@ fn the_text_is_what_parsers_expect() {
     metrics.policies_in_force(&policies(&[("api", false)]));
     let mut sample = MetricsSample::default();
     sample.counters("tidegate_frames_dropped", "Frames", [([("reason", "late")], 1)]);
-    sample.gauge("tidegate_keys", "Keys held in memory", 1_u64);
+    sample.gauge("tidegate_cached_records", "Records in the cache", 1_u64);
     let mut families = HashSet::new();
     let (mut helped, mut declared) = (None, "");
     let text = metrics.render(sample);
@@ -230,7 +230,7 @@ fn the_text_is_what_parsers_expect() {
     assert!(families.contains("rate_limit_requests_total counter"));
     assert!(families.contains("tidegate_frames_dropped_total counter"));
     assert!(families.contains("rate_limit_check_seconds histogram"));
-    assert!(families.contains("tidegate_keys gauge"));
+    assert!(families.contains("tidegate_cached_records gauge"));
 }
 
 #[test]

@@ -52,6 +52,22 @@ async fn a_peer_is_known_by_every_address_that_leads_to_it() {
 }
 
 #[tokio::test]
+async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
+    let authority = Authority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let mut us = TransportNode::start(config(&authority, "us", 1));
+    connect(&mut eu, &mut us).await;
+    let mut messages = us.transport.membership_messages();
+    let [in_us, in_ap] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    eu.transport.set_regions([(in_us, &id("us").region), (in_ap, &id("ap").region)]);
+
+    assert_eq!(eu.transport.send_membership(in_ap, "ap".into()), Err(SendError::NotConnected));
+    eu.transport.send_membership(in_us, "us".into()).unwrap();
+    let message = tokio::time::timeout(PATIENCE, messages.recv()).await.unwrap().unwrap();
+    assert_eq!((message.from, message.bytes), (eu.session(), "us".into()));
+}
+
+#[tokio::test]
 async fn nodes_that_dial_each_other_settle_on_one_connection_without_a_break() {
     let authority = Authority::generate().unwrap();
     for _ in 0..20 {

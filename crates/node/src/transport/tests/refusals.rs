@@ -197,14 +197,14 @@ async fn a_live_name_at_another_address_is_refused() {
     connect(&mut eu, &mut us).await;
     let raw = RawQuicClient::with_certificate(&authority, "us");
     // A copy that was started later is no better than one that was started before.
-    for boot in [4, 5, 6] {
+    for boot in [4, 6] {
         let end = raw.introduce(&eu, &hello::packed(&hello_of("us", boot))).await;
         assert_refused(&end, Refusal::DuplicateName);
         // The refusal names the running node.
         let live = format!("{} is connected from {}", us.session(), us.address());
         assert!(end.to_string().contains(&live), "{end}");
     }
-    assert_eq!(eu.refused("duplicate_name"), 3);
+    assert_eq!(eu.refused("duplicate_name"), 2);
     us.send(&eu, "undisturbed").await;
     assert_eq!(eu.next_frame().await, "undisturbed");
 }

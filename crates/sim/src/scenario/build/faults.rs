@@ -311,7 +311,14 @@ impl FaultBuilder<'_> {
                     "the node never restarts, since it has no `down`",
                 );
             }
-            let restart = Restart { node, at, down, store: restart.store, clock_back };
+            let restart = Restart {
+                node,
+                at,
+                down,
+                store: restart.store,
+                is_orderly: restart.orderly,
+                clock_back,
+            };
             let end =
                 |restart: &Restart| restart.down.map_or(SimTime(u64::MAX), |d| restart.at + d);
             let overlaps = |other: &Restart| {

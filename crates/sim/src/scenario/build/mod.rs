@@ -31,6 +31,8 @@ const WARM_UP: u64 = 2;
 const DURATION_MAX: Micros = Micros::from_secs(400 * 86_400);
 /// Changes of policies, at most.
 const RELOADS_MAX: usize = 16;
+/// The largest cache or outbox of a node.
+const ENTRIES_MAX: usize = 100_000_000;
 /// The shortest gossip period.
 const GOSSIP_MIN: Micros = Micros::from_millis(1);
 
@@ -79,6 +81,13 @@ pub(super) fn build(
     if file.retry.is_some() && file.retries == 0 {
         notes.add("retry", "says when clients retry; also say how often, such as `retries = 3`");
     }
+    for (place, most) in
+        [("node.cached_max", file.node.cached_max), ("node.outbox_max", file.node.outbox_max)]
+    {
+        if !(1..=ENTRIES_MAX).contains(&most) {
+            notes.add(place, format_args!("must be 1 to {ENTRIES_MAX}"));
+        }
+    }
     let mut topology = build_topology(&mut notes, &file.topology);
     let store = store::build(&mut notes, &file.store);
     let loads = loads::build(&mut notes, &file.load, &topology, &policies, folder);
@@ -111,6 +120,7 @@ pub(super) fn build(
         gossip: file.gossip.0,
         reclaim_after: file.reclaim_after.0,
         store,
+        node: file.node,
         loads,
         refunds,
         reloads,

@@ -3,9 +3,7 @@
 //! Records under rights come first, since the region's limits under rights are closed until all its sessions have
 //! written theirs.
 //!
-//! The floors of checks heal a store too, but each only its own key, and only by the counts of the node that checks. A
-//! scan of all live windows writes the rest, so that a node without counts finds the sum in the store. The scan runs
-//! twice: at once, and when the region's nodes have received each other's last admissions.
+//! The cache follows. That heals active callers, also under regional limits. Other regions' sweeps bring the rest.
 //!
 //! A store on several servers has an epoch for each bucket of callers. Each bucket that begins one has its own scan, so
 //! that a bucket whose server is gone delays no other.
@@ -19,11 +17,11 @@ use core::{
 use self::scan::{HealFailure, HealPass, HealScan};
 use super::{Engine, StoreResult};
 use crate::{
-    check::plan::{self, WindowValidity},
-    counts::{KnownAccount, LiveUsage},
+    check::plan::WindowValidity,
+    counts::{Change, KnownAccount},
     engine::rights::renewal_request,
     guard::{Guard, GuardFamily},
-    ids::{Caller, ConfigEpoch, Key, StoreEpoch},
+    ids::{Caller, ConfigEpoch, StoreEpoch},
     invariants::Invariant,
     policy::PolicySet,
     rights::RightsAccount,
@@ -31,21 +29,20 @@ use crate::{
         Basis, CallerBucket, Counts, Operation, OperationReply, RenewalRequest, RightsRequest,
         StoreCommand, StoreReply, Work,
     },
-    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
+    time::{ClusterTime, Micros, MonoTime},
 };
 
 mod scan;
 
-/// Operations in one healing command, and in one that restores records under rights.
-const OPERATIONS_MAX: usize = 64;
-const ACCOUNTS_MAX: usize = 128;
+/// Records in one healing command.
+const RECORDS_MAX: usize = 128;
 /// Healing commands that may be under way at a time.
 const IN_FLIGHT_MAX: usize = 4;
-/// The least time between two healing commands: 32,000 records a second, so that checks have their share.
+/// The least time between two healing commands: 64,000 records a second, so that checks have their share.
 const EVERY: Micros = Micros::from_millis(2);
 /// Table entries that one call of `Engine::poll_heal` examines.
 const PLACES_MAX: u32 = 4_096;
-/// The shortest time between the beginnings of the two passes; and in gossip periods.
+/// The shortest time until siblings have written what they admitted without the store; and in gossip periods.
 const SETTLE: Micros = Micros::from_secs(1);
 const SETTLE_PERIODS: u64 = 10;
 
@@ -57,6 +54,7 @@ pub(super) struct HealTicket {
     pass: HealPass,
     from: ScanPosition,
     to: ScanPosition,
+    records: usize,
     floors: Vec<Counts>,
 }
 
@@ -69,9 +67,9 @@ pub struct HealStatus {
     pub epochs: u64,
     /// Answers under an older epoch than the newest: of a primary that lags behind.
     pub old_answers: u64,
-    /// Records written into new epochs, both passes counted.
+    /// Records written into new epochs.
     pub healed: u64,
-    /// Records that the store took in none of their tries. Only the floors of checks heal them now.
+    /// Records that the store took in none of their tries. Only their next checks heal them now.
     pub left_out: u64,
     /// Whether a scan is under way.
     pub running: bool,
@@ -97,13 +95,10 @@ pub(in crate::engine) struct BucketEpoch {
 type ScanPosition = (usize, u32);
 
 /// What is written into a record.
-struct HealWrite {
-    key: Key,
-    window: Window,
-    label: WindowId,
-    floor: Counts,
-    /// What was transferred, under rights.
-    account: Option<RightsAccount>,
+enum HealWrite {
+    /// A record under rights, with what its transfers are believed to be.
+    Account(KnownAccount, RightsAccount),
+    Cached(Vec<Change>),
 }
 
 #[derive(Debug, Default)]
@@ -139,8 +134,8 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Records the epoch of a store's answer about one bucket of callers. A newer epoch than all before begins a scan
-    /// of that bucket, in place of one under way. The first epoch seen begins none: a node that starts has just
-    /// received its peers' counts, and its own checks carry them as floors.
+    /// of that bucket, in place of one under way. The first epoch seen begins none: a node that starts has
+    /// nothing to write back.
     pub fn handle_epoch(&self, now: MonoTime, bucket: CallerBucket, epoch: StoreEpoch) {
         let Some(seen) = self.epochs.get(bucket.index()).filter(|_| epoch.0 > 0) else { return };
         if seen.epoch.load(Ordering::Acquire) == epoch.0 {
@@ -179,15 +174,14 @@ impl<G: GuardFamily> Engine<G> {
         (bucket.shards(self.epochs.len(), self.shards.len()).next().unwrap_or_default(), 0)
     }
 
-    /// The next healing command, if one is due. Its callers are of one bucket. `policies` cap the counts of siblings at a
-    /// limit's quantity, as in the floors of checks; at the largest one, since the caller's tier is unknown here.
+    /// The next healing command, if one is due. Its callers are of one bucket.
     pub(super) fn poll_heal(
         &self,
         policies: &PolicySet,
         now: MonoTime,
     ) -> Option<(StoreCommand, HealTicket)> {
-        let (cluster, clock) = self.clock.with(|c| (c.cluster_time(now), c.store_offset(now)));
-        let (lifts, ticket) = self.heal.with(|heal| {
+        let cluster = self.cluster_time(now);
+        let (lifts, mut ticket) = self.heal.with(|heal| {
             if now < heal.not_before || heal.in_flight >= IN_FLIGHT_MAX {
                 return None;
             }
@@ -204,47 +198,71 @@ impl<G: GuardFamily> Engine<G> {
             }
             None
         })?;
-        let operation = |HealWrite { key, window, label, floor, account }| {
-            // A bucket drains at the rate of the caller's own quantity, if this node has decided about it.
-            let quantity = self.with_shard(key, |shard| shard.quantity_of(key, label));
-            let own = quantity.and_then(|own| policies.limit_with_quantity(key.limit, own));
-            let limit = own.or_else(|| policies.limit(key.limit)).map(|(_, limit)| limit);
-            let bounds = WindowValidity::of(window, label, clock);
-            let bounds = limit.map_or(bounds, |limit| bounds.of_limit(limit));
-            // The previous window takes no more requests, but still counts in sliding windows.
-            let weighed = WindowValidity::of(window, label.next(), clock);
-            let basis = match (account, limit) {
-                (Some(account), _) => Basis::Rights(Box::new(RightsRequest {
-                    session: self.member(),
-                    epoch: ticket.epoch,
-                    is_first_epoch: false,
-                    config: ConfigEpoch(0),
-                    quantity: 0,
-                    base: 0,
-                    allowance: 0,
-                    window_start: window.start(label),
-                    account,
-                    renewal: limit.and_then(|limit| renewal_request(limit, label, cluster)).map(
-                        |renewal| RenewalRequest {
-                            in_debt: self
-                                .with_shard(key, |shard| shard.is_in_debt(&key, self.own_region)),
-                            ..renewal
-                        },
-                    ),
-                })),
-                (None, Some(limit)) => bounds.basis(limit, 0),
-                (None, None) => Basis::Count,
-            };
-            let not_after = weighed.not_after;
-            let expires = bounds.expires + self.expiry_jitter(key, window);
-            Operation {
-                floor,
-                not_after,
-                expires,
-                ..bounds.operation(key, label, basis, Work::Lift)
+        let mut operations = Vec::new();
+        for write in lifts {
+            match write {
+                HealWrite::Account(known, account) => {
+                    operations.extend(self.lift(policies, now, &known, (account, ticket.epoch)));
+                }
+                HealWrite::Cached(copies) => operations
+                    .extend(copies.iter().map(|copy| self.merge_operation(copy, false, now))),
             }
-        };
-        Some((StoreCommand::new(lifts.into_iter().map(operation).collect()), ticket))
+        }
+        ticket.floors = operations.iter().map(|operation| operation.floor).collect();
+        Some((StoreCommand::new(operations), ticket))
+    }
+
+    /// The operation that writes a record under rights back.
+    fn lift(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        known: &KnownAccount,
+        (account, epoch): (RightsAccount, StoreEpoch),
+    ) -> Option<Operation> {
+        let (cluster, clock) = self.clock.with(|c| (c.cluster_time(now), c.store_offset(now)));
+        let KnownAccount { key, label, counts, .. } = *known;
+        // A bucket drains at the rate of the caller's own quantity, if this node has decided about it.
+        let (quantity, in_debt) = self.with_shard(key, |shard| {
+            let quantity = shard.levels.get(&key).and_then(|levels| levels.quantity);
+            (
+                quantity.or_else(|| Some(shard.cache.get(&key)?.shape.quantity)),
+                shard.is_in_debt(&key, self.own_region),
+            )
+        });
+        let own = quantity.and_then(|own| policies.limit_with_quantity(key.limit, own));
+        let (_, limit) = own.or_else(|| policies.limit(key.limit))?;
+        let window = limit.term();
+        let is_renewing = limit.renews && label == window.id_at(cluster);
+        if let Some(shape) = self.shape_of(limit).filter(|_| is_renewing) {
+            // The store may carry more use into this term than before. Siblings write back meanwhile.
+            self.refresh_at(now + Micros::from_secs(1), key, shape, label);
+        }
+        let basis = Basis::Rights(Box::new(RightsRequest {
+            session: self.member(),
+            epoch,
+            is_first_epoch: false,
+            config: ConfigEpoch(0),
+            quantity: 0,
+            base: 0,
+            allowance: 0,
+            window_start: window.start(label),
+            account,
+            renewal: renewal_request(limit, label, cluster)
+                .map(|renewal| RenewalRequest { in_debt, ..renewal }),
+        }));
+        let bounds = WindowValidity::of(window, label, clock).with_rights(true);
+        // The previous window takes no more requests, but may still count.
+        let not_after = WindowValidity::of(window, label.next(), clock).not_after;
+        let (expires, quantity) =
+            (bounds.expires + self.expiry_jitter(key, window), limit.quantity);
+        Some(Operation {
+            floor: counts,
+            not_after,
+            expires,
+            quantity,
+            ..bounds.operation(key, label, basis, Work::Lift)
+        })
     }
 
     /// Handles the result of a healing command. A failed one is retried record by record, which is idempotent. A record
@@ -296,11 +314,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Option<(Vec<HealWrite>, HealTicket)> {
         let walk = heal.walks.get_mut(&bucket)?;
         let careful = walk.careful_until.is_some();
-        let operations_max = match walk.pass {
-            _ if careful => 1,
-            HealPass::Accounts => ACCOUNTS_MAX,
-            _ => OPERATIONS_MAX,
-        };
+        let operations_max = if careful { 1 } else { RECORDS_MAX };
         if now < walk.not_before || (careful && walk.in_flight > 0) {
             return None;
         }
@@ -316,21 +330,24 @@ impl<G: GuardFamily> Engine<G> {
                     let next = shard.accounts.collect(from, is_of_bucket, full, &mut known);
                     let lift = |known: KnownAccount| {
                         let limit = policies.largest_limit(known.key.limit)?.1;
-                        let mut lift = heal_write_of_account(policies, cluster, &known)?;
-                        let of = (&lift.key, lift.label);
-                        lift.account = lift
-                            .account
-                            .map(|account| self.cap_received(shard, of, account, limit));
-                        Some(lift)
+                        // Windows whose use no longer counts need no healing.
+                        let carry = policies.limit(known.key.limit)?.1.carry_time();
+                        let account = self.cap_received(
+                            shard,
+                            (&known.key, known.label),
+                            known.account(),
+                            limit,
+                        );
+                        (known.label >= limit.term().id_at(cluster - carry))
+                            .then_some(HealWrite::Account(known, account))
                     };
                     lifts.extend(known.into_iter().filter_map(lift));
                     return next;
                 }
                 let mut live = Vec::new();
                 let from = (place, &mut *places);
-                let next = shard.collect_live(from, cluster, is_of_bucket, full, &mut live);
-                let shares = self.regions.share_limits();
-                lifts.extend(live.iter().filter_map(|live| heal_write(policies, shares, live)));
+                let next = shard.cache.collect(from, cluster, is_of_bucket, full, &mut live);
+                lifts.extend(live.into_iter().map(HealWrite::Cached));
                 next
             });
             walk.at = next.map_or((shard + self.epochs.len(), 0), |place| (shard, place));
@@ -345,11 +362,11 @@ impl<G: GuardFamily> Engine<G> {
                 .then(|| self.look(heal, bucket, (policies, cluster), now, places))
                 .flatten();
         }
-        let floors = lifts.iter().map(|lift| lift.floor).collect();
+        let (records, floors) = (lifts.len(), Vec::new());
         let (epoch, pass, to) = (walk.epoch, walk.pass, walk.at);
         walk.in_flight += 1;
         heal.in_flight += 1;
-        Some((lifts, HealTicket { bucket, epoch, pass, from, to, floors }))
+        Some((lifts, HealTicket { bucket, epoch, pass, from, to, records, floors }))
     }
 
     /// Ends each finished stage of a bucket's healing: the careful part, a pass, the scan.
@@ -371,13 +388,9 @@ impl<G: GuardFamily> Engine<G> {
                 if let Some(seen) = self.epochs.get(bucket.index()) {
                     seen.restored.store(walk.epoch.0, Ordering::Release);
                 }
-                *walk = HealScan::new(HealPass::First, walk.epoch, now, first);
+                *walk = HealScan::new(HealPass::Cache, walk.epoch, now, first);
             }
-            HealPass::First => {
-                let not_before = now.max(walk.began() + self.settling_time());
-                *walk = HealScan::new(HealPass::Last, walk.epoch, not_before, first);
-            }
-            HealPass::Last => {
+            HealPass::Cache => {
                 heal.walks.remove(&bucket);
             }
         }
@@ -395,40 +408,10 @@ impl<G: GuardFamily> Engine<G> {
             )
     }
 
-    /// How long until the nodes of a region have received each other's admissions.
+    /// How long until the nodes of a region have written what they admitted without the store.
     pub(in crate::engine) fn settling_time(&self) -> Micros {
         SETTLE.max(self.settings.gossip.times(SETTLE_PERIODS))
     }
-}
-
-/// What to write of a key: this node's own admissions, and its siblings' counts as far as checks believe them. The
-/// siblings' are left out if the policies lack the limit, or have it with another window or scope. Limits that regions
-/// share by rights are left to their accounts.
-fn heal_write(policies: &PolicySet, share_limits: bool, live: &LiveUsage) -> Option<HealWrite> {
-    let known = policies
-        .largest_limit(live.key.limit)
-        .filter(|(_, limit)| limit.term() == live.shape.window && limit.scope == live.shape.scope);
-    if share_limits && known.is_some_and(|(_, limit)| limit.has_rights()) {
-        return None;
-    }
-    let own = Counts { used: live.known.own_session, refunded: 0 };
-    let floor = known.map_or(own, |(policy, limit)| plan::floor(policy, limit, &live.known));
-    let LiveUsage { key, label, .. } = *live;
-    let window = live.shape.window;
-    (floor != Counts::default()).then_some(HealWrite { key, window, label, floor, account: None })
-}
-
-/// What to write of a record under rights. Windows whose use no longer counts need no healing.
-fn heal_write_of_account(
-    policies: &PolicySet,
-    now: ClusterTime,
-    known: &KnownAccount,
-) -> Option<HealWrite> {
-    let limit = policies.limit(known.key.limit)?.1;
-    let window = limit.term();
-    let (key, label, floor) = (known.key, known.label, known.counts);
-    let is_live = label >= window.id_at(now - limit.carry_time());
-    is_live.then(|| HealWrite { key, window, label, floor, account: Some(known.account()) })
 }
 
 impl HealProgress {

@@ -9,7 +9,7 @@ use crate::{
 
 /// How long a scan waits after a command that failed.
 const RETRY_AFTER: Micros = Micros::from_millis(250);
-/// How often one record is refused before it is left to the floors of checks.
+/// How often one record is refused before it is left to its next check.
 const REFUSED_MAX: u8 = 4;
 /// How often a record may get no answer before it is left to them. That takes at least eight seconds. By then a store
 /// that is slow or being replaced is either found again or no longer used.
@@ -48,16 +48,13 @@ impl From<StoreFailure> for HealFailure {
 pub(super) enum HealPass {
     /// Those under rights.
     Accounts,
-    /// The others, at once.
-    First,
-    /// The others, when the region's nodes have received each other's last admissions.
-    Last,
+    /// Those in the cache.
+    Cache,
 }
 
 #[derive(Debug)]
 pub(super) struct HealScan {
     pub(super) epoch: StoreEpoch,
-    began: MonoTime,
     pub(super) pass: HealPass,
     pub(super) at: ScanPosition,
     pub(super) not_before: MonoTime,
@@ -75,7 +72,6 @@ impl HealScan {
     pub(super) fn new(pass: HealPass, epoch: StoreEpoch, now: MonoTime, at: ScanPosition) -> Self {
         Self {
             epoch,
-            began: now,
             pass,
             at,
             not_before: now,
@@ -84,10 +80,6 @@ impl HealScan {
             unanswered: 0,
             in_flight: 0,
         }
-    }
-
-    pub(super) const fn began(&self) -> MonoTime {
-        self.began
     }
 
     /// The record at hand is done with.
@@ -112,7 +104,7 @@ impl HealScan {
         };
         let until = self.careful_until.unwrap_or(ticket.to);
         self.careful_until = Some(until.max(ticket.to));
-        if ticket.floors.len() > 1 {
+        if ticket.records > 1 {
             return 0;
         }
         *count = count.saturating_add(1);

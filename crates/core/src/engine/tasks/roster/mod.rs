@@ -397,12 +397,12 @@ impl<G: GuardFamily> Engine<G> {
             }
         });
         self.exchange.with(|exchange| {
-            if exchange.all_regions_synced() && epoch.0 > 0 {
+            if exchange.has_met_all_regions() && epoch.0 > 0 {
                 founded.entry(self.own_region).or_insert(epoch);
             }
             let (member, epoch) = (member.0, epoch.0);
             let own = OwnRegion { member, adopted, epoch, closed_before, founded };
-            if exchange.set_own_region(now, own) {
+            if exchange.set_own_region(own) {
                 self.refresh(now, exchange);
                 self.pace.want_frames();
             }
@@ -419,13 +419,14 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Whether the node stops in order, and takes this session off all rosters.
-    pub(super) fn is_leaving(&self) -> bool {
+    pub(in crate::engine) fn is_leaving(&self) -> bool {
         self.rosters.with(|rosters| rosters.stops)
     }
 
     /// Takes this session off all rosters: the node stops in order. Go on with [`poll_store`](Self::poll_store) until
     /// [`has_left`](Self::has_left).
     pub fn leave(&self) {
+        self.hand_refreshes_over();
         self.rosters.with(|rosters| {
             rosters.stops = true;
             // Answers to calls that are under way no longer arrive.

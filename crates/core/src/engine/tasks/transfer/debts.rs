@@ -152,7 +152,7 @@ impl<G: GuardFamily> Engine<G> {
         let wanted = WantedTransfers {
             amounts: others.iter().filter_map(amount).collect(),
             // Any amount helps. Of rights that renew, others give all that is free only for a large request.
-            unit: if plan.limit().meter.is_some() { plan.limit().capacity() } else { 1 },
+            unit: if plan.limit().renews { plan.limit().capacity() } else { 1 },
             furthest: others.iter().map(|other| other.delay).max().unwrap_or_default(),
         };
         let was_sent = !wanted.amounts.is_empty();

@@ -9,11 +9,11 @@ use super::{Engine, StoreResult};
 use crate::{
     check::plan::{PlannedLimit, WindowValidity},
     clock::HybridClock,
-    counts::{LimitShape, OwnUsage, Shard, Tally, Tick},
+    counts::{Extent, Observation, ReplySource, Shard},
     engine::PeerSnapshot,
-    forecast::{Participant, RegionDemand},
+    forecast::RegionDemand,
     guard::{Guard, GuardFamily},
-    ids::{Key, RegionIndex, RegionNumber},
+    ids::{Key, RegionNumber},
     policy::{Limit, PolicySet},
     replication::TransferRequest,
     rights::{self, RegionShares, RightsAccount, RightsNeed, RightsStock},
@@ -25,8 +25,10 @@ use crate::{
 };
 
 pub(in crate::engine) use debts::Debts;
+pub(in crate::engine) use deliveries::Deliveries;
 
 mod debts;
+mod deliveries;
 mod shares;
 
 /// Operations in one command.
@@ -106,10 +108,10 @@ impl<G: GuardFamily> Engine<G> {
         key: &Key,
         snapshot: &PeerSnapshot,
     ) -> Option<RegionDemand> {
-        let sight = snapshot.forecast_peers(self);
-        let siblings = snapshot.participants.iter().filter(|p| p.region == RegionIndex::OWN);
-        let siblings = siblings.filter(|p| sight.is_heard(p));
-        shard.hot_keys.get(key).map(|f| f.demand_in(snapshot.now, true, siblings))
+        shard
+            .hot_keys
+            .get(key)
+            .map(|forecast| forecast.demand_in(RegionNumber::OWN, snapshot.cluster))
     }
 
     /// How this node stands with another region; `None` if that is unreachable or closed.
@@ -117,21 +119,24 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         shard: &Shard,
         of: &LimitWindow<'_>,
-        region: RegionIndex,
+        region: RegionNumber,
         snapshot: &PeerSnapshot,
         reach: Reach,
     ) -> Option<RegionContact> {
-        let (sight, start) = (snapshot.forecast_peers(self), of.limit.term().start(of.label));
-        let is_open = |p: &&Participant| p.region == region && start >= p.closed_before;
-        let nodes = || snapshot.participants.iter().filter(is_open);
-        let is_reached = |p: &&Participant| match reach {
-            Reach::Certain => sight.is_in_touch(p),
-            Reach::Likely => sight.is_reachable(p),
-        };
-        let delay = nodes().filter(is_reached).map(|p| p.delay).max()?;
-        let age = snapshot.now.since(nodes().map(|p| p.as_of).max()?);
-        let heard = nodes().filter(|p| sight.is_heard(p));
-        let demand = shard.hot_keys.get(&of.key).map(|f| f.demand_in(snapshot.now, false, heard));
+        let link =
+            snapshot.open_link(region, of.limit.term().start(of.label)).filter(
+                |link| match reach {
+                    Reach::Certain => link.is_in_touch(snapshot.now),
+                    Reach::Likely => link.is_reachable(snapshot.now),
+                },
+            )?;
+        let stamp = shard.rights_entry(&of.key, region, of.label).at;
+        // An entry that has not changed for longer than changes take shows that no request came.
+        let (delay, age) = (link.delay, snapshot.cluster.since(stamp).min(link.lag_max()));
+        let demand = shard
+            .hot_keys
+            .get(&of.key)
+            .map(|forecast| forecast.demand_in(region, snapshot.cluster - age));
         Some(RegionContact { delay, age, demand })
     }
 
@@ -144,7 +149,7 @@ impl<G: GuardFamily> Engine<G> {
         snapshot: &PeerSnapshot,
     ) -> RightsStock {
         let demand = self.own_demand(shard, &of.key, snapshot);
-        let rate = rate(shard, of, RegionIndex::OWN, demand, snapshot);
+        let rate = rate(shard, of, RegionNumber::OWN, demand, snapshot);
         RightsStock { region: self.own_region, left: left as f64, rate, delay: Micros::ZERO }
     }
 
@@ -160,11 +165,15 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Vec<RightsStock> {
         let start = of.limit.term().start(of.label);
         let (elapsed, split) = (snapshot.cluster.since(start), self.window_split(start));
-        let others = snapshot.regions.iter().filter(|(region, _)| split.can_transfer(*region));
-        let stock = |(region, index): &(RegionNumber, RegionIndex)| {
+        let others = snapshot
+            .links
+            .iter()
+            .map(|link| &link.region)
+            .filter(|region| split.can_transfer(**region));
+        let stock = |region: &RegionNumber| {
             let RegionContact { delay, age, demand } =
-                self.contact(shard, of, *index, snapshot, reach)?;
-            let rate = rate(shard, of, *index, demand, snapshot);
+                self.contact(shard, of, *region, snapshot, reach)?;
+            let rate = rate(shard, of, *region, demand, snapshot);
             let age = if is_for_large { Micros::ZERO } else { age.min(elapsed) };
             let used_since = rate * age.0 as f64 / 1e6;
             let place = (*region, of.label);
@@ -177,8 +186,10 @@ impl<G: GuardFamily> Engine<G> {
     /// Units that regions have given away and that no region has received, as far as this node knows: they are on the
     /// way, or their receiver has not reported them.
     fn untraced_units(&self, shard: &Shard, of: &LimitWindow<'_>, own: &RightsAccount) -> u64 {
-        let balance =
-            |region| shard.hot_keys.get(&of.key).map_or(0, |f| f.balance(region, of.label));
+        let balance = |region| {
+            let entry = shard.rights_entry(&of.key, region, of.label);
+            entry.received.max(own.given.of(region)) as i64 - entry.given as i64
+        };
         let others = self.regions.iter().filter(|region| *region != self.own_region);
         let sum = others.map(balance).fold(own.balance(), i64::saturating_add);
         sum.min(0).unsigned_abs()
@@ -198,7 +209,7 @@ impl<G: GuardFamily> Engine<G> {
         if may_owe && let Some(request) = self.collect_debt(plan, snapshot) {
             return request.room_after;
         }
-        if plan.limit().meter.is_some() {
+        if plan.limit().renews {
             return self.request_shares(plan, reply, snapshot);
         }
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
@@ -263,7 +274,8 @@ impl<G: GuardFamily> Engine<G> {
         wanted: WantedTransfers,
         refused: bool,
     ) {
-        let (key, label, shape) = (plan.key, plan.label, plan.shape());
+        let (key, label) = (plan.key, plan.label);
+        let Some(shape) = self.shape_of(plan.limit()) else { return };
         let may_ask = self.with_shard(key, |shard| {
             let apart = if refused { APART } else { wanted.arrive_after() };
             let forecast = shard.hot_keys.touch(&key, now);
@@ -272,12 +284,11 @@ impl<G: GuardFamily> Engine<G> {
         if !may_ask {
             return;
         }
-        let (from, quantity, unit) = (self.own_region, plan.limit().quantity, wanted.unit);
+        let (from, unit) = (self.own_region, wanted.unit);
         self.exchange.with(|exchange| {
             for (region, amount) in wanted.amounts {
                 let total = (account.received.of(region) + amount).min(COUNT_MAX);
-                let request =
-                    TransferRequest { from, key, shape, label, quantity, total, unit, refused };
+                let request = TransferRequest { from, key, shape, label, total, unit, refused };
                 exchange.send_request(now, region, &request);
             }
         });
@@ -290,6 +301,7 @@ impl<G: GuardFamily> Engine<G> {
         policies: &PolicySet,
         now: MonoTime,
     ) -> Option<(StoreCommand, TransferTicket)> {
+        self.repeat_deliveries(now);
         while self.pace.are_transfers_wanted() {
             let requests = self.next_requests()?;
             let next = self.plan_transfers(policies, now, requests);
@@ -316,14 +328,17 @@ impl<G: GuardFamily> Engine<G> {
             let Some((_, largest)) = policies.largest_limit(request.key.limit) else { continue };
             // Only the region that asks knows the caller's attributes, and so which tier or override applies. It is
             // believed up to the largest quantity.
-            let quantity = request.quantity.min(largest.quantity);
+            let quantity = request.shape.quantity.min(largest.quantity);
             let Some((_, usual)) = policies.limit(request.key.limit) else { continue };
             let Ok(limit) = &usual.with_quantity(quantity) else { continue };
-            // The answer begins a slot, which is audited by this number.
-            let request = TransferRequest { quantity: limit.max_per_term(), ..request };
+            let Some(shape) =
+                self.shape_of(limit).filter(|shape| shape.window == request.shape.window)
+            else {
+                continue;
+            };
+            let request = TransferRequest { shape, ..request };
             let label = limit.term().id_at(snapshot.cluster);
-            let is_current = limit.term() == request.shape.window && label == request.label;
-            if !limit.has_rights() || !is_current {
+            if !shape.has_rights() || label != request.label {
                 continue;
             }
             let of = LimitWindow { key: request.key, limit, label };
@@ -348,9 +363,10 @@ impl<G: GuardFamily> Engine<G> {
         (!operations.is_empty()).then(|| (StoreCommand::new(operations), ticket))
     }
 
-    /// Drops the waiting requests of other regions, because the store cannot be reached. A region that still needs rights
-    /// requests them again.
-    pub fn drop_transfer_requests(&self) {
+    /// Drops what other regions have sent and the store has not taken, because it cannot be reached. They send their
+    /// changes again, and request rights again if they still need them.
+    pub fn drop_received(&self) {
+        self.merges.with(|queue| queue.drop_received());
         if self.pace.take_transfers_wanted() {
             self.exchange.with(|exchange| drop(exchange.take_requests()));
             self.transfers.with(BTreeMap::clear);
@@ -397,20 +413,17 @@ impl<G: GuardFamily> Engine<G> {
             if !shard.accounts.has_room(&key, label) {
                 return None;
             }
-            if limit.meter.is_some() {
+            if request.from == self.own_region {
+                // The operation gives nothing, and takes to the store what this region has received.
+                return Some((rights, 0));
+            }
+            if limit.renews {
                 // Also with nothing to give: the store's answer has the level that the asker lacks.
                 let amount =
                     self.shares_to_give(shard, (request, wanted), (of, rights.base), snapshot)?;
                 return Some((rights, before + amount));
             }
-            let used = shard.accounts.get(&key, label).map_or(0, |known| known.counts.net());
-            // Reservations may have ended since this node's last answer. The store gives only what is free.
-            let slots = shard
-                .by_region(key, label)
-                .into_iter()
-                .find(|(region, _)| *region == RegionIndex::OWN);
-            let slots = slots.map(|(_, tally)| tally.counts).filter(|counts| counts.refunded > 0);
-            let used = slots.map_or(used, |counts| used.min(counts.net()));
+            let used = shard.own_counts(&key, label).net();
             let left = rights.account.held(rights.base).saturating_sub(used);
             let own = self.own_stock(shard, of, left, snapshot);
             let is_for_large = request.refused && request.unit > 1;
@@ -427,7 +440,8 @@ impl<G: GuardFamily> Engine<G> {
                 return Some((rights, before + amount));
             }
             // The asker does not know how much is left here.
-            report(shard, now, request);
+            shard.report_account(&key, request.shape, label);
+            self.pace.note_change(now, self.settings.gossip);
             None
         })
     }
@@ -440,18 +454,21 @@ impl<G: GuardFamily> Engine<G> {
         rights: RightsRequest,
     ) -> Operation {
         let (clock, shows) = self.clock.with(|c| (c.store_offset(now), c.store_time(now)));
-        let bounds = WindowValidity::of(of.limit.term(), of.label, clock).of_limit(of.limit);
+        let bounds = WindowValidity::of(of.limit.term(), of.label, clock).with_rights(true);
         let mut bounds = bounds.until(self.command_deadline(shows));
         bounds.expires += self.expiry_jitter(of.key, of.limit.term());
         let basis = Basis::Rights(Box::new(rights));
-        bounds.operation(of.key, of.label, basis, Work::Transfer { to, total })
+        Operation {
+            quantity: of.limit.quantity,
+            ..bounds.operation(of.key, of.label, basis, Work::Transfer { to, total })
+        }
     }
 
     /// Handles the result of a command that gives rights: reports to each region at once what it was given. A region
     /// requests the rest again.
     pub(super) fn handle_transferred(
         &self,
-        now: MonoTime,
+        (asked_at, now): (MonoTime, MonoTime),
         ticket: &TransferTicket,
         result: &StoreResult,
     ) {
@@ -460,31 +477,24 @@ impl<G: GuardFamily> Engine<G> {
         let cluster = self.cluster_time(now);
         let mut given_to = Vec::new();
         for (request, reply) in ticket.requests.iter().zip(operations) {
-            let TransferRequest { from, key, shape, label, .. } = request;
-            let answer = core::iter::once((*key, shape.window, *label, reply));
-            let has_news = reply
-                .rights
-                .as_ref()
-                .is_some_and(|state| state.account.given.of(*from) > 0 || state.mark.is_some());
-            if !has_news || !self.note_answer(answer) {
-                continue;
-            }
-            // The slot of a window that is over for this node may be gone. A new slot would show others a count that
-            // fell (INV-2).
-            if *label >= shape.window.id_at(cluster).previous() {
-                self.with_shard(*key, |shard| report(shard, now, request));
-                given_to.push(*from);
+            let TransferRequest { from, key, shape, label, .. } = *request;
+            if self.note_answer(core::iter::once((key, shape.window, label, reply))) {
+                let source = ReplySource::Change(Extent::Present);
+                self.observe(
+                    &Observation { key, shape, label, reply, source, asked_at },
+                    (now, cluster),
+                    None,
+                );
+                given_to.push(from);
+                if let Some(rights) = &reply.rights {
+                    self.deliveries.with(|open| open.confirm((key, label), &rights.account));
+                }
             }
         }
         if !given_to.is_empty() {
             self.exchange.with(|exchange| exchange.send_soon_to(now, &given_to));
             self.pace.want_frames();
         }
-    }
-
-    /// Whether other regions have requested rights: then call [`poll_store`](Self::poll_store) at once.
-    pub fn wants_transfers(&self) -> bool {
-        self.pace.are_transfers_wanted()
     }
 }
 
@@ -493,7 +503,7 @@ impl<G: GuardFamily> Engine<G> {
 fn rate(
     shard: &Shard,
     of: &LimitWindow<'_>,
-    region: RegionIndex,
+    region: RegionNumber,
     demand: Option<RegionDemand>,
     snapshot: &PeerSnapshot,
 ) -> f64 {
@@ -501,23 +511,10 @@ fn rate(
     if demand.recent >= SELDOM * forecast.unit() as f64 {
         return demand.per_second;
     }
-    let used_in = |label| {
-        let by_region = shard.by_region(of.key, label);
-        let used = by_region.iter().find(|(index, _)| *index == region);
-        used.map_or(0, |(_, tally)| tally.counts.used)
-    };
+    let used_in = |label| shard.rights_entry(&of.key, region, label).counts.used;
     let used = used_in(of.label).saturating_add(used_in(of.label.previous()));
     let window = of.limit.term();
     let begun = window.start(of.label.previous());
     let over = snapshot.cluster.since(begun).0 as f64 / 1e6;
     demand.per_second.min(used as f64 / over.max(1e-6))
-}
-
-/// Sends the own slot of a key again, with its transfers, even if both are unchanged. Begins a slot if there is none.
-fn report(shard: &mut Shard, now: MonoTime, request: &TransferRequest) {
-    let TransferRequest { key, shape, label, quantity, .. } = *request;
-    let shape: LimitShape = shape;
-    let add = Tally::default();
-    let asked = OwnUsage { caller: key.caller, shape, label, quantity, add, replicate: true };
-    shard.add_own(&asked, Tick::of(now));
 }

@@ -56,8 +56,7 @@ impl<G: GuardFamily> Engine<G> {
         let Some(rule) = of.limit.renewal() else { return Vec::new() };
         let period = rule.period().0 as f64;
         let stock = |share: &ShareEstimate| {
-            let contact =
-                self.contact(shard, of, peers.index_of(share.region)?, peers, Reach::Likely)?;
+            let contact = self.contact(shard, of, share.region, peers, Reach::Likely)?;
             let demand = contact.demand.unwrap_or_default();
             let need = need(shard, of, demand, share.level.used);
             // Rare requests are not forecast: most likely there was none.
@@ -158,14 +157,11 @@ impl<G: GuardFamily> Engine<G> {
     /// Units to give to a region that requests `amount` more; `None` if they would not reach it.
     pub(super) fn shares_to_give(
         &self,
-        shard: &mut Shard,
+        shard: &Shard,
         (request, amount): (&TransferRequest, u64),
         (of, base): (&LimitWindow<'_>, u64),
         peers: &PeerSnapshot,
     ) -> Option<u64> {
-        if let Some(forecast) = shard.hot_keys.touch(&of.key, peers.now) {
-            forecast.set_window(of.limit.window);
-        }
         let shares = self.estimate_shares(shard, &of.key, of.limit, peers.cluster);
         let used = shares
             .iter()

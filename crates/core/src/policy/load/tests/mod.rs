@@ -68,7 +68,7 @@ fn the_example_says_what_it_shows() {
         algorithm: Algorithm::FixedWindow,
         scope: Scope::Global,
         consistency: Consistency::Plain,
-        meter: None,
+        renews: false,
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"]),
     };
     assert_eq!(hourly, &expected);

@@ -190,7 +190,7 @@ fn limit(name: &str, quantity: u64, window: Micros, scope: Scope) -> Limit {
         algorithm: Algorithm::FixedWindow,
         scope,
         consistency: Consistency::Plain,
-        meter: None,
+        renews: false,
         id: LimitId::of(&[name]),
     }
 }

@@ -7,6 +7,7 @@
 //! any store.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     sync::{
         Arc,
@@ -22,7 +23,7 @@ use redis::{
 use tidegate_core::{
     breaker,
     ids::{Secret, StoreEpoch},
-    store::{BUCKETS, CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{BUCKETS, CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
     store_guard::{self, StoreFailure},
     time::StoreTime,
 };
@@ -35,7 +36,7 @@ use super::{
     KeyNames, PROBE_TIMEOUT, RedisSettings,
     address::ClusterSeeds,
     connection::{RedisConnection, RedisLink},
-    hash, load_script, read_answer, read_secret,
+    hash, load_script, page, read_answer, read_secret,
     roster::{self, Markers},
     run_roster_script,
 };
@@ -159,6 +160,26 @@ impl RedisCluster {
         Box::pin(roster::answer(&self.0, bucket, call)).await
     }
 
+    /// Reads a page of the records under global limits. A sweep scans one primary after the other.
+    ///
+    /// A cursor is `the primary's own cursor * BUCKETS + its first bucket`. So it names the same callers on every node,
+    /// and after the slot map was refreshed.
+    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+        let buckets = BUCKETS as u64;
+        let (within, first) = (cursor / buckets, cursor % buckets);
+        let bucket = CallerBucket(first as u16);
+        let mut page = Box::pin(page::read_page(&self.0, bucket, within)).await?;
+        page.next = match page.next {
+            Some(next) => {
+                let too_large =
+                    || StoreError::unreadable(format!("the cursor {next} is too large"));
+                Some(next.checked_mul(buckets).ok_or_else(too_large)? + first)
+            }
+            None => self.0.next_primary(bucket).map(|bucket| u64::from(bucket.0)),
+        };
+        Ok(page)
+    }
+
     /// The guard of the server that has a command's records; `None` for a command over several buckets.
     ///
     /// # Errors
@@ -263,6 +284,13 @@ impl RedisCluster {
         (epoch.0 > 0).then(|| self.0.names.identity(&history, epoch))
     }
 
+    /// How full its fullest server is.
+    pub fn fill(&self) -> Option<crate::store::StoreFill> {
+        let routes = self.0.routes.load();
+        let each = routes.primaries.iter().filter_map(|primary| *primary.fill.lock());
+        each.max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
+    }
+
     /// The state of all guards together: open if one is, and the sums of their counts.
     pub fn guard_state(&self) -> store_guard::CallAdmissionStatus {
         let routes = self.0.routes.load();
@@ -322,6 +350,17 @@ impl ClusterInner {
             _ if routes.primaries.is_empty() => StoreFailure::Unreachable.into(),
             _ => StoreError::new(StoreFailure::Unserved, format!("no server has slot {slot}")),
         })
+    }
+
+    /// The first bucket of the next primary, which has no bucket up to `after`.
+    fn next_primary(&self, after: CallerBucket) -> Option<CallerBucket> {
+        let routes = self.routes.load();
+        let (earlier, later) = self.slots.split_at(after.index() + 1);
+        let scanned: BTreeSet<_> =
+            earlier.iter().filter_map(|slot| routes.map.owner(*slot)).collect();
+        let is_new =
+            |slot: &u16| routes.map.owner(*slot).is_some_and(|owner| !scanned.contains(&owner));
+        later.iter().position(is_new).map(|at| CallerBucket((earlier.len() + at) as u16))
     }
 
     /// Updates whether some server is unsafe for rights.

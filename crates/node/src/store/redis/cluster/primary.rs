@@ -19,7 +19,7 @@ use super::{
     Address, ClusterInner, PROBE_TIMEOUT,
 };
 use crate::store::{
-    StoreError, UnsafeForRights,
+    StoreError, StoreFill, UnsafeForRights,
     guard::StoreGuard,
     rights_safety::{RedisStatus, ReplicaHistory},
 };
@@ -37,6 +37,8 @@ pub(super) struct Primary {
     /// What was logged last: nothing before the first probe, then the kind of error, if any.
     logged: Mutex<Option<Option<StoreFailure>>>,
     unsafe_for_rights: Mutex<Option<UnsafeForRights>>,
+    /// Its memory, at the last probe that read it.
+    pub(super) fill: Mutex<Option<StoreFill>>,
     /// Wakes its monitor: the connection broke, or it is no primary any more.
     pub(super) wake: Notify,
     retired: AtomicBool,
@@ -70,6 +72,7 @@ impl Primary {
             last_error: ArcSwapOption::empty(),
             logged: Mutex::new(None),
             unsafe_for_rights: Mutex::new(None),
+            fill: Mutex::new(None),
             wake: Notify::new(),
             retired: AtomicBool::new(false),
         }
@@ -177,6 +180,7 @@ impl Primary {
         let PrimaryProbeState { probes, policy, seen } = memory;
         if probes.is_multiple_of(PROBES_PER_LOOK) {
             let memory_info = ask_info(&mut connection, "memory").await?;
+            *self.fill.lock() = StoreFill::of_redis(&memory_info);
             // A server that does not report it has the default.
             *policy = field(&memory_info, "maxmemory_policy").unwrap_or("noeviction").to_owned();
         }

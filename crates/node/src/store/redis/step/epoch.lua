@@ -1,5 +1,5 @@
 -- The epoch. If the marker is missing or has another replication ID than the caller, the server is queried. If the
--- marker does not have the server's ID, the records may be incomplete, and a new epoch begins.
+-- marker does not have the server's ID, the records may be incomplete, and a new epoch begins. marker.rs has its text.
 local marker = redis.pcall('GET', KEYS[1])
 if type(marker) == 'table' then
   if not string.find(marker.err, '^WRONGTYPE') then return marker end
@@ -15,15 +15,18 @@ if marker then
   epoch = tonumber(epoch)
 end
 local begun = false
-if history ~= args[1] then
+if history ~= known_history then
   local truth = string.match(redis.call('INFO', 'replication'), 'master_replid:(%x+)')
   if not truth then return redis.error_reply('TIDEGATE INFO replication has no master_replid') end
   if history ~= truth then
     -- A server that was wiped has lost its epochs: they may be ahead of the clock.
-    epoch = math.max(math.max(epoch or 0, args[2]) + EPOCHS_APART, now)
+    epoch = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now)
     history, opens, whole, members, begun = truth, '0', '0', ' ', true
   end
 end
+
+-- The epoch as entries name it: `EpochTag::of`.
+local present_tag = math.fmod(epoch, 4294967295) + 1
 
 -- Writes the marker of an epoch that begins, once nothing can fail any more. Facts that outlive epochs are kept.
 local function begin()

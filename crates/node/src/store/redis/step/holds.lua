@@ -1,18 +1,52 @@
--- Holds: the translation of crates/core/src/store/hold.rs, and of what a record does with them. Each is {end, hold ID,
--- creation time, label, amount, on expiry}; `d.h` has those of both outcomes.
+-- Holds: the translation of crates/core/src/store/hold.rs, and of what a record does with them.
+-- Terms of an operation: {hold ID, how long it lasts, on expiry, max_held}.
+-- A record has six numbers for each hold, the first to end at the front: end, ID, when made, label, amount, on expiry.
+-- Both outcomes of a draft share a hold, so a hold is replaced and never changed.
+
+local function new_hold(ends, id, made, label, amount, on_expiry)
+  return {ends = ends, id = id, made = made, label = label, amount = amount, on_expiry = on_expiry}
+end
+
+local function with_amount(hold, amount)
+  return new_hold(hold.ends, hold.id, hold.made, hold.label, amount, hold.on_expiry)
+end
+
+local function holds_of(list)
+  local holds = {}
+  for i = 1, list and #list or 0, 6 do holds[#holds + 1] = new_hold(unpack(list, i, i + 5)) end
+  return holds
+end
+
+local function list_of_holds(holds)
+  local list = {}
+  for i, hold in ipairs(holds) do
+    local at = 6 * i - 6
+    list[at + 1], list[at + 2], list[at + 3] = hold.ends, hold.id, hold.made
+    list[at + 4], list[at + 5], list[at + 6] = hold.label, hold.amount, hold.on_expiry
+  end
+  return holds[1] and list
+end
+
+local function is_before(one, other)
+  if one.ends ~= other.ends then return one.ends < other.ends end
+  for _, field in ipairs({'id', 'made', 'label', 'amount', 'on_expiry'}) do
+    if one[field] ~= other[field] then return one[field] < other[field] end
+  end
+  return false
+end
 
 local function sum_of(holds)
-  local all = 0
-  for _, hold in ipairs(holds) do all = all + hold[5] end
-  return all
+  local sum = 0
+  for _, hold in ipairs(holds) do sum = sum + hold.amount end
+  return sum
 end
 
 -- The wait until enough holds have ended for a cost, and for one more hold.
-local function waits_for(holds, cost, ceiling)
-  local over, too_many = math.max(sum_of(holds) + cost - ceiling, 0), math.max(#holds + 1 - HOLDS_MAX, 0)
+local function wait_for_holds(holds, cost, ceiling)
+  local over, too_many = sum_of(holds) - ceiling + cost, #holds + 1 - HOLDS_MAX
   for _, hold in ipairs(holds) do
-    over, too_many = math.max(over - hold[5], 0), math.max(too_many - 1, 0)
-    if over == 0 and too_many == 0 then return math.max(hold[1] - now, 0) end
+    over, too_many = over - hold.amount, too_many - 1
+    if over <= 0 and too_many <= 0 then return max(hold.ends - now, 0) end
   end
   return 0
 end
@@ -21,125 +55,107 @@ end
 local function status_of(holds, missing)
   local amount, wait = 0, 0
   for _, hold in ipairs(holds) do
-    if hold[6] ~= EXPIRY_ROLLBACK then
-      if amount < missing then wait = math.max(hold[1] - now, 0) end
-      amount = math.min(amount + hold[5], COUNT_MAX)
+    if hold.on_expiry ~= EXPIRY_ROLLBACK then
+      if amount < missing then wait = max(hold.ends - now, 0) end
+      amount = min(amount + hold.amount, COUNT_MAX)
     end
   end
   return amount, wait
 end
 
--- Whether one hold sorts before another.
-local function is_before(one, other)
-  for f = 1, 6 do
-    if one[f] ~= other[f] then return one[f] < other[f] end
-  end
-  return false
-end
-
--- Inserts a hold in order.
-local function add_hold(holds, hold)
+-- Inserts a hold in order, if there is room for it. The record lives until the hold ends.
+local function add_hold(r, hold)
+  local holds = r.holds
+  if #holds >= HOLDS_MAX then return false end
   local place = #holds + 1
   while place > 1 and not is_before(holds[place - 1], hold) do place = place - 1 end
   table.insert(holds, place, hold)
+  r.expires = max(r.expires, hold.ends)
+  return true
+end
+
+-- Removes the first hold with this ID, and returns it. With `must_roll_back`, only one that rolls back.
+local function take_hold(holds, id, must_roll_back)
+  for i, hold in ipairs(holds) do
+    if hold.id == id and (not must_roll_back or hold.on_expiry == EXPIRY_ROLLBACK) then
+      return table.remove(holds, i)
+    end
+  end
 end
 
 -- If the clock was set back to before a hold was made, the hold's time starts again.
 local function follow_clock(holds)
   local is_back = false
   for i, hold in ipairs(holds) do
-    if hold[3] > now then
-      holds[i] = {now + math.max(hold[1] - hold[3], 0), hold[2], now, hold[4], hold[5], hold[6]}
+    if hold.made > now then
+      holds[i] = new_hold(now + max(hold.ends - hold.made, 0), hold.id, now, hold.label, hold.amount, hold.on_expiry)
       is_back = true
     end
   end
   if is_back then table.sort(holds, is_before) end
 end
 
--- Holds an amount on an operation's terms, if there is room for the hold.
-local function hold_by(d, o, terms, amount)
-  if #d.h.c >= HOLDS_MAX then return false end
-  local hold = {now + terms[2], terms[1], now, o[4], amount, terms[3]}
-  add_hold(d.h.c, hold)
-  d.expires = math.max(d.expires, hold[1])
+-- Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
+local function empty_through(holds, label)
+  local has_emptied = false
+  for i, hold in ipairs(holds) do
+    if hold.label <= label and hold.on_expiry ~= EXPIRY_ROLLBACK and hold.amount > 0 then
+      holds[i], has_emptied = with_amount(hold, 0), true
+    end
+  end
+  table.sort(holds, is_before)
+  return has_emptied
+end
+
+-- Refunds a part of a hold, if the record still has its window. A rollback is a refund too: a sibling may have sent
+-- the charge to other regions already.
+local function refund_hold(r, rule, hold, amount)
+  if hold.label > r.label or hold.label + 1 < r.label then return end
+  if hold.made >= epoch or r.tag == ALL_EPOCHS then
+    amount = refund(r, hold.label, amount)
+  else
+    -- A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
+    amount = refund_earlier_epochs(r, hold.label, amount)
+  end
+  if amount > 0 and rule and meter_of(r, rule) then rule.algorithm.refund_hold(r.meter, rule, amount, hold.made) end
+end
+
+-- Ends expired holds. Returns whether there was any. Holds from before this epoch stay charged, since the store may
+-- have lost their settlement or confirmation.
+local function expire_holds(r, rule)
+  local holds = r.holds
+  if not holds[1] or holds[1].ends > now then return false end
+  r.holds = {}
+  for _, hold in ipairs(holds) do
+    if hold.ends > now then
+      r.holds[#r.holds + 1] = hold
+    elseif hold.on_expiry ~= EXPIRY_CHARGE and hold.made >= epoch then
+      refund_hold(r, rule, hold, hold.amount)
+    end
+  end
   return true
 end
 
--- Refunds an amount of a hold in outcome `which`, if the record still has its window. Returns how much.
-local function give_back(d, which, hold, amount, rule, p)
-  local r = d[which]
-  if hold[4] > r[1] or hold[4] + 1 < r[1] then return 0 end
-  local a = at(r, hold[4])
-  amount = math.min(amount, math.max(r[a] - r[a + 1], 0))
-  -- Under rights both counts only grow, so that copies of a record are merged by maximum.
-  if hold[6] ~= EXPIRY_ROLLBACK or d.account then r[a + 1] = r[a + 1] + amount else r[a] = r[a] - amount end
-  if amount > 0 and rule > 0 then refund(meter(d, which, rule, p), rule, p, amount, hold[3], true) end
-  return amount
-end
-
--- Ends the holds that have expired. An amount that was reserved before this epoch began stays charged: the store may
--- have forgotten that it was settled.
-local function lapse(d, which, rule, p)
-  local holds, over = d.h[which], 0
-  while holds[over + 1] and holds[over + 1][1] <= now do over = over + 1 end
-  if over == 0 then return end
-  local left = {}
-  for i = over + 1, #holds do left[#left + 1] = holds[i] end
-  d.h[which], d.moved = left, true
-  for i = 1, over do
-    local hold = holds[i]
-    local is_known = (hold[6] == EXPIRY_ROLLBACK and not d.account) or hold[3] >= epoch
-    if is_known and hold[6] ~= EXPIRY_CHARGE then give_back(d, which, hold, hold[5], rule, p) end
-  end
-end
-
--- Ends the hold that the terms name, and keeps the amount `keep` of it charged. Returns whether the hold exists.
-local function settle(d, terms, keep, rule, p)
-  for i, hold in ipairs(d.h.c) do
-    if hold[2] == terms[1] and (terms[3] ~= EXPIRY_ROLLBACK or hold[6] == EXPIRY_ROLLBACK) then
-      table.remove(d.h.c, i)
-      -- Under rights the store may have forgotten that the hold was settled before this epoch.
-      if not d.account or hold[3] >= epoch then
-        give_back(d, 'c', hold, math.max(hold[5] - keep, 0), rule, p)
-      end
-      d.moved = true
-      return true
+-- Carries out a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
+local function change_hold(r, op)
+  local work, terms = op.work, op.terms
+  local ends, rolls_back = now + terms.lasts, terms.on_expiry == EXPIRY_ROLLBACK
+  if work == RESTORE then
+    for _, hold in ipairs(r.holds) do
+      if hold.id == terms.id then return true end
     end
+    return add_hold(r, new_hold(ends, terms.id, now, op.label, op.amount, terms.on_expiry))
   end
-  return false
-end
-
--- Puts a hold back with a new end. Its record may have to live longer, and never lives shorter.
-local function prolong(d, hold, key)
-  add_hold(d.h.c, hold)
-  if not d.expires then d.expires = now + math.max(redis.call('PTTL', KEYS[key]), 0) * 1000 end
-  d.expires = math.max(d.expires, hold[1])
-end
-
--- Shrinks the hold that the terms name by `keep`, and starts its time anew. Returns whether it exists.
-local function extend(d, terms, keep, key)
-  for i, hold in ipairs(d.h.c) do
-    if hold[2] == terms[1] then
-      table.remove(d.h.c, i)
-      prolong(d, {now + terms[2], hold[2], hold[3], hold[4], math.max(hold[5] - keep, 0), hold[6]}, key)
-      d.moved = true
-      return true
-    end
+  local hold = take_hold(r.holds, terms.id, work == CONFIRM or work == SETTLE and rolls_back)
+  if not hold then return false end
+  local rest = max(hold.amount - op.amount, 0)
+  if work == SETTLE then
+    -- Under rights the store may have lost an earlier settlement of a hold from before this epoch.
+    if not r.account or hold.made >= epoch then refund_hold(r, op.rule, hold, rest) end
+  elseif work == EXTEND then
+    add_hold(r, new_hold(ends, hold.id, hold.made, hold.label, rest, hold.on_expiry))
+  elseif not rolls_back then
+    add_hold(r, new_hold(ends, hold.id, hold.made, hold.label, hold.amount, terms.on_expiry))
   end
-  return false
-end
-
--- Confirms a hold: it ends and stays charged, or goes on under other terms. Returns whether it exists.
-local function confirm(d, terms, key)
-  for i, hold in ipairs(d.h.c) do
-    if hold[2] == terms[1] and hold[6] == EXPIRY_ROLLBACK then
-      table.remove(d.h.c, i)
-      if terms[3] ~= EXPIRY_ROLLBACK then
-        prolong(d, {now + terms[2], hold[2], hold[3], hold[4], hold[5], terms[3]}, key)
-      end
-      d.moved = true
-      return true
-    end
-  end
-  return false
+  return true
 end

@@ -1,159 +1,292 @@
--- Rights (bounded counter): the translation of `spend` in crates/core/src/store/step.rs, and of what it calls. Like those
--- of meters, these functions are created only for commands that need them.
-local held_by, request_of, renew, carried, bring_up, spend
+-- Rights (bounded counter): the translation of `spend` in crates/core/src/store/step.rs, and of renewal.rs beside it.
+--
+-- Parameters: {session, epoch of the request, configuration, base, allowance, start of the window, whether this is the
+-- region's first epoch, quantity, floor of used, floor of refunded, account}. Where rights renew, these follow: the
+-- algorithm, its period, the length of a term, the node's time, units to keep free, whether the region was in debt.
+-- An account is the transfers given, then those received: how many, and the region and amount of each.
+-- Where rights renew, a record's meter is their mark: {RENEWAL, time, rest, whether in debt}.
 local function make_rights()
-  if spend then return end
-  local function total(amounts)
-    local sum = 0
-    for _, amount in pairs(amounts) do sum = math.min(sum + amount, COUNT_MAX) end
-    return sum
-  end
+  local rights = {}
 
-  function held_by(a, base)
-    return math.max(math.min(base + total(a.received), COUNT_MAX) - total(a.given), 0)
-  end
-
-  -- Reads the request of `count` numbers that begins at args[c], and decides whether the store lets it spend.
-  function request_of(c, count)
-    local function n(i) return args[c + i] end
-    local q = {limit = n(0), epoch = n(2), base = n(4), allowance = n(5), starts = n(6), first = n(7), quantity = n(8)}
-    local i, counts_from = 9, q.starts
-    q.given, i = row(n, i)
-    q.received, i = row(n, i)
-    if i < count then
-      q.rule, q.period, q.term, q.at, q.kept = n(i), n(i + 1), n(i + 2), n(i + 3), n(i + 4)
-      q.in_debt = n(i + 5) == 1
-      if q.at < q.starts + q.period then counts_from = math.max(q.starts - q.term, 0) end
+  -- Reads the account that begins at a place in a list. Returns it, and the place behind.
+  local function account_at(list, at)
+    local account = {given = {}, received = {}}
+    for _, amounts in ipairs({account.given, account.received}) do
+      for _ = 1, list[at] do
+        if list[at + 2] > 0 then amounts[list[at + 1]] = list[at + 2] end
+        at = at + 2
+      end
+      at = at + 1
     end
-    q.access = CLOSED
-    if whole == '1' or (opens ~= '0' and counts_from >= tonumber(opens) - 1) then q.access = OPEN end
-    local claimed, newest = n(3), tonumber(config or 0)
-    local is_current = claimed >= newest or (q.starts < tonumber(from or 0) and claimed + 1 >= newest)
-    local is_member = string.find(members, string.format(' %.0f ', n(1)), 1, true)
-    if q.epoch ~= epoch or not is_current or not is_member then q.access = NOT_ADMITTED end
-    return q
+    return account, at
+  end
+
+  local function new_mark(at, rest, in_debt)
+    return {at = at, rest = rest, in_debt = in_debt}
+  end
+
+  -- Gives a record its `account`, and its `mark` if it has one.
+  function rights.unfold(r)
+    local meter = r.meter_list
+    r.account = account_at(r.account_list, 1)
+    if not meter or meter[KIND] ~= RENEWAL then return end
+    local _, at, rest, in_debt = unpack(meter)
+    r.mark = new_mark(at, rest, in_debt == 1)
+  end
+
+  -- Turns a record's account and mark into the lists that are stored.
+  function rights.fold(r)
+    local list, mark = {}, r.mark
+    for _, amounts in ipairs({r.account.given, r.account.received}) do
+      local regions = {}
+      for region in pairs(amounts) do regions[#regions + 1] = region end
+      table.sort(regions)
+      list[#list + 1] = #regions
+      for _, region in ipairs(regions) do
+        list[#list + 1] = region
+        list[#list + 1] = amounts[region]
+      end
+    end
+    r.account_list = list
+    if mark then r.meter_list = {RENEWAL, mark.at, mark.rest, mark.in_debt and 1 or 0} end
+  end
+
+  local function sum(amounts)
+    local all = 0
+    for _, amount in pairs(amounts) do all = min(all + amount, COUNT_MAX) end
+    return all
+  end
+
+  local function held_by(account, base)
+    return max(min(base + sum(account.received), COUNT_MAX) - sum(account.given), 0)
+  end
+
+  -- The most that the region may use without an overdraft.
+  function rights.most(request, account)
+    return min(held_by(account, request.base), request.quantity)
   end
 
   -- What counts as used when a term with this account ends.
-  function carried(a, net)
-    return math.min(math.max(net - total(a.received) + total(a.given), 0), COUNT_MAX)
+  local function carried(account, net)
+    return min(max(net - sum(account.received) + sum(account.given), 0), COUNT_MAX)
+  end
+
+  -- Reads a request, and decides whether the store lets it spend.
+  function rights.request(parameters)
+    local session, made_for, claimed, base, allowance, starts, is_first, quantity, used, refunded = unpack(parameters)
+    local account, at = account_at(parameters, 11)
+    local request = {
+      epoch = made_for, base = base, allowance = allowance, starts = starts, is_first_epoch = is_first == 1,
+      quantity = quantity, floor_used = used, floor_refunded = refunded, account = account, access = CLOSED,
+    }
+    local counts_from = starts
+    if parameters[at] then
+      local basis, period, term, node_time, kept, in_debt = unpack(parameters, at, at + 5)
+      request.renewal = {basis = basis, period = period, term = term, at = node_time, kept = kept, in_debt = in_debt == 1}
+      -- Early in a term, use of the term before still counts.
+      if node_time < starts + period then counts_from = max(starts - term, 0) end
+    end
+    -- `Roster::is_open` and `RegionShares::allows_spending`, by the fields of the marker.
+    if whole == '1' or (opens ~= '0' and counts_from >= tonumber(opens) - 1) then request.access = OPEN end
+    local newest = tonumber(config or 0)
+    local is_current = claimed >= newest or (starts < tonumber(from or 0) and claimed + 1 >= newest)
+    local is_member = string.find(members, string.format(' %.0f ', session), 1, true)
+    if made_for ~= epoch or not is_current or not is_member then request.access = NOT_ADMITTED end
+    return request
   end
 
   -- The use and the rest of a bucket at a later time; see crates/core/src/algorithm/renewal.rs.
-  local function drain(a, net, share, period, to)
-    local progress = share * (to - a.at) + math.min(a.rest, period - 1)
+  local function drain(mark, net, share, period, to)
+    local progress = share * (to - mark.at) + min(mark.rest, period - 1)
     local drained = math.floor(progress / period)
     if drained >= net then return 0, 0 end
-    return net - drained, math.min(math.max(progress - drained * period, 0), period - 1)
+    return net - drained, min(max(progress - drained * period, 0), period - 1)
   end
 
   -- The use and the rest of a sliding window at a later time.
-  local function slide(a, net, length, to)
-    make_meters()
-    local before, elapsed = math.fmod(a.at, length), math.fmod(to, length)
-    local current, previous = math.max(net - part(a.rest, length - before, length), 0), a.rest
-    local passed = (to - elapsed) - (a.at - before)
+  local function slide(mark, net, length, to)
+    local part = algorithm_of(SLIDING_WINDOW).part
+    local before, elapsed = math.fmod(mark.at, length), math.fmod(to, length)
+    local current, previous = max(net - part(mark.rest, length - before, length), 0), mark.rest
+    local passed = (to - elapsed) - (mark.at - before)
     if passed > 0 then current, previous = 0, passed == length and current or 0 end
-    return math.min(net, current + part(previous, length - elapsed, length)), previous
+    return min(net, current + part(previous, length - elapsed, length)), previous
+  end
+
+  -- The use and the rest at a later time, if the region holds `share` units meanwhile.
+  local function advance(renewal, mark, net, share, to)
+    if to <= mark.at then return net, mark.rest end
+    if renewal.basis == BUCKET then return drain(mark, net, share, renewal.period, to) end
+    return slide(mark, net, renewal.period, to)
+  end
+
+  -- The mark of use that was carried over into a term that begins at `start`.
+  local function carried_mark(renewal, net, start, in_debt)
+    return new_mark(start, renewal.basis == SLIDING_WINDOW and net or 0, in_debt)
+  end
+
+  -- What other regions use in the newest window, by their entries.
+  -- The store does not know their shares. A share is at least the use, so that is the rate at which a bucket drains.
+  local function used_elsewhere(r, request)
+    local renewal, start = request.renewal, request.starts
+    if not renewal then return (select(2, total(r, r.label))) end
+    local used, is_current = 0, {}
+    for i = #r.entries, 1, -1 do
+      local entry = r.entries[i]
+      local net, at, rest, mark = net_of(entry), entry[AT] or 0, entry[REST] or 0, nil
+      if entry[LABEL] == r.label then
+        mark, is_current[entry[REGION]] = new_mark(max(at, start), rest), true
+      elseif entry[LABEL] == r.label - 1 and not is_current[entry[REGION]] then
+        -- A region without a request in this term still has the use that it will carry over.
+        local left = advance(renewal, new_mark(max(at, start - renewal.term, 0), rest), net, net, start)
+        net = max(left + (entry[GIVEN] or 0) - (entry[RECEIVED] or 0), 0)
+        mark = carried_mark(renewal, net, start)
+      end
+      if mark then used = used + advance(renewal, mark, net, net, renewal.at) end
+    end
+    return used
   end
 
   -- The part of the use that a refund can take back.
-  local function refundable(a, q, net)
-    if q.rule ~= SLIDING_WINDOW then return net end
-    make_meters()
-    return math.max(net - part(a.rest, q.period - math.fmod(a.at, q.period), q.period), 0)
+  local function refundable(mark, renewal, net)
+    if renewal.basis ~= SLIDING_WINDOW then return net end
+    local left = renewal.period - math.fmod(mark.at, renewal.period)
+    return max(net - algorithm_of(SLIDING_WINDOW).part(mark.rest, left, renewal.period), 0)
   end
 
-  -- Shrinks the reservations of a window to `most` units together. Both outcomes share holds, so each is replaced.
+  -- Shrinks the reservations of a window to `most` units together. Those that end first shrink first.
   local function shrink(holds, label, most)
     for i = #holds, 1, -1 do
       local hold = holds[i]
-      if hold[4] == label and hold[6] ~= EXPIRY_ROLLBACK then
-        if hold[5] > most then holds[i] = {hold[1], hold[2], hold[3], label, most, hold[6]} end
-        most = most - holds[i][5]
+      if hold.label == label and hold.on_expiry ~= EXPIRY_ROLLBACK then
+        if hold.amount > most then holds[i] = with_amount(hold, most) end
+        most = most - holds[i].amount
       end
     end
     if most == 0 then table.sort(holds, is_before) end
   end
 
+  local function set_mark(d, mark)
+    d.lifted.mark, d.charged.mark = mark, mark
+  end
+
   -- Renews the used rights of a draft with a mark until `to`, in a term that has begun at `start`.
-  function renew(d, q, start, to)
-    local a, net = d.account, d.l[2] - d.l[3]
-    for _, hold in ipairs(d.h.l) do
-      if hold[4] == d.l[1] and hold[6] == EXPIRY_ROLLBACK then net = net - hold[5] end
+  function rights.renew(d, request, start, to)
+    local r, renewal = d.lifted, request.renewal
+    local net = own_net(r)
+    -- A charge that is renewed and then rolled back would be freed twice.
+    for _, hold in ipairs(r.holds) do
+      if hold.label == r.label and hold.on_expiry == EXPIRY_ROLLBACK then net = max(net - hold.amount, 0) end
     end
-    net = math.max(net, 0)
-    if a.at < start then a.at, a.rest = start, q.rule == SLIDING_WINDOW and net or 0 end
-    local left, held = net, math.min(held_by(a, q.base), q.quantity)
-    if to > a.at and q.rule == BUCKET then
-      local share = a.in_debt and held or math.max(held, net - q.allowance)
-      left, a.rest = drain(a, net, share, q.period, to)
-    elseif to > a.at then
-      left, a.rest = slide(a, net, q.period, to)
-    end
-    a.at, a.in_debt = math.max(a.at, to), a.in_debt and left > held
-    for _, holds in pairs(d.h) do shrink(holds, d.l[1], refundable(a, q, left)) end
-    for _, r in ipairs({d.l, d.c}) do r[3] = r[3] + math.min(net - left, math.max(r[2] - r[3], 0)) end
-  end
-
-  local function account(d, q)
-    d.account = d.account or {limit = q.limit, given = {}, received = {}}
-    return d.account
-  end
-
-  -- Raises the use of rights that renew to `least`, and takes all of it as used at `time`.
-  local function restart_renewal(d, q, least, time)
-    local a = account(d, q)
-    a.at, a.rest, a.in_debt = math.max(a.at or 0, time), 0, a.in_debt or q.in_debt
-    d.l[2], d.c[2] = math.max(d.l[2], least), math.max(d.c[2], least)
-  end
-
-  -- Brings rights that renew up to the time of an operation: `Draft::bring_up`.
-  function bring_up(d, o, q)
-    if not q.rule then return end
-    if o[4] ~= d.c[1] then
-      if o[2] == LIFT then restart_renewal(d, q, carried(q, math.max(o[8] - o[9], 0)), q.starts + q.term) end
-    elseif o[2] == LIFT or not account(d, q).at then
-      restart_renewal(d, q, 0, q.at)
-    elseif q.access == OPEN then
-      renew(d, q, q.starts, q.at)
+    local mark = r.mark
+    if mark.at < start then mark = carried_mark(renewal, net, start, mark.in_debt) end
+    local held = rights.most(request, r.account)
+    -- Without a debt, use beyond the share is from before the limit was lowered. It must not take days to drain.
+    local share = mark.in_debt and held or max(held, net - request.allowance)
+    local left, rest = advance(renewal, mark, net, share, to)
+    set_mark(d, new_mark(max(mark.at, to), rest, mark.in_debt and left > held))
+    for _, outcome in ipairs({d.lifted, d.charged}) do
+      outcome.refunded = outcome.refunded + min(net - left, own_net(outcome))
+      -- A settlement must not free units again that time has freed.
+      shrink(outcome.holds, outcome.label, refundable(outcome.mark, renewal, left))
     end
   end
 
-  -- Carries out an operation with the request `q`, and returns whether it passes.
-  function spend(d, o, q, has_place)
-    if o[4] ~= d.c[1] then return o[2] == PEEK or o[2] == LIFT end
-    local a, passes = account(d, q), q.access == OPEN
-    for known, more in pairs({[a.given] = q.given, [a.received] = q.received}) do
-      for region, amount in pairs(more) do known[region] = math.max(known[region] or 0, amount) end
+  -- Moves a record with an account to a later window. The account ends, and use that renews is carried over.
+  function rights.enter_term(r, label)
+    local account = label == r.label + 1 and r.account
+    enter_window(r, label)
+    r.account, r.account_list = nil, nil
+    if not r.mark then return end
+    if account then r.used = carried(account, max(r.previous_used - r.previous_refunded, 0)) end
+    -- A mark before the term says that the use was carried over.
+    r.account, r.mark = {given = {}, received = {}}, new_mark(0, 0, r.mark.in_debt)
+  end
+
+  -- Raises the use of rights that renew to `least`, and takes all of it as used at `at`.
+  local function restart_renewal(d, least, at, in_debt)
+    local mark = d.lifted.mark or new_mark(0, 0, false)
+    set_mark(d, new_mark(max(mark.at, at), 0, mark.in_debt or in_debt))
+    for _, r in ipairs({d.lifted, d.charged}) do
+      r.used, r.account = max(r.used, least), r.account or {given = {}, received = {}}
     end
-    local net, held = d.c[2] - d.c[3], held_by(a, q.base)
-    if o[2] == CHARGE then
-      local after = net + math.max(o[3], 1)
-      local beyond = after <= o[7] and q.allowance or 0
-      if q.rule and q.kept > 0 then beyond = -q.kept end
-      passes = passes and has_place and after <= math.min(held, q.quantity) + beyond
-      if passes then d.c[2] = d.c[2] + o[3] end
-    elseif o[2] == REPORT then
-      -- Healing takes the maximum of counts, and would swallow a report into a closed store.
-      if passes then d.c[2] = math.min(d.c[2] + o[3], COUNT_MAX) end
-      if passes and a.at and o[3] > 0 and net + o[3] > math.min(held, q.quantity) then a.in_debt = true end
-    elseif o[2] == TRANSFER then
-      local before = a.given[o[7]] or 0
-      local more = math.min(math.max(o[3] - before, 0), math.max(held - net, 0))
-      if passes and more > 0 then a.given[o[7]] = before + more end
-    elseif o[2] == REFUND then
-      -- A store that has lost an idempotency record may receive the same refund twice.
-      local kept = math.max(args[3], 0) * 1000
-      local may_be_repeated = q.first == 0 and args[3] ~= 0 and math.max(now - q.epoch, 0) < kept
-      if passes and not may_be_repeated then
-        if q.rule and o[3] == COUNT_MAX then a.rest = 0 end
-        d.c[3] = d.c[3] + math.min(o[3], refundable(a, q, math.max(net, 0)))
+  end
+
+  -- Brings rights that renew up to the time of an operation.
+  local function bring_up(d, op)
+    local request, renewal = op.request, op.request.renewal
+    if op.label ~= d.lifted.label then
+      if op.work ~= LIFT then return end
+      -- The record may have begun its term without the use that is carried over.
+      local used = carried(request.account, max(request.floor_used - request.floor_refunded, 0))
+      restart_renewal(d, used, request.starts + renewal.term, renewal.in_debt)
+    elseif op.work == LIFT or not d.lifted.mark then
+      restart_renewal(d, 0, renewal.at, renewal.in_debt)
+    elseif request.access == OPEN then
+      rights.renew(d, request, request.starts, renewal.at)
+    end
+  end
+
+  local function refund_rights(d, request, amount)
+    local r, mark = d.charged, request.renewal and d.charged.mark
+    local most = own_net(r)
+    if mark and amount == COUNT_MAX then
+      -- Without a rest, all use counts as recent: that is safe even if the command is refused.
+      set_mark(d, new_mark(mark.at, 0, mark.in_debt))
+    elseif mark then
+      most = refundable(mark, request.renewal, most)
+    end
+    r.refunded = r.refunded + min(amount, most)
+    return min(amount, most)
+  end
+
+  -- Carries out an operation. Returns whether it passes, and how much it has refunded. `has_place` is a function.
+  function rights.spend(d, op, has_place)
+    local r, request, work, amount = d.charged, op.request, op.work, op.amount
+    if request.renewal then bring_up(d, op) end
+    if op.label ~= r.label then return work == PEEK or work == LIFT, 0 end
+    -- Transfers are recorded whether the command is admitted or not, so both outcomes share the account.
+    local account = r.account or {given = {}, received = {}}
+    r.account, d.lifted.account = account, account
+    for row, amounts in pairs(request.account) do
+      for region, known in pairs(amounts) do account[row][region] = max(account[row][region] or 0, known) end
+    end
+    local net, most, is_open = own_net(r), rights.most(request, account), request.access == OPEN
+    if work == CHARGE then
+      local after, kept = net + max(amount, 1), request.renewal and request.renewal.kept or 0
+      local fits = after <= most - kept
+      if not fits and kept == 0 and after <= most + request.allowance then
+        -- Only an overdraft depends on the other regions' use.
+        fits = after + used_elsewhere(r, request) <= op.max_used
       end
-      passes = true
-    else
-      passes = true
+      local passes = is_open and fits and has_place(r, op)
+      if passes then charge(r, op.label, amount) end
+      return passes, 0
+    elseif work == REPORT then
+      -- Healing takes the maximum of counts, and would swallow a report into a closed store.
+      if not is_open then return false, 0 end
+      if r.mark and amount > 0 and net + amount > most then set_mark(d, new_mark(r.mark.at, r.mark.rest, true)) end
+      charge(r, op.label, amount)
+      return true, 0
+    elseif work == TRANSFER then
+      local region = op.max_used
+      local before = account.given[region] or 0
+      local more = min(amount - before, held_by(account, request.base) - net)
+      if is_open and more > 0 then account.given[region] = before + more end
+      return is_open, 0
+    elseif work == REFUND then
+      -- A store that has lost an idempotency record may receive the same refund twice.
+      local may_be_repeated = not request.is_first_epoch and once and max(now - request.epoch, 0) < once.millis * 1000
+      return true, is_open and not may_be_repeated and refund_rights(d, request, amount) or 0
     end
-    return passes
+    return work == PEEK or work == LIFT, 0
   end
+
+  return rights
+end
+
+local made_rights
+local function rights()
+  made_rights = made_rights or make_rights()
+  return made_rights
 end

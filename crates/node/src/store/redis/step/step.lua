@@ -1,248 +1,190 @@
--- A repeated request receives its first answer, unless it replaces the stored progress (compare-and-set).
-local once, progress = FIXED > 3, nil
-if once then
-  local change = {}
-  for i = ANSWER_ENDS + 2, FIXED do change[#change + 1] = args[i] end
-  if change[1] then progress = {unpack(change, 1, 4)} end
-  local value, fine, n = redis.call('GET', KEYS[#KEYS]), true, nil
-  if value then fine, n = pcall(cmsgpack.unpack, value) end
-  if value and (not fine or type(n) ~= 'table' or n[1] ~= 1) then
-    return redis.error_reply('TIDEGATE record ' .. KEYS[#KEYS] .. ' is not an answer that Tidegate stored')
-  end
-  if (n and n[2] ~= args[4]) or (not n and change[5]) then
-    begin()
-    return cmsgpack.pack({IDEMPOTENCY_MISMATCH, now, epoch})
-  end
-  local stored = n and type(n[3]) == 'table' and n[3] or {}
-  local replaces = stored[3] == 0 and stored[1] == change[5] and stored[2] == change[6]
-  if n and not replaces then
-    begin()
-    local reply = {REPEATED, now, epoch, 0}
-    -- A node that acts on a repeated answer must first record what the region has used.
-    for _, start in ipairs(is_under_rights() and starts or {}) do
-      local found, r, a = read(args[start + 1])
-      if not found and r then return r end
-      if not found or r[1] ~= args[start + 4] then r, a = {0, 0, 0}, nil end
-      local list = a and {OPEN} or {}
-      if a then
-        list_account(a, list)
-        list[#list + 1] = 0
-      end
-      for _, number in ipairs({1, r[2], r[3], #list}) do reply[#reply + 1] = number end
-      for _, number in ipairs(list) do reply[#reply + 1] = number end
-    end
-    reply[4] = #reply - 4
-    reply[#reply + 1] = #stored
-    for _, number in ipairs(stored) do reply[#reply + 1] = number end
-    for i = 4, #n do reply[#reply + 1] = n[i] end
-    return cmsgpack.pack(reply)
-  end
+-- Any other command. All enforced operations pass, or nothing is charged.
+--
+-- The functions for each basis carry out an operation on the outcome `charged`. They return whether it passes, how much
+-- it has refunded, and how long to wait if only the record shows that.
+
+-- Whether the record can count a charge exactly, and has room for its hold if it needs one.
+local function has_place(r, op)
+  if op.work ~= CHARGE then return true end
+  local used, refunded = counts_of(r, op.label)
+  -- Without refunds, the limit's own ceiling keeps the count exact.
+  if refunded > 0 and used + op.amount > COUNT_MAX then return false end
+  return not op.terms or #r.holds < HOLDS_MAX and sum_of(r.holds) + op.amount <= op.terms.max_held
 end
 
--- Whether anything was changed. If not, no idempotency record is written, unless the command brings its answer.
-local has_answer = ANSWER_ENDS >= ANSWER
-local acted = has_answer
-local replies, in_the_way = {}, {}
-local admitted = true
-local writes = false
+-- The time until there is room for the hold of a charge.
+local function place_wait(r, op)
+  return op.terms and wait_for_holds(r.holds, op.amount, op.terms.max_held) or 0
+end
 
-for i, start in ipairs(starts) do
-  local o = {unpack(args, start + 1, start + FIELDS)}
-  local key, work, cost, label = o[1], o[2] % WORKS, o[3], o[4]
-  local rule, p, request, terms, more = 0, nil, nil, nil, start + FIELDS
-  if o[2] >= WITH_HOLD then
-    terms = {args[more + 1], args[more + 2], args[more + 3], args[more + 4]}
-    o[2], o[12], more = o[2] % WITH_HOLD, o[12] - HOLD_FIELDS, more + HOLD_FIELDS
+-- What counts as used, and how long until nothing does.
+local function weigh(r, op)
+  local rule = op.rule
+  if rule then
+    meter_of(r, rule)
+    return min(rule.algorithm.used(r, rule), COUNT_MAX), rule.algorithm.reset(r, rule)
+  elseif op.basis == PLACES then
+    local last = r.holds[#r.holds]
+    return sum_of(r.holds), last and max(last.ends - now, 0) or 0
   end
-  local places = o[2] - work == PLACES * WORKS
-  if o[2] >= WORKS and not places then
-    make_meters()
-    rule = math.floor(o[2] / WORKS)
-    local function n(f) return args[more + f] end
-    p = {starts = n(1), length = n(2), before = n(3)}
-    p.capacity, p.unit, p.drain, p.tick, p.shapes = n(4), n(5), n(6), n(7), n(8)
-  elseif not places and o[12] > 0 then
-    make_rights()
-    request = request_of(more + 1, o[12])
-  end
-  if work ~= PEEK then writes = true end
+  -- The store does not know when the window ends.
+  return op.request and own_net(r) or total(r, r.label), 0
+end
 
-  local renews = request and request.rule and work ~= LIFT and request.access == OPEN and request
-  local changes_hold = work == SETTLE or work == EXTEND or work == CONFIRM
-  local d, wrong = draft(key, label, o[5], o[6], rule, p, changes_hold, renews)
-  if wrong then return wrong end
-  -- A charge or peek needs the newest window: the counts before the previous one are lost, and a hold is always in the
-  -- newest.
-  local newest_only = rule == SLIDING_WINDOW and (work == CHARGE or work == REPORT or work == PEEK)
-  if terms and (work == CHARGE or work == RESTORE) then newest_only = true end
-  if d and newest_only and label ~= d.c[1] then d = nil end
+-- Carries out an operation on a fixed window.
+local function by_counts(r, op)
+  local work, label = op.work, op.label
+  if not has_place(r, op) then return false, 0, place_wait(r, op) end
+  if work == REFUND then return true, refund(r, label, op.amount) end
+  if work == REPORT or work == CHARGE and total(r, label) + max(op.amount, 1) <= op.max_used then
+    charge(r, label, op.amount)
+    return true, 0
+  end
+  return work == PEEK or work == LIFT, 0
+end
+
+-- Carries out an operation on a sliding window, a log or a bucket.
+local function by_meter(d, op)
+  local r, rule, work, cost, ceiling = d.charged, op.rule, op.work, op.amount, op.max_used
+  local algorithm, meter = rule.algorithm, meter_of(r, rule)
+  local passes, refunded, wait = work ~= TRANSFER, 0, 0
+  if work == CHARGE then
+    local needed, is_placed = max(cost, 1), has_place(r, op)
+    if algorithm.has_room then
+      passes = is_placed and algorithm.has_room(r, rule, needed, ceiling)
+    else
+      passes = is_placed and algorithm.used(r, rule) + needed <= ceiling
+    end
+    if passes then
+      if rule.shapes then wait = algorithm.reset(r, rule) end
+      if meter then algorithm.charge(meter, rule, cost, now) end
+      charge(r, op.label, cost)
+      d.moved = d.moved or cost > 0
+    else
+      wait = max(algorithm.wait(r, rule, needed, ceiling), is_placed and 0 or place_wait(r, op))
+    end
+  elseif work == REPORT then
+    cost = max(min(cost, COUNT_MAX - counts_of(r, op.label), COUNT_MAX - algorithm.used(r, rule)), 0)
+    if meter then algorithm.report(meter, rule, cost, now) end
+    charge(r, op.label, cost)
+    d.moved, wait = d.moved or cost > 0, algorithm.wait(r, rule, 1, ceiling)
+  elseif work == REFUND then
+    if cost == COUNT_MAX then
+      -- A caller that is reset starts anew, whatever was used in earlier windows.
+      r.meter, d.moved = meter and algorithm.meter(nil, rule), true
+    end
+    refunded = refund(r, op.label, cost)
+    if refunded > 0 and meter then algorithm.refund(r.meter, rule, refunded, latest_use(rule)) end
+    d.moved = d.moved or refunded > 0
+  end
+  if op.basis == BUCKET then
+    -- A level is stored until it has drained. If the refill was slowed, even a refusal must make the record live
+    -- longer: else the bucket is full too early.
+    local drained = now + algorithm.reset(r, rule)
+    r.expires, d.must_last = max(r.expires, drained), d.must_last or drained > op.expires
+  end
+  return passes, refunded, wait
+end
+
+-- Carries out an operation on a concurrency limit.
+local function by_places(r, op)
+  local work, cost = op.work, op.amount
+  if work ~= CHARGE then return work == PEEK or work == LIFT or work == REFUND and cost == COUNT_MAX, 0, 0 end
+  local fits = sum_of(r.holds) + max(cost, 1) <= op.max_used
+  if fits and (op.terms or cost == 0) and has_place(r, op) then return true, 0, 0 end
+  return false, 0, wait_for_holds(r.holds, max(cost, 1), op.max_used)
+end
+
+local function carry_out(d, op)
+  if op.work == REFRESH then return true, 0, op.rule and 0 end
+  if op.changes_hold or op.work == RESTORE then
+    local passes = change_hold(d.charged, op)
+    d.moved = d.moved or passes
+    return passes, 0
+  end
+  if op.rule then return by_meter(d, op) end
+  if op.basis == PLACES then return by_places(d.charged, op) end
+  if not op.request then return by_counts(d.charged, op) end
+  op.access = op.request.access
+  return rights().spend(d, op, has_place)
+end
+
+-- The amount of the reservations whose end could make room for a refused charge, and the wait for them.
+local function holds_in_the_way(r, op)
+  if not r.holds[1] or op.basis == PLACES or op.request and not r.account then return 0 end
+  local ceiling = op.request and rights().most(op.request, r.account) or op.max_used
+  local over_limit = weigh(r, op) - ceiling + max(op.amount, 1)
+  local over_cap = op.terms and sum_of(r.holds) - op.terms.max_held + op.amount or 0
+  return status_of(r.holds, max(over_limit, over_cap, 1))
+end
+
+-- The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough.
+local function wrong_window()
+  local reply = {WRONG_WINDOW, now, epoch}
+  for _, op in ipairs(operations) do reply[#reply + 1] = read(op.key, 0).label end
+  begin()
+  return cmsgpack.pack(reply, {})
+end
+
+-- Every operation is carried out on its draft.
+local admitted, writes, has_changed, in_the_way = true, false, false, {}
+for i, op in ipairs(operations) do
+  local d, work, terms = draft_for(op), op.work, op.terms
+  writes = writes or work ~= PEEK
   if d then
-    if #d.h.l > 0 then lapse(d, 'l', rule, p) end
-    if #d.h.c > 0 then lapse(d, 'c', rule, p) end
-    local a = at(d.l, label)
-    raise(d.l, a, o, d, 'l', rule, p)
-    raise(d.c, a, o, d, 'c', rule, p)
-    -- A record lives as long as its newest window or its last hold requires; an operation on the window before changes
-    -- nothing.
-    if label == d.l[1] and not changes_hold then
-      local last = d.h.c[#d.h.c]
-      d.expires = last and math.max(o[11], last[1]) or o[11]
+    local r = d.charged
+    local passes, refunded, wait = carry_out(d, op)
+    if work == CHARGE and passes and terms then
+      add_hold(r, new_hold(now + terms.lasts, terms.id, now, op.label, op.amount, terms.on_expiry))
+    elseif work == CHARGE and not passes then
+      local amount, until_ended = holds_in_the_way(r, op)
+      if amount > 0 then append(in_the_way, {i - 1, amount, until_ended}) end
+    elseif work == REFUND and passes and op.amount == COUNT_MAX then
+      -- A reset has refunded what is held. The end of a hold must not refund later use.
+      local used, given_back = counts_of(r, op.label)
+      if used <= given_back and empty_through(r.holds, op.label) then has_changed = true end
     end
-
-    local passes, access, measured, refunded = true, nil, nil, d.c[a + 1]
-    local needed, has_place, place_wait, over_cap = math.max(cost, 1), true, 0, 0
-    if work == CHARGE then
-      has_place = d.c[a + 1] == 0 or d.c[a] + cost <= COUNT_MAX
-      if terms then
-        over_cap = sum_of(d.h.c) - terms[4] + cost
-        has_place = has_place and #d.h.c < HOLDS_MAX and over_cap <= 0
-        if not has_place then place_wait = waits_for(d.h.c, cost, terms[4]) end
-      end
-    end
-    if work == SETTLE then
-      passes = settle(d, terms, cost, rule, p)
-    elseif work == EXTEND then
-      passes = extend(d, terms, cost, o[1])
-    elseif work == CONFIRM then
-      passes = confirm(d, terms, o[1])
-    elseif work == RESTORE then
-      passes = false
-      for _, hold in ipairs(d.h.c) do passes = passes or hold[2] == terms[1] end
-      passes = passes or hold_by(d, o, terms, cost)
-      d.moved = d.moved or passes
-    elseif places then
-      passes = work == PEEK or work == LIFT or (work == REFUND and cost == COUNT_MAX)
-      local waits = 0
-      if work == CHARGE then
-        passes = (terms ~= nil or cost == 0) and has_place and sum_of(d.h.c) + needed <= o[7]
-        if not passes then waits = waits_for(d.h.c, needed, o[7]) end
-      end
-      measured = {waits}
-    elseif rule > 0 then
-      local waits
-      passes, waits = measure(d, o, work, rule, p, a, has_place, place_wait)
-      measured = {waits, rule, p}
-    elseif request then
-      bring_up(d, o, request)
-      -- What was renewed is no refund.
-      refunded = d.c[a + 1]
-      passes, access = spend(d, o, request, has_place), request.access
-    elseif work == LIFT or work == PEEK then
-      passes = true
-    elseif work == CHARGE then
-      passes = has_place and d.c[a] - d.c[a + 1] + needed <= o[7]
-      if passes then d.c[a] = d.c[a] + cost end
-      if not has_place then measured = {place_wait, false} end
-    elseif work == REPORT then
-      d.c[a] = math.min(d.c[a] + cost, COUNT_MAX)
-    elseif work == REFUND then
-      passes = true
-      d.c[a + 1] = d.c[a + 1] + math.min(cost, math.max(d.c[a] - d.c[a + 1], 0))
-    else
-      passes = false
-    end
-    if passes and work == REFUND and cost == COUNT_MAX and d.c[a] <= d.c[a + 1] then
-      -- A reset has refunded what is held: `Holds::empty_through`. Both outcomes share a hold, so it is replaced.
-      for at_hold, hold in ipairs(d.h.c) do
-        if hold[4] <= label and hold[6] ~= EXPIRY_ROLLBACK and hold[5] > 0 then
-          d.h.c[at_hold], acted = {hold[1], hold[2], hold[3], hold[4], 0, hold[6]}, true
-        end
-      end
-      table.sort(d.h.c, is_before)
-    end
-    if passes and work == CHARGE and terms then hold_by(d, o, terms, cost) end
-    if not passes and work == CHARGE and #d.h.c > 0 and not places and (d.account or not request) then
-      -- The reservations whose end could make room: `Record::holds_in_the_way`.
-      local ceiling, net = rule == BUCKET and p.capacity or o[7], math.max(d.c[2] - d.c[3], 0)
-      if request then ceiling = math.min(held_by(d.account, request.base), request.quantity) end
-      if rule > 0 then net = math.min(used(d.c, meter(d, 'c', rule, p), rule, p), COUNT_MAX) end
-      local amount, wait = status_of(d.h.c, math.max(net - ceiling + needed, over_cap, 1))
-      for _, number in ipairs(amount > 0 and {i - 1, amount, wait} or {}) do in_the_way[#in_the_way + 1] = number end
-    end
-    if not passes and o[10] == 1 then admitted = false end
-    -- Settling a hold raises the same count, but is no refund.
-    local given = work == REFUND and d.c[a + 1] - refunded or 0
-    local may_do_nothing = work == REFUND or (work == CHARGE and cost == 0 and not terms)
-    acted = acted or passes and (given > 0 or not may_do_nothing)
-    replies[i] = {key, label, passes, access, measured, given}
-  elseif work == LIFT or work == REFUND or work == RESTORE then
-    -- A window that is over needs no healing.
-    replies[i] = {}
-  else
-    return relabel()
+    -- The next operation on this record may have another rule.
+    keep_meter(r)
+    local may_do_nothing = work == REFUND or work == CHARGE and op.amount == 0 and not terms
+    has_changed = has_changed or passes and (refunded > 0 or not may_do_nothing)
+    admitted = admitted and (passes or not op.enforce)
+    op.draft, op.passes, op.wait = d, passes and 1 + refunded or 0, wait
+  elseif work ~= LIFT and work ~= REFUND and work ~= RESTORE then
+    -- Those three are left out instead: a window that takes no more requests needs no healing.
+    return wrong_window()
   end
 end
-begin()
 
+-- The command is decided: each draft has its outcome, and each operation its reply.
 for _, d in pairs(drafts) do
-  -- The passing of time alone is not worth a write.
-  if admitted and d.moved and d.meters then d.meters.l = d.meters.c end
-  if admitted then d.l, d.h.l = d.c, d.h.c end
+  d.outcome = outcome_of(d, admitted)
+  d.value = packed(d.outcome)
 end
-if writes then
-  for key, d in pairs(drafts) do
-    local r = d.l
-    local value, account = packed_with(r, d.account, d.meters and d.meters.l or d.stored, d.h.l), d.account
-    local empty = r[2] == 0 and r[3] == 0 and r[4] == 0 and r[5] == 0 and #d.h.l == 0
-    if account then empty = empty and not (next(account.given) or next(account.received)) end
-    local is_changed = value ~= d.found
-    -- A refusal changes no value. But if the refill was slowed, the record must live longer: else the bucket is full
-    -- too early. 10 ms cover the rounding of the time to live.
-    if not is_changed and d.drains_late then
-      is_changed = now + (redis.call('PTTL', KEYS[key]) + 10) * 1000 < d.expires
+local reply, records, answer = {admitted and 1 or 0, now, epoch}, {}, {admitted and 1 or 0}
+for i, op in ipairs(operations) do
+  local r, detail = op.draft and op.draft.outcome, {NO_DETAIL}
+  if op.wait then
+    local used, reset = weigh(r, op)
+    detail = {STATUS, used, op.wait, reset}
+    -- As in the core, a further operation on a bucket finds the level that this one's rule has left.
+    if op.basis == BUCKET then keep_meter(r) end
+  end
+  reply[#reply + 1] = op.passes or 0
+  append(reply, op.access and {op.access} or detail)
+  records[i] = not r and '' or (r.hold_list or op.basis == SLIDING_LOG) and packed(r, true) or op.draft.value
+  if once then
+    local used, refunded, others, _ = 0, 0, 0, nil
+    if r then
+      used, refunded = counts_in(r, op.label)
+      _, others = total(r, op.label)
     end
-    if is_changed and (d.found or not empty) then write(key, value, d.expires) end
+    append(answer, {op.label, op.passes or 0, used, refunded, others, unpack(detail)})
   end
 end
+append(reply, in_the_way)
 
-local reply = {admitted and 1 or 0, now, epoch}
-for _, o in ipairs(replies) do
-  local r, a = {0, 0}, 1
-  if o[1] then
-    r = drafts[o[1]].l
-    a = at(r, o[2])
-  end
-  reply[#reply + 1] = o[3] and 1 + o[6] or 0
-  reply[#reply + 1] = r[a]
-  reply[#reply + 1] = r[a + 1]
-  local list = {}
-  local account = o[1] and drafts[o[1]].account
-  if o[5] then
-    local waits, rule, p = unpack(o[5])
-    if rule then
-      local m = meter(drafts[o[1]], 'l', rule, p)
-      list = {math.min(used(r, m, rule, p), COUNT_MAX), waits, reset(r, m, rule, p)}
-    elseif rule == false then
-      list = {math.max(r[2] - r[3], 0), waits, 0}
-    else
-      local holds = drafts[o[1]].h.l
-      local last = holds[#holds]
-      list = {sum_of(holds), waits, last and math.max(last[1] - now, 0) or 0}
-    end
-  elseif o[4] or (account and o[2] == r[1]) then
-    list = {o[4] or CLOSED}
-    list_account(account and o[2] == r[1] and account or {given = {}, received = {}}, list)
-    list[#list + 1] = 0
-  end
-  reply[#reply + 1] = #list
-  for _, number in ipairs(list) do reply[#reply + 1] = number end
-end
-if once and args[3] ~= -1 and (admitted and acted or args[6] == 1) then
-  local n = {1, args[4], progress or #starts, args[5], now}
-  for i = ANSWER, ANSWER_ENDS do n[#n + 1] = args[i] end
-  local from = 4
-  if not has_answer then n[#n + 1] = reply[1] end
-  for i, start in ipairs(has_answer and {} or starts) do
-    local o = replies[i]
-    n[#n + 1] = args[start + 4]
-    for f = from, from + 2 do n[#n + 1] = reply[f] end
-    -- The state of an account is not recorded.
-    local count, kept = reply[from + 3], o[5] and 3 or 0
-    n[#n + 1] = kept
-    for f = 1, kept do n[#n + 1] = reply[from + 3 + f] end
-    from = from + 4 + count
-  end
-  redis.call('SET', KEYS[#KEYS], cmsgpack.pack(n), 'PX', string.format('%.0f', args[3]))
-end
-for _, number in ipairs(in_the_way) do reply[#reply + 1] = number end
-return cmsgpack.pack(reply)
+begin()
+for key, d in pairs(writes and drafts or {}) do write(key, d.outcome, d.value, d.must_last) end
+if once then remember(answer, has_changed) end
+return cmsgpack.pack(reply, records)

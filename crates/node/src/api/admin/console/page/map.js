@@ -7,6 +7,8 @@ const REGIONS_MAX = 16;
 const BOX_HEIGHT = 60;
 
 export const isCut = (region) => region.state !== "connected";
+/** Whether a node's counts arrive: from itself, or through another node of its region. */
+export const isReached = (node) => node.state === "connected" || node.state === "indirect";
 
 /** Draws `cluster`. With too many regions, those that are cut off come first. */
 export function regionMap(cluster, width) {
@@ -88,7 +90,7 @@ function linkLabel(region, { label: x, y }) {
 function box(cluster, region, { x, y }, width) {
   const isOwn = region.region === cluster.region;
   const cut = !isOwn && isCut(region);
-  const [all, up] = [region.nodes.length, region.nodes.filter((node) => node.state === "connected").length];
+  const [all, up] = [region.nodes.length, region.nodes.filter(isReached).length];
   const nodes = up === all ? count(all, "node") : `${up} of ${count(all, "node")}`;
   const letters = Math.floor((width - 40) / 8);
   const name = region.region.length > letters ? `${region.region.slice(0, letters - 1)}…` : region.region;

@@ -16,7 +16,7 @@ import {
   sign,
   svg,
 } from "./dom.js";
-import { isCut, regionMap } from "./map.js";
+import { isCut, isReached, regionMap } from "./map.js";
 import { releaseSection } from "./release.js";
 import { webhooksSection } from "./webhooks.js";
 
@@ -170,7 +170,7 @@ function problemsOf({ problems, cluster }) {
   // The node reports only regions that are silent as a whole.
   const missing = [cluster, ...cluster.regions.filter((region) => !isCut(region))].flatMap(({ region, nodes }) =>
     nodes
-      .filter(isCut)
+      .filter((node) => !isReached(node))
       .map(({ node }) => ({
         kind: "missing_node",
         text: `nothing arrives from ${region}/${node}. A removed node is forgotten after 20 min`,
@@ -189,7 +189,7 @@ function problemsOf({ problems, cluster }) {
     if (kind !== "silent_region" || !cut.length) return problem;
     const who = cut.length > 3 ? `${cut.length} regions` : list(cut);
     const heading = `${cut.length > 3 ? "" : cut.length > 1 ? "Regions " : "Region "}${who} ${cut.length > 1 ? "are" : "is"} cut off from ${cluster.region}`;
-    return { ...problem, heading, title: parts.text.replace(/^n/, "N"), text: undefined };
+    return { ...problem, heading, title: parts.text.replace(/^./, (first) => first.toUpperCase()), text: undefined };
   });
 }
 
@@ -222,7 +222,7 @@ function verdict(status, problems, failure) {
 function facts({ cluster }) {
   const now = rate((sample) => sample.requests);
   const nodes = [...cluster.nodes, ...cluster.regions.flatMap((region) => region.nodes)];
-  const connected = nodes.filter((node) => node.state === "connected");
+  const connected = nodes.filter(isReached);
   const same = connected.filter((node) => node.policy_hash === cluster.policy_hash);
   const fact = (name, value, rest) => html("div", html("dt", name), html("dd", html("b", value), ` ${rest}`));
   return [

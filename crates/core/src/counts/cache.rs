@@ -1,0 +1,334 @@
+//! The node's cache of records, as the store's replies have shown them.
+//!
+//! Changes for other regions are built from it. It also decides while the store is down, and is written back after a
+//! loss. A full cache evicts the records that were not used lately (CLOCK), and never refuses a caller.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::mem;
+
+use super::{Change, ChangeKind};
+use crate::{
+    ids::{Caller, Key, LimitId, RegionNumber},
+    key_table::KeyTable,
+    memory,
+    policy::{Counting, LimitShape},
+    store::{Entries, Entry, EpochTag, OperationReply},
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// The least time between two write-backs of a record, since the store may have no room for it.
+const RESTORE_APART: Micros = Micros::from_millis(500);
+/// How long after its end a window is measured, so that its last changes have arrived.
+const MEASURE_AFTER: Micros = Micros::from_secs(2);
+
+/// By how much a global limit was exceeded in ended windows, among the callers that this node has cached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct OverAdmission {
+    /// Units admitted in all regions above the quantity, summed over callers and windows.
+    pub admitted: u64,
+    /// Windows of a caller in which the limit was exceeded.
+    pub labels: u64,
+}
+
+impl OverAdmission {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.admitted = self.admitted.saturating_add(other.admitted);
+        self.labels = self.labels.saturating_add(other.labels);
+    }
+}
+
+/// Which entries of a window are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Extent {
+    /// The one that the store charges.
+    Present,
+    /// All of the own region: a refund may have raised one of an earlier epoch.
+    Region,
+    /// Those of all regions, after a reset.
+    All,
+}
+
+/// All entries that a reply about a window shows, the store's own ones too.
+pub(crate) fn entries_of(shape: &LimitShape, label: WindowId, reply: &OperationReply) -> Entries {
+    let mut entries = reply.entries.clone();
+    own_entries(shape, label, reply).into_iter().for_each(|entry| entries.merge(entry));
+    entries
+}
+
+/// The store's own entries in a reply, of its window and of the one before.
+pub(crate) fn own_entries(
+    shape: &LimitShape,
+    label: WindowId,
+    reply: &OperationReply,
+) -> [Entry; 2] {
+    let epoch = if shape.has_rights() { EpochTag::ALL } else { reply.epoch };
+    let own = |label, counts| Entry::new(RegionNumber::OWN, epoch, label, counts);
+    let mut current = Entry { refused: reply.refused, ..own(label, reply.counts) };
+    if let Some(rights) = &reply.rights {
+        (current.given, current.received) =
+            (rights.account.given.sum(), rights.account.received.sum());
+        (current.at, current.rest) =
+            rights.mark.map_or_else(Default::default, |mark| (mark.at, mark.rest));
+    }
+    [current, own(label.previous(), reply.previous)]
+}
+
+/// A record in the cache.
+#[derive(Debug)]
+pub(crate) struct CachedRecord {
+    pub(crate) shape: LimitShape,
+    /// The largest copy of each entry that a reply has shown, the store's own ones too.
+    pub(crate) entries: Entries,
+    /// Of a bucket: when its level has drained.
+    pub(crate) empty_at: ClusterTime,
+    /// The epoch of the entry that the store charges.
+    pub(super) epoch: EpochTag,
+    /// When the last reply arrived.
+    pub(super) seen_at: MonoTime,
+    restored_at: Option<MonoTime>,
+    /// The largest quantity that was applied to it.
+    quantity_max: u64,
+    /// Windows before this one are measured.
+    measured_before: WindowId,
+    /// Its last item in the list of changes to send, until that is taken.
+    unsent: Option<(WindowId, Extent)>,
+    /// Whether it was used since the last search for a record to evict passed it.
+    was_used: bool,
+}
+
+impl CachedRecord {
+    /// The own region's entry that the store charges in a window.
+    pub(crate) fn present(&self, label: WindowId) -> Option<&Entry> {
+        self.entries.of(label).find(|entry| entry.is_own() && entry.epoch == self.epoch)
+    }
+
+    /// Whether a reply shows that the store has lost something that this record has. `own` is the reply's own entry.
+    pub(super) fn is_lost_in(
+        &self,
+        reply: &OperationReply,
+        own: &Entry,
+        asked_at: MonoTime,
+    ) -> bool {
+        // A store that has counted in a later window no longer has the one before the reply's.
+        let has_previous = self.entries.all().last().is_some_and(|last| last.label <= own.label);
+        let is_lost = |known: &Entry| {
+            if known.is_own() && known.epoch == own.epoch {
+                // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
+                let is_comparable = own.epoch != EpochTag::ALL && self.seen_at < asked_at;
+                let stored = if known.label == own.label { own.counts } else { reply.previous };
+                return is_comparable
+                    && (known.label == own.label || has_previous)
+                    && stored.used < known.counts.used;
+            }
+            let stored = reply.entries.all().iter().find(|entry| entry.name() == known.name());
+            stored.is_none_or(|stored| known.is_own() && stored.counts.used < known.counts.used)
+        };
+        let oldest = self.shape.oldest(own.label);
+        self.entries.all().iter().filter(|known| known.label >= oldest).any(is_lost)
+    }
+
+    /// Whether it may be written back now. If so, this counts as a write-back.
+    pub(super) fn may_restore(&mut self, now: MonoTime) -> bool {
+        let may = self.restored_at.is_none_or(|at| now.since(at) >= RESTORE_APART);
+        self.restored_at = if may { Some(now) } else { self.restored_at };
+        may
+    }
+
+    /// Copies of all that still counts, for a write-back.
+    pub(super) fn copies(&self, caller: Caller, now: ClusterTime) -> impl Iterator<Item = Change> {
+        Change::copies(caller, self.shape, (&self.entries, self.empty_at), now)
+    }
+
+    /// Measures the windows before `label`, and drops the entries that no longer count in it.
+    fn end_windows(&mut self, label: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
+        let most = match self.shape.counting {
+            _ if !self.shape.is_global() => None,
+            Counting::Bucket { burst } => Some(self.quantity_max.saturating_add(burst)),
+            // Their net use is a level, and no sum of a window.
+            Counting::RenewingRights => None,
+            _ => Some(self.quantity_max),
+        };
+        let windows = self.entries.all().chunk_by(|a, b| a.label == b.label);
+        for ended in windows
+            .map(|entries| entries[0].label)
+            .filter(|id| (self.measured_before..label).contains(id))
+        {
+            let admitted = self.entries.net(ended).saturating_sub(most.unwrap_or(u64::MAX));
+            if admitted > 0 {
+                over.entry(self.shape.limit)
+                    .or_default()
+                    .add(OverAdmission { admitted, labels: 1 });
+            }
+        }
+        self.measured_before = self.measured_before.max(label);
+        self.entries.drop_before(self.shape.oldest(label));
+    }
+}
+
+impl Change {
+    /// Copies of all that still counts of a record: its entries, and when its bucket has drained.
+    pub(crate) fn copies(
+        caller: Caller,
+        shape: LimitShape,
+        (entries, empty_at): (&Entries, ClusterTime),
+        now: ClusterTime,
+    ) -> impl Iterator<Item = Self> {
+        let current = shape.window.id_at(now);
+        let labels = (shape.oldest(current).0..=current.0).map(WindowId);
+        let copies = labels.map(move |label| Self {
+            empty_at: if label == current { empty_at } else { ClusterTime(0) },
+            ..Self::copy(caller, shape, label, entries)
+        });
+        copies.filter(move |change| change.is_of_use(now))
+    }
+}
+
+/// A bounded cache of records.
+#[derive(Debug)]
+pub(crate) struct RecordCache {
+    table: KeyTable<CachedRecord>,
+    /// What is to be sent to other regions, in the order of the checks.
+    unsent: Vec<(Key, WindowId, Extent)>,
+    over_admitted: BTreeMap<LimitId, OverAdmission>,
+}
+
+impl RecordCache {
+    /// An empty cache for `records_max` records.
+    pub(super) const fn new(records_max: usize) -> Self {
+        Self {
+            table: KeyTable::new(records_max),
+            unsent: Vec::new(),
+            over_admitted: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.table.memory_bytes(|record| record.entries.memory_bytes())
+            + memory::of_vec(&self.unsent)
+    }
+
+    pub(crate) const fn over_admitted(&self) -> &BTreeMap<LimitId, OverAdmission> {
+        &self.over_admitted
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<&CachedRecord> {
+        self.table.get(key)
+    }
+
+    /// The entries of a key in a window.
+    pub(crate) fn entries(
+        &self,
+        key: &Key,
+        label: WindowId,
+    ) -> impl Iterator<Item = &Entry> + Clone {
+        self.get(key).into_iter().flat_map(move |record| record.entries.of(label))
+    }
+
+    /// The net use of a key in a window, in all regions.
+    pub(crate) fn total(&self, key: &Key, label: WindowId) -> u64 {
+        self.get(key).map_or(0, |record| record.entries.net(label))
+    }
+
+    /// The record of a key, about to be used in the window `label`. A new one may evict another. `None` only if the
+    /// cache has no room at all.
+    pub(super) fn entry(
+        &mut self,
+        key: &Key,
+        shape: LimitShape,
+        label: WindowId,
+    ) -> Option<&mut CachedRecord> {
+        if self.table.is_full() && self.table.get(key).is_none() {
+            // The loss of an unsent change costs a sweep of the whole store.
+            self.table.evict(|record| {
+                u8::from(mem::take(&mut record.was_used)) + 2 * u8::from(record.unsent.is_some())
+            });
+        }
+        let record = self.table.entry(key, || CachedRecord {
+            shape,
+            entries: Entries::new(),
+            empty_at: ClusterTime(0),
+            epoch: EpochTag::ALL,
+            seen_at: MonoTime(0),
+            restored_at: None,
+            quantity_max: 0,
+            measured_before: WindowId(0),
+            unsent: None,
+            was_used: false,
+        })?;
+        // A caller that comes once, such as an invented key, is evicted before those that return.
+        record.was_used = !record.entries.is_empty();
+        record.quantity_max = record.quantity_max.max(shape.quantity);
+        if record.measured_before < label.previous() {
+            record.end_windows(label.previous(), &mut self.over_admitted);
+        }
+        Some(record)
+    }
+
+    /// Notes that entries of a cached record are to be sent.
+    pub(super) fn mark_unsent(&mut self, key: &Key, label: WindowId, extent: Extent) {
+        let Some(record) = self.table.get_mut(key) else { return };
+        if record.unsent.is_none_or(|(known, most)| known != label || most < extent) {
+            record.unsent = Some((label, extent));
+            self.unsent.push((*key, label, extent));
+        }
+    }
+
+    /// Appends the changes that are to be sent to `out`. Returns false if one was evicted before.
+    pub(super) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
+        let mut is_whole = true;
+        for (key, label, extent) in self.unsent.drain(..) {
+            let Some(record) = self.table.get_mut(&key) else {
+                is_whole = false;
+                continue;
+            };
+            record.unsent = None;
+            let is_sent = |entry: &&Entry| match extent {
+                Extent::Present => entry.is_own() && entry.epoch == record.epoch,
+                Extent::Region => entry.is_own(),
+                Extent::All => true,
+            };
+            out.push(Change {
+                kind: ChangeKind::Fresh,
+                entries: record.entries.of(label).filter(is_sent).copied().collect(),
+                weight: Change::weigh(Change::weighed(&record.shape, label), record.entries.all()),
+                empty_at: record.empty_at,
+                ..Change::copy(key.caller, record.shape, label, &Entries::new())
+            });
+        }
+        is_whole
+    }
+
+    /// Appends copies of the records of wanted callers to `out`, from place `from` on. Stops after `full` records, or
+    /// when `places`, which is lowered by each place read, is 0. Returns where to continue, or `None` at the end.
+    pub(crate) fn collect(
+        &self,
+        (from, places): (u32, &mut u32),
+        now: ClusterTime,
+        wanted: impl Fn(Caller) -> bool,
+        full: usize,
+        out: &mut Vec<Vec<Change>>,
+    ) -> Option<u32> {
+        let (mut at, end) = (from, self.table.places());
+        while at < end && *places > 0 && out.len() < full {
+            let record = self.table.at(at).filter(|(key, _)| wanted(key.caller));
+            let copies =
+                record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
+            out.extend(copies.filter(|copies| !copies.is_empty()));
+            (at, *places) = (at + 1, *places - 1);
+        }
+        (at < end).then_some(at)
+    }
+
+    /// Measures ended windows in the next part of the cache, and removes records of which nothing counts any more.
+    pub(super) fn sweep(&mut self, now: ClusterTime) {
+        let over = &mut self.over_admitted;
+        self.table.sweep(|record| {
+            record.end_windows(record.shape.window.id_at(now - MEASURE_AFTER), over);
+            record.entries.is_empty() && record.empty_at <= now && record.unsent.is_none()
+        });
+    }
+}

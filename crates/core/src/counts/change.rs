@@ -1,0 +1,86 @@
+//! A change: what one region sends another of a record.
+
+use core::ops::RangeInclusive;
+
+use crate::{
+    ids::{Caller, Key},
+    policy::LimitShape,
+    rights::RegionTotals,
+    store::{COUNT_MAX, Entries, Entry},
+    time::{ClusterTime, WindowId},
+};
+
+/// Why entries are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ChangeKind {
+    /// The receiver may lack them: a repair, a part of a sweep, or a write-back. Their use may be of any age.
+    Copy,
+    /// They have just changed.
+    Fresh,
+}
+
+/// Entries of a key in one window. They are totals, so a later change repairs the loss of an earlier one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) caller: Caller,
+    pub(crate) shape: LimitShape,
+    pub(crate) label: WindowId,
+    pub(crate) kind: ChangeKind,
+    pub(crate) entries: Entries,
+    /// The [weight](Self::weigh) of all that the sender's store has in the windows that count, for read repair.
+    pub(crate) weight: u64,
+    /// Of a bucket: when the sender's level has drained.
+    pub(crate) empty_at: ClusterTime,
+    /// Under rights: what the sender's region has given to each region.
+    pub(crate) given: RegionTotals,
+}
+
+impl Change {
+    /// A copy of all entries of a window.
+    pub(crate) fn copy(caller: Caller, shape: LimitShape, label: WindowId, all: &Entries) -> Self {
+        Self {
+            caller,
+            shape,
+            label,
+            kind: ChangeKind::Copy,
+            entries: all.of(label).copied().collect(),
+            weight: Self::weigh(Self::weighed(&shape, label), all.all()),
+            empty_at: ClusterTime(0),
+            given: RegionTotals::default(),
+        }
+    }
+
+    /// The windows that the weight of a change in the window `label` is of.
+    pub(crate) const fn weighed(shape: &LimitShape, label: WindowId) -> RangeInclusive<WindowId> {
+        (if shape.has_rights() { label } else { shape.oldest(label) })..=label
+    }
+
+    /// A sum that grows with each charge and each refund in some windows. A store with a smaller one lacks something.
+    pub(crate) fn weigh<'a>(
+        windows: RangeInclusive<WindowId>,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> u64 {
+        let entries = entries.into_iter().filter(|entry| windows.contains(&entry.label));
+        entries
+            .fold(0, |sum, entry| (sum + entry.counts.used + entry.counts.refunded).min(COUNT_MAX))
+    }
+
+    pub(crate) const fn key(&self) -> Key {
+        Key { caller: self.caller, limit: self.shape.limit }
+    }
+
+    /// Whether a receiver can still use it.
+    pub(crate) fn is_of_use(&self, now: ClusterTime) -> bool {
+        // The end of the last window shows by how much a limit was exceeded.
+        let is_live = self.label.next() >= self.shape.window.id_at(now);
+        self.empty_at > now || is_live && !self.entries.is_empty()
+    }
+
+    /// Takes in an earlier change of the same key and window.
+    pub(crate) fn absorb(&mut self, earlier: &Self) {
+        earlier.entries.all().iter().for_each(|entry| self.entries.merge(*entry));
+        self.weight = self.weight.max(earlier.weight);
+        self.kind = self.kind.max(earlier.kind);
+        self.given.merge(&earlier.given);
+    }
+}

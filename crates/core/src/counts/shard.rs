@@ -1,0 +1,240 @@
+//! One shard of a node's tables. All limits of a caller are in one shard, behind one lock.
+
+use alloc::vec::Vec;
+
+use super::{
+    Change, Extent, RegionLevel,
+    accounts::Accounts,
+    cache::{RecordCache, own_entries},
+    fallback::FallbackShares,
+    levels::RegionLevels,
+    unwritten::UnwrittenSums,
+};
+use crate::{
+    algorithm::{RenewalMark, renewal::RenewingUse},
+    forecast::HotKeys,
+    ids::{Key, RegionNumber},
+    key_table::KeyTable,
+    policy::{Counting, LimitShape},
+    store::{Counts, Entry, EpochTag, OperationReply},
+    time::{ClusterTime, MonoTime, WindowId},
+};
+
+/// A shard tracks one hot key for this many cached records.
+const RECORDS_PER_HOT_KEY: usize = 16;
+/// A node without a cache still has room for this many callers in a shard while its store fails.
+const FALLBACK_KEYS_MIN: usize = 1_024;
+
+/// The kind of operation that a reply answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplySource {
+    /// A peek. The store has not written the own counts that it shows.
+    Peek,
+    /// A merge. Most are of callers that this node never sees.
+    Merge,
+    /// An operation that has changed no count, except by ending expired holds.
+    Refusal,
+    /// An operation that has changed these entries.
+    Change(Extent),
+}
+
+/// A store's reply about one record.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observation<'a> {
+    pub(crate) key: Key,
+    pub(crate) shape: LimitShape,
+    pub(crate) label: WindowId,
+    pub(crate) reply: &'a OperationReply,
+    pub(crate) source: ReplySource,
+    /// When the call began.
+    pub(crate) asked_at: MonoTime,
+}
+
+/// What follows from an observation.
+#[derive(Debug, Default)]
+pub(crate) struct FollowUp {
+    /// Whether a change waits to be sent.
+    pub(crate) has_unsent: bool,
+    /// What the store has lost of the record.
+    pub(crate) restore: Vec<Change>,
+}
+
+/// One shard of a node's tables.
+#[derive(Debug)]
+pub(crate) struct Shard {
+    pub(crate) cache: RecordCache,
+    /// Keys whose demand is tracked.
+    pub(crate) hot_keys: HotKeys,
+    /// Shares of limits while the store is unavailable.
+    pub(crate) degraded: FallbackShares,
+    /// What was admitted by those shares.
+    pub(crate) unwritten: UnwrittenSums,
+    /// The region's rights accounts.
+    pub(crate) accounts: Accounts,
+    /// The regions' levels of keys whose rights renew.
+    pub(crate) levels: KeyTable<RegionLevels>,
+}
+
+impl Shard {
+    /// An empty shard that caches `cached_max` records, and holds `accounts_max` accounts.
+    pub(crate) fn new(cached_max: usize, accounts_max: usize) -> Self {
+        Self {
+            cache: RecordCache::new(cached_max),
+            hot_keys: HotKeys::new(cached_max.div_ceil(RECORDS_PER_HOT_KEY)),
+            degraded: FallbackShares::new(cached_max.max(FALLBACK_KEYS_MIN)),
+            unwritten: UnwrittenSums::new(4 * cached_max.max(FALLBACK_KEYS_MIN)),
+            accounts: Accounts::new(accounts_max),
+            levels: KeyTable::new(accounts_max),
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.cache.memory_bytes()
+            + self.hot_keys.memory_bytes()
+            + self.degraded.memory_bytes()
+            + self.unwritten.memory_bytes()
+            + self.accounts.memory_bytes()
+            + self.levels.memory_bytes(RegionLevels::memory_bytes)
+    }
+
+    /// The entry of a region under rights, which has one for all epochs. It is empty if none is cached.
+    pub(crate) fn rights_entry(&self, key: &Key, region: RegionNumber, label: WindowId) -> Entry {
+        self.cache
+            .entries(key, label)
+            .find(|entry| entry.region == region)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Takes a reply into the cache. `epoch` is the newest of the record's store, and `has_peers` whether changes are
+    /// sent.
+    pub(crate) fn observe(
+        &mut self,
+        seen: &Observation<'_>,
+        (now, cluster): (MonoTime, ClusterTime),
+        epoch: Option<EpochTag>,
+        has_peers: bool,
+    ) -> FollowUp {
+        let Observation { key, shape, label, reply, source, asked_at } = *seen;
+        let [mut own, previous] = own_entries(&shape, label, reply);
+        let is_hot = self.hot_keys.get(&key).is_some();
+        let is_unused =
+            reply.total() == 0 && previous.counts.net() == 0 && reply.entries.is_empty();
+        let is_worth_room = match source {
+            ReplySource::Change(_) => !own.is_empty() || !is_unused,
+            // A client that is refused could otherwise push honest callers out with invented keys.
+            ReplySource::Refusal => !is_unused || own.counts.used + own.given + own.received > 0,
+            ReplySource::Peek => shape.has_rights() && !reply.entries.is_empty(),
+            ReplySource::Merge => shape.has_rights() || reply.total() > shape.quantity,
+        };
+        if !is_worth_room && self.cache.get(&key).is_none() {
+            return FollowUp::default();
+        }
+        let Some(record) = self.cache.entry(&key, shape, label) else { return FollowUp::default() };
+        // A late reply of the epoch before has counts that the write-back may have passed already.
+        let is_late = own.epoch != EpochTag::ALL && epoch.is_some_and(|newest| newest != own.epoch);
+        let is_lost = is_late || record.is_lost_in(reply, &own, asked_at);
+        let mut extent = if let ReplySource::Change(extent) = source { Some(extent) } else { None };
+        reply.entries.all().iter().for_each(|entry| record.entries.merge(*entry));
+        if source != ReplySource::Peek {
+            if source == ReplySource::Refusal {
+                let known = record.present(label).map(|known| known.counts).unwrap_or_default();
+                // A refusal also renews rights, and carries use into a new term. Another reply may have shown that first.
+                let may_have_renewed = shape.counting == Counting::RenewingRights
+                    && (own.counts.used > known.used || record.seen_at > asked_at);
+                // Other regions forecast a hot caller by its refusals too.
+                let is_sent = is_hot || may_have_renewed || own.counts.refunded > known.refunded;
+                extent = is_sent.then_some(Extent::Present);
+            }
+            if record.epoch != own.epoch && !record.entries.is_empty() {
+                // The last change of the epoch before may still wait to be sent.
+                extent = extent.map(|extent| extent.max(Extent::Region));
+            }
+            if is_hot && extent.is_some() && shape.counting != Counting::RenewingRights {
+                own.at = cluster;
+            }
+            record.entries.merge(own);
+            record.entries.merge(previous);
+            record.epoch = own.epoch;
+            record.seen_at = now;
+        }
+        if let (Some(status), Counting::Bucket { .. }) = (reply.status, shape.counting) {
+            let empty_at = cluster - now.since(asked_at) + status.reset;
+            record.empty_at = if is_lost { record.empty_at.max(empty_at) } else { empty_at };
+        }
+        if matches!(source, ReplySource::Change(_) | ReplySource::Refusal) {
+            record.shape = shape;
+        }
+        let mut follow_up = FollowUp::default();
+        if is_lost && record.may_restore(now) {
+            follow_up.restore.extend(record.copies(key.caller, cluster));
+        }
+        if is_hot && let Some(forecast) = self.hot_keys.touch(&key, now) {
+            forecast.observe(&record.entries, cluster);
+        }
+        if let Some(extent) = extent.filter(|_| has_peers && shape.is_global()) {
+            self.cache.mark_unsent(&key, label, extent);
+            follow_up.has_unsent = true;
+        }
+        if shape.counting == Counting::RenewingRights {
+            self.note_levels(&key, &shape, reply.entries.all());
+        }
+        follow_up
+    }
+
+    /// Notes the levels of other regions, from their entries of a key whose rights renew.
+    fn note_levels(&mut self, key: &Key, shape: &LimitShape, entries: &[Entry]) {
+        for entry in entries.iter().filter(|entry| !entry.is_own()) {
+            let Entry { region, label, counts, at, rest, given, received, .. } = *entry;
+            let mark = RenewalMark::new(
+                at.clamp(shape.window.start(label), shape.window.end(label)),
+                rest,
+            );
+            let level = RenewingUse { used: counts.net(), mark };
+            let balance = received as i64 - given as i64;
+            self.note_level(key, shape.window, RegionLevel { region, label, balance, level });
+        }
+    }
+
+    /// Sends the own region's entry under rights again, as this node's account has it.
+    pub(crate) fn report_account(&mut self, key: &Key, shape: LimitShape, label: WindowId) {
+        let (counts, account) = self
+            .accounts
+            .get(key, label)
+            .map_or_else(Default::default, |known| (known.counts, known.account()));
+        let own = Entry::new(RegionNumber::OWN, EpochTag::ALL, label, counts);
+        let own = Entry { given: account.given.sum(), received: account.received.sum(), ..own };
+        if let Some(record) = self.cache.entry(key, shape, label) {
+            record.entries.merge(own);
+            self.cache.mark_unsent(key, label, Extent::Present);
+        }
+    }
+
+    /// The own region's counts under rights, by the newest reply.
+    pub(crate) fn own_counts(&self, key: &Key, label: WindowId) -> Counts {
+        let known = self.accounts.get(key, label).map(|known| known.counts).unwrap_or_default();
+        known.max(self.rights_entry(key, RegionNumber::OWN, label).counts)
+    }
+
+    /// Appends the changes that are to be sent to `out`. Returns false if one was lost.
+    pub(crate) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
+        let from = out.len();
+        let is_whole = self.cache.take_unsent(out);
+        // Only transfers that this node's account has may leave the region: it restores them after a loss.
+        for change in out[from..].iter_mut().filter(|change| change.shape.has_rights()) {
+            let account = self.accounts.transfers(&change.key(), change.label);
+            change.given = account.unwrap_or_default().given;
+        }
+        is_whole
+    }
+
+    /// Removes what is over from the next part of each table. `may_forget`: the clock is reliable enough for that.
+    pub(crate) fn sweep(&mut self, now: MonoTime, cluster: ClusterTime, may_forget: bool) {
+        self.hot_keys.sweep(now);
+        if may_forget {
+            self.cache.sweep(cluster);
+            self.accounts.sweep(cluster);
+            self.levels.sweep(|levels| levels.ends <= cluster);
+        }
+    }
+}

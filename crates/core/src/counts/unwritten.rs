@@ -1,0 +1,170 @@
+//! What a node has admitted without its store: sums by key and window, until the store has them.
+
+use alloc::{collections::VecDeque, vec::Vec};
+
+use hashbrown::HashMap;
+
+use crate::{
+    ids::Key,
+    memory,
+    policy::{Counting, LimitShape},
+    time::{ClusterTime, Micros, WindowId},
+};
+
+/// Units of one key and window that are on their way to the store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UnwrittenSum {
+    pub(crate) key: Key,
+    pub(crate) shape: LimitShape,
+    pub(crate) label: WindowId,
+    pub(crate) units: u64,
+    /// Of a bucket: when these units have drained, at this node's part of the rate.
+    pub(crate) empty_at: ClusterTime,
+    /// Nodes of the region that share a bucket's rate.
+    pub(crate) nodes: u64,
+}
+
+impl UnwrittenSum {
+    /// The units that still count, and the window to write them in. A minute's sum in a window of a second would lock
+    /// the caller out.
+    pub(crate) fn still_counting(&self, now: ClusterTime) -> (WindowId, u64) {
+        let current = self.shape.window.id_at(now);
+        if !matches!(self.shape.counting, Counting::Bucket { .. }) {
+            return (
+                self.label,
+                if self.label >= self.shape.oldest(current) { self.units } else { 0 },
+            );
+        }
+        let left = libm::ceil(
+            self.empty_at.since(now).0 as f64 / self.drain_time(1.0).max(f64::MIN_POSITIVE),
+        );
+        (current, self.units.min(left as u64))
+    }
+
+    /// The µs in which units of a bucket drain.
+    fn drain_time(&self, units: f64) -> f64 {
+        let rate = self.shape.quantity.max(1) as f64 / self.nodes.max(1) as f64;
+        units * self.shape.window.usual_length().0 as f64 / rate
+    }
+
+    /// A bucket has one sum for all windows.
+    const fn place(&self) -> (Key, WindowId) {
+        place(self.key, &self.shape, self.label)
+    }
+}
+
+const fn place(key: Key, shape: &LimitShape, label: WindowId) -> (Key, WindowId) {
+    (key, if matches!(shape.counting, Counting::Bucket { .. }) { WindowId(0) } else { label })
+}
+
+#[derive(Debug)]
+struct OpenSum {
+    /// The units that no batch has yet.
+    waiting: UnwrittenSum,
+    /// Units in batches that the store has not answered.
+    sending: u64,
+}
+
+/// A bounded table of sums.
+#[derive(Debug, Default)]
+pub(crate) struct UnwrittenSums {
+    sums: HashMap<(Key, WindowId), OpenSum>,
+    /// The sums with waiting units, the oldest first.
+    order: VecDeque<(Key, WindowId)>,
+    sums_max: usize,
+}
+
+impl UnwrittenSums {
+    pub(super) fn new(sums_max: usize) -> Self {
+        Self { sums_max, ..Self::default() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.sums.len()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.sums.allocation_size() + memory::of_queue(&self.order)
+    }
+
+    /// Units of a key that count in a window, and that the store may lack.
+    pub(crate) fn units(
+        &self,
+        key: Key,
+        shape: &LimitShape,
+        label: WindowId,
+        now: ClusterTime,
+    ) -> u64 {
+        let open =
+            (!self.sums.is_empty()).then(|| self.sums.get(&place(key, shape, label))).flatten();
+        open.map_or(0, |open| open.waiting.still_counting(now).1.saturating_add(open.sending))
+    }
+
+    /// Adds admitted units. With `is_sending`, they are in a batch already. Returns false if there is no room.
+    pub(crate) fn add(
+        &mut self,
+        sum: &mut UnwrittenSum,
+        is_sending: bool,
+        now: ClusterTime,
+    ) -> bool {
+        if self.sums.len() >= self.sums_max
+            && !self.sums.contains_key(&sum.place())
+            && !self.make_room(now)
+        {
+            return false;
+        }
+        let lasts = Micros(libm::ceil(sum.drain_time(sum.units as f64)) as u64);
+        sum.empty_at = now + lasts;
+        let empty = UnwrittenSum { units: 0, empty_at: now, ..*sum };
+        let open = self.sums.entry(sum.place()).or_insert(OpenSum { waiting: empty, sending: 0 });
+        if is_sending {
+            open.sending = open.sending.saturating_add(sum.units);
+            return true;
+        }
+        if open.waiting.units == 0 {
+            self.order.push_back(sum.place());
+            open.waiting = empty;
+        }
+        let units = open.waiting.units.saturating_add(sum.units);
+        open.waiting =
+            UnwrittenSum { units, empty_at: open.waiting.empty_at.max(now) + lasts, ..*sum };
+        true
+    }
+
+    /// Drops one of the oldest sums that no longer counts. Those that count go to the back, so that a monthly sum does
+    /// not hide the seconds behind it.
+    fn make_room(&mut self, now: ClusterTime) -> bool {
+        for _ in 0..self.order.len().min(16) {
+            let Some(oldest) = self.order.pop_front() else { break };
+            let is_over =
+                |open: &OpenSum| open.sending == 0 && open.waiting.still_counting(now).1 == 0;
+            if self.sums.get(&oldest).is_none_or(is_over) {
+                self.sums.remove(&oldest);
+                return true;
+            }
+            self.order.push_back(oldest);
+        }
+        false
+    }
+
+    /// Moves waiting sums to `out`, until that has `full`. Each must be [finished](Self::finish).
+    pub(crate) fn take(&mut self, full: usize, out: &mut Vec<UnwrittenSum>) {
+        while out.len() < full
+            && let Some(oldest) = self.order.pop_front()
+        {
+            let Some(open) = self.sums.get_mut(&oldest) else { continue };
+            out.push(open.waiting);
+            open.sending = open.sending.saturating_add(open.waiting.units);
+            open.waiting.units = 0;
+        }
+    }
+
+    /// Forgets units that the store has now, or never will.
+    pub(crate) fn finish(&mut self, sum: &UnwrittenSum) {
+        let Some(open) = self.sums.get_mut(&sum.place()) else { return };
+        open.sending = open.sending.saturating_sub(sum.units);
+        if open.sending == 0 && open.waiting.units == 0 {
+            self.sums.remove(&sum.place());
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Checks at one node: windows and deadlines, its bounded cache, and a store that is unreachable.
+use super::*;
+
+#[test]
+fn without_the_store_a_policy_says_what_becomes_of_a_check() {
+    for (word, allowed) in [("open", true), ("closed", false), ("degrade", true)] {
+        let mut world = World::of(
+            &POLICIES.replace("key =", &format!("on_store_failure = '{word}'\nkey =")),
+            &[EU],
+        );
+        world.down = Some(EU);
+        let decision = world.check(0, 1);
+        assert_eq!((decision.allowed, decision.degraded), (allowed, true), "{word}");
+        assert_eq!(decision.reason, Some(Reason::StoreUnavailable), "{word}");
+        // The store may be back long before the window ends.
+        assert!(decision.limits.iter().all(|limit| limit.retry_after.is_none()), "{word}");
+    }
+}
+
+#[test]
+fn without_the_store_a_node_limits_by_its_cache_and_writes_its_sums_once() {
+    let mut world = three_regions();
+    assert!(world.ask(0, "k", 30));
+    world.down = Some(EU);
+    assert!(world.ask(0, "k", 15) && !world.ask(0, "k", 6), "30 + 15 + 6 > 50");
+    world.run(1_000);
+    world.down = None;
+    assert!(!world.ask(0, "k", 6), "the sum counts before it is written");
+    let mut fates =
+        [Fate::ReplyLost, Fate::Failed(StoreFailure::Timeout), Fate::ReplyLost].into_iter();
+    world.run_with(2_000, |call| {
+        (call.task() == StoreTask::Sums).then(|| fates.next()).flatten().unwrap_or(Fate::Done)
+    });
+    assert_eq!(world.used_everywhere(), [45; 3]);
+    assert!(world.ask(0, "k", 5) && !world.ask(0, "k", 1));
+    let status = world.nodes[0].status(world.now);
+    assert_eq!(
+        (status.has_unwritten, status.lost_units, world.nodes[0].stats().unwritten),
+        (false, 0, 0)
+    );
+}
+
+#[test]
+fn without_the_store_each_node_admits_its_part_of_what_was_left() {
+    let mut world = World::of(&global(100, "plain", "window = '1h'"), &[EU, EU, US]);
+    assert!(world.ask(2, "k", 58));
+    world.run(200);
+    assert!(world.ask(0, "k", 2));
+    world.down = Some(EU);
+    let admitted = [0, 1].map(|at| (0..100).filter(|_| world.ask(at, "k", 1)).count());
+    assert_eq!(admitted, [20, 50], "the second node has not cached the caller");
+    world.down = None;
+    world.run(500);
+    assert_eq!(world.used_everywhere(), [130; 3]);
+}
+
+#[test]
+fn the_sum_of_a_long_outage_locks_no_caller_out() {
+    for algorithm in ["fixed-window", "sliding-window", "sliding-log", "token-bucket"] {
+        let limit =
+            format!("quantity = 10\nwindow = '1s'\nscope = 'region'\nalgorithm = '{algorithm}'");
+        let mut world = World::of(&policy("", &limit), &[EU]);
+        world.down = Some(EU);
+        for _ in 0..300 {
+            assert!(world.ask(0, "k", 1), "{algorithm}");
+            world.run(200);
+        }
+        world.down = None;
+        world.run(100);
+        assert!(!world.nodes[0].status(world.now).has_unwritten, "{algorithm}");
+        assert!(
+            world.used(0, "k") <= 5 && world.ask(0, "k", 5),
+            "{algorithm}: {}",
+            world.used(0, "k")
+        );
+    }
+}
+
+#[test]
+fn a_record_that_the_store_refuses_keeps_no_other_sum_out() {
+    let mut world = World::new(&[EU]);
+    world.down = Some(EU);
+    names(10).iter().for_each(|name| assert!(world.ask(0, name, 3)));
+    world.down = None;
+    let bad = world.key("key-4", 0);
+    world.run_with(500, |call| refusing(bad, call));
+    assert_eq!(names(10).iter().map(|name| world.stored(EU, name)).sum::<u64>(), 27);
+    assert_eq!(world.nodes[0].status(world.now).lost_units, 3);
+}
+
+/// The fate of a call at a store that refuses one record.
+pub(super) fn refusing(bad: Key, call: &StoreCall) -> Fate {
+    let has_it = matches!(&call.request, StoreRequest::Command(command) if command.operations.iter().any(|o| o.key == bad));
+    if has_it { Fate::Failed(StoreFailure::Record) } else { Fate::Done }
+}
+
+#[test]
+fn a_call_without_a_reply_counts_twice_unless_it_has_an_idempotency_key() {
+    for (options, is_carried_out, used) in [
+        (CheckOptions::default(), true, 8),
+        (CheckOptions::default(), false, 4),
+        (named("a"), true, 4),
+        (named("a"), false, 4),
+    ] {
+        let mut world = three_regions();
+        let (command, ticket) = world.plan(0, 4, &options);
+        let _ = is_carried_out.then(|| world.apply(0, &command));
+        assert!(world.complete(0, ticket, Err(StoreFailure::Timeout)).allowed);
+        world.run(1_000);
+        assert_eq!(world.used_everywhere(), [used; 3], "{options:?}, {is_carried_out}");
+    }
+}
+
+#[test]
+fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
+    let tune = |settings: &mut EngineSettings| (settings.shards, settings.cached_max) = (1, 16);
+    let mut world = World::tuned(&global(100, "plain", "window = '1h'"), &[EU, US], tune);
+    assert!(world.ask(0, "k", 1));
+    for name in names(99) {
+        assert!(world.ask(0, "k", 1));
+        assert!(
+            world.ask(0, &name, 100)
+                && !world.ask(0, "k", 101)
+                && world.nodes[0].stats().cached <= 16
+        );
+        world.run(60);
+    }
+    world.down = Some(EU);
+    assert!(!world.ask(0, "k", 1), "the caller that returns is still cached");
+    assert!(
+        world.ask(0, "key-0", 1),
+        "an evicted caller gets the node's part of the whole quantity"
+    );
+}
+
+#[test]
+fn refused_requests_of_invented_keys_take_no_room() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let each = global(100, "plain", &format!("window = '1h'\nalgorithm = '{algorithm}'"));
+        let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'l', quantity = 1, window = '1h', scope = 'region' }]";
+        let mut world = World::of(&(each + all), &[EU]);
+        assert!(world.ask(0, "first", 1), "{algorithm}");
+        for (n, name) in names(100).iter().enumerate() {
+            world.down = (n % 2 == 1).then_some(EU);
+            assert!(!world.ask(0, name, 1));
+        }
+        assert_eq!((world.nodes[0].stats().cached, world.stores[EU].len()), (2, 2), "{algorithm}");
+    }
+}
+
+#[test]
+fn records_leave_the_cache_when_their_window_is_over() {
+    let mut world = three_regions();
+    names(3).iter().for_each(|name| assert!(world.ask(0, name, 1)));
+    world.run(500);
+    let cached = |world: &World| [0, 1].map(|at| world.nodes[at].stats().cached);
+    assert_eq!(cached(&world), [6, 0], "a node that only merges caches nothing");
+    world.run(100_000);
+    assert_eq!(cached(&world), [3, 0]);
+}
+
+#[test]
+fn records_of_one_window_expire_spread_over_half_a_window_or_the_set_time() {
+    let expiries = |spread, key: &str| -> Vec<StoreTime> {
+        let world = World::tuned(POLICIES, &[EU], |settings| settings.expiry_spread_max = spread);
+        let plan = world.try_plan(0, (key, 1), Purpose::Charge, &CheckOptions::default());
+        let CheckPlan::Send(command, _) = plan else { panic!("nothing to send") };
+        command.operations.iter().map(|operation| operation.expires).collect()
+    };
+    let earliest = expiries(Micros::ZERO, "any");
+    // The windows are an hour and a minute.
+    for (limit, spread) in [(0, Micros::from_secs(300)), (1, Micros::from_secs(30))] {
+        let mut by_quarter = [0; 4];
+        for name in names(200) {
+            let expires = expiries(Micros::from_secs(300), &name)[limit];
+            by_quarter[((expires.0 - earliest[limit].0) * 4 / spread.0) as usize] += 1;
+        }
+        assert!(by_quarter.iter().all(|callers| *callers > 30), "{by_quarter:?}");
+    }
+}
+
+#[test]
+fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
+    for hours in [-2, 2] {
+        let mut world = three_regions();
+        let shows = ClusterTime(START.0.saturating_add_signed(hours * 3_600_000_000));
+        world.nodes[0]
+            .clock
+            .with(|clock| *clock = HybridClock::new(MonoTime(0), shows, Micros::from_millis(500)));
+        world.nodes[0].handle_timeout(world.now);
+        let (command, ticket) = world.plan(0, 1, &CheckOptions::default());
+        let result = world.apply(0, &command);
+        let Completion::Retry(command, ticket) = world.nodes[0].complete(world.now, ticket, result)
+        else {
+            panic!("decided in the wrong window")
+        };
+        let decision = world.decide(0, CheckPlan::Send(command, ticket));
+        assert!(decision.allowed && !decision.degraded, "{decision:?}");
+        assert_eq!(world.nodes[0].stats().relabelled, 1);
+    }
+}
+
+/// A call that timed out is charged as a part of a sum. Carried out after that, it would be charged twice.
+#[test]
+fn a_call_that_was_given_up_is_not_carried_out_any_more() {
+    let mut world =
+        World::tuned(POLICIES, &[EU], |settings| settings.call_max = Some(Micros::from_millis(30)));
+    let late = |world: &mut World, command: &StoreCommand, ms| {
+        world.stores[EU].apply(command, wall(world.now) + Micros::from_millis(ms)).expect("room")
+    };
+    let (command, _) = world.plan(0, 1, &CheckOptions::default());
+    assert!(
+        matches!(late(&mut world, &command, 31), StoreReply::Done { .. }),
+        "the store's clock is unknown"
+    );
+    world.run(1_000);
+    let (command, ticket) = world.plan(0, 1, &CheckOptions::default());
+    let reply = late(&mut world, &command, 30);
+    // A client that still waits, since the store's clock is ahead of the estimate, gets an answer.
+    let Completion::Retry(command, _) = world.nodes[0].complete(world.now, ticket, Ok(reply))
+    else {
+        panic!("it was carried out")
+    };
+    assert!(matches!(late(&mut world, &command, 59), StoreReply::Done { .. }));
+}

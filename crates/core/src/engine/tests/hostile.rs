@@ -1,0 +1,187 @@
+//! A peer with a valid certificate that lies: plausible counts are merged, and impossible ones are not.
+use super::*;
+use crate::{
+    counts::{Change, ChangeKind},
+    policy::{Counting, LimitShape},
+    store::{COUNT_MAX, Counts, Entry, EpochTag},
+    time::Window,
+    wire::{ChangeWriter, Frame, FrameHeader, Section},
+};
+
+impl World {
+    /// A node sends a frame with one section to the first node.
+    pub(super) fn deliver(&self, from: usize, section: Section) -> Result<(), FrameError> {
+        let frame = Frame {
+            header: FrameHeader { number: u64::MAX, sent: 0, echo: None },
+            sections: vec![section],
+        };
+        self.nodes[0].handle_frame(self.now, self.nodes[from].session(), &frame.encode())
+    }
+
+    /// A claim about the use of `k` in the sender's region, under a limit.
+    fn claim(&self, limit: usize, used: u64, refunded: u64) -> Change {
+        let shape =
+            LimitShape::of(&self.policies.policies[0].limits[limit], false).expect("it has counts");
+        let label = shape.window.id_at(START);
+        let entry = Entry::new(RegionNumber::OWN, EpochTag(7), label, Counts { used, refunded });
+        Change::copy(self.key("k", limit).caller, shape, label, &[entry].into_iter().collect())
+    }
+
+    /// A node sends a change to the first node, for the store of the region `to`.
+    fn send(&self, from: usize, to: usize, change: &Change) -> Result<(), FrameError> {
+        let mut writer =
+            ChangeWriter::new(region_number(self.homes[from]), region_number(to), START);
+        writer.push(change);
+        self.deliver(from, Section::Changes(writer.into_bytes()))
+    }
+}
+
+fn world() -> World {
+    let mut world = World::new(&[EU, US, EU]);
+    world.run(4_000);
+    world
+}
+
+#[test]
+fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
+    use FrameError::{Misdirected, Quarantined, Unsound};
+    let mut world = world();
+    assert_eq!(
+        world.send(2, EU, &world.claim(0, 1, 0)),
+        Err(Misdirected),
+        "siblings share a store"
+    );
+    for (to, used, refunded, reason) in [
+        (AP, 1, 0, Misdirected),
+        (US, 1, 0, Misdirected),
+        (EU, COUNT_MAX + 1, 0, Unsound),
+        (EU, 1 << 62, 0, Unsound),
+        (EU, 1, 2, Unsound),
+    ] {
+        assert_eq!(world.nodes[0].poll_quarantine(), None);
+        assert_eq!(world.send(1, to, &world.claim(0, used, refunded)), Err(reason));
+    }
+    let notice = world.nodes[0].poll_quarantine().expect("five are too many");
+    assert_eq!(
+        (&notice.session, notice.reason, notice.time),
+        (world.nodes[1].session(), Unsound, Micros::from_secs(30))
+    );
+    // Frames under way add nothing to it, and a new session does not end it.
+    (0..100).for_each(|_| world.nodes[0].handle_unreadable(world.now, &notice.session));
+    assert_eq!(world.send(1, EU, &world.claim(0, 100, 0)), Err(Quarantined));
+    assert_eq!(world.nodes[0].handle_connected(world.now, &session(US, 1, 2)), Err(Quarantined));
+    assert_eq!(world.nodes[0].quarantined(world.now), [(notice.session.id, notice.time)]);
+    world.now += notice.time;
+    world.connect(0, 1);
+    assert_eq!(world.send(1, EU, &world.claim(0, 30, 0)), Ok(()));
+    world.run(10);
+    assert_eq!(world.used(0, "k"), 30);
+}
+
+#[test]
+fn nonsense_is_an_offence_and_a_wrong_clock_is_none() {
+    let mut world = world();
+    let in_window = |label| Change { label, ..world.claim(0, 1, 0) };
+    for _ in 0..100 {
+        assert_eq!(world.send(1, EU, &in_window(WindowId(0))), Ok(()));
+        assert_eq!(world.send(1, EU, &in_window(HOUR.next().next())), Err(FrameError::WindowAhead));
+    }
+    world.run(10);
+    assert!(world.nodes[0].poll_quarantine().is_none() && world.stores[EU].is_empty());
+    (0..5).for_each(|_| world.nodes[0].handle_unreadable(world.now, world.nodes[1].session()));
+    assert!(world.nodes[0].poll_quarantine().is_some());
+}
+
+#[test]
+fn a_frame_of_a_session_that_is_not_connected_is_rejected() {
+    let world = World::unconnected(POLICIES, &[EU, US], |_| {});
+    assert_eq!(world.send(1, EU, &world.claim(0, 1, 0)), Err(FrameError::UnknownSender));
+}
+
+#[test]
+fn a_peer_cannot_change_a_regional_limit_or_a_limit_of_another_shape() {
+    let mut world = world();
+    assert!(world.ask(0, "k", 10));
+    let (mut short, mut bucket) = (world.claim(0, 5, 0), world.claim(0, 5, 0));
+    short.shape.window = Window::new(Micros::from_secs(2)).expect("in range");
+    (short.label, bucket.shape.counting) =
+        (short.shape.window.id_at(START + Micros(world.now.0)), Counting::Bucket { burst: 1 });
+    for change in [world.claim(1, 50, 0), short, bucket] {
+        assert_eq!(world.send(1, EU, &change), Ok(()));
+    }
+    world.run(10);
+    assert_eq!(
+        world.usage(0, "k").limits.iter().map(|limit| limit.used).collect::<Vec<_>>(),
+        [10, 10]
+    );
+}
+
+#[test]
+fn a_peers_refund_of_its_own_use_frees_no_other_use() {
+    let mut world = world();
+    assert!(world.ask(0, "k", 50));
+    assert_eq!(world.send(1, EU, &world.claim(0, COUNT_MAX, COUNT_MAX)), Ok(()));
+    world.run(10);
+    assert_eq!(world.used(0, "k"), 50);
+}
+
+#[test]
+fn a_peer_cannot_refund_more_of_the_receivers_use_than_it_claims() {
+    for (used, refunded, result, left) in
+        [(20, 20, Ok(()), 30), (1_000, 1_000, Ok(()), 0), (20, 50, Err(FrameError::Unsound), 50)]
+    {
+        let mut world = world();
+        assert!(world.ask(0, "k", 50));
+        let epoch = EpochTag::of(world.stores[EU].epoch());
+        let entry = Entry::new(region_number(EU), epoch, HOUR, Counts { used, refunded });
+        let change = Change { entries: [entry].into_iter().collect(), ..world.claim(0, 1, 0) };
+        assert_eq!(world.send(1, EU, &change), result);
+        world.run(60_000);
+        assert!(world.ask(0, "k", 7));
+        assert_eq!(world.used(0, "k"), left + 7, "later use counts in full");
+    }
+}
+
+fn number() -> impl Strategy<Value = u64> {
+    prop_oneof![0..3_u64, 0..1_000_u64, 0..=COUNT_MAX, Just(COUNT_MAX)]
+}
+
+proptest! {
+    /// Each number is possible by itself. The limit is the policy's, so that checks read what was merged.
+    #[test]
+    fn no_plausible_change_makes_a_node_panic(
+        algorithm in prop::sample::select(&["fixed-window", "sliding-window", "token-bucket"][..]),
+        consistency in prop::sample::select(&["plain", "eventual", "strict"][..]),
+        claims in prop::collection::vec((prop::array::uniform10(number()), 0_usize..3, 0_u64..3, any::<bool>()), 1..6),
+    ) {
+        let policies = global(100, consistency, &format!("window = '1s'\nalgorithm = '{algorithm}'"));
+        let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
+        world.run(1_500);
+        for ([used, refunded, refused, at, given, received, rest, quantity, burst, drains], region, window, is_fresh) in claims {
+            let mut shape = world.nodes[0].shape_of(&world.policies.policies[0].limits[0]).expect("it has counts");
+            shape.quantity = quantity;
+            if let Counting::Bucket { burst: claimed } = &mut shape.counting {
+                *claimed = burst;
+            }
+            let label = WindowId(shape.window.id_at(START + Micros(world.now.0)).0 + window - 1);
+            let epoch = [EpochTag::ALL, EpochTag::of(StoreEpoch(1))][usize::from(is_fresh)];
+            let counted = Entry::new(region_number(region), epoch, label, Counts { used, refunded: refunded.min(used) });
+            let entry = Entry { refused, at: ClusterTime(at), given, received, rest, ..counted };
+            let change = Change {
+                kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
+                empty_at: START + Micros(drains),
+                given: [(region_number(EU), given)].into_iter().collect(),
+                ..Change::copy(world.key("k", 0).caller, shape, label, &[entry].into_iter().collect())
+            };
+            let is_ahead = (region, window) == (EU, 2) && !change.entries.is_empty();
+            prop_assert_eq!(world.send(1, EU, &change), if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) });
+            for down in [None, None, Some(EU), None] {
+                world.down = down;
+                world.run(60);
+                world.check(0, 7);
+                world.check(1, 7);
+                world.usage(0, "k");
+            }
+        }
+    }
+}

@@ -1,0 +1,512 @@
+//! Changes between regions: outboxes, relays, read repair and the sweep.
+use super::{checks::refusing, *};
+use crate::{
+    ids::ConfigEpoch,
+    replication::OwnRegion,
+    rights::StoreConfig,
+    wire::{RegionAnnouncement, Section},
+};
+
+/// Nodes in these regions, whose first sweeps are over. So the next slow one begins in most of a minute.
+fn swept(homes: &[usize], tune: impl Fn(&mut EngineSettings)) -> World {
+    let mut world = World::tuned(&global(100, "plain", "window = '1h'"), homes, tune);
+    world.run(5_000);
+    assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
+    world
+}
+
+impl World {
+    fn changes_sent(&self, at: usize) -> u64 {
+        self.nodes[at].peers(self.now).iter().map(|peer| peer.sent.changes).sum()
+    }
+
+    fn has_all(&self, region: usize, names: &[String], used: u64) -> bool {
+        names.iter().all(|name| self.stored(region, name) == used)
+    }
+}
+
+#[test]
+fn a_global_limit_is_spent_in_all_regions_and_a_regional_one_in_its_own() {
+    let mut world = three_regions();
+    assert!(world.ask(0, "k", 50) && world.ask(1, "k", 50));
+    world.run(200);
+    assert!(!world.ask(2, "k", 1) && world.ask(2, "another", 1));
+    let used = |at| world.usage(at, "k").limits.iter().map(|limit| limit.used).collect::<Vec<_>>();
+    assert_eq!([0, 1, 2].map(used), [[100, 50], [100, 50], [100, 0]]);
+}
+
+#[test]
+fn a_sliding_window_weighs_what_all_regions_used_in_the_window_before() {
+    let mut world =
+        World::of(&global(100, "plain", "window = '10s'\nalgorithm = 'sliding-window'"), &[EU, US]);
+    assert!(world.ask(0, "k", 80));
+    world.run(15_000);
+    assert!(!world.ask(1, "k", 61) && world.ask(1, "k", 60));
+}
+
+#[test]
+fn a_change_crosses_to_each_region_once_however_many_nodes_they_have() {
+    let (mut world, names) = (swept(&[EU, EU, EU, US, US, US, AP], |_| {}), names(3_000));
+    let bytes = |world: &World| {
+        world.nodes[0].peers(world.now).iter().map(|peer| peer.sent.bytes).sum::<u64>()
+    };
+    let before = bytes(&world);
+    names.iter().for_each(|name| assert!(world.ask(0, name, 1) && world.ask(0, name, 1)));
+    world.run(1_000);
+    assert!(world.has_all(US, &names, 2) && world.has_all(AP, &names, 2));
+    assert_eq!((0..7).map(|at| world.changes_sent(at)).sum::<u64>(), 2 * 3_000);
+    assert!(bytes(&world) - before < 2 * 3_000 * 24, "{} bytes", bytes(&world) - before);
+}
+
+#[test]
+fn restarts_of_nodes_lose_no_count_and_add_no_entry() {
+    let mut world = swept(&[EU, US], |_| {});
+    for round in 1..=20 {
+        assert!(world.ask(0, "k", 1) && world.ask(1, "k", 2));
+        world.run(200);
+        (0..2).for_each(|at| world.restart(at));
+        assert_eq!(world.used_everywhere(), [3 * round; 2]);
+    }
+    let record = world.stores[EU].get(&world.key("k", 0), wall(world.now)).expect("a record");
+    assert_eq!(record.entries.all().len(), 1);
+}
+
+#[test]
+fn use_on_both_sides_of_a_cut_adds_up_afterwards() {
+    let mut world = swept(&[EU, US, AP], |_| {});
+    assert!(world.ask(0, "k", 10) && world.ask(1, "k", 20));
+    world.run_cut(5_000, |from, to| from != 0 && to != 0);
+    assert_eq!(world.used_everywhere(), [10, 20, 20]);
+    world.run(1_500);
+    assert_eq!(world.used_everywhere(), [30; 3]);
+    assert_eq!(world.nodes[0].status(world.now).unacknowledged, 0);
+}
+
+/// INV-8.
+#[test]
+fn a_region_without_its_store_acknowledges_nothing() {
+    let mut world = swept(&[EU, US], |_| {});
+    world.down = Some(US);
+    assert!(world.ask(0, "k", 10));
+    world.run(5_000);
+    assert_eq!(world.nodes[0].status(world.now).unacknowledged, 1);
+    world.down = None;
+    world.run(1_500);
+    assert_eq!((world.stored(US, "k"), world.nodes[0].status(world.now).unacknowledged), (10, 0));
+}
+
+#[test]
+fn a_record_that_the_store_refuses_keeps_no_other_change_out() {
+    let (mut world, names) = (swept(&[EU, US], |_| {}), names(100));
+    names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
+    let bad = world.key("key-0", 0);
+    world.run_with(500, |call| refusing(bad, call));
+    assert!(world.has_all(US, &names[1..], 2));
+    let (sender, receiver) = (world.nodes[0].status(world.now), world.nodes[1].status(world.now));
+    assert_eq!(
+        (sender.unacknowledged, receiver.merges.refused, receiver.merges.waiting),
+        (0, 1, 0)
+    );
+}
+
+#[test]
+fn a_store_that_was_full_requests_a_sweep_ever_less_often_until_it_has_room() {
+    // Only the second node of `eu` has a link, and the first one sweeps.
+    let mut world =
+        World::unconnected(&global(100, "plain", "window = '1h'"), &[EU, EU, US], |_| {});
+    world.connect(0, 1);
+    world.connect(1, 2);
+    world.run(5_000);
+    assert!(world.ask(1, "k", 10));
+    world.run_with(20_000, |call| match call.task() {
+        StoreTask::Merge => Fate::Failed(StoreFailure::Full),
+        _ => Fate::Done,
+    });
+    assert_eq!(world.nodes[2].status(world.now).merges.refused, 3, "after 0, 5 and 15 s");
+    world.run(20_000);
+    assert_eq!(world.stored(US, "k"), 10);
+}
+
+#[test]
+fn a_region_that_starts_during_a_cut_keeps_to_its_part_of_an_eventual_limit_for_a_while() {
+    let admitted = |world: &mut World| (0..100).filter(|_| world.ask(0, "k", 1)).count();
+    for (consistency, lines, part) in [
+        ("eventual", "window = '1s'", 30),
+        ("eventual", "window = '1s'\nalgorithm = 'sliding-window'", 30),
+        ("eventual", "window = '30s'", 30),
+        ("eventual", "window = '1h'", 90),
+        ("plain", "window = '1s'", 90),
+    ] {
+        let policies = global(90, consistency, lines);
+        let start = || {
+            World::unconnected(&policies, &[EU, US, AP], |settings| settings.regions = sharing(3))
+        };
+        assert_eq!(admitted(&mut start()), part, "{lines}");
+        let mut late = start();
+        late.run(30_000);
+        assert_eq!(admitted(&mut late), 90, "{lines}");
+        let mut met = start();
+        (1..3).for_each(|other| met.connect(0, other));
+        met.run(200);
+        assert_eq!(admitted(&mut met), 90, "{lines}");
+    }
+}
+
+#[test]
+fn the_known_use_of_a_region_that_a_new_node_has_not_met_counts_once() {
+    let policies = global(50, "eventual", "window = '30s'");
+    let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
+    assert!(world.ask(1, "k", 25));
+    world.run(5_000);
+    world.restart(0);
+    world.kill(1);
+    assert_eq!((0..100).filter(|_| world.ask(0, "k", 1)).count(), 25);
+}
+
+#[test]
+fn the_sweep_brings_what_an_outbox_had_no_room_for() {
+    // The second node has the traffic, and the first one sweeps.
+    let (mut world, names) =
+        (swept(&[EU, EU, US], |settings| settings.outbox_max = 64), names(2_000));
+    for names in names.chunks(50) {
+        names.iter().for_each(|name| assert!(world.ask(1, name, 2)));
+        world.run_cut(100, |from, to| from != 2 && to != 2);
+        assert!(world.nodes[1].status(world.now).unacknowledged <= 64 + 1_024 + 64);
+    }
+    assert!(world.nodes[1].stats().exchange.overflowed > 0);
+    world.run(10_000);
+    assert!(world.has_all(US, &names, 2));
+    assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
+}
+
+#[test]
+fn the_sweep_brings_what_the_cache_evicted_before_it_was_sent() {
+    let (mut world, names) = (swept(&[EU, US], |settings| settings.cached_max = 16), names(200));
+    names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
+    world.run(1_000);
+    assert!(world.has_all(US, &names, 2));
+}
+
+#[test]
+fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
+    let mut world = swept(&[EU, US], |settings| (settings.cached_max, settings.shards) = (16, 1));
+    for round in 0..20 {
+        // Each caller comes twice, so that all count as used.
+        for name in (0..12).map(|at| format!("{round}-{at}")) {
+            assert!(world.ask(0, &name, 1) && world.ask(0, &name, 1));
+        }
+        world.run(200);
+    }
+    assert_eq!(world.nodes[0].stats().exchange.swept, 0);
+}
+
+#[test]
+fn a_quick_deploy_needs_no_fast_sweep_and_the_slow_one_goes_on() {
+    let (mut world, names) =
+        (swept(&[EU, EU, US], |settings| settings.outbox_max = 2_000), names(3_000));
+    // The nodes have losses and requests for sweeps in their past.
+    names.iter().for_each(|name| assert!(world.ask(1, name, 1)));
+    world.run_with(200, |call| {
+        if call.task() == StoreTask::Merge { Fate::Failed(StoreFailure::Full) } else { Fate::Done }
+    });
+    world.run(75_000);
+
+    let mut pages = Vec::new();
+    for at in [0, 1, 0, 1] {
+        world.nodes[at].leave();
+        world.run(100);
+        assert!(world.nodes[at].has_handed_over());
+        world.restart(at);
+        world.run_with(1_500, |call| {
+            pages.extend(if let StoreRequest::Page(cursor) = call.request {
+                Some(cursor)
+            } else {
+                None
+            });
+            Fate::Done
+        });
+        assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
+    }
+    // The slow pass is in the last third of the store, and reaches its end.
+    assert!(pages.len() < 12 && pages.starts_with(&[2_048, 2_304, 2_560, 2_816]), "{pages:?}");
+}
+
+#[test]
+fn a_reservation_expires_in_all_regions_after_its_node_has_left() {
+    for (at, other) in [(0, 1), (1, 0)] {
+        let mut world = swept(&[EU, EU, US], |_| {});
+        world.reserve(at, 10);
+        world.nodes[at].leave();
+        world.run(200);
+        assert!(world.nodes[at].has_handed_over());
+        world.kill(at);
+        assert_eq!(world.stored(US, "k"), 10);
+        world.run(7_000);
+        assert_eq!(
+            (world.stored(US, "k"), world.nodes[other].status(world.now).needs_sweep),
+            (0, false)
+        );
+    }
+}
+
+#[test]
+fn a_server_that_is_down_keeps_no_change_from_the_others_and_gets_a_sweep_afterwards() {
+    let (mut world, names) = (swept(&[EU, US], |settings| settings.buckets = 4), names(4_000));
+    let is_down = |key: Key| CallerBucket::of(key.caller, 4) == CallerBucket(1);
+    let (down, up): (Vec<_>, Vec<_>) =
+        names.iter().cloned().partition(|name| is_down(world.key(name, 0)));
+    names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
+    world.run_with(4_000, |call| match &call.request {
+        StoreRequest::Command(command) if command.operations.iter().any(|o| is_down(o.key)) => {
+            Fate::Failed(StoreFailure::Unreachable)
+        }
+        _ => Fate::Done,
+    });
+    assert!(world.has_all(US, &up, 2) && world.has_all(US, &down, 0));
+    assert_eq!(world.nodes[0].status(world.now).unacknowledged, 0);
+    world.run(7_000);
+    assert!(world.has_all(US, &down, 2));
+}
+
+#[test]
+fn a_sibling_sweeps_after_a_node_was_killed() {
+    // A node that becomes the sweeper makes a slow pass too.
+    for (killed, survivor, passes) in [(0, 1, 2), (1, 0, 1)] {
+        let mut world = swept(&[EU, EU, US], |_| {});
+        assert!(world.ask(killed, "k", 10));
+        world.kill(killed);
+        world.run(4_000);
+        assert_eq!(
+            (world.stored(US, "k"), world.nodes[survivor].stats().exchange.swept),
+            (10, passes)
+        );
+    }
+}
+
+#[test]
+fn a_node_that_leaves_hands_its_changes_over_and_needs_no_sweep() {
+    let mut world = swept(&[EU, EU, US], |_| {});
+    assert!(world.ask(1, "k", 10));
+    world.nodes[1].leave();
+    world.run_cut(500, |from, _| from != 2);
+    assert!(!world.nodes[1].has_handed_over(), "nothing was acknowledged");
+    world.run(1_000);
+    assert!(world.nodes[1].has_handed_over());
+    world.kill(1);
+    world.run(5_000);
+    assert_eq!((world.stored(US, "k"), world.nodes[0].stats().exchange.swept), (10, 0));
+}
+
+#[test]
+fn the_slow_sweep_passes_on_what_one_region_has_of_a_dead_one() {
+    let mut world = swept(&[EU, US, AP], |_| {});
+    assert!(world.ask(2, "k", 7));
+    world.run_cut(200, |from, to| (from, to) != (2, 1));
+    world.kill(2);
+    assert_eq!((world.stored(EU, "k"), world.stored(US, "k")), (7, 0));
+    world.run(60_000);
+    assert_eq!(world.stored(US, "k"), 7);
+}
+
+#[test]
+fn a_sibling_relays_changes_to_a_region_without_a_link() {
+    let mut world = World::unconnected(POLICIES, &[EU, EU, US], |_| {});
+    world.connect(0, 1);
+    world.connect(0, 2);
+    world.run(5_000);
+    assert!(world.ask(1, "k", 10) && world.ask(2, "k", 5));
+    world.run(200);
+    assert_eq!(world.used_everywhere(), [15; 3]);
+    assert!(world.usage(1, "k").limits[0].staleness.is_some_and(|age| age < Micros::from_secs(2)));
+    // A link that is connected and silent is as good as none.
+    world.connect(1, 2);
+    world.run(2_000);
+    assert!(world.ask(1, "k", 10));
+    world.run_cut(3_000, |from, to| from + to != 3);
+    assert_eq!(world.used_everywhere(), [25; 3]);
+}
+
+/// An eviction begins no epoch, so the store that has lost the record has no sign of it.
+#[test]
+fn read_repair_returns_a_record_that_a_store_has_evicted() {
+    let mut world = swept(&[EU, EU, US], |_| {});
+    assert!(world.ask(0, "k", 40) && world.ask(2, "k", 30));
+    world.run(4_000);
+    let before = world.nodes[2].status(world.now).merges.repairs;
+    world.stores[EU] = RecordTable::new(100, StoreEpoch(1));
+    // This node has not cached the caller. Its admission is lost in the maximum.
+    assert!(world.ask(1, "k", 1));
+    world.run(100);
+    assert_eq!(
+        (world.stored(EU, "k"), world.nodes[2].status(world.now).merges.repairs),
+        (70, before + 1)
+    );
+}
+
+#[test]
+fn an_evicted_record_returns_with_the_window_before() {
+    for algorithm in ["sliding-window", "token-bucket"] {
+        // The second node has not cached the caller, and the first one has if it was used there.
+        for (used_at, returns_at) in [(0, 1), (2, 1), (0, 0)] {
+            let lines = format!("window = '20s'\nalgorithm = '{algorithm}'");
+            let mut world = World::of(&global(100, "plain", &lines), &[EU, EU, US]);
+            world.run(19_000);
+            assert!(world.ask(used_at, "k", 100));
+            world.run(2_000);
+            world.stores[EU] = RecordTable::new(100, StoreEpoch(1));
+            assert!(world.ask(returns_at, "k", 1));
+            world.run(200);
+            assert!(!world.ask(returns_at, "k", 30), "{algorithm}, {used_at}, {returns_at}");
+        }
+    }
+}
+
+#[test]
+fn read_repair_of_a_busy_caller_is_rare() {
+    let mut world = swept(&[EU, US], |_| {});
+    for _ in 0..50 {
+        assert!(world.ask(0, "k", 1) && world.ask(1, "k", 1));
+        world.run(100);
+    }
+    assert!(world.nodes.iter().all(|node| node.status(world.now).merges.repairs <= 2));
+}
+
+#[test]
+fn staleness_is_unknown_until_a_frame_has_arrived() {
+    let mut world =
+        World::unconnected(POLICIES, &[EU, US], |settings| settings.expects_peers = true);
+    assert_eq!(world.check(0, 1).limits[0].staleness, None);
+    world.connect(0, 1);
+    assert_eq!(world.check(0, 1).limits[0].staleness, None);
+    world.run(200);
+    assert!(world.check(0, 1).limits[0].staleness.is_some_and(|age| age <= Micros::from_secs(1)));
+}
+
+#[test]
+fn a_driver_that_sleeps_until_the_deadline_never_spins() {
+    let mut world = three_regions();
+    world.ask(0, "k", 1);
+    let (engine, mut now, mut turns) = (&world.nodes[0], MonoTime(0), 0);
+    // Nothing arrives, so the change is sent again and again.
+    while now < MonoTime(10_000_000) {
+        engine.handle_timeout(now);
+        while engine.poll_frame(now).is_some() {}
+        assert!(engine.next_deadline(now) > now);
+        (now, turns) = (engine.next_deadline(now), turns + 1);
+    }
+    // Two peers with a period of 50 ms each, and upkeep every 100 ms.
+    assert!(turns < 10 * (2 * 20 + 10) + 50, "{turns} turns");
+    assert!(engine.stats().exchange.resends > 3);
+}
+
+#[test]
+fn a_region_that_left_is_forgotten_and_its_counts_stay() {
+    let mut world = three_regions();
+    assert!(world.ask(1, "k", 30));
+    world.run(500);
+    let us = world.nodes[1].session().id.clone();
+    let forgets = |world: &World| {
+        world.nodes[0].forget_peer(world.now, &us);
+        world.nodes[0].peers(world.now).iter().all(|peer| peer.session.id != us)
+    };
+    assert!(!forgets(&world), "it is connected");
+    world.disconnect(0, 1);
+    world.disconnect(2, 1);
+    world.run(20_000);
+    assert!(
+        world.usage(0, "k").limits[0].staleness > Some(Micros::from_secs(10)),
+        "it is only cut off"
+    );
+    assert!(forgets(&world));
+    world.run(500);
+    assert!(world.usage(0, "k").limits[0].staleness < Some(Micros::from_secs(5)));
+    assert!(world.ask(0, "k", 10) && world.ask(1, "k", 1));
+    world.run(500);
+    world.connect(0, 1);
+    world.run(500);
+    assert_eq!((world.used(0, "k"), world.used(1, "k")), (41, 41));
+}
+
+#[test]
+fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
+    let split = |count| {
+        RegionWeights::even(&(0..count).map(region_number).collect::<Vec<_>>()).expect("a split")
+    };
+    let epoch = ConfigEpoch(1);
+    let regions = Regions::next(epoch, split(3), split(2), &[], ClusterTime(0));
+    let mut world =
+        World::tuned(POLICIES, &[EU, US, AP], |settings| settings.regions = regions.clone());
+    let unmet_without_ap = |world: &mut World| {
+        world.disconnect(0, 2);
+        for _ in 0..2 {
+            world.now += Micros::from_secs(10);
+            world.nodes[0].handle_timeout(world.now);
+            world.nodes[0].forget_peer(world.now, &world.nodes[2].session().id);
+        }
+        world.nodes[0].views.with(|views| views.unmet)
+    };
+    assert_eq!(unmet_without_ap(&mut world), 1, "`ap` may still run");
+    world.connect(0, 2);
+    let reading = RegionAnnouncement {
+        configured: regions.fingerprints().into(),
+        member: 1,
+        adopted: Some((epoch.0, 0, None)),
+        epoch: 1,
+        your_epoch: 0,
+        closed_before: 0,
+        founded: 1,
+        yours: 0,
+    };
+    (1..3).for_each(|from| world.deliver(from, Section::Region(reading)).expect("taken"));
+    let adopted = Some(StoreConfig { epoch, from: ClusterTime(0), agreed: None });
+    let own = OwnRegion { member: 2, adopted, epoch: 1, ..OwnRegion::default() };
+    world.nodes[0].exchange.with(|exchange| exchange.set_own_region(own));
+    assert_eq!(unmet_without_ap(&mut world), 0);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    /// INV-1, INV-2 and INV-8: whatever fails, all stores end with the exact net use. A store loses only what another
+    /// region has, and a node is killed only when it has written its sums.
+    #[test]
+    fn stores_converge_to_what_was_admitted(
+        steps in prop::collection::vec((0_usize..4, 0_u8..16, 1_u64..5, any::<u32>()), 1..40),
+        cached_max in prop::sample::select(&[4, 1_000][..]),
+    ) {
+        let (homes, names) = ([EU, EU, US, AP], names(3));
+        let mut world = World::tuned(&global(1_000, "plain", "window = '1h'"), &homes, |settings| {
+            (settings.cached_max, settings.outbox_max) = (cached_max, cached_max / 2);
+        });
+        world.run(100);
+        let (mut admitted, mut replicas) = ([0; 3], world.stores.clone());
+        for (at, what, cost, mut luck) in steps {
+            let (home, caller) = (homes[at], luck as usize % 3);
+            match what {
+                0..=6 => {
+                    world.down = (what == 0).then_some(home);
+                    admitted[caller] += cost * u64::from(world.ask(at, &names[caller], cost));
+                    world.down = None;
+                }
+                7 => replicas[home] = world.stores[home].clone(),
+                8 | 9 => {
+                    world.run(8_000);
+                    if what == 8 { world.wipe(home) } else { world.fail_over(home, replicas[home].clone()) }
+                }
+                10 => {
+                    world.disconnect(at, (at + 1) % 4);
+                    world.run(30);
+                    world.connect(at, (at + 1) % 4);
+                }
+                11 if !world.nodes[at].status(world.now).has_unwritten => world.restart(at),
+                12 => world.run_with(300, |_| FATES[draw(&mut luck)]),
+                _ => world.run_cut(300, |_, _| draw(&mut luck) < 2),
+            }
+        }
+        world.run(8_000);
+        for region in [EU, US, AP] {
+            prop_assert_eq!([0, 1, 2].map(|caller| world.stored(region, &names[caller])), admitted, "{}", region);
+        }
+        prop_assert!(world.nodes.iter().all(|node| node.stats().exchange.dropped.keys().all(|why| !why.is_impossible())));
+    }
+}

@@ -1,0 +1,94 @@
+//! Transfers of rights whose way to the receiver's store fails.
+
+use super::*;
+use crate::{
+    rights::RightsAccount,
+    store::{Counts, Work},
+};
+
+/// Regions that may spend 45 units each. The first node is of `us`, and has requested units of `eu`.
+fn requested(homes: &[usize]) -> World {
+    let mut world = World::tuned(&global(90, "strict", "window = '1h'"), homes, |settings| {
+        (settings.regions, settings.shards, settings.accounts_max) = (sharing(2), 1, 16);
+    });
+    world.run(6_000);
+    assert!(!world.ask(0, "k", 60));
+    world
+}
+
+impl World {
+    /// The transfers of `k` in a region's store.
+    fn account(&self, region: usize) -> RightsAccount {
+        let record = self.stores[region].get(&self.key("k", 0), wall(self.now));
+        record.and_then(|record| record.account).map(|account| *account).unwrap_or_default()
+    }
+
+    /// Units that `eu` has given, and that the store of `us` lacks.
+    fn stranded(&self) -> u64 {
+        let given = self.account(EU).given.sum();
+        assert!(given >= 15, "{given}");
+        given - self.account(US).received.sum()
+    }
+}
+
+/// The fate of a call, if every delivery fails.
+fn failing_deliveries(call: &StoreCall) -> Fate {
+    let is_delivery = matches!(&call.request, StoreRequest::Command(command)
+        if matches!(command.operations[0].work, Work::Transfer { total: 0, .. }));
+    if is_delivery { Fate::Failed(StoreFailure::Timeout) } else { Fate::Done }
+}
+
+#[test]
+fn a_transfer_is_written_again_until_the_receivers_store_has_it() {
+    let mut world = requested(&[US, EU]);
+    world.run_with(1_000, failing_deliveries);
+    assert!(world.stranded() > 0);
+    world.run(3_000);
+    assert_eq!(world.stranded(), 0);
+    world.run_with(70_000, |call| {
+        assert_ne!(call.task(), StoreTask::Transfer, "the store has it");
+        Fate::Done
+    });
+}
+
+#[test]
+fn a_transfer_waits_for_room_in_the_receivers_accounts() {
+    let mut world = requested(&[US, EU]);
+    // These accounts are of a window that has just ended, and are kept for a minute.
+    let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
+    let ended = (window, window.id_at(START));
+    for key in names(16).iter().map(|name| world.key(name, 0)) {
+        world.nodes[0].with_shard(key, |shard| {
+            shard.accounts.merge(key, ended, Counts::default(), &RightsAccount::default())
+        });
+    }
+    world.run(1_000);
+    assert!(world.stranded() > 0);
+    world.run_with(130_000, |call| match call.task() {
+        StoreTask::Sweep => Fate::Failed(StoreFailure::Timeout),
+        _ => Fate::Done,
+    });
+    assert_eq!(world.stranded(), 0);
+}
+
+#[test]
+fn the_sweep_repeats_a_transfer_that_was_lost_with_the_nodes_of_both_regions() {
+    let mut world = requested(&[US, EU]);
+    world.run_with(300, failing_deliveries);
+    assert!(world.stranded() > 0);
+    (0..2).for_each(|at| world.restart(at));
+    world.run(70_000);
+    assert_eq!(world.stranded(), 0);
+}
+
+/// The store would not wait for that node's report after a loss, and the region could spend the units again.
+#[test]
+fn a_node_that_is_not_on_the_roster_takes_no_transfer_to_send_from_a_reply() {
+    let mut world = requested(&[US, EU]);
+    world.run(300);
+    assert_eq!(world.stranded(), 0);
+    world.restart(1);
+    assert!(!world.ask(1, "k", 1));
+    let key = world.key("k", 0);
+    assert_eq!(world.nodes[1].with_shard(key, |shard| shard.accounts.transfers(&key, HOUR)), None);
+}

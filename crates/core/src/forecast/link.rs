@@ -1,0 +1,53 @@
+//! How a node stands with another region.
+
+use crate::{
+    ids::RegionNumber,
+    time::{ClusterTime, Micros, MonoTime},
+};
+
+/// A node's link to another region, as replication knows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RegionLink {
+    pub(crate) region: RegionNumber,
+    /// When its newest frame was sent, by the own clock.
+    pub(crate) as_of: MonoTime,
+    /// One-way delay of its frames.
+    pub(crate) delay: Micros,
+    /// The gossip period.
+    pub(crate) gossip: Micros,
+    /// When the newest frame was sent that it has received; `None` before the first.
+    pub(crate) echoed: Option<MonoTime>,
+    /// Since when it has not acknowledged changes; `None`: it has acknowledged all.
+    pub(crate) unanswered: Option<MonoTime>,
+    /// It transfers no rights to this node in windows that begin earlier.
+    pub(crate) closed_before: ClusterTime,
+}
+
+impl RegionLink {
+    /// The greatest age of its counts in this region's store, while all is well.
+    pub(crate) fn lag_max(&self) -> Micros {
+        self.delay + self.gossip.times(3).divided_by(2) + Micros::from_millis(10)
+    }
+
+    /// How long an acknowledgement may take.
+    fn patience(&self) -> Micros {
+        self.gossip.times(4) + Micros(self.delay.0 * 26 / 10) + Micros::from_millis(60)
+    }
+
+    /// Whether frames have arrived in both directions within the last gossip periods.
+    pub(crate) fn is_in_touch(&self, now: MonoTime) -> bool {
+        let is_heard =
+            now.since(self.as_of) <= self.gossip.times(3) + self.delay + Micros::from_millis(50);
+        is_heard && self.echoed.is_some_and(|echoed| now.since(echoed) <= self.patience())
+    }
+
+    /// Whether it counts as reachable, even if there was nothing to send. Then one frame goes each way in a second.
+    pub(crate) fn is_reachable(&self, now: MonoTime) -> bool {
+        let within = |at: MonoTime, millis| {
+            now.since(at) <= self.delay.times(3) + Micros::from_millis(millis)
+        };
+        within(self.as_of, 1_500)
+            && self.echoed.is_some_and(|echoed| within(echoed, 2_500))
+            && self.unanswered.is_none_or(|since| now.since(since) <= self.patience())
+    }
+}

@@ -1,0 +1,86 @@
+//! What the counts of a limit need to be merged and sent, without the policy that has the limit.
+
+use super::{Algorithm, Limit, Scope};
+use crate::{
+    algorithm::{Bucket, Rule, WindowBounds},
+    ids::LimitId,
+    time::{StoreTime, Window, WindowId},
+};
+
+/// How a limit counts use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Counting {
+    FixedWindow,
+    SlidingWindow,
+    SlidingLog,
+    Bucket {
+        burst: u64,
+    },
+    /// A fixed window whose quantity regions share by rights.
+    Rights,
+    /// A bucket or a sliding window whose capacity regions share by rights.
+    RenewingRights,
+}
+
+/// A limit as it applies to one caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LimitShape {
+    pub(crate) limit: LimitId,
+    /// Its [term](Limit::term).
+    pub(crate) window: Window,
+    pub(crate) scope: Scope,
+    /// The caller's quantity, which a tier or an override may have changed.
+    pub(crate) quantity: u64,
+    pub(crate) counting: Counting,
+}
+
+impl LimitShape {
+    /// The shape of a limit; `None` for a concurrency limit, which has no counts. `has_regions`: several regions share
+    /// `strict` and `bounded` limits.
+    pub(crate) fn of(limit: &Limit, has_regions: bool) -> Option<Self> {
+        let counting = match limit.algorithm {
+            Algorithm::Concurrency => return None,
+            _ if limit.renews => Counting::RenewingRights,
+            _ if has_regions && limit.has_rights() => Counting::Rights,
+            Algorithm::FixedWindow => Counting::FixedWindow,
+            Algorithm::SlidingWindow => Counting::SlidingWindow,
+            Algorithm::SlidingLog => Counting::SlidingLog,
+            Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
+                Counting::Bucket { burst: bucket.capacity }
+            }
+        };
+        let Limit { id, scope, quantity, .. } = *limit;
+        Some(Self { limit: id, window: limit.term(), scope, quantity, counting })
+    }
+
+    pub(crate) fn is_global(&self) -> bool {
+        self.scope == Scope::Global
+    }
+
+    pub(crate) const fn has_rights(&self) -> bool {
+        matches!(self.counting, Counting::Rights | Counting::RenewingRights)
+    }
+
+    /// Its bucket, if it has one with a rate.
+    pub(crate) fn bucket(&self) -> Option<Bucket> {
+        let Counting::Bucket { burst } = self.counting else { return None };
+        Bucket::new((self.quantity > 0).then_some(self.quantity)?, self.window, burst)
+    }
+
+    /// The rule of its meter in a window that starts at `starts`; `None` if counts are all that a record keeps.
+    pub(crate) fn meter_rule(&self, starts: StoreTime) -> Option<Rule> {
+        let window = WindowBounds { starts, length: self.window.usual_length() };
+        match self.counting {
+            Counting::SlidingLog => Some(Rule::SlidingLog(window)),
+            _ => Some(Rule::Bucket(window, self.bucket()?)),
+        }
+    }
+
+    /// The oldest window whose counts decide about requests in the window `current`.
+    pub(crate) const fn oldest(&self, current: WindowId) -> WindowId {
+        match self.counting {
+            Counting::FixedWindow | Counting::Rights => current,
+            _ => current.previous(),
+        }
+    }
+}

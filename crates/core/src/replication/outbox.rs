@@ -1,0 +1,290 @@
+//! The outbox for one region: a bounded map from key and window to the newest change, and the frames under way.
+//!
+//! A record that changes a thousand times between two frames is sent once. A frame that is not acknowledged returns to
+//! the outbox. What finds no room is dropped, and a sweep brings it later.
+
+use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
+
+use hashbrown::{HashMap, hash_map};
+
+use crate::{
+    counts::Change,
+    ids::{Key, NodeId},
+    memory,
+    store::Entry,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+    wire::{CHANGES_MAX, ChangeWriter},
+};
+
+/// The most frames under way.
+const FRAMES_MAX: usize = 256;
+/// A receiver that takes this much longer than a round trip to acknowledge has a backlog.
+const BACKLOG: Micros = Micros::from_millis(250);
+/// The longest wait before changes are sent again, unless acknowledgements have taken longer.
+const RESEND_AFTER_MAX: Micros = Micros::from_secs(1);
+/// How many frames are remembered that counted as lost, and the longest answer time that their late acknowledgement sets.
+const OVERDUE_MAX: usize = 16;
+const LATE_ANSWER_MAX: Micros = Micros::from_secs(4);
+
+#[derive(Debug)]
+struct SentFrame {
+    number: u64,
+    to: NodeId,
+    sent: MonoTime,
+    changes: Vec<Arc<Change>>,
+}
+
+/// The changes for one region.
+#[derive(Debug)]
+pub(super) struct Outbox {
+    /// The outboxes of all regions share a change.
+    waiting: HashMap<(Key, WindowId), Arc<Change>>,
+    /// The keys of `waiting`, the oldest first. A caller's limits are neighbours.
+    order: VecDeque<(Key, WindowId)>,
+    changes_max: usize,
+    frames: VecDeque<SentFrame>,
+    /// Changes in `frames`.
+    in_flight: usize,
+    /// The most changes in flight. It grows with timely acknowledgements, and shrinks otherwise (AIMD).
+    window: usize,
+    /// How long acknowledgements have taken lately.
+    answer_time: Micros,
+    /// Number and sending time of the first frame of each recent timeout.
+    overdue: VecDeque<(u64, MonoTime)>,
+    /// Timeouts since the last acknowledgement.
+    timeouts: u32,
+    /// Since when no acknowledgement has come, although one is due.
+    unanswered: Option<MonoTime>,
+    /// Whether changes were dropped that no sweep was requested for yet.
+    pub(super) has_dropped: bool,
+}
+
+impl Outbox {
+    pub(super) fn new(changes_max: usize) -> Self {
+        Self {
+            waiting: HashMap::new(),
+            order: VecDeque::new(),
+            changes_max,
+            frames: VecDeque::new(),
+            in_flight: 0,
+            window: 8 * CHANGES_MAX,
+            answer_time: Micros::ZERO,
+            overdue: VecDeque::new(),
+            timeouts: 0,
+            unanswered: None,
+            has_dropped: false,
+        }
+    }
+
+    /// Changes that wait, or are not acknowledged.
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len() + self.in_flight
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        let usual = size_of::<Change>() + size_of::<Entry>();
+        self.waiting.allocation_size() + memory::of_queue(&self.order) + self.len() * usual
+    }
+
+    pub(super) const fn unanswered(&self) -> Option<MonoTime> {
+        self.unanswered
+    }
+
+    /// Whether the last frames were not acknowledged in time.
+    pub(super) const fn is_failing(&self) -> bool {
+        self.timeouts > 0
+    }
+
+    /// Whether so few changes wait that the sweep may add its own.
+    pub(super) fn has_spare_room(&self) -> bool {
+        self.waiting.len() <= self.changes_max / 16
+    }
+
+    /// Whether a frame may be sent now.
+    pub(super) fn is_ready(&self) -> bool {
+        !self.order.is_empty() && self.in_flight < self.window && self.frames.len() < FRAMES_MAX
+    }
+
+    /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
+    pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
+        let (place, is_full) =
+            ((change.key(), change.label), self.waiting.len() >= self.changes_max);
+        match self.waiting.entry(place) {
+            hash_map::Entry::Occupied(mut known) if is_older => {
+                Arc::make_mut(known.get_mut()).absorb(&change);
+            }
+            hash_map::Entry::Occupied(mut known) => {
+                let older = known.insert(change);
+                Arc::make_mut(known.get_mut()).absorb(&older);
+            }
+            hash_map::Entry::Vacant(_) if is_full => {
+                self.has_dropped = true;
+                return false;
+            }
+            hash_map::Entry::Vacant(free) => {
+                free.insert(change);
+                self.order.push_back(place);
+            }
+        }
+        true
+    }
+
+    /// Adds a change of the sweep, even beyond the bound. A page that overflowed would ask for sweeps without end.
+    pub(super) fn push_swept(&mut self, change: Arc<Change>) {
+        let changes_max = core::mem::replace(&mut self.changes_max, usize::MAX);
+        self.push(change, true);
+        self.changes_max = changes_max;
+    }
+
+    /// Fills a frame with the oldest changes that are still of use. Returns how many it has.
+    pub(super) fn fill(
+        &mut self,
+        writer: &mut ChangeWriter,
+        (number, to): (u64, &NodeId),
+        (now, cluster): (MonoTime, ClusterTime),
+    ) -> usize {
+        let mut changes = Vec::new();
+        while writer.has_room()
+            && let Some(place) = self.order.pop_front()
+        {
+            if let Some(change) =
+                self.waiting.remove(&place).filter(|change| change.is_of_use(cluster))
+            {
+                writer.push(&change);
+                changes.push(change);
+            }
+        }
+        if self.order.is_empty() && self.order.capacity() > 16 * CHANGES_MAX {
+            // The memory of a cut returns.
+            (self.order, self.waiting) = Default::default();
+        }
+        let count = changes.len();
+        if count > 0 {
+            self.in_flight += count;
+            self.unanswered.get_or_insert(now);
+            self.frames.push_back(SentFrame { number, to: to.clone(), sent: now, changes });
+        }
+        count
+    }
+
+    /// Handles a node's acknowledgement of a frame, if that is one of this outbox.
+    pub(super) fn handle_acknowledged(
+        &mut self,
+        now: MonoTime,
+        (number, from): (u64, &NodeId),
+        round: Micros,
+    ) {
+        if let Some((_, sent)) = self.overdue.iter().find(|(overdue, _)| *overdue == number) {
+            // Otherwise a slow receiver would get every frame again and again, and never answer in time.
+            self.answer_time = self.answer_time.max(now.since(*sent).min(LATE_ANSWER_MAX));
+        }
+        let place =
+            self.frames.iter().position(|frame| frame.number == number && frame.to == *from);
+        let Some(frame) = place.and_then(|place| self.frames.remove(place)) else { return };
+        let (took, count) = (now.since(frame.sent), frame.changes.len());
+        self.in_flight -= count;
+        self.answer_time = took.max(Micros(self.answer_time.0 * 7 / 8));
+        let window = if took > round + BACKLOG {
+            self.window.saturating_sub(count)
+        } else {
+            self.window + count
+        };
+        self.window = window.clamp(CHANGES_MAX, 2 * self.changes_max.max(CHANGES_MAX));
+        self.timeouts = 0;
+        self.unanswered = self.frames.back().map(|newest| newest.sent);
+    }
+
+    /// When the oldest frame counts as lost. `round` is a round trip and a gossip period.
+    pub(super) fn resend_at(&self, round: Micros) -> Option<MonoTime> {
+        // A few losses in a row are bad luck. More are a cut, into which little should be sent.
+        let backoff =
+            round.times(1 << self.timeouts.saturating_sub(2).min(5)).min(RESEND_AFTER_MAX);
+        let patience = backoff.max(round).max(self.answer_time.times(2)) + Micros::from_millis(100);
+        Some(self.frames.front()?.sent + patience)
+    }
+
+    /// Takes back the frames that count as lost. Returns whether there was one.
+    pub(super) fn handle_timeout(&mut self, now: MonoTime, round: Micros) -> bool {
+        let mut is_lost = false;
+        while self.resend_at(round).is_some_and(|at| at <= now)
+            && let Some(frame) = self.frames.pop_front()
+        {
+            // Later frames that were acknowledged show that the link works.
+            self.timeouts +=
+                u32::from(!is_lost && self.unanswered.is_some_and(|since| since <= frame.sent));
+            if !is_lost {
+                self.overdue.truncate(OVERDUE_MAX - 1);
+                self.overdue.push_front((frame.number, frame.sent));
+            }
+            self.take_back(frame);
+            is_lost = true;
+        }
+        if is_lost {
+            self.window = (self.window / 2).max(CHANGES_MAX);
+        }
+        is_lost
+    }
+
+    /// Takes back the frames to a node whose connection has ended.
+    pub(super) fn handle_disconnected(&mut self, node: &NodeId) {
+        let (lost, others): (VecDeque<_>, _) =
+            self.frames.drain(..).partition(|frame| frame.to == *node);
+        self.frames = others;
+        lost.into_iter().for_each(|frame| self.take_back(frame));
+    }
+
+    /// Forgets the failures of the past, if nothing is left to show that the link works.
+    pub(super) fn handle_heard(&mut self) {
+        if self.len() == 0 {
+            (self.timeouts, self.unanswered) = (0, None);
+        }
+    }
+
+    fn take_back(&mut self, frame: SentFrame) {
+        self.in_flight -= frame.changes.len();
+        for change in frame.changes {
+            self.push(change, true);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        ids::{Caller, LimitId, RegionNumber},
+        policy::{Counting, LimitShape, Scope},
+        store::{Counts, EpochTag},
+        time::Window,
+    };
+
+    #[test]
+    fn a_receiver_that_needs_seconds_for_a_frame_still_empties_the_outbox() {
+        let (window, counting) =
+            (Window::new(Micros::from_secs(60)).unwrap(), Counting::FixedWindow);
+        let shape =
+            LimitShape { limit: LimitId(1), window, scope: Scope::Global, quantity: 9, counting };
+        let entry = Entry::new(
+            RegionNumber::OWN,
+            EpochTag(1),
+            WindowId(0),
+            Counts { used: 1, refunded: 0 },
+        );
+        let change =
+            Change::copy(Caller([1, 2]), shape, WindowId(0), &[entry].into_iter().collect());
+        let (mut outbox, to) = (Outbox::new(16), NodeId::new("us", "us-0").unwrap());
+        outbox.push(Arc::new(change), false);
+        // A step takes a round, and a frame has the number of its step.
+        let round = Micros::from_millis(100);
+        for step in 0..100_u64 {
+            let now = MonoTime(0) + round.times(step);
+            outbox.handle_timeout(now, round);
+            let mut writer = ChangeWriter::new(RegionNumber(1), RegionNumber(2), ClusterTime(0));
+            outbox.fill(&mut writer, (step, &to), (now, ClusterTime(0)));
+            if let Some(number) = step.checked_sub(30) {
+                outbox.handle_acknowledged(now, (number, &to), round);
+            }
+        }
+        assert_eq!((outbox.len(), outbox.is_failing()), (0, false));
+    }
+}

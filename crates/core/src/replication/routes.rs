@@ -1,0 +1,446 @@
+//! The other regions, as destinations of changes: their outboxes, the node that each is sent to, and the sweep.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+
+use super::{MISSED_MAX, Replication, outbox::Outbox, peer::ReplicationPeer, sweep::Intake};
+use crate::{
+    counts::Change,
+    forecast::RegionLink,
+    ids::{NodeId, RegionName, RegionNumber, SessionNumber, StoreEpoch},
+    rights::REGIONS_MAX,
+    time::{ClusterTime, Micros, MonoTime},
+    wire::{LinkReport, NodeReport},
+};
+
+/// How often routes are chosen anew, since links fall silent without an event.
+const REVIEW: Micros = Micros::from_millis(100);
+
+/// Another region.
+#[derive(Debug)]
+pub(super) struct Destination {
+    pub(super) name: RegionName,
+    pub(super) outbox: Outbox,
+    /// The node that its changes go to: one of that region, or else a sibling with a link to it.
+    pub(super) route: Option<NodeId>,
+    /// Whether one of its own nodes was connected and not silent, when the route was chosen.
+    is_linked: bool,
+    /// Grows when a route has failed, so that the next node is tried.
+    attempt: u64,
+    /// The newest epoch of its store.
+    epoch: u64,
+    /// How often this node has asked for a sweep for it, mostly after it dropped changes.
+    losses: u32,
+    /// When its store last began a new epoch.
+    pub(super) lost_at: Option<MonoTime>,
+    /// Whether one of its nodes has died since then.
+    pub(super) has_dead_node: bool,
+}
+
+/// The status of replication to another region, for operators and metrics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegionStatus {
+    /// Its name.
+    pub name: RegionName,
+    /// Whether a connected node takes its changes: one of that region, or a sibling.
+    pub has_route: bool,
+    /// Whether that node is a sibling, which relays them.
+    pub is_relayed: bool,
+    /// Changes in its outbox, including those under way.
+    pub unacknowledged: usize,
+    /// For how long an acknowledgement has been outstanding; zero if none is.
+    pub unanswered: Micros,
+}
+
+/// How fresh another region's counts are, for the request path.
+#[derive(Debug, Clone)]
+pub(crate) struct RegionFreshness {
+    pub(crate) region: RegionNumber,
+    pub(crate) name: RegionName,
+    /// When its newest frame was sent; `None` if it never sent any.
+    pub(crate) as_of: Option<MonoTime>,
+}
+
+impl RegionFreshness {
+    /// The age of its counts.
+    pub(crate) fn staleness(&self, now: MonoTime) -> Option<Micros> {
+        self.as_of.map(|as_of| now.since(as_of))
+    }
+}
+
+impl Replication {
+    /// Notes another region. It may lack anything that was counted before.
+    pub(super) fn meet_region(&mut self, now: MonoTime, name: &RegionName) -> bool {
+        let region = RegionNumber::of(name);
+        if region == self.own_number || self.destinations.contains_key(&region) {
+            return true;
+        }
+        if self.destinations.len() >= REGIONS_MAX {
+            return false;
+        }
+        let mut outbox = Outbox::new(self.outbox_max);
+        outbox.has_dropped = self.has_queued;
+        let new = Destination {
+            name: name.clone(),
+            outbox,
+            route: None,
+            is_linked: false,
+            attempt: 0,
+            epoch: 0,
+            losses: 0,
+            lost_at: None,
+            has_dead_node: false,
+        };
+        self.destinations.insert(region, new);
+        self.sweeps.presume(region, now);
+        true
+    }
+
+    /// Queues changes of this node for all other regions. Without `is_whole`, some were lost before.
+    pub(crate) fn queue(&mut self, changes: Vec<Change>, is_whole: bool) {
+        self.has_queued |= !changes.is_empty();
+        let changes: Vec<_> = changes.into_iter().map(Arc::new).collect();
+        for destination in self.destinations.values_mut() {
+            destination.outbox.has_dropped |= !is_whole;
+            for change in &changes {
+                self.stats.overflowed +=
+                    u64::from(!destination.outbox.push(Arc::clone(change), false));
+            }
+        }
+    }
+
+    /// Queues changes for some regions. Returns whether all found room.
+    pub(crate) fn queue_for(&mut self, regions: &[RegionNumber], changes: Vec<Change>) -> bool {
+        let mut is_whole = true;
+        for change in changes.into_iter().map(Arc::new) {
+            for region in regions {
+                let destination = self.destinations.get_mut(region);
+                is_whole &= destination.is_some_and(|to| to.outbox.push(Arc::clone(&change), true));
+            }
+        }
+        is_whole
+    }
+
+    /// Changes that no other region has acknowledged yet, summed over the regions.
+    pub(crate) fn unacknowledged(&self) -> usize {
+        self.destinations.values().map(|to| to.outbox.len()).sum()
+    }
+
+    fn peers_in(&self, region: RegionNumber) -> impl Iterator<Item = &ReplicationPeer> + Clone {
+        self.peers.values().filter(move |peer| peer.region == region)
+    }
+
+    /// The connected siblings that report a link to a region, with that report.
+    fn relays_to(
+        &self,
+        region: RegionNumber,
+    ) -> impl Iterator<Item = (&ReplicationPeer, &LinkReport)> {
+        self.peers_in(self.own_number).filter(|peer| peer.connected).filter_map(move |peer| {
+            let link = peer.report.as_ref()?.links.iter().find(|link| link.region == region.0)?;
+            link.delay.map(|_| (peer, link))
+        })
+    }
+
+    /// Chooses the node that each region's changes go to, and takes back the frames that count as lost.
+    pub(super) fn review_routes(&mut self, now: MonoTime) {
+        let mut has_failed = false;
+        for destination in self.destinations.values_mut() {
+            let round = round_of(destination, &self.peers, self.gossip);
+            if destination.outbox.handle_timeout(now, round) {
+                self.stats.resends += 1;
+                destination.attempt += u64::from(destination.outbox.is_failing());
+                has_failed = true;
+            }
+            // A sweep helps only once the region takes changes again.
+            let outbox = &mut destination.outbox;
+            if outbox.has_dropped
+                && !outbox.is_failing()
+                && outbox.has_spare_room()
+                && destination.route.is_some()
+            {
+                (outbox.has_dropped, self.is_report_due) = (false, true);
+                destination.losses = destination.losses.wrapping_add(1);
+                self.sweeps.want(RegionNumber::of(&destination.name), now);
+            }
+        }
+        if !has_failed && now < self.review_at {
+            return;
+        }
+        self.review_at = now + REVIEW;
+        let regions: Vec<_> = self.destinations.keys().copied().collect();
+        for region in regions {
+            let direct = self.peers_in(region).filter(|peer| peer.connected).collect::<Vec<_>>();
+            let mut nodes: Vec<_> =
+                direct.iter().copied().filter(|peer| !peer.is_silent(now)).collect();
+            let is_linked = !nodes.is_empty();
+            if !is_linked {
+                nodes.extend(
+                    self.relays_to(region)
+                        .map(|(peer, _)| peer)
+                        .filter(|peer| !peer.is_silent(now)),
+                );
+            }
+            if nodes.is_empty() {
+                nodes.extend(direct);
+            }
+            // The nodes of a region begin at different nodes, so that these share the merges.
+            let turn = SessionNumber::of(&self.own).0 + self.destinations[&region].attempt;
+            let route = nodes
+                .get((turn % nodes.len().max(1) as u64) as usize)
+                .map(|peer| peer.session.id.clone());
+            if route.is_none() && self.peers_in(region).next().is_none() {
+                // All its nodes have left the cluster. If it returns, it gets a sweep.
+                self.destinations.remove(&region);
+            } else if let Some(destination) = self.destinations.get_mut(&region) {
+                // Otherwise siblings would relay by this node, and take a region that is cut off for reachable.
+                self.is_report_due |= destination.is_linked && !is_linked;
+                (destination.route, destination.is_linked) = (route, is_linked);
+            }
+        }
+    }
+
+    /// This node's report for a peer. Only siblings need its links.
+    pub(super) fn node_report(&self, now: MonoTime, is_for_sibling: bool) -> NodeReport {
+        let link = |(region, destination): (&RegionNumber, &Destination)| {
+            let linked =
+                self.peers_in(*region).filter(|peer| peer.connected && !peer.is_silent(now));
+            LinkReport {
+                region: region.0,
+                name: destination.name.as_str().into(),
+                delay: linked.map(|peer| peer.distance.delay().0).min(),
+                losses: destination.losses,
+                needs_sweep: self.sweeps.is_needed(*region),
+            }
+        };
+        let links = self.destinations.iter().filter(|_| is_for_sibling).map(link).collect();
+        NodeReport {
+            epoch: self.store_epoch.0,
+            has_left: self.has_left(),
+            sweep_requests: self.sweep_requests.count(),
+            slow_cursor: if is_for_sibling { self.sweeps.slow_cursor } else { 0 },
+            links,
+        }
+    }
+
+    /// Whether this node stops, and the other regions have all its changes.
+    pub(super) fn has_left(&self) -> bool {
+        self.is_leaving
+            && self.destinations.values().all(|to| to.outbox.len() == 0 && !to.outbox.has_dropped)
+    }
+
+    /// Takes a peer's report about itself.
+    pub(super) fn handle_report(&mut self, now: MonoTime, from: &NodeId, report: NodeReport) {
+        let region = RegionNumber::of(&from.region);
+        let sweeper = self.sweeper(now);
+        let is_sweeper_linked = *sweeper == self.own.id
+            || self.relays_to(region).any(|(peer, _)| peer.session.id == *sweeper);
+        let is_of_sweeper = sweeper == from;
+        if let Some(destination) = self.destinations.get_mut(&region) {
+            let is_lost = report.epoch > destination.epoch && destination.epoch > 0;
+            destination.epoch = destination.epoch.max(report.epoch);
+            if is_lost {
+                destination.lost_at = Some(now);
+                if !is_sweeper_linked {
+                    // The sweeper does not receive that region's reports.
+                    destination.losses = destination.losses.wrapping_add(1);
+                    self.is_report_due = true;
+                }
+                self.sweeps.want(region, now);
+                if core::mem::take(&mut destination.has_dead_node) {
+                    self.sweep_for_all(now);
+                }
+            }
+        }
+        let before = self.peers.get_mut(from).and_then(|peer| peer.report.take());
+        if report.sweep_requests > before.as_ref().map_or(0, |known| known.sweep_requests)
+            && let Some(destination) = self.destinations.get_mut(&region)
+        {
+            // A peer's first report has the requests of its whole life.
+            match before {
+                Some(_) => destination.outbox.has_dropped = true,
+                None => self.sweeps.presume(region, now),
+            }
+        }
+        if is_of_sweeper {
+            self.sweeps.slow_cursor = report.slow_cursor;
+        }
+        let is_sibling = region == self.own_number;
+        for link in report.links.iter().filter(|_| is_sibling) {
+            if let Ok(name) = RegionName::new(&link.name)
+                && link.delay.is_some()
+            {
+                self.meet_region(now, &name);
+            }
+            if !self.destinations.contains_key(&RegionNumber(link.region)) {
+                continue;
+            }
+            let known = before
+                .iter()
+                .flat_map(|report| &report.links)
+                .find(|known| known.region == link.region);
+            if link.losses != known.map_or(0, |known| known.losses) {
+                match before {
+                    Some(_) => self.sweeps.want(RegionNumber(link.region), now),
+                    None => self.sweeps.presume(RegionNumber(link.region), now),
+                }
+            }
+            if is_of_sweeper {
+                self.sweeps.follow(RegionNumber(link.region), link.needs_sweep, now);
+            }
+        }
+        if let Some(peer) = self.peers.get_mut(from) {
+            peer.report = Some(report);
+        }
+    }
+
+    /// Notes the newest epoch of the own store. Other regions sweep for a new one.
+    pub(crate) fn set_store_epoch(&mut self, now: MonoTime, epoch: StoreEpoch) {
+        if epoch > self.store_epoch {
+            (self.store_epoch, self.is_report_due) = (epoch, true);
+            // The cursor may be of another server.
+            self.sweeps.abandon(now);
+        }
+    }
+
+    /// Has the region's sweeper make a fast pass for all regions, since this node will not send some changes.
+    pub(crate) fn handle_lost_changes(&mut self) {
+        self.destinations.values_mut().for_each(|to| to.outbox.has_dropped = true);
+    }
+
+    /// Notes that a change was acknowledged although the own store had no room for it, or no server.
+    pub(crate) fn handle_refused_merge(&mut self, now: MonoTime) {
+        self.sweep_requests.handle_refusal(now);
+    }
+
+    /// Requests a fast sweep for all regions, since a node may have taken changes with it. If a node of
+    /// another region is lost with its store, its last changes may have reached only some regions.
+    pub(super) fn sweep_for_all(&mut self, now: MonoTime) {
+        self.destinations.keys().for_each(|region| self.sweeps.want(*region, now));
+    }
+
+    /// The node that sweeps: the one of this region that has run longest.
+    fn sweeper(&self, now: MonoTime) -> &NodeId {
+        let siblings =
+            self.peers_in(self.own_number).filter(|peer| peer.connected && !peer.is_silent(now));
+        let sessions = siblings.map(|peer| &peer.session);
+        &sessions.fold(&self.own, |a, b| if (b.boot, &b.id) < (a.boot, &a.id) { b } else { a }).id
+    }
+
+    /// The number of the sweep's pass and the cursor of its next page, if this node is to read that now.
+    pub(crate) fn poll_sweep(&mut self, now: MonoTime) -> Option<(u64, u64)> {
+        if self.destinations.is_empty() || *self.sweeper(now) != self.own.id {
+            self.sweeps.abandon(now);
+            return None;
+        }
+        let intake = |to: &Destination| match to.outbox.unanswered() {
+            _ if to.route.is_none() => Intake::Unreachable,
+            Some(since) if now.since(since) > super::DEPARTED_AFTER => Intake::Unreachable,
+            _ if to.outbox.has_spare_room() && !to.outbox.is_failing() => Intake::Ready,
+            _ => Intake::Busy,
+        };
+        let regions = self.destinations.iter().map(|(region, to)| (*region, intake(to))).collect();
+        self.sweeps.poll(now, &regions)
+    }
+
+    /// Queues the changes of a page that the sweep has read; `None` if it could not be read.
+    pub(crate) fn handle_page(
+        &mut self,
+        now: MonoTime,
+        pass: u64,
+        page: Option<(Vec<Change>, Option<u64>)>,
+    ) {
+        let Some((changes, next)) = page else { return self.sweeps.handle_failure(now) };
+        let regions = self.sweeps.handle_page(now, pass, next);
+        self.stats.swept += (changes.len() * regions.len()) as u64;
+        for change in changes.into_iter().map(Arc::new) {
+            let destinations =
+                self.destinations.iter_mut().filter(|(region, _)| regions.contains(region));
+            destinations.for_each(|(_, to)| to.outbox.push_swept(Arc::clone(&change)));
+        }
+    }
+
+    /// Whether a fast pass may have become due since the last call.
+    pub(crate) fn take_sweep_news(&mut self) -> bool {
+        core::mem::take(&mut self.sweeps.has_news)
+    }
+
+    /// When the sweep's next page may be due.
+    pub(crate) fn next_page(&self) -> Option<MonoTime> {
+        self.sweeps.next_page()
+    }
+
+    /// Whether a region waits for a fast sweep of this region, or for the rest of one.
+    pub(crate) fn needs_sweep(&self) -> bool {
+        self.destinations.keys().any(|region| self.sweeps.is_needed(*region))
+    }
+
+    /// The link to a region: by its own nodes, or else by a sibling.
+    fn link(&self, now: MonoTime, region: RegionNumber) -> Option<RegionLink> {
+        let (gossip, unanswered) =
+            (self.gossip, self.destinations.get(&region)?.outbox.unanswered());
+        let direct = self.peers_in(region).filter_map(|peer| {
+            let closed_before =
+                ClusterTime(peer.reading.map_or(0, |reading| reading.closed_before));
+            let (as_of, delay, echoed) = (peer.as_of()?, peer.distance.delay(), peer.echoed);
+            Some(RegionLink { region, as_of, delay, gossip, echoed, unanswered, closed_before })
+        });
+        let newest = direct.reduce(|a, b| RegionLink {
+            echoed: a.echoed.max(b.echoed),
+            ..if b.as_of > a.as_of { b } else { a }
+        });
+        let relayed = || {
+            let (peer, link) = self.relays_to(region).next()?;
+            let (as_of, delay) = (peer.as_of()?, Micros(link.delay?).min(MISSED_MAX) + gossip);
+            // Requests for rights are not relayed.
+            let closed_before = ClusterTime(u64::MAX);
+            Some(RegionLink {
+                region,
+                as_of,
+                delay,
+                gossip,
+                echoed: peer.echoed,
+                unanswered,
+                closed_before,
+            })
+        };
+        newest.filter(|link| link.is_reachable(now)).or_else(relayed).or(newest)
+    }
+
+    /// The links to all regions that have sent a frame within the last hour.
+    pub(crate) fn links(&self, now: MonoTime) -> Arc<[RegionLink]> {
+        let links = self.destinations.keys().filter_map(|region| self.link(now, *region));
+        links.filter(|link| now.since(link.as_of) < MISSED_MAX).collect()
+    }
+
+    /// The status of all other regions that this node has met.
+    pub(crate) fn regions(&self, now: MonoTime) -> Vec<RegionStatus> {
+        let status = |to: &Destination| RegionStatus {
+            name: to.name.clone(),
+            has_route: to.route.is_some(),
+            is_relayed: to.route.as_ref().is_some_and(|node| node.region != to.name),
+            unacknowledged: to.outbox.len(),
+            unanswered: to.outbox.unanswered().map_or(Micros::ZERO, |since| now.since(since)),
+        };
+        self.destinations.values().map(status).collect()
+    }
+
+    /// All other regions, by name.
+    pub(crate) fn views(&self, now: MonoTime) -> Vec<RegionFreshness> {
+        let view = |(region, to): (&RegionNumber, &Destination)| {
+            let as_of = self.link(now, *region).map(|link| link.as_of);
+            RegionFreshness { region: *region, name: to.name.clone(), as_of }
+        };
+        let mut views: Vec<_> = self.destinations.iter().map(view).collect();
+        views.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        views
+    }
+}
+
+/// The usual time until a destination acknowledges a frame: a round trip, and a gossip period.
+pub(super) fn round_of(
+    to: &Destination,
+    peers: &BTreeMap<NodeId, ReplicationPeer>,
+    gossip: Micros,
+) -> Micros {
+    let trip = to.route.as_ref().and_then(|node| peers.get(node)?.distance.round_trip());
+    trip.unwrap_or(Micros::from_millis(500)) + gossip
+}

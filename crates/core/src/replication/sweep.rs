@@ -1,0 +1,264 @@
+//! The schedule of the sweep, the anti-entropy between stores: one node of a region reads its store at a bounded rate,
+//! and sends the entries of all regions.
+//!
+//! A slow pass runs all the time. A fast one is for regions that are known to lack something: after a node died, an
+//! outbox overflowed, or a store began an epoch or was full. Every node keeps the list of these, so that the next
+//! sweeper has it. It also goes on with the slow pass where the last one has stopped.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+
+use crate::{
+    ids::RegionNumber,
+    time::{Micros, MonoTime},
+};
+
+/// The time between two pages of a fast pass, about 60,000 keys a second, and of a slow one, about 200.
+const FAST_PAGE: Micros = Micros::from_millis(4);
+const SLOW_PAGE: Micros = Micros::from_millis(1_250);
+/// The least time from the end of a pass to the next slow one.
+const SLOW_PAUSE: Micros = Micros::from_secs(60);
+/// The pause after a page that could not be read.
+const RETRY_AFTER: Micros = Micros::from_millis(250);
+/// All nodes of a region learn of a loss within this time.
+const NOTICE: Micros = Micros::from_secs(3);
+
+/// The time without a refused merge after which a store may have room again. It doubles with each request for a sweep,
+/// from the first value up to the second.
+const ROOM_AFTER_MIN: Micros = Micros::from_secs(5);
+const ROOM_AFTER_MAX: Micros = Micros::from_secs(320);
+
+/// A node's requests to other regions for a fast pass, after its store has refused their changes.
+#[derive(Debug, Default)]
+pub(super) struct SweepRequests {
+    count: u32,
+    /// The last refusal, and whether a request has followed it.
+    refusal: Option<(MonoTime, bool)>,
+    pause: Micros,
+}
+
+impl SweepRequests {
+    /// How many there were.
+    pub(super) const fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// Notes that the store has refused a merge.
+    pub(super) fn handle_refusal(&mut self, now: MonoTime) {
+        if self.refusal.is_none_or(|(at, _)| now.since(at) > ROOM_AFTER_MAX.times(2)) {
+            self.pause = ROOM_AFTER_MIN;
+        }
+        self.refusal = Some((now, false));
+    }
+
+    /// Makes a request, if one is due. Returns whether it has.
+    pub(super) fn poll(&mut self, now: MonoTime) -> bool {
+        let Some((at, is_requested @ false)) = &mut self.refusal else { return false };
+        if now.since(*at) < self.pause {
+            return false;
+        }
+        // A store that is still full refuses the pass too, and must not cause one after another.
+        self.pause = self.pause.times(2).min(ROOM_AFTER_MAX);
+        (self.count, *is_requested) = (self.count.saturating_add(1), true);
+        true
+    }
+}
+
+/// Whether a region can take more of a sweep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Intake {
+    Ready,
+    /// Its outbox has a backlog.
+    Busy,
+    Unreachable,
+}
+
+#[derive(Debug)]
+struct SweepPass {
+    regions: Vec<RegionNumber>,
+    is_fast: bool,
+    /// Whether its regions are only [presumed](Sweeps::presume) to lack something.
+    is_presumed: bool,
+    cursor: u64,
+}
+
+/// The sweeps that are due, and the pass under way.
+#[derive(Debug, Default)]
+pub(super) struct Sweeps {
+    /// The regions that need a fast pass which has not begun, and since when; `None` if that is only presumed.
+    wanted: BTreeMap<RegionNumber, Option<MonoTime>>,
+    /// Whether one was added that the task which reads the store has not been woken for.
+    pub(super) has_news: bool,
+    pass: Option<SweepPass>,
+    /// When the first fast pass began since one has ended.
+    fast_since: Option<MonoTime>,
+    /// Counts passes, so that a page of an abandoned one is recognized.
+    number: u64,
+    is_reading: bool,
+    not_before: MonoTime,
+    slow_from: MonoTime,
+    /// Where the slow pass goes on. That of a large store outlasts many sweepers.
+    pub(super) slow_cursor: u64,
+}
+
+impl Sweeps {
+    /// Whether a region still needs a fast pass, or the rest of one.
+    pub(super) fn is_needed(&self, region: RegionNumber) -> bool {
+        let is_in = |pass: &SweepPass| pass.is_fast && pass.regions.contains(&region);
+        self.wanted.contains_key(&region) || self.pass.as_ref().is_some_and(is_in)
+    }
+
+    /// Whether a fast pass is under way.
+    pub(super) fn is_fast(&self) -> bool {
+        self.pass.as_ref().is_some_and(|pass| pass.is_fast)
+    }
+
+    /// Notes that a region lacks something.
+    pub(super) fn want(&mut self, region: RegionNumber, now: MonoTime) {
+        self.presume(region, now);
+        self.wanted.insert(region, Some(now));
+    }
+
+    /// Notes that a region may lack something from before this node knew it. A sweeper that has run longer knows better.
+    pub(super) fn presume(&mut self, region: RegionNumber, now: MonoTime) {
+        // The reports of several nodes about one loss cost one pass, and not two. Losses that go on must not restart
+        // it for ever.
+        if self.is_fast() && self.fast_since.is_some_and(|since| now.since(since) < NOTICE) {
+            self.abandon(now);
+        }
+        self.wanted.entry(region).or_default();
+        self.has_news = true;
+    }
+
+    /// Takes the sweeper's report about a region.
+    pub(super) fn follow(&mut self, region: RegionNumber, is_needed: bool, now: MonoTime) {
+        if is_needed {
+            self.wanted.entry(region).or_default();
+        } else if self
+            .wanted
+            .get(&region)
+            .is_some_and(|since| since.is_none_or(|at| now.since(at) >= NOTICE))
+        {
+            self.wanted.remove(&region);
+        }
+    }
+
+    /// Ends the pass under way. Its regions still need what it was for.
+    pub(super) fn abandon(&mut self, now: MonoTime) {
+        let Some(pass) = self.pass.take() else { return };
+        self.number += 1;
+        self.not_before = self.not_before.min(now + FAST_PAGE);
+        for region in pass.regions.into_iter().filter(|_| pass.is_fast) {
+            let since = self.wanted.entry(region).or_default();
+            *since = if pass.is_presumed { *since } else { Some(now) };
+        }
+    }
+
+    /// When the next page may be due.
+    pub(super) fn next_page(&self) -> Option<MonoTime> {
+        (self.pass.is_some() && !self.is_reading).then_some(self.not_before)
+    }
+
+    /// The number of the pass and the cursor of its next page, if that is due.
+    pub(super) fn poll(
+        &mut self,
+        now: MonoTime,
+        regions: &BTreeMap<RegionNumber, Intake>,
+    ) -> Option<(u64, u64)> {
+        let is_reached = |region: &RegionNumber| {
+            regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
+        };
+        self.wanted.retain(|region, _| regions.contains_key(region));
+        if !self.is_fast() && self.wanted.keys().any(is_reached) {
+            self.abandon(now);
+            let regions: Vec<_> = self.wanted.keys().copied().filter(is_reached).collect();
+            let is_presumed = regions.iter().all(|region| self.wanted[region].is_none());
+            self.wanted.retain(|region, _| !regions.contains(region));
+            self.fast_since.get_or_insert(now);
+            self.pass = Some(SweepPass { regions, is_fast: true, is_presumed, cursor: 0 });
+        } else if self.pass.is_none() && self.slow_from <= now {
+            let regions = regions.keys().copied().collect();
+            self.pass = Some(SweepPass {
+                regions,
+                is_fast: false,
+                is_presumed: false,
+                cursor: self.slow_cursor,
+            });
+        }
+        let pass = self.pass.as_mut()?;
+        // A region that is cut off holds up no other. It gets a pass of its own afterwards.
+        for region in
+            pass.regions.extract_if(.., |region| !is_reached(region)).filter(|_| pass.is_fast)
+        {
+            let since = self.wanted.entry(region).or_default();
+            *since = if pass.is_presumed { *since } else { Some(now) };
+        }
+        if pass.regions.is_empty() {
+            self.end_pass(now);
+            return None;
+        }
+        if self.is_reading || now < self.not_before {
+            return None;
+        }
+        self.not_before = now + if pass.is_fast { FAST_PAGE } else { SLOW_PAGE };
+        self.is_reading =
+            pass.regions.iter().all(|region| regions.get(region) == Some(&Intake::Ready));
+        self.is_reading.then_some((self.number, pass.cursor))
+    }
+
+    /// Handles a page of the pass `number`. `next` is its cursor for the next one. Returns the regions that it is for.
+    pub(super) fn handle_page(
+        &mut self,
+        now: MonoTime,
+        number: u64,
+        next: Option<u64>,
+    ) -> Vec<RegionNumber> {
+        self.is_reading = false;
+        let Some(pass) = self.pass.as_mut().filter(|_| number == self.number) else {
+            return Vec::new();
+        };
+        let regions = pass.regions.clone();
+        if !pass.is_fast {
+            self.slow_cursor = next.unwrap_or(0);
+        }
+        match next {
+            Some(cursor) => pass.cursor = cursor,
+            None => self.end_pass(now),
+        }
+        regions
+    }
+
+    /// Handles a page that could not be read.
+    pub(super) fn handle_failure(&mut self, now: MonoTime) {
+        (self.is_reading, self.not_before) = (false, now + RETRY_AFTER);
+    }
+
+    fn end_pass(&mut self, now: MonoTime) {
+        (self.pass, self.fast_since, self.slow_from) = (None, None, now + SLOW_PAUSE);
+        self.not_before = self.not_before.min(now + FAST_PAGE);
+        self.number += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fast_pass_reaches_its_end_although_losses_go_on() {
+        const PAGES: u64 = 1_000;
+        let (mut sweeps, us) = (Sweeps::default(), RegionNumber(1));
+        let regions = BTreeMap::from([(us, Intake::Ready)]);
+        let has_ended = (0..3 * PAGES).any(|step| {
+            let now = MonoTime(0) + FAST_PAGE.times(step);
+            if step % 250 == 0 {
+                sweeps.want(us, now);
+            }
+            sweeps.poll(now, &regions).is_some_and(|(pass, cursor)| {
+                sweeps.handle_page(now, pass, (cursor < PAGES).then_some(cursor + 1));
+                cursor == PAGES
+            })
+        });
+        assert!(has_ended);
+        assert!(sweeps.is_needed(us), "the later losses need another pass");
+    }
+}

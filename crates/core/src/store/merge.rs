@@ -1,0 +1,154 @@
+//! The store's merge: entries of other regions, and entries that the store has lost, enter its records.
+//!
+//! A merge decides nothing. It leaves the record's own window where it is, so a region whose clock is ahead moves no
+//! other region's windows.
+
+use alloc::{boxed::Box, vec::Vec};
+use core::cmp::Ordering;
+
+use super::{
+    COUNT_MAX, Entry, EpochTag, Operation, OperationReply, Record, Records, StoreCommand,
+    StoreReply, TableFull,
+};
+use crate::{
+    algorithm::{Level, LimitStatus, Rule},
+    ids::Key,
+    time::{StoreTime, WindowId},
+};
+
+/// What a [`Work::Merge`](super::Work::Merge) brings.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Merge {
+    /// Entries of the operation's window.
+    pub entries: Vec<Entry>,
+    /// Of a bucket: its level where the entries come from, drained until now, in the units of the operation's rule.
+    pub level: Option<Level>,
+    /// Whether new use in the entries has just happened. A bucket's level then rises by it, at most by `level`.
+    /// Otherwise the counts cannot show what has drained, and the higher of the two levels holds.
+    pub is_recent: bool,
+}
+
+impl Operation {
+    /// Turns an operation into a merge.
+    #[must_use]
+    pub fn merging(self, merge: Merge) -> Self {
+        Self { work: super::Work::Merge, merge: Some(Box::new(merge)), ..self }
+    }
+}
+
+/// Carries out a command of merges. Each passes, whatever its window and its bounds.
+pub(super) fn merge_all<R: Records>(
+    records: &mut R,
+    command: &StoreCommand,
+    now: StoreTime,
+) -> Result<StoreReply, TableFull> {
+    let epoch = records.epoch();
+    // Each record as it was found, and as it is now.
+    let mut drafts: Vec<(Key, Option<Record>, Record)> = Vec::new();
+    let mut operations = Vec::with_capacity(command.operations.len());
+    for operation in &command.operations {
+        let known = drafts.iter().rposition(|(key, ..)| *key == operation.key);
+        let at = known.unwrap_or_else(|| {
+            let found = records.get(&operation.key, now);
+            let fresh = || Record::fresh(WindowId(0), StoreTime(0), EpochTag::of(epoch));
+            let mut record = found.clone().unwrap_or_else(fresh);
+            record.enter_epoch(EpochTag::of(epoch));
+            drafts.push((operation.key, found, record));
+            drafts.len() - 1
+        });
+        operations.push(drafts[at].2.merge(operation, now));
+    }
+    drafts.retain(|(_, found, record)| match found {
+        Some(found) => found != record,
+        None => !record.is_empty() && record.expires > now,
+    });
+    let fresh = drafts.iter().filter(|(_, found, _)| found.is_none()).count();
+    if fresh > 0 && !records.make_room(fresh, now) {
+        return Err(TableFull);
+    }
+    for (key, _, record) in drafts {
+        records.put(&key, record);
+    }
+    Ok(StoreReply::Done { admitted: true, now, epoch, operations })
+}
+
+impl Record {
+    fn merge(&mut self, operation: &Operation, now: StoreTime) -> OperationReply {
+        let (label, none) = (operation.label, Merge::default());
+        let merge = operation.merge.as_deref().unwrap_or(&none);
+        let before = self.total(label);
+        // A record that only receives keeps three windows: the sender's clock may be ahead.
+        self.entries.drop_before(label.previous().previous());
+        for entry in merge.entries.iter().filter(|entry| entry.label == label) {
+            self.merge_entry(*entry);
+        }
+        let after = self.total(label);
+        self.expires = self.expires.max(operation.expires);
+        if self.quantity == 0 {
+            self.quantity = operation.quantity;
+        }
+        let mut status = None;
+        if let Some(rule @ (Rule::Bucket(..) | Rule::SlidingLog(_))) = operation.basis.rule()
+            && self.follows(operation, merge, after.cmp(&before))
+        {
+            let used_by = rule.window().ends().min(now);
+            let mut reading = self.reading(rule, now);
+            if after < before {
+                reading.refund(before - after, used_by);
+            }
+            reading.merge(after.saturating_sub(before), used_by, merge.level, merge.is_recent);
+            let (used, reset) = (reading.used().min(COUNT_MAX), reading.reset());
+            self.expires = self.expires.max(now + reset);
+            status = Some(LimitStatus { used, reset, ..LimitStatus::default() });
+        }
+        OperationReply { status, ..self.reply(label, true) }
+    }
+
+    /// Whether the meter follows a merge that has changed the total in this way. A rule with an outdated quantity would
+    /// cut the level, or drain it too fast. So another quantity must come with new use, and then becomes the record's.
+    fn follows(&mut self, operation: &Operation, merge: &Merge, total: Ordering) -> bool {
+        if operation.quantity == 0 || operation.quantity == self.quantity {
+            return true;
+        }
+        // Use of unknown age does not show which quantity is the newer. The larger one cuts nothing.
+        let is_newer =
+            merge.is_recent && merge.level.is_some() || operation.quantity > self.quantity;
+        if total.is_gt() && is_newer {
+            self.quantity = operation.quantity;
+        }
+        total.is_lt() || operation.quantity == self.quantity
+    }
+
+    fn merge_entry(&mut self, entry: Entry) {
+        if entry.label.next() < self.label {
+            return;
+        }
+        if !entry.is_own() {
+            self.entries.merge(entry);
+        } else if entry.epoch == EpochTag::ALL {
+            // Under rights, the region's own use returns as a floor does. A merge leaves the account alone, so it must
+            // not end the account's window.
+            if entry.counts.used > 0 && (entry.label <= self.label || self.label == WindowId(0)) {
+                self.enter_epoch(EpochTag::ALL);
+                self.raise_own(entry);
+            }
+        } else if entry.epoch == self.epoch {
+            // An eviction begins no epoch, so the store's present entry may return too. Its refunds may also have
+            // grown elsewhere, by a reset.
+            self.raise_own(entry);
+        } else if self.epoch != EpochTag::ALL {
+            self.entries.merge(entry);
+        }
+    }
+
+    /// Raises the own counts to those of a copy. Neither has refunded more than it has used (INV-3).
+    fn raise_own(&mut self, entry: Entry) {
+        if !entry.is_empty() && self.enter_window(entry.label) {
+            let counts = self.counts_of(entry.label);
+            *counts = counts.max(entry.counts);
+            if entry.label == self.label {
+                self.refused = self.refused.max(entry.refused);
+            }
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! The section with changes: a stream of items.
+//!
+//! A limit and an epoch are named once in a section, and a caller once for its limits in a row. So the usual check
+//! takes 17 bytes, and 5 more for each limit.
+
+use alloc::{string::String, vec::Vec};
+
+use bincode::{Decode, Encode};
+
+use super::{FrameError, codec};
+use crate::{
+    counts::{Change, ChangeKind},
+    ids::{Caller, LimitId, RegionNumber},
+    policy::{Counting, LimitShape, Scope},
+    rights::{REGIONS_MAX, RegionTotals},
+    store::{COUNT_MAX, Counts, ENTRIES_MAX, Entry, EpochTag},
+    time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},
+};
+
+/// The most changes of a section.
+pub(crate) const CHANGES_MAX: usize = 1_024;
+/// A section takes no further change beyond this size. The largest change and the rest of a frame still fit.
+const BYTES_MAX: usize = 48_000;
+
+/// A window on the wire. A time zone goes by its name, since releases may number zones differently.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+enum WireWindow {
+    /// µs.
+    Length(u64),
+    Day(String),
+    Week(String),
+    Month(String),
+}
+
+/// A global limit in one window, as it applies to a caller.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct WireLimit {
+    limit: u32,
+    window: WireWindow,
+    label: u64,
+    quantity: u64,
+    /// 0: a fixed window; 1: a sliding window; 2: a bucket; 3: rights; 4: rights that renew.
+    counting: u8,
+    burst: u64,
+}
+
+impl WireLimit {
+    pub(crate) fn of(shape: &LimitShape, label: WindowId) -> Self {
+        let window = match shape.window.unit() {
+            None => WireWindow::Length(shape.window.usual_length().0),
+            Some((CalendarUnit::Day, zone)) => WireWindow::Day(zone.name().into()),
+            Some((CalendarUnit::Week, zone)) => WireWindow::Week(zone.name().into()),
+            Some((CalendarUnit::Month, zone)) => WireWindow::Month(zone.name().into()),
+        };
+        let (counting, burst) = match shape.counting {
+            // No log is global.
+            Counting::FixedWindow | Counting::SlidingLog => (0, 0),
+            Counting::SlidingWindow => (1, 0),
+            Counting::Bucket { burst } => (2, burst),
+            Counting::Rights => (3, 0),
+            Counting::RenewingRights => (4, 0),
+        };
+        Self {
+            limit: shape.limit.0,
+            window,
+            label: label.0,
+            quantity: shape.quantity,
+            counting,
+            burst,
+        }
+    }
+
+    /// The limit and its window; `None` if this release does not know its time zone.
+    pub(crate) fn read(&self) -> Result<Option<(LimitShape, WindowId)>, FrameError> {
+        let calendar = |unit, zone: &str| Some(Window::calendar(unit, Zone::named(zone)?));
+        let window = match &self.window {
+            WireWindow::Length(length) => {
+                Some(Window::new(Micros(*length)).ok_or(FrameError::Unsound)?)
+            }
+            WireWindow::Day(zone) => calendar(CalendarUnit::Day, zone),
+            WireWindow::Week(zone) => calendar(CalendarUnit::Week, zone),
+            WireWindow::Month(zone) => calendar(CalendarUnit::Month, zone),
+        };
+        let has_length = matches!(self.window, WireWindow::Length(_));
+        let counting = match self.counting {
+            _ if self.quantity.max(self.burst).max(self.label) > COUNT_MAX => {
+                return Err(FrameError::Unsound);
+            }
+            0 => Counting::FixedWindow,
+            1 if has_length => Counting::SlidingWindow,
+            2 if has_length => Counting::Bucket { burst: self.burst },
+            3 => Counting::Rights,
+            4 if has_length => Counting::RenewingRights,
+            _ => return Err(FrameError::Unsound),
+        };
+        let (limit, quantity) = (LimitId(self.limit), self.quantity);
+        let shape = |window| LimitShape { limit, window, scope: Scope::Global, quantity, counting };
+        Ok(window.map(|window| (shape(window), WindowId(self.label))))
+    }
+}
+
+#[derive(Debug, Encode, Decode)]
+struct WireEntry {
+    region: u32,
+    epoch: u32,
+    used: u64,
+    refunded: u64,
+    refused: u64,
+    at: u64,
+    given: u64,
+    received: u64,
+    rest: u64,
+}
+
+/// The numbers of a change that has nothing but the sender's own use.
+#[derive(Debug, Encode, Decode)]
+struct OwnUse {
+    /// Places in the section's lists of limits and epochs.
+    limit: u16,
+    epoch: u16,
+    used: u64,
+    /// The change's weight beyond `used`.
+    others: u64,
+}
+
+#[derive(Debug, Encode, Decode)]
+enum Item {
+    /// The caller of the changes that follow.
+    Caller([u8; 16]),
+    /// Adds to the section's list of limits.
+    Limit(WireLimit),
+    /// Adds to the section's list of epochs.
+    Epoch(u32),
+    /// The usual change.
+    Own(OwnUse),
+    /// The usual change of a bucket, with the ms from the section's time until it has drained.
+    OwnLevel(OwnUse, u64),
+    /// Any change.
+    Entries {
+        limit: u16,
+        is_fresh: bool,
+        weight: u64,
+        drains: u64,
+        entries: Vec<WireEntry>,
+        given: Vec<(u32, u64)>,
+    },
+}
+
+/// Writes a section of changes.
+#[derive(Debug)]
+pub(crate) struct ChangeWriter {
+    own: RegionNumber,
+    at: ClusterTime,
+    bytes: Vec<u8>,
+    changes: usize,
+    caller: Option<Caller>,
+    limits: Vec<(LimitShape, WindowId)>,
+    epochs: Vec<EpochTag>,
+}
+
+/// The place of an item in a list. A new one is added, and announced.
+fn place_in<T: PartialEq>(list: &mut Vec<T>, item: T, announce: impl FnOnce()) -> u16 {
+    let place = list.iter().position(|known| *known == item).unwrap_or_else(|| {
+        announce();
+        list.push(item);
+        list.len() - 1
+    });
+    place as u16
+}
+
+impl ChangeWriter {
+    /// Begins a section from the region `own` for the region `to`, at a time.
+    pub(crate) fn new(own: RegionNumber, to: RegionNumber, at: ClusterTime) -> Self {
+        let mut bytes = Vec::new();
+        codec::encode(&(to.0, at.0), &mut bytes);
+        Self { own, at, bytes, changes: 0, caller: None, limits: Vec::new(), epochs: Vec::new() }
+    }
+
+    /// Whether another change fits.
+    pub(crate) const fn has_room(&self) -> bool {
+        self.changes < CHANGES_MAX && self.bytes.len() < BYTES_MAX
+    }
+
+    pub(crate) fn push(&mut self, change: &Change) {
+        let Change { caller, shape, label, kind, weight, .. } = *change;
+        let bytes = &mut self.bytes;
+        self.changes += 1;
+        if self.caller.replace(caller) != Some(caller) {
+            codec::encode(&Item::Caller(caller.to_bytes()), bytes);
+        }
+        let announce = || codec::encode(&Item::Limit(WireLimit::of(&shape, label)), bytes);
+        let limit = place_in(&mut self.limits, (shape, label), announce);
+        let (drains, is_fresh) =
+            (change.empty_at.since(self.at).0 / 1_000, kind == ChangeKind::Fresh);
+        let has_only_use = |entry: &Entry| {
+            let used = Counts { used: entry.counts.used, refunded: 0 };
+            *entry == Entry::new(RegionNumber::OWN, entry.epoch, label, used)
+        };
+        let item = match change.entries.all() {
+            [only] if is_fresh && change.given.is_empty() && has_only_use(only) => {
+                let announce = || codec::encode(&Item::Epoch(only.epoch.0), bytes);
+                let (epoch, used) =
+                    (place_in(&mut self.epochs, only.epoch, announce), only.counts.used);
+                let own = OwnUse { limit, epoch, used, others: weight.saturating_sub(used) };
+                if drains == 0 { Item::Own(own) } else { Item::OwnLevel(own, drains) }
+            }
+            entries => {
+                let entry = |entry: &Entry| {
+                    let Entry {
+                        counts: Counts { used, refunded },
+                        refused,
+                        given,
+                        received,
+                        rest,
+                        ..
+                    } = *entry;
+                    let region = if entry.is_own() { self.own.0 } else { entry.region.0 };
+                    let (epoch, at) = (entry.epoch.0, entry.at.0);
+                    WireEntry { region, epoch, used, refunded, refused, at, given, received, rest }
+                };
+                let given = change.given.iter().map(|(to, units)| (to.0, units)).collect();
+                Item::Entries {
+                    limit,
+                    is_fresh,
+                    weight,
+                    drains,
+                    entries: entries.iter().map(entry).collect(),
+                    given,
+                }
+            }
+        };
+        codec::encode(&item, bytes);
+    }
+
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+}
+
+/// Reads a section that a node of the region `from` has sent to one of the region `own`. Returns the region that it is
+/// for, and its changes.
+pub(crate) fn read_changes(
+    bytes: &[u8],
+    from: RegionNumber,
+    own: RegionNumber,
+) -> Result<(RegionNumber, Vec<Change>), FrameError> {
+    let ((to, at), mut rest) = codec::decode::<(u32, u64)>(bytes)?;
+    let local = |region: RegionNumber| if region == own { RegionNumber::OWN } else { region };
+    let (mut caller, mut limits, mut epochs, mut changes) =
+        (None, Vec::new(), Vec::new(), Vec::new());
+    while !rest.is_empty() {
+        let item;
+        (item, rest) = codec::decode::<Item>(rest)?;
+        let of_own = |OwnUse { limit, epoch, used, others }, drains| {
+            let epoch = *epochs.get(usize::from(epoch)).ok_or(FrameError::Malformed)?;
+            let (refunded, refused, at, given, received, rest) = Default::default();
+            let entry = WireEntry {
+                region: from.0,
+                epoch,
+                used,
+                refunded,
+                refused,
+                at,
+                given,
+                received,
+                rest,
+            };
+            Ok::<_, FrameError>((
+                limit,
+                true,
+                used.saturating_add(others),
+                drains,
+                Vec::from([entry]),
+                Vec::new(),
+            ))
+        };
+        let (limit, is_fresh, weight, drains, entries, given) = match item {
+            Item::Caller(bytes) => {
+                caller = Some(Caller::from_bytes(bytes));
+                continue;
+            }
+            Item::Limit(limit) => {
+                limits.push(limit.read()?);
+                continue;
+            }
+            Item::Epoch(epoch) => {
+                epochs.push(epoch);
+                continue;
+            }
+            Item::Own(own) => of_own(own, 0)?,
+            Item::OwnLevel(own, drains) => of_own(own, drains)?,
+            Item::Entries { limit, is_fresh, weight, drains, entries, given } => {
+                (limit, is_fresh, weight, drains, entries, given)
+            }
+        };
+        let caller = caller.filter(|_| changes.len() < CHANGES_MAX).ok_or(FrameError::Malformed)?;
+        let Some((shape, label)) = *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?
+        else {
+            continue;
+        };
+        let entry = |entry: &WireEntry| {
+            let WireEntry { used, refunded, refused, given, received, rest, .. } = *entry;
+            let (region, epoch) = (local(RegionNumber(entry.region)), EpochTag(entry.epoch));
+            let counted = Entry::new(region, epoch, label, Counts { used, refunded });
+            Entry { refused, at: ClusterTime(entry.at), given, received, rest, ..counted }
+        };
+        let is_sound = entries.len() <= ENTRIES_MAX
+            && entries
+                .iter()
+                .all(|wire| wire.region != RegionNumber::OWN.0 && entry(wire).is_sound())
+            && given.len() <= REGIONS_MAX
+            && given.windows(2).all(|pair| pair[0].0 < pair[1].0)
+            && given.iter().all(|(_, units)| *units <= COUNT_MAX);
+        if !is_sound {
+            return Err(FrameError::Unsound); // INV-3
+        }
+        let is_bucket = matches!(shape.counting, Counting::Bucket { .. });
+        changes.push(Change {
+            caller,
+            shape,
+            label,
+            kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
+            entries: entries.iter().map(entry).collect(),
+            weight,
+            empty_at: if is_bucket {
+                ClusterTime(at) + Micros(drains.saturating_mul(1_000))
+            } else {
+                ClusterTime(0)
+            },
+            given: given
+                .into_iter()
+                .map(|(to, units)| (RegionNumber(to), units))
+                .collect::<RegionTotals>(),
+        });
+    }
+    Ok((RegionNumber(to), changes))
+}

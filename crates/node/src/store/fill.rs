@@ -1,0 +1,54 @@
+//! How full a store is, for the alert that fires before it has no room.
+
+/// How full a store is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreFill {
+    /// The memory of Redis; in a Redis Cluster, of its fullest server.
+    Bytes {
+        /// In use.
+        used: u64,
+        /// `maxmemory`, or without one the memory of its machine.
+        max: u64,
+    },
+    /// The records of the memory store.
+    Records {
+        /// In the store.
+        used: u64,
+        /// The most that it takes.
+        max: u64,
+    },
+}
+
+impl StoreFill {
+    /// Reads the answer to `INFO memory`. `None` if it names no bound, as with some hosted services.
+    pub(super) fn of_redis(info: &str) -> Option<Self> {
+        let bytes = |name: &str| {
+            let value = info.lines().find_map(|line| line.strip_prefix(name))?;
+            value.trim().parse().ok().filter(|bytes: &u64| *bytes > 0)
+        };
+        let max = bytes("maxmemory:").or_else(|| bytes("total_system_memory:"))?;
+        Some(Self::Bytes { used: bytes("used_memory:")?, max })
+    }
+
+    /// The part that is used, from 0 to 1.
+    pub(super) fn ratio(self) -> f64 {
+        let (Self::Bytes { used, max } | Self::Records { used, max }) = self;
+        used as f64 / max as f64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redis_is_bounded_by_maxmemory_or_else_by_its_machine() {
+        let fill = |max: &str| {
+            StoreFill::of_redis(&format!("used_memory_rss:9\r\nused_memory:7\r\n{max}"))
+        };
+        let bytes = |max| Some(StoreFill::Bytes { used: 7, max });
+        assert_eq!(fill("total_system_memory:100\r\nmaxmemory:10\r\n"), bytes(10));
+        assert_eq!(fill("total_system_memory:100\r\nmaxmemory:0\r\n"), bytes(100));
+        assert_eq!(fill("maxmemory:0\r\n"), None);
+    }
+}

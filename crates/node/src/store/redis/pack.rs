@@ -1,0 +1,87 @@
+//! The part of MessagePack that the scripts use: whole numbers, strings, and lists of these.
+
+use rmp::{
+    Marker, decode,
+    encode::{self, ByteBuf},
+};
+use tidegate_core::store::COUNT_MAX;
+
+/// Writes values one after the other.
+pub(super) struct Packer(ByteBuf);
+
+impl Packer {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        Self(ByteBuf::with_capacity(bytes))
+    }
+
+    /// Begins a list. The next `items` values are in it.
+    pub(super) fn list(&mut self, items: usize) {
+        let Ok(_) = encode::write_array_len(&mut self.0, items as u32);
+    }
+
+    pub(super) fn text(&mut self, text: &str) {
+        let Ok(()) = encode::write_str(&mut self.0, text);
+    }
+
+    /// Writes numbers, each at most [`COUNT_MAX`]: Lua has no larger whole numbers.
+    pub(super) fn numbers(&mut self, numbers: &[u64]) {
+        for number in numbers {
+            let Ok(_) = encode::write_uint(&mut self.0, COUNT_MAX.min(*number));
+        }
+    }
+
+    /// Writes a whole list of numbers.
+    pub(super) fn list_of(&mut self, numbers: &[u64]) {
+        self.list(numbers.len());
+        self.numbers(numbers);
+    }
+
+    pub(super) fn into_bytes(self) -> Vec<u8> {
+        self.0.into_vec()
+    }
+}
+
+/// Reads values one after the other. Each method returns `None` if the next value is of another kind.
+pub(super) struct Unpacker<'a>(pub(super) &'a [u8]);
+
+impl<'a> Unpacker<'a> {
+    pub(super) const fn is_at_end(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn number(&mut self) -> Option<u64> {
+        decode::read_int(&mut self.0).ok()
+    }
+
+    pub(super) fn signed(&mut self) -> Option<i64> {
+        decode::read_int(&mut self.0).ok()
+    }
+
+    /// Reads the start of a list, and returns how many values it has.
+    pub(super) fn list(&mut self) -> Option<usize> {
+        let items = decode::read_array_len(&mut self.0).ok()? as usize;
+        // Each value has a byte at least.
+        (items <= self.0.len()).then_some(items)
+    }
+
+    /// Whether the next value is a list.
+    pub(super) fn is_at_list(&self) -> bool {
+        let marker = self.0.first().copied().map(Marker::from_u8);
+        matches!(marker, Some(Marker::FixArray(_) | Marker::Array16 | Marker::Array32))
+    }
+
+    pub(super) fn list_of_numbers(&mut self) -> Option<Vec<u64>> {
+        let items = self.list()?;
+        let mut numbers = Vec::with_capacity(items);
+        for _ in 0..items {
+            numbers.push(self.number()?);
+        }
+        Some(numbers)
+    }
+
+    /// Reads a string, which in Lua has arbitrary bytes.
+    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
+        let length = decode::read_str_len(&mut self.0).ok()? as usize;
+        self.0.split_off(..length)
+    }
+}

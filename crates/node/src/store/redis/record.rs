@@ -1,0 +1,134 @@
+//! Reads a record as the script writes it. `step/records.lua` describes its bytes.
+
+use tidegate_core::{
+    algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
+    ids::{LimitId, RegionNumber},
+    rights::{RegionTotals, RightsAccount},
+    store::{COUNT_MAX, Counts, Entries, Entry, EpochTag, Hold, HoldId, Holds, OnExpiry, Record},
+    time::{ClusterTime, Micros, StoreTime, WindowId},
+};
+
+use super::{
+    pack::Unpacker,
+    protocol::{
+        BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK, RECORD_VERSION, RENEWAL, SLIDING_LOG,
+    },
+};
+
+/// The most numbers of an entry.
+const ENTRY_NUMBERS: usize = 10;
+
+/// The numbers of an entry in the script's order, and how many remain without the zeros at the end.
+pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
+    let Entry { region, epoch, label, counts, refused, at, given, received, rest } = *entry;
+    let (region, epoch, Counts { used, refunded }) = (region.0.into(), epoch.0.into(), counts);
+    let numbers = [label.0, region, epoch, used, refunded, refused, at.0, given, received, rest];
+    let zeros = numbers[4..].iter().rev().take_while(|number| **number == 0).count();
+    (numbers, ENTRY_NUMBERS - zeros)
+}
+
+/// Parses a record, and the number of its limit. That is 0 unless the limit is global or under rights.
+///
+/// Redis keeps a record's expiry with its key, so the result never expires.
+pub(super) fn read_record(bytes: &[u8]) -> Option<(LimitId, Record)> {
+    let values = &mut Unpacker(bytes);
+    if values.number()? != RECORD_VERSION {
+        return None;
+    }
+    let label = WindowId(field(values)?);
+    let epoch = EpochTag(field(values)?.try_into().ok()?);
+    let mut record = Record::fresh(label, StoreTime(u64::MAX), epoch);
+    (record.current.used, record.previous.used) = (field(values)?, field(values)?);
+    let limit = LimitId(field(values)?.try_into().ok()?);
+    record.quantity = field(values)?;
+    if has_list(values)? {
+        record.entries = read_entries(values, label)?;
+    }
+    (record.current.refunded, record.previous.refunded) = (field(values)?, field(values)?);
+    record.refused = field(values)?;
+    if has_list(values)? {
+        record.account = Some(Box::new(read_account(&values.list_of_numbers()?)?));
+    }
+    if has_list(values)? {
+        record.meter = Some(Box::new(read_meter(&values.list_of_numbers()?)?));
+    }
+    if has_list(values)? {
+        record.holds = Some(Box::new(read_holds(&values.list_of_numbers()?)?));
+    }
+    record.own_entries().iter().all(Entry::is_sound).then_some((limit, record))
+}
+
+/// The next number of a record. Zeros at its end are left out.
+fn field(values: &mut Unpacker<'_>) -> Option<u64> {
+    if values.is_at_end() { Some(0) } else { values.number().filter(|number| *number <= COUNT_MAX) }
+}
+
+/// Whether a list follows. Otherwise it reads the zero that stands for a missing list.
+fn has_list(values: &mut Unpacker<'_>) -> Option<bool> {
+    if values.is_at_list() { Some(true) } else { (field(values)? == 0).then_some(false) }
+}
+
+fn read_entries(values: &mut Unpacker<'_>, mut label: WindowId) -> Option<Entries> {
+    let mut entries = Entries::new();
+    for _ in 0..values.list()? {
+        let mut numbers = [0; ENTRY_NUMBERS];
+        let present = numbers.get_mut(1..values.list()?)?;
+        label.0 =
+            label.0.checked_add_signed(values.signed()?).filter(|label| *label <= COUNT_MAX)?;
+        for number in present {
+            *number = values.number()?;
+        }
+        let [_, region, epoch, used, refunded, refused, at, given, received, rest] = numbers;
+        let (region, epoch) =
+            (RegionNumber(region.try_into().ok()?), EpochTag(epoch.try_into().ok()?));
+        let (counts, at) = (Counts { used, refunded }, ClusterTime(at));
+        let entry = Entry { region, epoch, label, counts, refused, at, given, received, rest };
+        entries.merge(entry.is_sound().then_some(entry)?);
+    }
+    Some(entries)
+}
+
+fn read_account(mut numbers: &[u64]) -> Option<RightsAccount> {
+    let mut next = || numbers.split_off_first().copied();
+    let mut row = || {
+        let region = |number: u64| u32::try_from(number).ok().map(RegionNumber);
+        (0..next()?).map(|_| Some((region(next()?)?, next()?))).collect::<Option<RegionTotals>>()
+    };
+    Some(RightsAccount { given: row()?, received: row()? })
+}
+
+fn read_meter(numbers: &[u64]) -> Option<Meter> {
+    let (at, held) = match *numbers {
+        _ if numbers.iter().any(|number| *number > COUNT_MAX) => return None,
+        [BUCKET, at, unit, units, ref debt @ ..] if unit > 0 => {
+            let debt = debt.first().copied().unwrap_or(0);
+            (at, MeterState::Level(Level { units, unit, debt }))
+        }
+        [SLIDING_LOG, at, ref uses @ ..] => {
+            let (uses, []) = uses.as_chunks() else { return None };
+            let uses = uses.iter().map(|&[age, cost]| (StoreTime(at) - Micros(age), cost));
+            (at, MeterState::Log(SlidingLog::from_entries(uses.collect())))
+        }
+        [RENEWAL, at, rest, in_debt] => {
+            let mark = RenewalMark { at: ClusterTime(at), rest, in_debt: in_debt == 1 };
+            (0, MeterState::Renewal(mark))
+        }
+        _ => return None,
+    };
+    Some(Meter { at: StoreTime(at), held })
+}
+
+fn read_holds(numbers: &[u64]) -> Option<Holds> {
+    let (holds, []) = numbers.as_chunks() else { return None };
+    let hold = |&[ends, id, made, label, amount, on_expiry]: &[u64; 6]| {
+        let on_expiry = match on_expiry {
+            EXPIRY_REFUND => OnExpiry::Refund,
+            EXPIRY_ROLLBACK => OnExpiry::Rollback,
+            EXPIRY_CHARGE => OnExpiry::Charge,
+            _ => return None,
+        };
+        let (ends, made) = (StoreTime(ends), StoreTime(made));
+        Some(Hold { ends, id: HoldId(id), made, label: WindowId(label), amount, on_expiry })
+    };
+    holds.iter().map(hold).collect::<Option<_>>().map(Holds::from_sorted)
+}

@@ -1,0 +1,97 @@
+-- Entries, a PN-counter whose actors are the regions' stores, and a record's own counts: the translation of
+-- crates/core/src/store/entry.rs, and of what record.rs does with them.
+
+local function net_of(entry)
+  return entry[USED] - (entry[REFUNDED] or 0)
+end
+
+-- Whether an entry has counted anything.
+local function has_counted(entry)
+  return entry[USED] > 0 or max(entry[REFUSED] or 0, entry[GIVEN] or 0, entry[RECEIVED] or 0) > 0
+end
+
+-- The own counts in a window: used and refunded.
+local function counts_in(r, label)
+  if label == r.label then return r.used, r.refunded end
+  if label + 1 == r.label then return r.previous_used, r.previous_refunded end
+  return 0, 0
+end
+
+-- The net use in a window by all entries, and by those alone that are not the own counts.
+local function total(r, label)
+  local entries, others = r.entries, 0
+  for i = 1, #entries do
+    local entry = entries[i]
+    if entry[LABEL] == label then others = others + entry[USED] - (entry[REFUNDED] or 0) end
+  end
+  local used, refunded = counts_in(r, label)
+  return min(max(used - refunded, 0) + others, COUNT_MAX), min(others, COUNT_MAX)
+end
+
+-- Drops the entries of windows before `label`.
+local function drop_before(entries, label)
+  while entries[1] and entries[1][LABEL] < label do table.remove(entries, 1) end
+end
+
+-- Merges an entry: `Entries::merge`. The list may keep `new` itself.
+local function merge_entry(entries, new)
+  local label, region, tag = new[LABEL], new[REGION], new[EPOCH]
+  local place, in_window = 1, 0
+  for i = 1, #entries do
+    local known = entries[i]
+    if known[LABEL] < label then
+      place = i + 1
+    elseif known[LABEL] > label then
+      break
+    elseif known[REGION] == region and known[EPOCH] == tag then
+      -- The rest of a mark may fall, so it follows the later time. Every other number takes the maximum.
+      local known_at, new_at = known[AT] or 0, new[AT] or 0
+      local later = known_at > new_at and known or new_at > known_at and new
+      local rest = later and (later[REST] or 0)
+      for field = USED, #new do known[field] = max(known[field] or 0, new[field]) end
+      if rest and known[REST] then known[REST] = rest end
+      return
+    else
+      if known[REGION] < region or known[REGION] == region and known[EPOCH] < tag then place = i + 1 end
+      in_window = in_window + 1
+    end
+  end
+  -- An entry with nothing but a time may raise a known one, but is not worth a place.
+  if not has_counted(new) then return end
+  if in_window >= ENTRIES_MAX then
+    -- A full window loses the entry with the least use.
+    local least
+    for i, known in ipairs(entries) do
+      if known[LABEL] == label and (not least or net_of(known) < net_of(entries[least])) then least = i end
+    end
+    if net_of(entries[least]) >= net_of(new) then return end
+    table.remove(entries, least)
+    if least < place then place = place - 1 end
+  end
+  table.insert(entries, place, new)
+end
+
+-- Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
+-- them, which other regions have. So it must not count on from there.
+local function enter_epoch(r, tag)
+  if r.tag == tag or r.tag == ALL_EPOCHS then return end
+  if tag ~= ALL_EPOCHS then
+    local current = {r.label, OWN_REGION, r.tag, r.used, r.refunded, r.refused}
+    for _, entry in ipairs({current, {r.label - 1, OWN_REGION, r.tag, r.previous_used, r.previous_refunded}}) do
+      while #entry > USED and entry[#entry] == 0 do entry[#entry] = nil end
+      merge_entry(r.entries, entry)
+    end
+    r.used, r.refunded, r.previous_used, r.previous_refunded, r.refused = 0, 0, 0, 0, 0
+  end
+  r.tag = tag
+end
+
+-- Makes `label` the record's current or previous window; false if it is older than both.
+local function enter_window(r, label)
+  if label <= r.label then return label + 1 >= r.label end
+  local follows = label == r.label + 1
+  r.previous_used, r.previous_refunded = follows and r.used or 0, follows and r.refunded or 0
+  r.label, r.used, r.refunded, r.refused = label, 0, 0, 0
+  drop_before(r.entries, label - 1)
+  return true
+end

@@ -1,0 +1,78 @@
+//! Durability: a count that a store has is never lost.
+//!
+//! No number of an entry falls while its window counts, whatever happens to nodes, links and other stores. Only a fault
+//! that takes the store's own memory may lower it. Convergence then checks that the other stores bring it back.
+
+use super::{Book, Checker, FallenEntry, Observation, Violations};
+use crate::{queue::SimTime, store::ServerChoice};
+
+/// Checks that no entry of a store ever falls.
+#[derive(Debug, Default)]
+pub struct Durability {
+    violations: Violations,
+}
+
+impl Checker for Durability {
+    fn name(&self) -> &'static str {
+        "durability"
+    }
+
+    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+        let Observation::Stored { region, key, server: ServerChoice::Current, .. } = *seen else {
+            return;
+        };
+        for FallenEntry { entry, before } in &book.fallen {
+            let (of, origin, now) =
+                (book.keys[key].show(entry.window_id), entry.region, entry.counts);
+            let what = format_args!(
+                "{of}: store {region} had {before:?} of region {origin}, and now has {now:?}"
+            );
+            self.violations.record(at, what);
+        }
+    }
+
+    fn violations(&self) -> &Violations {
+        &self.violations
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidegate_core::time::Micros;
+
+    use super::{super::testing::*, *};
+
+    /// Both stores have 5 units of region 0.
+    fn bench() -> CheckerBench<Durability> {
+        let mut bench = CheckerBench::new(book(), Durability::default());
+        bench.admit(0, 5);
+        bench.store(AT, 1, [5, 0]);
+        bench
+    }
+
+    #[test]
+    fn an_entry_that_falls_or_vanishes_is_found() {
+        for (used, violations) in [(5, 0), (4, 1), (0, 1)] {
+            let mut bench = bench();
+            bench.store(AT, 1, [used, 2]);
+            assert_eq!(bench.finish(), violations, "{used}");
+        }
+    }
+
+    #[test]
+    fn only_the_store_that_lost_its_memory_may_have_less() {
+        let mut bench = bench();
+        bench.observe(Observation::StoreLost { region: 0 });
+        bench.store(AT, 0, [0, 0]);
+        assert_eq!(bench.checker.violations().count, 0);
+        bench.store(AT, 1, [0, 0]);
+        assert_eq!(bench.finish(), 1);
+    }
+
+    #[test]
+    fn a_window_that_is_over_may_be_dropped() {
+        let mut bench = bench();
+        bench.store(AT + Micros::from_millis(500), 1, [0, 0]);
+        assert_eq!(bench.finish(), 0);
+    }
+}

@@ -1,0 +1,98 @@
+//! The stores hold the counts: nodes, stores and links fail, and no count is lost.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use tidegate_sim::{
+    compare::{VariantReport, compare},
+    report::RunReport,
+    run,
+    scenario::{Scenario, Variants},
+};
+
+use crate::documents::assert_documented;
+
+fn folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/counts")
+}
+
+/// Runs a shipped scenario with some of its text replaced.
+fn simulate(name: &str, changes: &[(&str, &str)]) -> RunReport {
+    let mut text = fs::read_to_string(folder().join(name)).expect("it is shipped");
+    for (from, to) in changes {
+        assert!(text.contains(from), "{name} no longer says {from:?}");
+        text = text.replace(from, to);
+    }
+    let scenario =
+        Scenario::parse(&text, name, &folder()).unwrap_or_else(|error| panic!("{error}"));
+    run(&scenario, 1).expect("little to measure")
+}
+
+#[track_caller]
+fn assert_holds(report: &RunReport) {
+    assert!(report.holds() && report.convergence_ms.is_some(), "{report}");
+}
+
+#[test]
+fn a_spent_quota_stays_spent_when_all_nodes_restart() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        for consistency in ["'plain'", "'eventual'", "'bounded'\noverdraft = '2%'", "'strict'"] {
+            let window = if algorithm == "fixed-window" { "month" } else { "24h" };
+            let limit = [
+                ("fixed-window", algorithm),
+                ("\"eventual\"", consistency),
+                ("month\"", &format!("{window}\"")),
+            ];
+            let report = simulate("all-nodes-restart.toml", &limit);
+            assert_holds(&report);
+            // Only the requests before the restart.
+            let early = [("per_second = 30.0", "per_second = 30.0\nend = '6s'")];
+            let before = simulate("all-nodes-restart.toml", &[&limit[..], &early].concat());
+            assert!(report.offered > before.offered + 100, "{report}");
+            assert_eq!(report.admitted, before.admitted, "{algorithm}, {consistency}: {report}");
+        }
+    }
+}
+
+#[test]
+fn a_node_that_stops_in_order_hands_over_its_changes() {
+    assert_holds(&simulate("rolling-restart.toml", &[]));
+    let killed = simulate("rolling-restart.toml", &[(", orderly = true", "")]);
+    assert!(killed.lost > 0, "{killed}");
+}
+
+#[test]
+fn a_region_gets_its_counts_back_from_the_other_stores() {
+    assert_holds(&simulate("region-lost.toml", &[]));
+}
+
+#[test]
+fn a_sweep_brings_what_an_outbox_has_dropped() {
+    assert_holds(&simulate("long-cut.toml", &[]));
+}
+
+#[test]
+fn use_without_the_store_is_counted_once() {
+    let report = simulate("store-down.toml", &[]);
+    assert_holds(&report);
+    assert!(report.regions["eu-west"].without_store > 1_000, "{report}");
+}
+
+#[test]
+fn more_nodes_add_few_bytes_and_the_table_shows_what_is_printed() {
+    let variants = Variants::load(&folder().join("bytes.toml")).expect("a good scenario");
+    let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");
+    assert!(comparison.holds(), "{comparison}");
+    let [one, _, eight] = &comparison.variants[..] else { panic!("three variants") };
+    assert_eq!(one.report.admitted, one.report.offered, "{comparison}");
+    let ratio = eight.report.bytes_per_admitted / one.report.bytes_per_admitted;
+    assert!(ratio <= 1.25, "{comparison}");
+    let mut table = "| variant | checks | bytes for each check |\n|---|--:|--:|\n".to_owned();
+    for VariantReport { variant, report } in &comparison.variants {
+        table +=
+            &format!("| {variant} | {} | {:.1} |\n", report.offered, report.bytes_per_admitted);
+    }
+    assert_documented("simulator.md", ["<!-- bytes -->\n", "<!-- bytes end -->"], &table);
+}

@@ -1,0 +1,57 @@
+//! The documents show what the simulator prints. After a change that is meant, this writes their figures anew:
+//!
+//! ```sh
+//! WRITE_DOCUMENTS=1 cargo nextest run -p tidegate-sim shows_what_is_printed every_fault_by_itself
+//! ```
+
+use std::{
+    env,
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use tidegate_sim::{compare::compare, scenario::Variants};
+
+fn folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs")
+}
+
+/// Splits a text around the part between two marks.
+fn split<'a>(text: &'a str, [start, end]: [&str; 2]) -> [&'a str; 3] {
+    let from = text.find(start).unwrap_or_else(|| panic!("{start:?} is missing")) + start.len();
+    let to = from + text[from..].find(end).unwrap_or_else(|| panic!("{end:?} is missing"));
+    [&text[..from], &text[from..to], &text[to..]]
+}
+
+/// Asserts that a document has a text between two marks, or writes it there.
+pub(crate) fn assert_documented(document: &str, marks: [&str; 2], printed: &str) {
+    let path = folder().join(document);
+    // Several tests write to one document.
+    let file = File::open(&path).expect("it is shipped");
+    file.lock().expect("a lock");
+    let text = fs::read_to_string(&path).expect("it is text");
+    let [before, shown, after] = split(&text, marks);
+    if env::var_os("WRITE_DOCUMENTS").is_some() {
+        return fs::write(path, [before, printed, after].concat()).expect("a writable document");
+    }
+    // Every change of the engine changes the trace hash.
+    let is_stable = |line: &&str| !line.starts_with("Seed ");
+    let is_equal = shown.lines().filter(is_stable).eq(printed.lines().filter(is_stable));
+    assert!(is_equal, "{document} should say this, and WRITE_DOCUMENTS=1 writes it:\n{printed}");
+}
+
+/// The lines of all tables in a report.
+fn tables_of(report: &str) -> String {
+    report.split_inclusive('\n').filter(|line| line.starts_with('|')).collect()
+}
+
+#[test]
+fn the_guide_to_a_cut_shows_what_is_printed() {
+    let guide = include_str!("../../../../docs/simulator.md");
+    let [_, scenario, _] = split(guide, ["`cut.toml`:**\n\n```toml\n", "```"]);
+    let variants = Variants::parse(scenario, "cut.toml", &folder()).expect("a good scenario");
+    let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");
+    assert!(comparison.holds(), "{comparison}");
+    let marks = ["compare cut.toml\n```\n\n```text\n", "```"];
+    assert_documented("simulator.md", marks, &tables_of(&comparison.to_string()));
+}

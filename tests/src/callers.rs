@@ -1,0 +1,87 @@
+//! Many callers of one route, who are charged and read in batches.
+
+use std::{iter::StepBy, ops::Range, time::Duration};
+
+use hyper::Method;
+
+use crate::{ensure, eventually, node::NodeClient};
+
+/// Checks in one batch. A node that has just started sheds checks beyond 64 at a time.
+const BATCH: usize = 50;
+
+/// The callers with the API keys `c0`, `c1` and so on.
+#[derive(Debug, Clone)]
+pub struct Callers {
+    route: &'static str,
+    numbers: StepBy<Range<usize>>,
+}
+
+impl Callers {
+    /// The callers with these numbers.
+    pub fn new(route: &'static str, numbers: Range<usize>) -> Self {
+        Self { route, numbers: numbers.step_by(1) }
+    }
+
+    /// About `size` of the callers with these numbers, evenly spread.
+    pub fn sample(route: &'static str, numbers: Range<usize>, size: usize) -> Self {
+        let step = numbers.len().div_ceil(size).max(1);
+        Self { route, numbers: numbers.step_by(step) }
+    }
+
+    /// Sends one check of each caller. Returns how many the store has admitted.
+    pub async fn charge(&self, node: &NodeClient, cost: u64) -> usize {
+        let mut admitted = 0;
+        for body in self.batches(cost) {
+            let answer = send(node, body).await;
+            let without_store = answer.matches(r#""degraded":true"#).count();
+            admitted += answer.matches(r#"{"allowed":true"#).count().saturating_sub(without_store);
+        }
+        admitted
+    }
+
+    /// Waits until a node's store has this use under every limit of every caller.
+    ///
+    /// It reads by checks without a cost, which are not sent to other regions. So they cause no read repair.
+    ///
+    /// # Panics
+    ///
+    /// If one batch of callers takes longer than `within`.
+    pub async fn wait_for_use(&self, node: &NodeClient, used: u64, within: Duration) {
+        let (what, expected) = (format!("{} counts {used}", node.name), used.to_string());
+        for body in self.batches(0) {
+            eventually(within, &what, async || {
+                let answer = send(node, body.clone()).await;
+                let numbers = answer.split(r#""used":"#).skip(1);
+                let numbers: Vec<_> =
+                    numbers.filter_map(|rest| rest.split([',', '}']).next()).collect();
+                let wrong: Vec<_> = numbers.iter().filter(|number| **number != expected).collect();
+                let is_read = !numbers.is_empty() && !answer.contains(r#""degraded":true"#);
+                if is_read && wrong.is_empty() {
+                    return Ok(());
+                }
+                // The store needs its time for merges.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                ensure(is_read, || format!("{answer:.300}"))?;
+                Err(format!("{} of {} differ, such as {}", wrong.len(), numbers.len(), wrong[0]))
+            })
+            .await;
+        }
+    }
+
+    fn batches(&self, cost: u64) -> impl Iterator<Item = String> {
+        let (route, mut numbers) = (self.route, self.numbers.clone());
+        let check = move |number| {
+            format!(r#"{{"attributes":{{"api_key":"c{number}","route":"{route}"}},"cost":{cost}}}"#)
+        };
+        std::iter::from_fn(move || {
+            let checks: Vec<_> = numbers.by_ref().take(BATCH).map(check).collect();
+            (!checks.is_empty()).then(|| format!(r#"{{"checks":[{}]}}"#, checks.join(",")))
+        })
+    }
+}
+
+async fn send(node: &NodeClient, batch: String) -> String {
+    let answer = node.request(Method::POST, "/v1/check/batch", &[], batch).await;
+    assert_eq!(answer.status, 200, "{}: {}", node.name, answer.text());
+    answer.text()
+}

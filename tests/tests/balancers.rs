@@ -1,0 +1,264 @@
+//! One UDP load balancer before each region. The addresses of nodes are reachable only within their region.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use hyper::Method;
+use parking_lot::Mutex;
+use serde_json::json;
+use tidegate_tests::{
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
+    ensure, eventually,
+    node::Attributes,
+};
+use tokio::{net::UdpSocket, task::JoinSet};
+
+const REGIONS: [&str; 3] = ["ap", "eu", "us"];
+const QUOTA: u64 = 90;
+/// Two quotas over all regions, in a window that no test outlasts.
+const POLICIES: &str = r#"
+[[policy]]
+name = "eventual"
+match = { route = "/eventual" }
+key = ["api_key"]
+[[policy.limit]]
+name = "quota"
+quantity = 90
+window = "400d"
+scope = "global"
+consistency = "eventual"
+
+[[policy]]
+name = "strict"
+match = { route = "/strict" }
+key = ["api_key"]
+[[policy.limit]]
+name = "quota"
+quantity = 90
+window = "400d"
+scope = "global"
+consistency = "strict"
+"#;
+
+/// A UDP proxy. Each client address is a flow, and new flows go to the nodes in turn.
+struct Balancer {
+    address: SocketAddr,
+    flows: Arc<Mutex<Flows>>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct Flows {
+    nodes: Vec<SocketAddr>,
+    /// The socket towards its node of each client, and the task that returns the answers.
+    by_client: HashMap<SocketAddr, (Arc<UdpSocket>, JoinSet<()>)>,
+    turn: usize,
+}
+
+impl Balancer {
+    /// Starts a balancer before these nodes. It drops the datagrams of clients that `admits` refuses.
+    async fn start(
+        nodes: &[SocketAddr],
+        admits: impl Fn(&SocketAddr) -> bool + Send + 'static,
+    ) -> Self {
+        let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.expect("a port"));
+        let address = front.local_addr().expect("it is bound");
+        let flows = Arc::new(Mutex::new(Flows { nodes: nodes.to_vec(), ..Flows::default() }));
+        let (shared, mut task) = (Arc::clone(&flows), JoinSet::new());
+        task.spawn(async move {
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok((length, client)) = front.recv_from(&mut buffer).await {
+                if admits(&client) {
+                    let back = shared.lock().socket_of(client, &front);
+                    // A node that does not run refuses the datagram.
+                    let _ = back.send(&buffer[..length]).await;
+                }
+            }
+        });
+        Self { address, flows, _task: task }
+    }
+
+    /// Sets the nodes that pass the health check, and ends the flows to all others.
+    fn set_healthy(&self, nodes: &[SocketAddr]) {
+        let mut flows = self.flows.lock();
+        flows.nodes = nodes.to_vec();
+        flows.by_client.retain(|_, (back, _)| back.peer_addr().is_ok_and(|to| nodes.contains(&to)));
+    }
+}
+
+impl Flows {
+    fn socket_of(&mut self, client: SocketAddr, front: &Arc<UdpSocket>) -> Arc<UdpSocket> {
+        let (back, _) = self.by_client.entry(client).or_insert_with(|| {
+            let back = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+            back.connect(self.nodes[self.turn % self.nodes.len()]).expect("an address");
+            back.set_nonblocking(true).expect("a socket");
+            self.turn += 1;
+            let back = Arc::new(UdpSocket::from_std(back).expect("a runtime"));
+            let (from, to, mut task) = (Arc::clone(&back), Arc::clone(front), JoinSet::new());
+            task.spawn(async move {
+                let mut buffer = vec![0; 1 << 16];
+                loop {
+                    if let Ok(length) = from.recv(&mut buffer).await {
+                        let _ = to.send_to(&buffer[..length], client).await;
+                    }
+                }
+            });
+            (back, task)
+        });
+        Arc::clone(back)
+    }
+}
+
+/// Three regions of two nodes behind balancers. Each node has exactly one link to each other region at first.
+struct BalancedCluster {
+    cluster: Cluster,
+    /// By region: its balancer, and the sockets of its nodes.
+    regions: BTreeMap<String, (Balancer, Vec<SocketAddr>)>,
+    /// By node: the address that it advertises. It admits only the node's own region.
+    _firewalls: BTreeMap<String, Balancer>,
+}
+
+impl BalancedCluster {
+    /// The balancers of the regions in `closed` drop everything, so these can only dial out.
+    async fn start(closed: &[&str]) -> Self {
+        let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(2).prepare().await;
+        let mut sockets: BTreeMap<String, Vec<SocketAddr>> = BTreeMap::new();
+        cluster.configure(|spec, config| {
+            let socket = ([127, 0, 0, 1], spec.cluster).into();
+            sockets.entry(spec.region.clone()).or_default().push(socket);
+            config.into()
+        });
+        let (mut regions, mut firewalls) = (BTreeMap::new(), BTreeMap::new());
+        for (region, nodes) in sockets {
+            for (number, node) in nodes.iter().enumerate() {
+                let local = nodes.clone();
+                let firewall = Balancer::start(&[*node], move |from| local.contains(from)).await;
+                firewalls.insert(format!("{region}-{number}"), firewall);
+            }
+            let is_open = !closed.contains(&region.as_str());
+            regions.insert(region, (Balancer::start(&nodes, move |_| is_open).await, nodes));
+        }
+        cluster.configure(|spec, config| {
+            let siblings = firewalls.iter().filter(|(node, _)| node.starts_with(&spec.region));
+            let others = regions.iter().filter(|(region, _)| **region != spec.region);
+            let seeds = siblings.map(|(_, one)| one).chain(others.map(|(_, (one, _))| one));
+            let seeds: Vec<_> = seeds.map(|seed| seed.address.to_string()).collect();
+            let advertise = firewalls[&spec.node].address;
+            let old = config.lines().find(|line| line.starts_with("seeds")).expect("seeds");
+            config.replace(old, &format!("seeds = {seeds:?}\nadvertise = \"{advertise}\""))
+        });
+        // All first nodes meet each other, and all second ones. Chance could link every pair.
+        for number in 0..2 {
+            for (region, (balancer, nodes)) in &regions {
+                balancer.flows.lock().nodes = vec![nodes[number]];
+                cluster.spawn(&format!("{region}-{number}"));
+            }
+            cluster.wait_ready().await;
+            cluster.wait_connected().await;
+        }
+        regions.values().for_each(|(balancer, nodes)| balancer.set_healthy(nodes));
+        Self { cluster, regions, _firewalls: firewalls }
+    }
+}
+
+/// Waits until every node admits a check of this route, and then spends 1, 2 and 3 units in each node of the regions.
+/// Checks the sums in all nodes.
+async fn assert_exact_sums(cluster: &Cluster, route: &str, key: &str) {
+    let caller = [("api_key", key), ("route", route)];
+    let mut by_region = Vec::new();
+    for (region, each) in REGIONS.into_iter().zip(1..) {
+        let nodes = cluster.nodes_in(region);
+        for node in &nodes {
+            node.admits(&[("api_key", &format!("first-{key}")), ("route", route)], SOON).await;
+            assert_eq!(node.spend(&caller, each).await, each, "{} {route}", node.name);
+        }
+        by_region.push((region, each * nodes.len() as u64));
+    }
+    cluster.wait_for_usage(&caller, &by_region).await;
+}
+
+/// Spends a whole `strict` quota in one node, which needs the rights of both other regions.
+async fn assert_takes_all_rights(cluster: &Cluster, node: &str, caller: &Attributes<'_>) {
+    let (node, mut admitted) = (cluster.node(node), 0);
+    eventually(SOON, &format!("{} admits the whole quota", node.name), async || {
+        admitted += node.spend(caller, 10).await;
+        ensure(admitted >= QUOTA, || admitted.to_string())
+    })
+    .await;
+    assert_eq!(admitted + cluster.spend_all(caller, 0).await, QUOTA);
+    cluster.wait_for_usage(caller, &[(&node.region, QUOTA)]).await;
+}
+
+/// Checks the sums of both limits, and the transfers of rights to each of these nodes, with new callers.
+async fn assert_counts(cluster: &Cluster, key: &str, nodes: &[&str]) {
+    assert_exact_sums(cluster, "/eventual", key).await;
+    assert_exact_sums(cluster, "/strict", key).await;
+    for node in nodes {
+        let caller = [("api_key", &*format!("{key}-{node}")), ("route", "/strict")];
+        assert_takes_all_rights(cluster, node, &caller).await;
+    }
+}
+
+/// Waits until `eu-0` has these states of `us-0` and `us-1`.
+async fn wait_for_states(cluster: &Cluster, states: [&str; 2]) {
+    eventually(SOON, &format!("eu-0 has us as {states:?}"), async || {
+        let view = cluster.node("eu-0").cluster().await?;
+        let nodes = &view["regions"][1]["nodes"];
+        ensure([&nodes[0]["state"], &nodes[1]["state"]] == states, || view.to_string())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed() {
+    let BalancedCluster { mut cluster, regions, _firewalls } = BalancedCluster::start(&[]).await;
+    wait_for_states(&cluster, ["connected", "indirect"]).await;
+    assert_counts(&cluster, "start", &["eu-0", "us-1"]).await;
+
+    // `ap-1` has no link with `eu-0`, whose region holds all rights of this caller.
+    let caller = [("api_key", "start-eu-0"), ("route", "/strict")];
+    let body = json!({ "attributes": { "api_key": "start-eu-0", "route": "/strict" } });
+    let reset = cluster.node("ap-1").request_admin(Method::POST, "/v1/reset", body.to_string());
+    assert_eq!(reset.await.expect("an answer").status, 200);
+    cluster.wait_for_usage(&caller, &[]).await;
+
+    for node in cluster.nodes() {
+        assert_eq!(node.readyz().await.expect("an answer").1["reasons"], json!([]));
+    }
+    let logs = cluster.logs();
+    assert!(!logs.contains("refused"), "{logs}");
+
+    // `eu-0` and `ap-0` lose their only link to `us`. The last counts of `us-0` may be in its store only.
+    let last = [("api_key", "last"), ("route", "/eventual")];
+    assert_eq!(cluster.node("us-0").spend(&last, 7).await, 7);
+    cluster.kill("us-0").await;
+    let (balancer, nodes) = &regions["us"];
+    balancer.set_healthy(&nodes[1..]);
+    wait_for_states(&cluster, ["missing", "connected"]).await;
+    cluster.wait_for_usage(&last, &[("us", 7)]).await;
+    assert_counts(&cluster, "killed", &["eu-0", "us-1"]).await;
+
+    balancer.set_healthy(nodes);
+    cluster.start_all().await;
+    assert_counts(&cluster, "restarted", &["us-0"]).await;
+    cluster.stop().await;
+}
+
+/// The balancers of the others rewrite its source addresses, as a NAT does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
+    let BalancedCluster { mut cluster, regions: _balancers, _firewalls } =
+        BalancedCluster::start(&["us"]).await;
+    wait_for_states(&cluster, ["connected", "indirect"]).await;
+    assert_counts(&cluster, "start", &["eu-0", "us-1"]).await;
+
+    // `eu-0` and `ap-0` cannot get another link to `us`, so their siblings relay their changes.
+    cluster.kill("us-0").await;
+    wait_for_states(&cluster, ["missing", "indirect"]).await;
+    assert_counts(&cluster, "killed", &["eu-1", "us-1"]).await;
+    cluster.stop().await;
+}

@@ -1,0 +1,373 @@
+//! The stores hold the counts, and nodes are replaceable: restarts, lost stores, long cuts and invented keys.
+//!
+//! Each region has a Redis. `scripts/scale counts` measures the same with millions of callers.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tidegate_tests::{
+    SOON,
+    callers::Callers,
+    cluster::{Cluster, ClusterBuilder, wait_for_usage},
+    ensure, eventually,
+    forwarder::Forwarder,
+    redis_server::RedisServer,
+    replay::GlobalPolicy,
+    site::store_with_long_timeout,
+};
+
+const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+
+/// Shorter than the pause of the slow sweep, which must not be what heals.
+const BEFORE_SLOW_SWEEP: Duration = Duration::from_secs(40);
+
+/// Windows that no test outlasts.
+const POLICIES: &str = r#"
+[[policy]]
+name = "global"
+match = { route = "/global" }
+key = ["api_key"]
+on_store_failure = "degrade"
+limit = [{ name = "quota", quantity = 90, window = "400d", scope = "global" }]
+
+[[policy]]
+name = "regional"
+match = { route = "/regional" }
+key = ["api_key"]
+limit = [{ name = "quota", quantity = 90, window = "400d", scope = "region" }]
+"#;
+
+const GLOBAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/global")];
+const REGIONAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/regional")];
+
+/// A policy for the route `/wide` with the most global limits, so that few checks make many records.
+fn wide_policy() -> String {
+    let limit =
+        |n| format!("{{ name = 'l{n}', quantity = 90, window = '400d', scope = 'global' }}");
+    let limits = (0..WIDE_LIMITS).map(limit).collect::<Vec<_>>().join(", ");
+    format!(
+        "[[policy]]\nname = 'wide'\nmatch = {{ route = '/wide' }}\nkey = ['api_key']\nlimit = [{limits}]\n"
+    )
+}
+
+const WIDE_LIMITS: usize = 16;
+
+/// Charges each caller one unit at the first node of each region.
+async fn charge_in(cluster: &Cluster, regions: &[&str], callers: &Callers) {
+    for region in regions {
+        assert!(callers.charge(cluster.nodes_in(region)[0], 1).await > 0, "{region}");
+    }
+}
+
+/// Waits until the store of each running region has this use of each caller.
+async fn wait_for_stores(cluster: &Cluster, callers: &Callers, used: u64) {
+    for region in REGIONS {
+        if let Some(node) = cluster.nodes_in(region).first() {
+            callers.wait_for_use(node, used, BEFORE_SLOW_SWEEP).await;
+        }
+    }
+}
+
+/// Replaces the nodes of a region, so that no cache there has a record.
+async fn empty_caches(cluster: &mut Cluster, region: &str) {
+    cluster.kill_region(region).await;
+    cluster.start_all().await;
+}
+
+/// Waits until no node has a change left to send, or a fast sweep to do.
+async fn wait_until_replicated(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        node.replicated(SOON).await;
+    }
+}
+
+#[tokio::test]
+async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
+    let mut policies = Vec::new();
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"] {
+        for consistency in ["plain", "eventual", "bounded", "strict"] {
+            policies.push(GlobalPolicy::new(algorithm, consistency, 90, 400 * 86_400));
+        }
+    }
+    let file: String = policies.iter().map(|policy| &*policy.text).collect();
+    let mut cluster = ClusterBuilder::new(&REGIONS, &file).redis(2).start().await;
+    let callers: Vec<_> =
+        policies.iter().map(|policy| [("api_key", "k"), ("route", &*policy.route)]).collect();
+    join_all(callers.iter().map(async |caller| {
+        for region in REGIONS {
+            eventually(SOON, &format!("{region} admits its third of {caller:?}"), async || {
+                let check = cluster.nodes_in(region)[0].check(caller, 30).await;
+                ensure(check.allowed, || format!("{check:?}"))
+            })
+            .await;
+        }
+        cluster.wait_for_usage(caller, &REGIONS.map(|region| (region, 30))).await;
+    }))
+    .await;
+
+    let assert_spent = async |cluster: &Cluster| {
+        let each = cluster.nodes().flat_map(|node| callers.iter().map(move |c| (node, c)));
+        join_all(each.map(async |(node, caller)| {
+            // The check comes first: it must not depend on what a query has put in the node's cache.
+            assert_eq!(node.spend(caller, 1).await, 0, "{} {caller:?}", node.name);
+            assert_eq!(node.used(caller).await, Ok(90), "{} {caller:?}", node.name);
+        }))
+        .await;
+    };
+    // Limits under rights must be open, so that they refuse by their counts.
+    let start_and_open = async |cluster: &mut Cluster| {
+        cluster.start_all().await;
+        for node in cluster.nodes() {
+            node.admits(&[("api_key", "other"), callers[3][1]], SOON).await;
+        }
+    };
+    cluster.stop_all().await;
+    start_and_open(&mut cluster).await;
+    assert_spent(&cluster).await;
+
+    for region in REGIONS {
+        cluster.kill_region(region).await;
+    }
+    // A region needs no other one for its counts.
+    cluster.start_regions(&["us"]).await;
+    assert_spent(&cluster).await;
+    start_and_open(&mut cluster).await;
+    assert_spent(&cluster).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn rolling_restarts_leave_records_as_large_as_they_were() {
+    let mut cluster = ClusterBuilder::new(&REGIONS[..2], POLICIES).redis(2).start().await;
+    let (callers, mut used, mut sizes) = (Callers::new("/global", 0..200), 0, Vec::new());
+    for _ in 0..3 {
+        for name in ["eu-0", "eu-1", "us-0", "us-1"] {
+            cluster.restart(name).await;
+            cluster.wait_for_stores().await;
+            assert_eq!(callers.charge(cluster.node(name), 1).await, 200);
+            used += 1;
+        }
+        // This reads every record into the cache of the node.
+        wait_for_stores(&cluster, &callers, used).await;
+        let in_redis = cluster.redis("eu").key_bytes().await.unwrap() as f64;
+        let in_node = cluster.node("eu-0").metric(r#"tidegate_table_bytes{table="counts"}"#).await;
+        sizes.push([in_redis, in_node.unwrap()]);
+    }
+    for part in 0..2 {
+        assert!(sizes[2][part] <= 1.1 * sizes[0][part], "{sizes:?}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn invented_keys_harm_no_other_caller() {
+    /// The records that a node caches.
+    const CACHED_MAX: usize = 262_144;
+    let policies = format!("{POLICIES}{}", wide_policy().replace("'global'", "'region'"));
+    let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(1).start().await;
+    assert_eq!(cluster.node("eu-0").spend(&GLOBAL, 60).await, 60);
+
+    let invented = CACHED_MAX / WIDE_LIMITS * 21 / 20;
+    assert_eq!(Callers::new("/wide", 0..invented).charge(cluster.node("eu-0"), 1).await, invented);
+    let cached = cluster.node("eu-0").metric("tidegate_cached_records").await.unwrap() as usize;
+    assert!((CACHED_MAX * 9 / 10..=CACHED_MAX).contains(&cached), "{cached}");
+
+    assert_eq!(cluster.node("eu-0").spend(&GLOBAL, 40).await, 30);
+    assert_eq!(Callers::new("/global", 0..500).charge(cluster.node("eu-0"), 1).await, 500);
+    cluster.kill_and_restart("eu-0").await;
+    cluster.wait_for_stores().await;
+    assert_eq!(cluster.node("eu-0").spend(&GLOBAL, 1).await, 0);
+    assert_eq!(Callers::new("/global", 500..1_000).charge(cluster.node("eu-0"), 1).await, 500);
+    cluster.stop().await;
+}
+
+/// Three regions, of which `eu` reaches its Redis through a proxy. Quiet callers have used a unit in each region.
+struct LosingRegion {
+    cluster: Cluster,
+    quiet: Callers,
+    proxy: Forwarder,
+}
+
+impl LosingRegion {
+    async fn start(redis: &RedisServer) -> Self {
+        let proxy = Forwarder::start(redis.port()).await.expect("a port is free");
+        let builder = ClusterBuilder::new(&REGIONS, POLICIES).redis(1);
+        let cluster = builder.store("eu", 2, &store_with_long_timeout(&proxy.url())).start().await;
+        cluster.wait_for_stores().await;
+        let quiet = Callers::new("/global", 0..600);
+        charge_in(&cluster, &REGIONS, &quiet).await;
+        wait_for_stores(&cluster, &quiet, 3).await;
+        Self { cluster, quiet, proxy }
+    }
+
+    /// Adds the use that the store is about to lose. Only other regions have that of the quiet callers, and only the
+    /// nodes of `eu` that of an active one.
+    async fn use_more(&mut self) {
+        charge_in(&self.cluster, &REGIONS, &self.quiet).await;
+        wait_for_stores(&self.cluster, &self.quiet, 6).await;
+        empty_caches(&mut self.cluster, "eu").await;
+        self.cluster.wait_for_stores().await;
+        for node in self.cluster.nodes_in("eu") {
+            assert_eq!(node.spend(&REGIONAL, 10).await, 10);
+        }
+        // A sweep that is still under way would hide it if the loss began none.
+        wait_until_replicated(&self.cluster).await;
+    }
+
+    /// Checks that old and new use add up exactly, whichever reaches the store first.
+    async fn assert_healed(self) {
+        let (eu, half) = (self.cluster.node("eu-1"), Callers::new("/global", 0..300));
+        half.charge(eu, 1).await;
+        assert_eq!(eu.spend(&REGIONAL, 5).await, 5);
+        wait_for_stores(&self.cluster, &half, 7).await;
+        wait_for_stores(&self.cluster, &Callers::new("/global", 300..600), 6).await;
+        let first = [("api_key", "c0"), GLOBAL[1]];
+        self.cluster.wait_for_usage(&first, &[("eu", 3), ("us", 2), ("ap", 2)]).await;
+        wait_for_usage(self.cluster.nodes_in("eu"), &REGIONAL, &[("eu", 25)]).await;
+        self.cluster.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_wiped_redis_gets_its_counts_back() {
+    let redis = RedisServer::start().await.unwrap();
+    let mut region = LosingRegion::start(&redis).await;
+    region.use_more().await;
+    redis.wipe().await;
+    region.assert_healed().await;
+}
+
+#[tokio::test]
+async fn a_redis_that_restarts_from_an_old_dump_gets_its_counts_back() {
+    let mut redis = RedisServer::start().await.unwrap();
+    let mut region = LosingRegion::start(&redis).await;
+    redis.command::<()>(&["SAVE"]).await.unwrap();
+    region.use_more().await;
+    redis.kill_and_restart().await;
+    region.cluster.wait_for_new_epoch("eu").await;
+    region.assert_healed().await;
+}
+
+#[tokio::test]
+async fn a_replica_that_was_behind_gets_its_counts_back() {
+    let mut primary = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]).await.unwrap();
+    let mut region = LosingRegion::start(&primary).await;
+    let port = primary.port().to_string();
+    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await.unwrap();
+    replica.wait_for_replication_info("master_link_status:up").await;
+    // It never receives what follows.
+    replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await.unwrap();
+    region.use_more().await;
+    primary.kill().unwrap();
+    region.proxy.forward_to(replica.port());
+    region.cluster.wait_for_new_epoch("eu").await;
+    region.assert_healed().await;
+}
+
+/// An eviction begins no epoch and no sweep. Only read repair can bring the record back so soon.
+#[tokio::test]
+async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request() {
+    let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(1).start().await;
+    cluster.wait_for_stores().await;
+    let keys = async |cluster: &Cluster| {
+        cluster.redis("eu").command::<Vec<Vec<u8>>>(&["KEYS", "*"]).await.unwrap()
+    };
+    let others = keys(&cluster).await;
+    for name in ["us-0", "ap-0"] {
+        assert_eq!(cluster.node(name).spend(&GLOBAL, 40).await, 40);
+    }
+    cluster.wait_for_usage(&GLOBAL, &[("us", 40), ("ap", 40)]).await;
+    empty_caches(&mut cluster, "eu").await;
+    wait_until_replicated(&cluster).await;
+    for key in keys(&cluster).await.iter().filter(|key| !others.contains(key)) {
+        cluster.redis("eu").command::<()>(&[b"DEL", &key[..]]).await.unwrap();
+    }
+
+    // Only time makes a caller quiet. For a second, what a region lacks is taken to be on its way.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let eu = cluster.node("eu-0");
+    assert_eq!(eu.check(&GLOBAL, 1).await.remaining, Some(89), "it was not evicted");
+    eventually(BEFORE_SLOW_SWEEP, "the record is whole again", async || {
+        let used = eu.used(&GLOBAL).await?;
+        ensure(used == 81, || used.to_string())
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_region_that_loses_its_redis_and_its_nodes_gets_its_counts_from_the_other_stores() {
+    let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(2).start().await;
+    let callers = Callers::new("/global", 0..600);
+    charge_in(&cluster, &REGIONS, &callers).await;
+    wait_for_stores(&cluster, &callers, 3).await;
+    for region in ["us", "ap"] {
+        empty_caches(&mut cluster, region).await;
+    }
+    wait_until_replicated(&cluster).await;
+
+    cluster.kill_region("eu").await;
+    cluster.redis_mut("eu").kill_and_restart().await;
+    cluster.start_regions(&["eu"]).await;
+    wait_for_stores(&cluster, &callers, 3).await;
+    charge_in(&cluster, &["eu"], &callers).await;
+    wait_for_stores(&cluster, &callers, 4).await;
+    let first = [("api_key", "c0"), GLOBAL[1]];
+    cluster.wait_for_usage(&first, &[("eu", 2), ("us", 1), ("ap", 1)]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
+    const OUTBOX_MAX: usize = 65_536;
+    let cluster = ClusterBuilder::new(&REGIONS[..2], &wide_policy()).redis(2).start().await;
+    let number = OUTBOX_MAX / WIDE_LIMITS * 5 / 4;
+    let callers = Callers::new("/wide", 0..number);
+    wait_until_replicated(&cluster).await;
+
+    cluster.cut_off("us").await;
+    // This node does not sweep: its older sibling has to learn of the overflow.
+    let eu = cluster.node("eu-1");
+    assert_eq!(callers.charge(eu, 1).await, number);
+    eu.metric_reaches("tidegate_outbox_dropped_total", 1.0).await;
+    let waiting = eu.metric(r#"tidegate_outbox_changes{region="us"}"#).await.unwrap() as usize;
+    assert!(waiting < number * WIDE_LIMITS, "{waiting}");
+
+    cluster.heal().await;
+    callers.wait_for_use(cluster.node("us-0"), 1, BEFORE_SLOW_SWEEP).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
+    let mut cluster = ClusterBuilder::new(&REGIONS[..2], POLICIES).redis(2).start().await;
+    assert_eq!(cluster.node("us-0").spend(&GLOBAL, 10).await, 10);
+    cluster.wait_for_usage(&GLOBAL, &[("us", 10)]).await;
+    for name in ["eu-0", "eu-1"] {
+        assert_eq!(cluster.node(name).spend(&GLOBAL, 10).await, 10);
+    }
+    cluster.wait_for_usage(&GLOBAL, &[("eu", 20), ("us", 10)]).await;
+    // A node caches what its last check has shown. That of `eu-0` came before its sibling's use.
+    assert_eq!(cluster.node("eu-0").check(&GLOBAL, 0).await.remaining, Some(60));
+    cluster.wait_for_siblings("eu").await;
+
+    cluster.redis("eu").command::<()>(&["SAVE"]).await.unwrap();
+    cluster.redis_mut("eu").kill().unwrap();
+    let new = [("api_key", "new"), GLOBAL[1]];
+    for node in cluster.nodes_in("eu") {
+        // Each node has half of what is left.
+        assert_eq!(node.spend(&GLOBAL, 50).await, 30, "{}", node.name);
+        assert_eq!(node.spend(&new, 50).await, 45, "{}", node.name);
+    }
+    // For `us`, the region is cut off.
+    assert_eq!(cluster.node("us-1").spend(&GLOBAL, 5).await, 5);
+
+    cluster.redis_mut("eu").restart().await.unwrap();
+    for _ in 0..2 {
+        cluster.wait_for_usage(&GLOBAL, &[("eu", 80), ("us", 15)]).await;
+        cluster.wait_for_usage(&new, &[("eu", 90), ("us", 0)]).await;
+        // Nothing that is written later adds to the sums.
+        wait_until_replicated(&cluster).await;
+    }
+    cluster.stop().await;
+}

@@ -1,0 +1,278 @@
+//! Merges and pages on every store, and the histories that must not lose or double a count.
+
+use std::collections::BTreeMap;
+
+use tidegate_core::{
+    algorithm::{Bucket, Level, Rule, WindowBounds},
+    store::{HOLDS_MAX, Record},
+    time::Window,
+};
+
+use super::*;
+
+const US: RegionNumber = RegionNumber(4_000_000_000);
+const AP: RegionNumber = RegionNumber(7);
+const HOUR: Micros = Micros::from_secs(3_600);
+
+/// An entry in window 5.
+fn entry(region: RegionNumber, epoch: u32, used: u64, refunded: u64) -> Entry {
+    Entry::new(region, EpochTag(epoch), WindowId(5), Counts { used, refunded })
+}
+
+impl StoreFixture {
+    /// The reply to a command's only operation.
+    async fn reply(&self, operation: Operation) -> OperationReply {
+        match self.apply(vec![operation]).await {
+            StoreReply::Done { mut operations, .. } => operations.remove(0),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The records of all pages, and how many came more than once.
+    pub(super) async fn swept(&self) -> (BTreeMap<Key, Record>, usize) {
+        let (mut all, mut repeated, mut next) = (BTreeMap::new(), 0, Some(0));
+        while let Some(cursor) = next {
+            let page = self.store.read_page(cursor).await.expect("a page");
+            for (key, record) in page.records {
+                repeated += usize::from(all.insert(key, record).is_some());
+            }
+            next = page.next;
+        }
+        (all, repeated)
+    }
+}
+
+async fn checks_decide_by_the_total(s: &StoreFixture) {
+    assert_eq!(s.reply(s.merge(1, &[entry(US, 1, 5, 1), entry(US, 2, 3, 0)])).await.total(), 7);
+    assert!(!s.reply(s.charge(1, 5, 4, 10)).await.passes);
+    let reply = s.reply(s.charge(1, 5, 3, 10)).await;
+    assert_eq!((reply.passes, reply.counts.used, reply.others), (true, 3, 7));
+    assert_eq!(reply.epoch, EpochTag::of(s.epoch().await));
+
+    // A region whose clock is ahead does not end this region's window.
+    let ahead = Entry { label: WindowId(7), ..entry(AP, 1, 2, 0) };
+    assert_eq!(s.reply(s.merge(1, &[ahead])).await.total(), 2);
+    assert_eq!(s.used(1, 5).await, 10);
+
+    // A reset in another region arrives as refunds of all entries, this store's own included.
+    let own = entry(RegionNumber::OWN, reply.epoch.0, 3, 3);
+    let reset = s.merge(1, &[own, entry(US, 1, 5, 5), entry(US, 2, 3, 3)]);
+    assert_eq!(s.reply(reset).await.total(), 0);
+
+    // An eviction begins no epoch. The present entry returns by maximum.
+    s.reply(s.charge(2, 5, 1, 10)).await;
+    let returned = s.reply(s.merge(2, &[entry(RegionNumber::OWN, reply.epoch.0, 6, 0)])).await;
+    assert_eq!((returned.counts.used, returned.others), (6, 0));
+
+    // A refund frees this region's use only.
+    s.reply(s.merge(2, &[entry(US, 1, 4, 0)])).await;
+    let refund = Operation { work: Work::Refund { amount: 9 }, ..s.charge(2, 5, 0, 0) };
+    let refunded = s.reply(refund).await;
+    assert_eq!((refunded.refund, refunded.total()), (6, 4));
+}
+
+async fn merges_commute_and_are_idempotent(s: &StoreFixture) {
+    let own = entry(RegionNumber::OWN, 1, 1, 0);
+    let changes =
+        [entry(US, 1, 5, 0), entry(US, 1, 4, 2), entry(US, 2, 1, 0), entry(AP, 1, 9, 9), own];
+    let expected = [own, changes[3], entry(US, 1, 5, 2), changes[2]];
+    let orders: [&[usize]; 3] = [&[0, 1, 2, 3, 4], &[4, 3, 2, 1, 0], &[1, 1, 3, 0, 4, 2, 0, 3, 1]];
+    for (caller, order) in (10..).step_by(2).zip(orders) {
+        // In a command each, and all in one.
+        for at in order {
+            s.reply(s.merge(caller, &[changes[*at]])).await;
+        }
+        s.apply(order.iter().map(|at| s.merge(caller + 1, &[changes[*at]])).collect()).await;
+        for caller in [caller, caller + 1] {
+            let reply = s.reply(s.charge(caller, 5, 0, 10)).await;
+            assert_eq!((reply.entries.all(), reply.total()), (&expected[..], 5), "{order:?}");
+        }
+    }
+}
+
+async fn meters_follow_merges(s: &StoreFixture) {
+    let window = WindowBounds { starts: s.clock.store_time(), length: HOUR };
+    let bucket = Bucket::new(10, Window::new(HOUR).expect("in range"), 10).expect("it fits");
+    let used = async |rule, operation| {
+        let reply = s.reply(Operation { basis: Basis::Meter(rule), ..operation }).await;
+        reply.status.expect("a meter").used
+    };
+
+    // Counts cannot tell new use of a bucket from use that returns after a loss.
+    let rule = Rule::Bucket(window, bucket);
+    let change = |count, tokens, is_recent| {
+        let level = Some(Level { units: tokens * bucket.unit, unit: bucket.unit, debt: 0 });
+        let merge = Merge { entries: vec![entry(US, 1, count, 0)], level, is_recent };
+        s.charge(20, 5, 0, 0).merging(merge)
+    };
+    assert_eq!(used(rule, s.charge(20, 5, 2, 10)).await, 2);
+    assert_eq!(used(rule, change(3, 3, true)).await, 5, "a fresh change adds its growth");
+    assert_eq!(used(rule, change(3, 3, true)).await, 5, "once");
+    assert_eq!(used(rule, change(500, 4, false)).await, 5, "a repair brings use that has drained");
+    assert_eq!(used(rule, change(500, 7, false)).await, 7, "the higher level holds");
+    assert_eq!(used(rule, change(900, 1, true)).await, 8, "no more than the sender's level");
+
+    // A sliding window weighs the totals of two windows.
+    let before = Entry { label: WindowId(4), ..entry(US, 1, 6, 0) };
+    s.apply(vec![s.merge(21, &[before]), s.merge(21, &[entry(AP, 1, 2, 0)])]).await;
+    assert_eq!(used(Rule::SlidingWindow(window), s.charge(21, 5, 1, 10)).await, 9);
+
+    // A log takes the growth of the counts, and their refunds.
+    for (change, expected) in [((4, 0), 4), ((4, 0), 4), ((6, 0), 6), ((6, 5), 1)] {
+        let merge = s.merge(22, &[entry(US, 1, change.0, change.1)]);
+        assert_eq!(used(Rule::SlidingLog(window), merge).await, expected);
+    }
+}
+
+/// A sibling may have sent the charge of a hold already, so its rollback must survive a merge of that charge.
+async fn a_rollback_is_a_refund(s: &StoreFixture) {
+    let lasts = Micros::from_millis(50);
+    let hold = Some(HoldTerms { id: HoldId(1), lasts, on_expiry: OnExpiry::Rollback });
+    let charge = s.charge(30, 5, 0, 10);
+    let held = s.reply(Operation { work: Work::Charge { cost: 6, hold }, ..charge.clone() }).await;
+    // The caller is quiet, and only a refresh ends its hold.
+    let refresh = Operation { work: Work::Refresh, not_after: StoreTime(0), ..charge };
+    eventually(Duration::from_secs(10), "the hold ends", async || {
+        let counts = s.reply(refresh.clone()).await.counts;
+        ensure(counts == Counts { used: 6, refunded: 6 }, || format!("{counts:?}"))
+    })
+    .await;
+    let sent = entry(RegionNumber::OWN, held.epoch.0, 6, 0);
+    assert_eq!(s.reply(s.merge(30, &[sent])).await.total(), 0);
+}
+
+#[tokio::test]
+async fn every_store_merges() {
+    for (_, subject) in StoreFixture::all().await {
+        let subject = subject.in_bucket(3);
+        checks_decide_by_the_total(&subject).await;
+        merges_commute_and_are_idempotent(&subject).await;
+        meters_follow_merges(&subject).await;
+        a_rollback_is_a_refund(&subject).await;
+    }
+}
+
+#[tokio::test]
+async fn pages_have_every_record_of_a_global_limit() {
+    for (kind, mut s) in StoreFixture::all().await {
+        let mut expected = BTreeMap::new();
+        // These buckets are on three servers of a cluster. Each gets several pages.
+        for bucket in [0, 1, 3, 700, 1_023] {
+            s = s.in_bucket(bucket);
+            let merge =
+                |caller| Operation { quantity: 9, ..s.merge(caller, &[entry(US, 1, caller, 0)]) };
+            let merges: Vec<_> = (1..=384).map(merge).collect();
+            for command in merges.chunks(128) {
+                s.apply(command.to_vec()).await;
+            }
+            expected.extend(merges.iter().zip(1..).map(|(merge, used)| (merge.key, (9, used))));
+            let global = Operation { quantity: 20, ..s.charge(500, 5, 3, 20) };
+            expected.insert(global.key, (20, 3));
+            s.apply(vec![global, s.charge(501, 5, 3, 20)]).await;
+        }
+        let (records, repeated) = s.swept().await;
+        let found = records
+            .iter()
+            .map(|(key, record)| (*key, (record.quantity, record.total(WindowId(5)))));
+        assert!(found.eq(expected), "{kind}: {} records", records.len());
+        // A scan repeats keys only if the server's table shrinks.
+        assert_eq!(repeated, 0, "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn neither_long_records_nor_other_keys_stop_a_scan() {
+    let s = StoreFixture::redis().await;
+    let hold = |id| {
+        let hold = Some(HoldTerms {
+            id: HoldId(id),
+            lasts: HOUR + Micros(id),
+            on_expiry: OnExpiry::Refund,
+        });
+        Operation {
+            work: Work::Charge { cost: 1, hold },
+            quantity: 9_999,
+            ..s.charge(1, 5, 1, 9_999)
+        }
+    };
+    s.apply((1..=HOLDS_MAX as u64).map(hold).collect()).await;
+    let mut connection = s.connection().await;
+    let mut commands = redis::pipe();
+    commands.cmd("LPUSH").arg("test:a list, 16 bytes").arg("x");
+    commands.cmd("SET").arg("test:a text, 16 bytes").arg(b"\x07\xc1".repeat(1_000));
+    commands.cmd("SET").arg("test:a word, 16 bytes").arg(b"\x07\xa1x");
+    commands.query_async::<()>(&mut connection).await.expect("written");
+    let (records, _) = s.swept().await;
+    let holds = records[&s.key(1)].holds.as_ref().expect("holds").all();
+    assert_eq!((records.len(), holds.len(), holds[0].id), (1, 1, HoldId(1)), "the first to end");
+}
+
+#[tokio::test]
+async fn a_record_lives_as_long_as_its_newest_window_needs() {
+    for s in [StoreFixture::memory(), StoreFixture::redis().await] {
+        let soon = s.clock.store_time() + Micros::from_millis(500);
+        let later = Entry { label: WindowId(6), ..entry(US, 1, 4, 0) };
+        // A charge and a merge in the window before come last, and need the record for less time.
+        s.reply(s.merge(1, &[later])).await;
+        s.reply(Operation { expires: soon, ..s.charge(1, 5, 1, 10) }).await;
+        s.reply(s.charge(2, 6, 4, 10)).await;
+        s.reply(Operation { expires: soon, ..s.merge(2, &[entry(US, 1, 1, 0)]) }).await;
+        s.reply(Operation { expires: soon, ..s.merge(3, &[later]) }).await;
+        eventually(Duration::from_secs(10), "a merged record expires", async || {
+            ensure(s.used(3, 6).await == 0, || "not yet".into())
+        })
+        .await;
+        assert_eq!((s.used(1, 6).await, s.used(2, 6).await), (4, 4));
+    }
+}
+
+#[tokio::test]
+async fn after_an_old_dump_the_sum_is_exact_and_no_refund_frees_new_use() {
+    let mut s = StoreFixture::redis().await;
+    let hold = HoldTerms { id: HoldId(1), lasts: HOUR, on_expiry: OnExpiry::Refund };
+    let with = |s: &StoreFixture, caller, work| Operation { work, ..s.charge(caller, 5, 0, 99) };
+    let settle = Work::Settle { hold, keep: 3 };
+    for caller in [1, 2] {
+        s.reply(with(&s, caller, Work::Charge { cost: 8, hold: Some(hold) })).await;
+    }
+    epochs::run::<()>(&s, &["SAVE"]).await;
+    s.reply(with(&s, 1, settle)).await;
+    let last = s.reply(s.charge(1, 5, 4, 99)).await;
+    let sent = Entry { counts: last.counts, ..entry(RegionNumber::OWN, last.epoch.0, 0, 0) };
+    epochs::restart(&mut s).await;
+
+    // The store counts on from zero, has the hold again, and gets its old entry back last.
+    let first = s.reply(s.charge(1, 5, 10, 99)).await;
+    assert_eq!((first.counts.used, first.others), (10, 8));
+    assert!(s.reply(with(&s, 1, settle)).await.passes);
+    assert_eq!(s.reply(s.merge(1, &[sent])).await.total(), 3 + 4 + 10);
+
+    // In the other order the second refund ends at the old entry's use.
+    s.reply(s.charge(2, 5, 10, 99)).await;
+    s.reply(s.merge(2, &[Entry { counts: Counts { used: 8, refunded: 5 }, ..sent }])).await;
+    let settled = s.reply(with(&s, 2, settle)).await;
+    assert_eq!((settled.counts.net(), settled.others), (10, 0));
+}
+
+#[tokio::test]
+async fn callers_of_other_regions_leave_room_in_a_memory_store() {
+    let mut s = StoreFixture::memory();
+    s.store = Arc::new(Store::Memory(MemoryStore::new(64 * 8, s.clock)));
+    let fits = async |operation| match s.store.apply(&StoreCommand::new(vec![operation])).await {
+        Ok(_) => true,
+        Err(error) if error.kind == StoreFailure::Full => false,
+        Err(error) => panic!("{error}"),
+    };
+    let (mut merged, mut charged) = (0, 0);
+    for caller in 0..1_024 {
+        merged += usize::from(fits(s.merge(caller, &[entry(US, 1, 1, 0)])).await);
+    }
+    for caller in 1_024..2_048 {
+        charged += usize::from(fits(s.charge(caller, 5, 1, 10)).await);
+    }
+    assert_eq!((merged, charged), (64 * 7, 64));
+    assert!(
+        fits(s.merge(1_024, &[entry(US, 1, 1, 0)])).await,
+        "a record that is there takes merges"
+    );
+}

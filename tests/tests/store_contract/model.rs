@@ -1,0 +1,284 @@
+//! The differential test: Redis' script against the core's step, on random commands.
+
+use tidegate_core::{
+    algorithm::{Level, MeterState, Renewal, Rule},
+    store::{ENTRIES_MAX, Idempotency, Record, RecordTable, RequestId, RosterCall, RosterReply},
+    time::ClusterTime,
+};
+
+use super::*;
+
+/// A Redis, and a table that gets the same commands at the same times.
+pub(super) struct Twins<'a> {
+    redis: &'a StoreFixture,
+    table: RecordTable,
+    /// The epochs so far, the present one last.
+    epochs: Vec<StoreEpoch>,
+    seed: u64,
+}
+
+impl<'a> Twins<'a> {
+    /// The twins, and the random numbers for them. The environment variable `RANDOM_SEED` repeats a run.
+    pub(super) async fn new(redis: &'a StoreFixture) -> (Self, Xoshiro256PlusPlus) {
+        let epoch = redis.epoch_of_a_peek().await;
+        let seed = from_environment("RANDOM_SEED", rand::random());
+        let twins =
+            Self { redis, table: RecordTable::new(10_000, epoch), epochs: vec![epoch], seed };
+        (twins, Xoshiro256PlusPlus::seed_from_u64(seed))
+    }
+
+    pub(super) fn epoch(&self) -> StoreEpoch {
+        self.epochs[self.epochs.len() - 1]
+    }
+
+    /// Carries out a command in both, and returns their reply.
+    pub(super) async fn apply(&mut self, command: &StoreCommand) -> StoreReply {
+        let found = self.redis.store.apply(command).await;
+        let found =
+            found.unwrap_or_else(|error| panic!("seed {}: {error}: {command:?}", self.seed));
+        let mut expected = self.table.apply(command, found.now()).expect("room");
+        if let StoreReply::Repeated { first, .. } = &mut expected {
+            // Redis does not repeat it.
+            first.fingerprint = 0;
+        }
+        assert_eq!(found, expected, "seed {}: {command:?}", self.seed);
+        found
+    }
+
+    async fn change(&mut self, change: RosterChange) {
+        let (allowed, roster) = self.redis.change_in(self.epoch(), &change).await;
+        let expected = self.table.answer_roster(&RosterCall::Change(self.epoch(), change));
+        let found = RosterReply::Roster { epoch: self.epoch(), allowed, roster };
+        assert_eq!(found, expected, "seed {}", self.seed);
+    }
+
+    /// Begins an epoch, as after a failover: the marker gets another replication ID than its server has.
+    pub(super) async fn begin_epoch(&mut self, url: &str) {
+        let script = "redis.call('SET', KEYS[1], (string.gsub(redis.call('GET', KEYS[1]), '^2 %x+', '2 0')))";
+        let client = redis::Client::open(url).expect("a URL");
+        let mut connection = client.get_multiplexed_async_connection().await.expect("connected");
+        let mut tamper = redis::cmd("EVAL");
+        tamper.arg(script).arg(1).arg(format!("test:{{{}}}epoch", self.redis.bucket));
+        tamper.query_async::<()>(&mut connection).await.expect("changed");
+        let epoch = self.redis.epoch_of_a_peek().await;
+        assert!(epoch > self.epoch());
+        self.epochs.push(epoch);
+        self.table.begin_epoch(epoch);
+    }
+
+    /// Compares the records that a sweep reads.
+    pub(super) async fn compare_pages(&self) {
+        let (found, _) = self.redis.swept().await;
+        let expected = self.table.read_page(0, StoreTime(0));
+        assert_eq!(
+            (found.len(), expected.next),
+            (expected.records.len(), None),
+            "seed {}",
+            self.seed
+        );
+        for (key, record) in expected.records {
+            // Redis has no expiry in a record, and shortens long holds and logs.
+            let comparable = |record: &Record| {
+                let first_hold = record.holds.as_ref().map(|holds| holds.all()[0]);
+                let meter =
+                    record.meter.clone().filter(|meter| !matches!(meter.held, MeterState::Log(_)));
+                (Record { expires: StoreTime(0), holds: None, meter, ..record.clone() }, first_hold)
+            };
+            assert_eq!(
+                comparable(&found[&key]),
+                comparable(&record),
+                "seed {}: {key:?}",
+                self.seed
+            );
+        }
+    }
+
+    /// Turns an operation into a random merge, in its window or in one beside it.
+    pub(super) fn merging(
+        &self,
+        random: &mut Xoshiro256PlusPlus,
+        operation: Operation,
+    ) -> Operation {
+        let label =
+            WindowId(operation.label.0 + [2, 2, 2, 2, 1, 1, 3, 0][random.random_range(0..8)] - 2);
+        let is_flood = random.random_bool(0.01);
+        let count = if is_flood { ENTRIES_MAX } else { random.random_range(0..4) };
+        let entries = (0..count).map(|_| {
+            let region = random.random_range(0..if is_flood { 99 } else { 3 });
+            let recent = self.epochs.len().saturating_sub(random.random_range(1..3));
+            let epoch = if random.random_bool(0.1) {
+                EpochTag::ALL
+            } else {
+                EpochTag::of(self.epochs[recent])
+            };
+            let used = random.random_range(0..if is_flood { 3 } else { 9 });
+            let counts = Counts {
+                used,
+                refunded: random.random_range(0..=used) * random.random_range(0..2),
+            };
+            let mut seldom = || random.random_range(0..20_u64).saturating_sub(16);
+            Entry {
+                refused: seldom(),
+                at: ClusterTime(if seldom() > 0 { label.0 * 10 + 3 * seldom() } else { 0 }),
+                given: seldom(),
+                received: seldom(),
+                rest: seldom(),
+                ..Entry::new(RegionNumber(region), epoch, WindowId(label.0 + seldom() / 3), counts)
+            }
+        });
+        let entries = entries.collect();
+        let level = match &operation.basis {
+            Basis::Meter(Rule::Bucket(_, bucket)) if random.random_bool(0.9) => {
+                let full = bucket.capacity * bucket.unit;
+                let debt = random.random_range(0..30_u64).saturating_sub(26);
+                let units = if debt > 0 { full } else { random.random_range(0..=full) };
+                Some(Level { units, unit: bucket.unit, debt })
+            }
+            _ => None,
+        };
+        Operation { label, ..operation }.merging(Merge {
+            entries,
+            level,
+            is_recent: random.random_bool(0.7),
+        })
+    }
+}
+
+fn from_environment(name: &str, usual: u64) -> u64 {
+    std::env::var(name).ok().and_then(|number| number.parse().ok()).unwrap_or(usual)
+}
+
+/// The number of random commands: `usual`, or as many as the environment variable `RANDOM_OPERATIONS` has.
+pub(super) fn random_rounds(usual: u64) -> u64 {
+    from_environment("RANDOM_OPERATIONS", usual)
+}
+
+/// Random commands over few keys and windows, so that they collide.
+fn random_command(
+    s: &StoreFixture,
+    random: &mut Xoshiro256PlusPlus,
+    base: u64,
+    epoch: StoreEpoch,
+) -> Vec<Operation> {
+    let operations = random.random_range(1..=4);
+    (0..operations)
+        .map(|_| {
+            let label = base + random.random_range(0..4);
+            let caller = random.random_range(0..9);
+            let charge = s.charge(caller, label, 1, 20);
+            let rule = match caller {
+                0 | 1 => Some(Renewal::Bucket(Micros(7))),
+                2 | 3 => Some(Renewal::SlidingWindow(Micros(5))),
+                _ => None,
+            };
+            let used = random.random_range(0..6) * if random.random_bool(0.05) { 4_000 } else { 1 };
+            let hold = HoldTerms {
+                id: HoldId(random.random_range(1..20)),
+                lasts: Micros::from_secs(3_600),
+                on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
+                    [random.random_range(0..3)],
+            };
+            Operation {
+                work: match random.random_range(0..19) {
+                    0 => Work::Peek,
+                    1 | 2 => Work::Lift,
+                    3 | 4 => Work::Transfer {
+                        to: RegionNumber(random.random_range(1..4)),
+                        total: random.random_range(0..12),
+                    },
+                    5 => Work::Refund { amount: random.random_range(1..8) },
+                    6 => Work::Settle { hold, keep: random.random_range(0..8) },
+                    7 => Work::Confirm { hold },
+                    8 => Work::Extend { hold, keep: random.random_range(0..8) },
+                    9 | 10 => Work::Report { cost: random.random_range(0..20) },
+                    11 => Work::Refresh,
+                    _ => Work::Charge {
+                        cost: random.random_range(0..8),
+                        hold: random.random_bool(0.3).then_some(hold),
+                    },
+                },
+                basis: if rule.is_some() || random.random_bool(0.5) {
+                    Basis::Rights(accounts::random_request(random, label, epoch, rule).into())
+                } else {
+                    Basis::Count
+                },
+                max_used: random.random_range(0..40)
+                    * if random.random_bool(0.1) { 1_000 } else { 1 },
+                floor: if random.random_bool(0.2) {
+                    Counts { used, refunded: random.random_range(0..=used) }
+                } else {
+                    Counts::default()
+                },
+                quantity: random.random_range(0..3),
+                refused: random.random_range(0..9_u64).saturating_sub(6),
+                max_held: random.random_range(0..100),
+                enforce: random.random_bool(0.8),
+                not_before: if random.random_bool(0.02) {
+                    charge.not_after
+                } else {
+                    charge.not_before
+                },
+                ..charge
+            }
+        })
+        .collect()
+}
+
+#[tokio::test]
+async fn redis_answers_as_memory_does() {
+    let s = StoreFixture::redis().await;
+    answers_as_memory_does(&s, &s.redis.as_ref().expect("a server").url()).await;
+}
+
+#[tokio::test]
+async fn a_cluster_answers_as_memory_does() {
+    let s = StoreFixture::cluster().await.in_bucket(700);
+    let port = s.servers().server(s.place().await.1).port();
+    answers_as_memory_does(&s, &format!("redis://127.0.0.1:{port}")).await;
+}
+
+/// `url` is that of the server with the records.
+async fn answers_as_memory_does(redis: &StoreFixture, url: &str) {
+    let (mut twins, mut random) = Twins::new(redis).await;
+    for round in 0..random_rounds(5_000) {
+        let base = 100 + round / 40;
+        match round % 1_000 {
+            // In each epoch, windows from some point on are open, and later all are.
+            0 => twins.change(accounts::begin(None, (base + 3) * 10)).await,
+            400 => twins.change(RosterChange::Open).await,
+            999 => twins.begin_epoch(url).await,
+            _ if random.random_bool(0.02) => {
+                twins.change(accounts::random_change(&mut random, base)).await;
+            }
+            _ if random.random_bool(0.02) => twins.compare_pages().await,
+            _ => {}
+        }
+        let mut operations = random_command(redis, &mut random, base, twins.epoch());
+        if random.random_bool(0.35) {
+            as_usual_charges(&mut operations, &mut random);
+        }
+        if random.random_bool(0.2) {
+            operations = operations.into_iter().map(|o| twins.merging(&mut random, o)).collect();
+        }
+        let once = random.random_bool(0.05).then(|| Idempotency {
+            id: RequestId([1, random.random_range(0..9)]),
+            fingerprint: 1,
+            nonce: round,
+            ttl: Micros::from_secs(3_600),
+            refusals: true,
+        });
+        twins.apply(&StoreCommand { once, ..StoreCommand::new(operations) }).await;
+    }
+}
+
+/// Makes all operations charges of fixed windows, for which the script has a path of its own. Most get records that
+/// never have more than counts.
+fn as_usual_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
+    for operation in operations {
+        operation.basis = Basis::Count;
+        operation.work = Work::Charge { cost: random.random_range(0..8), hold: None };
+        if random.random_bool(0.8) {
+            operation.key.limit = LimitId(u32::MAX);
+        }
+    }
+}
