@@ -203,6 +203,11 @@ class Nginx(Server):
             events {{ worker_connections 1024; }}
             http {{
                 access_log off;
+                client_body_temp_path {directory};
+                proxy_temp_path {directory};
+                fastcgi_temp_path {directory};
+                uwsgi_temp_path {directory};
+                scgi_temp_path {directory};
                 keepalive_requests {PLENTY};
                 limit_req_zone $http_x_api_key zone=callers:64m rate=1000000r/s;
                 server {{
