@@ -107,6 +107,8 @@ async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their
         cluster.redis(region).wipe().await;
     }
     for GlobalPolicy { route, .. } in &policies {
+        // A repair takes the higher of two levels, so a bucket would forgive use that arrives before it is healed.
+        all_refuse(route, 10).await;
         passes("us-0", route, 8).await;
         all_refuse(route, 2).await;
     }
