@@ -142,7 +142,7 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
     })
     .await;
     eventually(SOON, "the reason is shown", is_shown).await;
-    // Without traffic, the writes of what was admitted meanwhile are the breaker's trial calls.
+    // The node retries writing its sums. These calls probe the breaker, even without traffic.
     served.node.metric_reaches(r#"tidegate_breaker_opened_total{reason="probe"}"#, 1.0).await;
     eventually(SOON, "the reason stays", is_shown).await;
 }

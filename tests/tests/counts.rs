@@ -355,7 +355,7 @@ async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
     cluster.redis_mut("eu").kill().unwrap();
     let new = [("api_key", "new"), GLOBAL[1]];
     for node in cluster.nodes_in("eu") {
-        // Each node has half of what is left.
+        // 60 units remain, and each of the two nodes may admit 30.
         assert_eq!(node.spend(&GLOBAL, 50).await, 30, "{}", node.name);
         assert_eq!(node.spend(&new, 50).await, 45, "{}", node.name);
     }

@@ -98,7 +98,7 @@ async fn meters_follow_merges(s: &StoreFixture) {
         reply.status.expect("a meter").used
     };
 
-    // Counts cannot tell new use of a bucket from use that returns after a loss.
+    // A higher count may be new use or restored use. So a bucket's change also has a level.
     let rule = Rule::Bucket(window, bucket);
     let change = |count, tokens, is_recent| {
         let level = Some(Level { units: tokens * bucket.unit, unit: bucket.unit, debt: 0 });

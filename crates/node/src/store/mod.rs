@@ -134,7 +134,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Why a server has not answered. The same cursor can be read again.
+    /// If a server does not answer. The caller may retry with the same cursor.
     pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
         match self {
             Self::Memory(memory) => Ok(memory.read_page(cursor)),

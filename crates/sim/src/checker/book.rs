@@ -452,7 +452,7 @@ impl Book {
         closed
     }
 
-    /// Takes all entries that a region's store has of a key. Of a window that is over, the book keeps the most.
+    /// Notes a key's entries in a region's store. For an ended window, the book keeps the highest counts.
     fn read_record(
         &mut self,
         at: SimTime,

@@ -1,8 +1,8 @@
 //! Conservation: every admission is counted exactly once, in the store of its region.
 //!
 //! Never more: no copy of an entry exceeds what its store has charged, and a node's sums do not exceed what it admitted
-//! without the store. Never less: at the end, a store has all sums of its living nodes, and all of its own use that one
-//! of them has cached. And a client receives what the store decided.
+//! without the store. Never less: at the end, a store has all sums of its running nodes. It also has all its own use
+//! that these nodes have cached. Each client receives the store's decision.
 //!
 //! These are the exceptions, as in the design:
 //! - A call that was under way when the store failed may be counted twice.

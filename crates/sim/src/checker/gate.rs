@@ -1,7 +1,7 @@
 //! The gate: no single decision admits more than the counts at hand allow, in fixed windows without rights.
 //!
 //! After a step that admits a request, all entries of the store's record together are within the quantity. So a window
-//! exceeds its limit only by counts that were under way or lost, and by what was admitted without a store.
+//! exceeds its limit only by late or lost counts, and by admissions without a store.
 //!
 //! Without the store, `closed` admits nothing. `degrade` stays within the quantity by what its node has cached.
 

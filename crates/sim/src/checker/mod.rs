@@ -138,7 +138,7 @@ pub enum Observation<'a> {
     },
     /// A node sent false counts.
     Lied {
-        /// Of which key.
+        /// The key of these counts.
         key: usize,
         /// In which window.
         window_id: WindowId,
