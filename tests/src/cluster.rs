@@ -329,7 +329,8 @@ impl Cluster {
             let status = node.ended().await;
             assert_eq!(status.code(), Some(0), "{}: {status}", node.node.name);
         }
-        assert!(!self.logs().contains("panicked"));
+        let logs = self.logs();
+        assert_eq!(logs.lines().find(|line| line.contains("panicked")), None);
     }
 
     /// Sends checks to all nodes in turn until `least` are admitted, and then until all nodes refuse.

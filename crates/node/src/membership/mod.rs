@@ -223,11 +223,16 @@ impl Membership {
             *facts != before
         });
     }
+
+    /// Ends gossip. Call it before the runtime shuts down: chitchat reports a cancelled task as a panic.
+    pub fn stop(&self) {
+        self.task.abort();
+    }
 }
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        self.task.abort();
+        self.stop();
     }
 }
 

@@ -162,7 +162,7 @@ impl ReplicationDriver {
             () = stop => {}
         }
         let network = self.network();
-        let Some((transport, _)) = &network.0 else { return Ok(()) };
+        let Some((transport, membership)) = &network.0 else { return Ok(()) };
         if let Ok(ended) = time::timeout(HAND_OVER_MAX, self.run_until(Self::may_end)).await {
             ended?;
         }
@@ -176,6 +176,7 @@ impl ReplicationDriver {
         time::sleep(LAST_FRAMES).await;
         // Checked first, since `close` ends the transport too.
         let failure = self.network.transport_down().now_or_never();
+        membership.stop();
         transport.close().await;
         failure.map_or(Ok(()), Err)
     }
