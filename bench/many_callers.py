@@ -60,7 +60,14 @@ class RedisCluster:
         return sum(int(line.split(":")[1]) for line in used if line.startswith("used_memory:"))
 
     def records(self):
-        return sum(map(int, self.query("dbsize")))
+        """Estimates the records from the hashes of a sample of keys. Reading all keys would hold up the servers."""
+        sample = """local keys, fields = redis.call('DBSIZE'), 0
+            for _ = 1, math.min(keys, 1000) do
+                local key = redis.call('RANDOMKEY')
+                if key and key:match('}%x+$') then fields = fields + redis.call('HLEN', key) end
+            end
+            return math.floor(fields * keys / math.max(1, math.min(keys, 1000)))"""
+        return sum(map(int, self.query("eval", sample, "0")))
 
     def end(self):
         for server in self.servers:

@@ -41,7 +41,7 @@ provide() {
         [[ -e /usr/lib/nginx/modules/ngx_http_lua_module.so || -x "$tools/bin/nginx" ]] || from_debian nginx \
             "nginx libnginx-mod-http-ndk libnginx-mod-http-lua lua-resty-core lua-resty-lrucache" nginx
         ;;
-    caddy | haproxy | wrk | curl) found "$1" || from_debian "$1" "$1" "$1" ;;
+    caddy | haproxy | nutcracker | wrk | curl) found "$1" || from_debian "$1" "$1" "$1" ;;
     ip) found ip || from_debian ip iproute2 ip ;;
     protoc) found protoc || from_debian protoc protobuf-compiler protoc ;;
     systemd-analyze) found systemd-analyze || from_debian systemd systemd systemd-analyze ;;

@@ -371,8 +371,13 @@ impl Drop for GatewaySetup {
 
 /// Replaces the ports of the pages by these.
 pub fn with_ports(text: &str, ports: &[u16; 6]) -> String {
+    replace_ports(text, &PORTS, ports)
+}
+
+/// Replaces each port of an example by the real one with the same index.
+pub(crate) fn replace_ports(text: &str, examples: &[&str], ports: &[u16]) -> String {
     // In two steps, since a real port may contain one of the others.
-    let marked = PORTS
+    let marked = examples
         .iter()
         .enumerate()
         .fold(text.to_owned(), |text, (index, port)| text.replace(port, &format!("<{index}>")));

@@ -19,6 +19,7 @@ pub mod programs;
 pub mod prometheus;
 pub mod raw_client;
 pub mod redis_cluster;
+pub mod redis_proxy;
 pub mod redis_server;
 pub mod replay;
 pub mod sentinel;

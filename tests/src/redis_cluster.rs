@@ -3,6 +3,8 @@
 use std::ops::Range;
 
 use redis::FromRedisValue;
+use tidegate_core::store::CallerBucket;
+use tidegate_node::store::hash_tag;
 
 use crate::{SOON, ensure, eventually, ports::BUS_BEHIND, redis_server::RedisServer};
 
@@ -170,15 +172,14 @@ impl RedisCluster {
 
     /// The slot of a bucket of callers.
     pub async fn slot_of_bucket(&self, bucket: u16) -> u16 {
-        self.slot_of(&format!("{{{bucket}}}")).await
+        self.slot_of(&format!("{{{}}}", hash_tag(CallerBucket(bucket)))).await
     }
 
-    /// The slots in which a server has records of a namespace.
-    pub async fn slots_of(&self, namespace: &str, at: usize) -> Vec<u16> {
-        let keys: Vec<String> = self.command(at, &["KEYS", &format!("{namespace}:{{*}}*")]).await;
+    /// The slots in which a server has records.
+    pub async fn slots_of(&self, at: usize) -> Vec<u16> {
         let mut slots = Vec::new();
-        for key in keys.iter().filter(|key| !key.ends_with("}epoch")) {
-            slots.push(self.slot_of(key).await);
+        for record in self.servers[at].records().await {
+            slots.push(self.slot_of(&record.hash).await);
         }
         slots.sort_unstable();
         slots.dedup();

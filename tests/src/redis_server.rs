@@ -1,6 +1,7 @@
 //! A Redis server for one test.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io,
     path::Path,
@@ -8,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use redis::FromRedisValue;
+use redis::{FromRedisValue, Value};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time;
@@ -24,6 +25,19 @@ pub struct RedisServer {
     more: Vec<String>,
 }
 
+/// A caller's record under one limit, as a server stores it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredRecord {
+    /// The key of its hash.
+    pub hash: String,
+    /// Its field in that hash.
+    pub field: Vec<u8>,
+    /// Its bytes.
+    pub value: Vec<u8>,
+}
+
+/// The commands that one or another rented Redis lacks, at least within scripts.
+const RESTRICTED: [&str; 6] = ["INFO", "TIME", "SCRIPT", "CONFIG", "SCAN", "CLUSTER"];
 /// How often a starting server is probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -31,6 +45,11 @@ impl RedisServer {
     /// Starts a server and waits until it answers.
     pub async fn start() -> io::Result<Self> {
         Self::start_with(&[]).await
+    }
+
+    /// Starts a server without any of the commands that rented servers restrict.
+    pub async fn start_restricted() -> io::Result<Self> {
+        Self::start_with(&RESTRICTED.map(|name| ["--rename-command", name, ""]).concat()).await
     }
 
     /// Starts a server with further arguments, and waits until it answers.
@@ -114,6 +133,43 @@ impl RedisServer {
             command.arg(word.as_ref());
         });
         command.query_async(&mut connection).await
+    }
+
+    /// All its records, of any namespace, in the order of their names.
+    ///
+    /// # Panics
+    ///
+    /// If it does not answer.
+    pub async fn records(&self) -> Vec<StoredRecord> {
+        const ALL: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', ARGV[1])) do \
+                           all[#all + 1] = {key, redis.call('HGETALL', key)} end return all";
+        let pattern = format!("*}}{}", "[0-9a-f]".repeat(12));
+        let hashes = self.command::<Vec<Value>>(&["EVAL", ALL, "0", &pattern]).await;
+        let mut records = Vec::new();
+        for hash in hashes.expect("it answers") {
+            let (hash, fields): (String, BTreeMap<Vec<u8>, Vec<u8>>) =
+                redis::from_redis_value(hash).expect("a key and its fields");
+            let record = |(field, value)| StoredRecord { hash: hash.clone(), field, value };
+            // The field without a name is the header of the hash.
+            records.extend(fields.into_iter().filter(|(field, _)| !field.is_empty()).map(record));
+        }
+        records.sort();
+        records
+    }
+
+    /// The epoch in each of its markers, by the marker's key.
+    ///
+    /// # Panics
+    ///
+    /// If it does not answer.
+    pub async fn epochs(&self) -> BTreeMap<String, u64> {
+        let mut epochs = BTreeMap::new();
+        for key in self.command::<Vec<String>>(&["KEYS", "*}epoch"]).await.expect("it answers") {
+            let text: String = self.command(&["HGET", &key, "marker"]).await.expect("a marker");
+            let epoch = text.split(' ').nth(2).and_then(|epoch| epoch.parse().ok());
+            epochs.insert(key, epoch.expect("the third word is the epoch"));
+        }
+        epochs
     }
 
     /// The memory of all its keys, in bytes. Unlike `INFO`, it leaves out the server's own buffers.

@@ -25,12 +25,21 @@ impl Sentinel {
     ///
     /// If it cannot be started.
     pub fn of(primary: u16) -> Self {
+        Self::with(primary, "")
+    }
+
+    /// Monitors the primary at a port, with further lines of configuration.
+    ///
+    /// # Panics
+    ///
+    /// If it cannot be started.
+    pub fn with(primary: u16, more: &str) -> Self {
         let home = tempfile::tempdir().expect("a folder");
         let port = RedisPort::claim();
         let file = home.path().join("sentinel.conf");
         let text = format!(
             "port {}\nbind 127.0.0.1\ndir {}\nsentinel monitor main 127.0.0.1 {primary} 1\n\
-             sentinel down-after-milliseconds main 1500\nsentinel failover-timeout main 2000\n",
+             sentinel down-after-milliseconds main 1500\nsentinel failover-timeout main 2000\n{more}",
             port.number,
             home.path().display()
         );

@@ -1,12 +1,11 @@
 //! A Redis whose clock can be set.
 //!
-//! A server's clock is the machine's, so the test changes the clock where nodes read it: in the script of checks. A
-//! proxy replaces the script by one that adds an offset, which is stored in a key. The new script subtracts it again
-//! when it sets the expiry of a record. No other command of a node depends on time.
+//! A server's clock is the machine's, so the test changes the clock where nodes read it: in their scripts. A proxy
+//! replaces each script by one that adds an offset, which is stored in a key. No other command of a node depends on time.
 
-use std::{io, net::SocketAddr};
+use std::{collections::HashMap, io, net::SocketAddr, sync::Arc};
 
-use tidegate_node::store::STEP_SCRIPT;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{
@@ -22,6 +21,9 @@ use crate::redis_server::RedisServer;
 const AHEAD: &str = "clock-ahead";
 /// The key of a stopped clock's time, in microseconds since 1970.
 const AT: &str = "clock-at";
+
+/// The SHA-1 of each replaced script, and that of its replacement.
+type Hashes = Mutex<HashMap<Vec<u8>, Vec<u8>>>;
 
 /// A `redis-server` for one test, whose clock can be set.
 #[derive(Debug)]
@@ -41,9 +43,10 @@ impl SkewedRedis {
         let server = RedisServer::start().await?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let (address, port) = (listener.local_addr()?, server.port());
+        let hashes = Arc::<Hashes>::default();
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(forward(client, port));
+                tokio::spawn(forward(client, port, Arc::clone(&hashes)));
             }
         });
         Ok(Self { server, address, task })
@@ -112,12 +115,8 @@ impl Drop for SkewedRedis {
     }
 }
 
-/// The script with a clock of its own.
-fn skewed() -> String {
-    let put = |text: &str, old: &str, new: &str| {
-        assert_eq!(text.matches(old).count(), 1, "`{old}` is in the script");
-        text.replace(old, new)
-    };
+/// A script with a clock of its own; `None` if the text reads no clock.
+fn skewed(script: &str) -> Option<String> {
     let time = "local time = redis.call('TIME')\n";
     let ahead = format!("{time}local ahead = tonumber(redis.call('GET', '{AHEAD}') or 0)\n");
     let still = format!(
@@ -127,27 +126,29 @@ fn skewed() -> String {
          time[2] = still % 1000000\n\
          end\n"
     );
-    let text = put(STEP_SCRIPT, time, &format!("{ahead}{still}time[1] = time[1] + ahead\n"));
-    let end = "math.ceil(expires / 1000)";
-    put(&text, end, &format!("{end} - ahead * 1000"))
+    script
+        .contains(time)
+        .then(|| script.replace(time, &format!("{ahead}{still}time[1] = time[1] + ahead\n")))
 }
 
-/// Forwards commands with the script replaced, and answers unchanged.
-async fn forward(client: TcpStream, port: u16) {
+/// Forwards commands with their scripts replaced, and answers unchanged.
+async fn forward(client: TcpStream, port: u16, hashes: Arc<Hashes>) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let (from_client, mut to_client) = client.into_split();
     let (mut from_server, to_server) = server.into_split();
     tokio::select! {
-        _ = pass_on(from_client, to_server) => {}
+        _ = pass_on(from_client, to_server, &hashes) => {}
         _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
     }
 }
 
-async fn pass_on(client: OwnedReadHalf, mut server: OwnedWriteHalf) -> io::Result<()> {
-    let skewed = skewed();
-    let hash = |text: &str| redis::Script::new(text).get_hash().to_owned();
-    let replaced = [(hash(STEP_SCRIPT), hash(&skewed)), (STEP_SCRIPT.to_owned(), skewed)];
+async fn pass_on(
+    client: OwnedReadHalf,
+    mut server: OwnedWriteHalf,
+    hashes: &Hashes,
+) -> io::Result<()> {
+    let hash = |text: &str| redis::Script::new(text).get_hash().as_bytes().to_vec();
     let mut client = BufReader::new(client);
     loop {
         let mut command = Vec::new();
@@ -158,10 +159,16 @@ async fn pass_on(client: OwnedReadHalf, mut server: OwnedWriteHalf) -> io::Resul
             let mut word = vec![0; length + 2];
             client.read_exact(&mut word).await?;
             word.truncate(length);
-            let other = replaced.iter().find(|(old, _)| old.as_bytes() == word);
-            let word = other.map_or(&*word, |(_, new)| new.as_bytes());
+            if let Ok(script) = str::from_utf8(&word)
+                && let Some(other) = skewed(script)
+            {
+                hashes.lock().insert(hash(script), hash(&other));
+                word = other.into_bytes();
+            } else if let Some(other) = hashes.lock().get(&word) {
+                word.clone_from(other);
+            }
             command.extend(format!("${}\r\n", word.len()).into_bytes());
-            command.extend([word, b"\r\n"].concat());
+            command.extend([&word[..], b"\r\n"].concat());
         }
         server.write_all(&command).await?;
     }
@@ -182,6 +189,6 @@ mod tests {
 
     #[test]
     fn the_script_works_with_another_clock() {
-        assert!(skewed().len() > STEP_SCRIPT.len());
+        assert!(skewed(tidegate_node::store::STEP_SCRIPT).is_some());
     }
 }

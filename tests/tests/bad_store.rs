@@ -20,8 +20,6 @@ use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 /// How soon a node must notice a changed setting of Redis. It checks them every 10 s.
 const LOOKED: Duration = Duration::from_secs(25);
-/// Bytes of a record's key after the prefix.
-const HASH_BYTES: usize = 16;
 const POLICIES: &str = r#"
 [[policy]]
 name = "degrade"
@@ -147,21 +145,6 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
     eventually(SOON, "the reason stays", is_shown).await;
 }
 
-/// Otherwise no node of a region would be used if its Redis and all nodes restart together.
-#[tokio::test]
-async fn load_balancers_use_a_node_that_has_never_reached_its_redis() {
-    let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let store = "kind = \"redis\"\nurl = \"redis://127.0.0.1:1/0\"";
-    let config = site.config_alone(&place, store).replace("[listen]", "[listen]\nhealth = true");
-    let served = site.serve(&place, &config);
-    served.node.accepts(SOON).await;
-    let ready = served.node.request(hyper::Method::GET, "/readyz", &[], "").await;
-    assert_eq!(ready.status, 200, "{}", ready.text());
-    assert_eq!(admitted_without_store(&served.node, "/open").await, 8);
-    served.stop().await;
-}
-
 #[tokio::test]
 async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears() {
     let site = Site::new(POLICIES);
@@ -217,11 +200,9 @@ async fn redis_errors_about_a_record_are_logged_and_hidden_from_callers() {
     let served = site.serve_ready(&place, &site.config_with(&place, &[], &store)).await;
     let node = &served.node;
     assert_eq!(node.spend(&[("api_key", "k"), ("route", "/closed")], 1).await, 1);
-    let keys: Vec<Vec<u8>> = redis.command(&["KEYS", "tidegate:*"]).await.unwrap();
-    let is_record = |key: &&Vec<u8>| key.len() == "tidegate:".len() + HASH_BYTES;
-    let record = &keys.iter().find(is_record).expect("there is a record")[..];
-    let _: i64 = redis.command(&[&b"DEL"[..], record]).await.unwrap();
-    let _: i64 = redis.command(&[&b"LPUSH"[..], record, b"something else"]).await.unwrap();
+    let hash = redis.records().await.remove(0).hash;
+    let _: i64 = redis.command(&["DEL", &hash]).await.unwrap();
+    let _: i64 = redis.command(&["LPUSH", &hash, "something else"]).await.unwrap();
 
     let usage =
         node.request(hyper::Method::GET, "/v1/usage?api_key=k&route=/closed", &[], "").await;

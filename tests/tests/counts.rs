@@ -269,18 +269,14 @@ async fn a_replica_that_was_behind_gets_its_counts_back() {
 async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request() {
     let mut cluster = ClusterBuilder::new(&REGIONS, POLICIES).redis(1).start().await;
     cluster.wait_for_stores().await;
-    let keys = async |cluster: &Cluster| {
-        cluster.redis("eu").command::<Vec<Vec<u8>>>(&["KEYS", "*"]).await.unwrap()
-    };
-    let others = keys(&cluster).await;
     for name in ["us-0", "ap-0"] {
         assert_eq!(cluster.node(name).spend(&GLOBAL, 40).await, 40);
     }
     cluster.wait_for_usage(&GLOBAL, &[("us", 40), ("ap", 40)]).await;
     empty_caches(&mut cluster, "eu").await;
     wait_until_replicated(&cluster).await;
-    for key in keys(&cluster).await.iter().filter(|key| !others.contains(key)) {
-        cluster.redis("eu").command::<()>(&[b"DEL", &key[..]]).await.unwrap();
+    for record in cluster.redis("eu").records().await {
+        cluster.redis("eu").command::<()>(&["DEL", &record.hash]).await.unwrap();
     }
 
     // Only time makes a caller quiet. For a second, what a region lacks is taken to be on its way.

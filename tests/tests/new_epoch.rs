@@ -1,6 +1,5 @@
 //! Running nodes restore the counts of a store that has lost them, without any check.
 
-use redis::aio::MultiplexedConnection;
 use tidegate_tests::{
     SOON, ensure, eventually,
     redis_server::RedisServer,
@@ -25,16 +24,11 @@ scope = "global"
 consistency = "plain"
 "#;
 
-async fn keys_in(redis: &mut MultiplexedConnection) -> u64 {
-    redis::cmd("DBSIZE").query_async(redis).await.expect("answered")
-}
-
 #[tokio::test]
 async fn a_new_node_finds_the_counts_that_another_one_restored() {
     let site = Site::new(POLICIES);
     let (one, other) = (site.place("eu", "eu-0"), site.place("eu", "eu-1"));
     let redis = RedisServer::start().await.unwrap();
-    let mut connection = redis.connection().await.unwrap();
     // Without seeds, the first node never sends anything to the second.
     let store = store_with_long_timeout(&redis.url());
     let served = site.serve_ready(&one, &site.config_with(&one, &[], &store)).await;
@@ -43,15 +37,15 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
         let caller = [(caller[0].0, caller[0].1.as_str())];
         assert!(served.node.check(&caller, 1 + n % 9).await.allowed);
     }
-    let before = keys_in(&mut connection).await;
-    assert_eq!(before, 2 * KEYS + 1, "two records for each, and the marker");
+    let before = redis.records().await.len() as u64;
+    assert_eq!(before, 2 * KEYS, "two records for each");
     let epoch = served.node.metric("tidegate_store_epoch").await.unwrap();
 
-    redis::cmd("FLUSHALL").query_async::<()>(&mut connection).await.unwrap();
+    redis.wipe().await;
     // Without any request.
     eventually(SOON, "the records are back", async || {
-        let now = keys_in(&mut connection).await;
-        ensure(now == before, || format!("{now} of {before} keys"))
+        let now = redis.records().await.len() as u64;
+        ensure(now == before, || format!("{now} of {before} records"))
     })
     .await;
     eventually(SOON, "the metric counts them", async || {
@@ -89,15 +83,12 @@ async fn a_user_without_permissions_keeps_the_node_unready_and_they_are_named() 
     let site = Site::new(POLICIES);
     let place = site.place("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    let mut connection = redis.connection().await.unwrap();
-    let mut user = redis::cmd("ACL");
-    user.arg("SETUSER").arg("gate").arg(&["on", ">word", "~tidegate:*", "+evalsha", "+get"]);
-    user.query_async::<()>(&mut connection).await.unwrap();
+    let user = ["ACL", "SETUSER", "gate", "on", ">word", "~tidegate:*", "+@all", "-pttl", "-hset"];
+    redis.command::<()>(&user).await.unwrap();
     let url = redis.url().replace("redis://", "redis://gate:word@");
     let store = store_with_long_timeout(&url);
     let served = site.serve(&place, &site.config_alone(&place, &store));
-    let missing =
-        "+script|load, +time, +info, +scan, +pttl on keys ~tidegate:*, +set on keys ~tidegate:*";
+    let missing = "lacks the permissions +pttl, +hset";
     eventually(SOON, "the node names the missing permissions", async || {
         let (status, body) = served.node.readyz().await?;
         let reasons = body["reasons"].to_string();
@@ -109,16 +100,7 @@ async fn a_user_without_permissions_keeps_the_node_unready_and_they_are_named() 
     let check = served.node.check(&[("api_key", "k")], 1).await;
     assert!(check.degraded, "{check:?}");
 
-    let mut user = redis::cmd("ACL");
-    user.arg("SETUSER").arg("gate").arg(&[
-        "+script|load",
-        "+time",
-        "+info",
-        "+scan",
-        "+pttl",
-        "+set",
-    ]);
-    user.query_async::<()>(&mut connection).await.unwrap();
+    redis.command::<()>(&["ACL", "SETUSER", "gate", "+pttl", "+hset"]).await.unwrap();
     served.node.ready(SOON).await;
     eventually(SOON, "it is charged afterwards", async || {
         let used = served.node.used(&[("api_key", "k")]).await?;

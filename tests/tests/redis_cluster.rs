@@ -78,7 +78,7 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     load.wait_until("there are records", |results| results.admitted() >= CALLERS as u64).await;
     eventually(SOON, "all is spent", async || {
         for from in 0..3 {
-            for slot in redis.slots_of("tidegate", from).await {
+            for slot in redis.slots_of(from).await {
                 moves += usize::from(!is_spent());
                 redis.move_slot(slot, from, (from + 1) % 3).await;
             }

@@ -2,12 +2,13 @@
 
 use std::{fs, path::Path};
 
-use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use tidegate_node::certs;
 use tidegate_tests::{
     SOON, ensure, eventually,
     ports::RedisPort,
     redis_server::RedisServer,
+    sentinel::Sentinel,
     site::{LONG_TIMEOUT, Site, TestNode},
 };
 
@@ -123,6 +124,77 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
     served.stop().await;
 }
 
+/// The sentinel reports an address, and the certificate has only a name.
+#[tokio::test]
+async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certificate() {
+    let site = Site::new(POLICIES);
+    let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained); // as openssl makes it
+    let key = KeyPair::generate().expect("a key");
+    let cert = site.write("own.pem", &params.self_signed(&key).expect("a certificate").pem());
+    let key = site.write("own.key", &key.serialize_pem());
+    let (cert, key) = (cert.to_str().expect("text"), key.to_str().expect("text"));
+    let (of_server, of_sentinel) = (RedisPort::claim(), RedisPort::claim());
+    let settings = |port: &RedisPort| {
+        let port = port.number.to_string();
+        [
+            ("port", &*port),
+            ("cert-file", cert),
+            ("key-file", key),
+            ("ca-cert-file", cert),
+            ("replication", "yes"),
+            ("auth-clients", "no"),
+        ]
+        .map(|(name, value)| format!("tls-{name} {value}\n"))
+        .concat()
+    };
+    let file = site.write("tls.conf", &settings(&of_server));
+    let _redis = RedisServer::start_with(&["--include", file.to_str().expect("text")])
+        .await
+        .expect("redis-server");
+    let _sentinel =
+        Sentinel::with(of_server.number, &(settings(&of_sentinel) + "requirepass right"));
+    site.write("right", "right");
+    site.write("wrong", "wrong");
+    let store = |host: &str, more: &str| {
+        format!(
+            "url = 'rediss-sentinel://{host}:{}/main'\nca = 'own.pem'\n{more}\n",
+            of_sentinel.number
+        )
+    };
+    let right = "sentinel_password_file = 'right'";
+    for (name, store, admitted) in [
+        ("eu-0", store("localhost", right), 2),
+        ("eu-1", store("127.0.0.1", right) + "tls_name = 'localhost'\n", 1),
+    ] {
+        let served = serve(&site, name, &store);
+        served.node.ready(SOON).await;
+        assert_eq!(served.node.spend(&KEY, 2).await, admitted);
+        served.stop().await;
+    }
+    for (name, store, why) in [
+        (
+            "eu-2",
+            store("localhost", ""),
+            "it requires a password: set `store.sentinel_password_file`",
+        ),
+        (
+            "eu-3",
+            store("localhost", "sentinel_password_file = 'wrong'"),
+            "password in `store.sentinel_password_file`",
+        ),
+        ("eu-4", store("localhost", right) + "tls_name = 'other'\n", "not valid for name"),
+    ] {
+        let served = serve(&site, name, &store);
+        eventually(SOON, why, async || {
+            let (status, body) = served.node.readyz().await?;
+            ensure(status == 503 && body["reasons"].to_string().contains(why), || body.to_string())
+        })
+        .await;
+        served.stop().await;
+    }
+}
+
 #[tokio::test]
 async fn a_url_with_the_wrong_scheme_for_tls_is_reported() {
     let site = Site::new(POLICIES);
@@ -174,7 +246,9 @@ async fn a_missing_or_invalid_certificate_stops_the_start() {
 async fn a_cluster_over_tls_requires_certificates_too() {
     let site = Site::new(POLICIES);
     let folder = site.authority("redis-ca");
-    let of_cluster = ["--cluster-enabled", "yes", "--tls-cluster", "yes"];
+    // The certificate does not have this address, only the name in the URL.
+    let of_cluster =
+        ["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-announce-ip", "127.0.0.2"];
     let (redis, tls) = server_with(&folder, &of_cluster).await;
     let port = tls.number;
     redis.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.expect("it takes slots");
@@ -187,7 +261,7 @@ async fn a_cluster_over_tls_requires_certificates_too() {
     .await;
     let of = |name: &str| folder.join(name).display().to_string();
     let (ca, cert, key) = (of(certs::CA_CERT_FILE), of("node.pem"), of("node.key"));
-    let url = format!("url = \"rediss-cluster://127.0.0.1:{port}\"\n");
+    let url = format!("url = \"rediss-cluster://localhost:{port}\"\n");
     let whole = format!("{url}ca = \"{ca}\"\ncert = \"{cert}\"\nkey = \"{key}\"\n");
     let served = serve(&site, "eu-0", &whole);
     served.node.ready(SOON).await;

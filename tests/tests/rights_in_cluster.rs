@@ -78,6 +78,8 @@ async fn until_normal(load: &CheckLoad, after: &str) {
 async fn a_node_that_joins_its_region_waits_for_its_admission() {
     let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
     let mut cluster = regions_on(&eu, &us, POLICIES).prepare().await;
+    // One server answers late. The new region must wait for it, and not take the other buckets for lost.
+    eu.command::<()>(1, &["CLIENT", "PAUSE", "3000"]).await;
     cluster.spawn("eu-0");
     cluster.start_regions(&["us"]).await;
     let caller = [("api_key", "k"), ("route", "/")];
@@ -106,14 +108,9 @@ async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
     let load = CheckLoad::open(cluster.nodes(), &flows, 1);
     until_normal(&load, "the start").await;
 
-    let mut moved = 0;
     for from in [0, 1, 2] {
-        for slot in eu.slots_of("tidegate", from).await {
-            // Most slots have only a marker.
-            if moved < 40 || slot % 16 == 0 {
-                eu.move_slot(slot, from, (from + 1) % 3).await;
-                moved += 1;
-            }
+        for slot in eu.slots_of(from).await {
+            eu.move_slot(slot, from, (from + 1) % 3).await;
         }
     }
     eu.agree().await;

@@ -89,7 +89,7 @@ async fn regions_that_share_a_store_are_reported_until_each_has_its_own_namespac
 }
 
 async fn secret_in(redis: &mut MultiplexedConnection) -> Option<Vec<u8>> {
-    redis::cmd("GET").arg("tidegate:secret").query_async(redis).await.expect("answered")
+    redis::cmd("GET").arg("tidegate:{0}secret").query_async(redis).await.expect("answered")
 }
 
 /// Polls until there is a secret.

@@ -2,6 +2,7 @@
 
 use std::net::{TcpListener, UdpSocket};
 
+use hyper::Method;
 use tidegate_tests::{
     SOON, cluster, ensure, eventually,
     redis_cluster::RedisCluster,
@@ -118,6 +119,38 @@ async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
         assert_eq!((status, &body["store"]), (503, &"unreachable".into()), "{body}");
         served.stop().await;
     }
+}
+
+#[tokio::test]
+async fn load_balancers_use_a_node_only_after_its_store_has_worked_once() {
+    let mut redis = RedisServer::start().await.unwrap();
+    let site = Site::new(POLICIES);
+    let place = site.place("eu", "eu-0");
+    let url = format!("redis://limiter:word@127.0.0.1:{}", redis.port());
+    let config = site.config_with(&place, &[], &store_with_long_timeout(&url));
+    let served = site.serve(&place, &config.replace("[listen]", "[listen]\nhealth = true"));
+    let node = &served.node;
+    let for_balancers = async || node.request(Method::GET, "/readyz", &[], "").await.status;
+    let until_unready_by = async |why: &str| {
+        eventually(SOON, why, async || {
+            let (status, body) = node.readyz().await?;
+            ensure(status == 503 && body.to_string().contains(why), || body.to_string())
+        })
+        .await;
+    };
+    assert!(first_answer(&served).await.degraded);
+    until_unready_by("does not accept the user or the password").await;
+    assert_eq!(for_balancers().await, 503);
+
+    let add_user = ["ACL", "SETUSER", "limiter", "on", ">word", "~*", "+@all"];
+    redis.command::<()>(&add_user).await.unwrap();
+    node.ready(SOON).await;
+    assert_eq!(for_balancers().await, 200);
+
+    redis.kill().unwrap();
+    until_unready_by("unreachable").await;
+    assert_eq!(for_balancers().await, 200);
+    served.stop().await;
 }
 
 #[tokio::test]

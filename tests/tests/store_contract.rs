@@ -8,7 +8,7 @@ use tidegate_core::{
     ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
     rights::RosterChange,
     store::{
-        Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
+        BUCKETS, Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
         Operation, OperationReply, RightsState, StoreCommand, StoreReply, Work,
     },
     store_guard::{CallAdmissionSettings, StoreFailure},
@@ -16,10 +16,14 @@ use tidegate_core::{
 };
 use tidegate_node::{
     clock::SystemClock,
-    store::{MemoryStore, RedisSettings, RedisUrl, Store, StoreError, UnsafeForRights},
+    store::{MemoryStore, RedisSettings, RedisUrl, Store, StoreError, UnsafeForRights, hash_tag},
 };
 use tidegate_tests::{
-    ensure, eventually, forwarder::Forwarder, redis_cluster, redis_server::RedisServer,
+    ensure, eventually,
+    forwarder::Forwarder,
+    redis_cluster,
+    redis_proxy::{ProxyProgram, RedisProxy},
+    redis_server::{RedisServer, StoredRecord},
     sentinel::Sentinel,
 };
 use tokio::{
@@ -45,6 +49,11 @@ mod merges;
 mod meters;
 #[path = "store_contract/model.rs"]
 mod model;
+#[path = "store_contract/rented.rs"]
+mod rented;
+
+/// Three buckets that are on three servers of a cluster.
+const ON_THREE_SERVERS: [u16; 3] = [0, 8, 20];
 
 /// A store, the task that keeps it connected, and its servers.
 struct StoreFixture {
@@ -53,6 +62,7 @@ struct StoreFixture {
     redis: Option<RedisServer>,
     sentinel: Option<Sentinel>,
     cluster: Option<redis_cluster::RedisCluster>,
+    proxy: Option<RedisProxy>,
     clock: SystemClock,
     /// The bucket that all callers are in.
     bucket: u16,
@@ -64,6 +74,7 @@ impl StoreFixture {
         vec![
             ("memory", Self::memory()),
             ("standalone", Self::redis().await),
+            ("restricted", Self::restricted().await),
             ("sentinel", Self::sentinel().await),
             ("cluster", Self::cluster().await),
         ]
@@ -87,6 +98,30 @@ impl StoreFixture {
         subject
     }
 
+    /// A store on a server without the commands that rented servers restrict.
+    async fn restricted() -> Self {
+        Self::redis_at(RedisServer::start_restricted().await.expect("redis-server")).await
+    }
+
+    /// A store on three servers behind a proxy.
+    async fn proxy(program: ProxyProgram) -> Self {
+        let proxy = RedisProxy::start(program).await;
+        let mut subject = Self::at(&proxy.url());
+        subject.proxy = Some(proxy);
+        subject.until_whole().await;
+        subject
+    }
+
+    /// The bucket in which the store keeps the callers. A single server has only one.
+    fn stored_bucket(&self) -> CallerBucket {
+        CallerBucket(if self.cluster.is_some() || self.proxy.is_some() { self.bucket } else { 0 })
+    }
+
+    /// The key of that bucket's marker.
+    fn marker(&self) -> String {
+        format!("test:{{{}}}epoch", hash_tag(self.stored_bucket()))
+    }
+
     /// Puts all callers into another bucket.
     fn in_bucket(mut self, bucket: u16) -> Self {
         self.bucket = bucket;
@@ -95,7 +130,7 @@ impl StoreFixture {
 
     /// The newest epoch of the bucket that the store has found.
     fn seen_epoch(&self) -> Option<StoreEpoch> {
-        let own = CallerBucket(if self.cluster.is_some() { self.bucket } else { 0 });
+        let own = self.stored_bucket();
         let mut epochs = self.store.epochs().into_iter();
         epochs.find_map(|(bucket, epoch)| (bucket == own).then_some(epoch))
     }
@@ -103,7 +138,16 @@ impl StoreFixture {
     fn memory() -> Self {
         let clock = SystemClock::start();
         let store = Arc::new(Store::Memory(MemoryStore::new(100_000, clock)));
-        Self { store, keeper: None, redis: None, sentinel: None, cluster: None, clock, bucket: 0 }
+        Self {
+            store,
+            keeper: None,
+            redis: None,
+            sentinel: None,
+            cluster: None,
+            proxy: None,
+            clock,
+            bucket: 0,
+        }
     }
 
     async fn redis() -> Self {
@@ -155,7 +199,16 @@ impl StoreFixture {
             async move { store.maintain().await }
         });
         let keeper = Some(keeper);
-        Self { store, keeper, redis: None, sentinel: None, cluster: None, clock, bucket: 0 }
+        Self {
+            store,
+            keeper,
+            redis: None,
+            sentinel: None,
+            cluster: None,
+            proxy: None,
+            clock,
+            bucket: 0,
+        }
     }
 
     /// A connection of the test's own.
@@ -191,7 +244,7 @@ impl StoreFixture {
     async fn until_whole(&self) {
         eventually(Duration::from_secs(10), "the store is whole", async || {
             let (unavailable, epochs) = (self.store.unavailable(), self.store.epochs().len());
-            let is_whole = self.store.is_reachable() && unavailable.is_empty() && epochs == 1_024;
+            let is_whole = self.store.is_reachable() && unavailable.is_empty() && epochs == BUCKETS;
             ensure(is_whole, || {
                 format!("{unavailable:?}, {epochs} epochs, {:?}", self.store.last_error())
             })
@@ -337,7 +390,7 @@ async fn contract(s: &StoreFixture) {
         ..s.charge(6, 5, 1, 9)
     };
     // A command without callers belongs to the first bucket.
-    let is_first_bucket = s.bucket == 0 || s.cluster.is_none();
+    let is_first_bucket = s.stored_bucket() == CallerBucket(0);
     for operations in [vec![], vec![late], vec![s.used_elsewhere(11, 6)]] {
         if operations.is_empty() && !is_first_bucket {
             continue;
@@ -398,14 +451,10 @@ async fn contract(s: &StoreFixture) {
 #[tokio::test]
 async fn every_store_keeps_the_contract() {
     for (kind, mut subject) in StoreFixture::all().await {
-        // Three buckets that are on three servers in a cluster.
-        for bucket in if kind == "cluster" { &[0, 1, 3][..] } else { &[0] } {
+        for bucket in if kind == "cluster" { &ON_THREE_SERVERS[..] } else { &[0] } {
             subject = subject.in_bucket(*bucket);
             contract(&subject).await;
-            accounts::contract_of_rights(&subject).await;
-            accounts::contract_of_renewal(&subject).await;
-            accounts::contract_of_overdrafts(&subject).await;
-            accounts::contract_of_renewed_holds(&subject).await;
+            accounts::contract(&subject).await;
         }
     }
 }
@@ -492,36 +541,24 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
     let s = StoreFixture::redis().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let redis = s.redis.as_ref().expect("a server");
-    let mut connection = redis.connection().await.expect("connected");
-    let keys: Vec<Vec<u8>> =
-        redis::cmd("KEYS").arg("test:*").query_async(&mut connection).await.expect("keys");
-    let keys: Vec<_> = keys.into_iter().filter(|key| key.len() == "test:".len() + 16).collect();
-    assert_eq!(keys.len(), 1);
-    let shown: String = keys[0]
-        .iter()
-        .map(|byte| match byte {
-            b'!'..=b'~' => char::from(*byte).to_string(),
-            other => format!("\\x{other:02x}"),
-        })
-        .collect();
-    let set = redis::cmd("DEL").arg(&keys[0]).query_async::<()>(&mut connection).await;
-    set.expect("deleted");
-    let push = redis::cmd("LPUSH").arg(&keys[0]).arg("x").query_async::<()>(&mut connection).await;
-    push.expect("pushed");
+    let [StoredRecord { hash, field, .. }] = &redis.records().await[..] else {
+        panic!("one record")
+    };
+    redis.command::<()>(&["DEL", hash]).await.expect("deleted");
+    redis.command::<()>(&["LPUSH", hash, "x"]).await.expect("pushed");
     let both = vec![s.charge(2, 5, 1, 10), s.charge(1, 5, 1, 10)];
     let error = s.store.apply(&StoreCommand::new(both)).await.expect_err("wrong type");
     assert!(error.kind == StoreFailure::Record && error.detail.contains("WRONGTYPE"), "{error}");
     assert!(error.kind.was_not_applied());
     assert_eq!(s.used(2, 5).await, 0);
+    redis.command::<()>(&["DEL", hash]).await.expect("deleted");
 
     // Records of a later version, of none, and of ours with other content: each is an error of one record, also where
     // the answer would have been another window.
     for foreign in
-        [&b"\x08\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x07\xcd", b"\x07\xa1x\x01\x01\x01\x01"]
+        [&b"\x09\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x08\xcd", b"\x08\xa1x\x01\x01\x01\x01"]
     {
-        let set =
-            redis::cmd("SET").arg(&keys[0]).arg(foreign).query_async::<()>(&mut connection).await;
-        set.expect("set");
+        redis.command::<()>(&[b"HSET", hash.as_bytes(), field, foreign]).await.expect("set");
         let late = Operation {
             not_after: s.clock.store_time() - Micros::from_secs(60),
             ..s.charge(1, 5, 1, 10)
@@ -530,7 +567,7 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
         let merges = vec![s.used_elsewhere(2, 3), s.used_elsewhere(1, 3)];
         for both in charges.into_iter().chain([merges]) {
             let error = s.store.apply(&StoreCommand::new(both)).await.expect_err("not ours");
-            assert!(error.kind == StoreFailure::Record && error.detail.contains(&shown), "{error}");
+            assert!(error.kind == StoreFailure::Record && error.detail.contains(hash), "{error}");
         }
     }
     assert_eq!(s.used(2, 5).await, 0);

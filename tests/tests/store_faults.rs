@@ -283,9 +283,16 @@ async fn out_of_memory() {
 #[tokio::test]
 async fn read_only() {
     let redis = RedisServer::start().await.unwrap();
-    // A replica of a primary that does not exist.
-    let (replica, primary) = (["REPLICAOF", "127.0.0.1", "1"], ["REPLICAOF", "NO", "ONE"]);
-    refusing("read-only", &redis, &redis.url(), &replica, &primary).await;
+    let region = LoadedRegion::on_server(&redis.url(), LONG_TIMEOUT).await;
+    // A replica of a primary that does not exist. It may be far behind, so it does not even decide refusals.
+    redis.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]).await.unwrap();
+    region.wait_until_open().await;
+    region.wait_for_report(503, "unreachable").await;
+    let (_, report) = region.node().readyz().await.unwrap();
+    assert!(report["reasons"].to_string().contains("read-only replica"), "{report}");
+    let healed = Instant::now();
+    redis.command::<()>(&["REPLICAOF", "NO", "ONE"]).await.unwrap();
+    region.settle("read-only", healed).await;
 }
 
 #[tokio::test]
@@ -293,7 +300,7 @@ async fn a_user_without_a_permission() {
     let redis = RedisServer::start().await.unwrap();
     redis.command::<()>(&["ACL", "SETUSER", "tide", "on", ">gate", "~*", "+@all"]).await.unwrap();
     let url = redis.url().replace("redis://", "redis://tide:gate@");
-    let [removed, given] = ["-set", "+set"].map(|rule| ["ACL", "SETUSER", "tide", rule]);
+    let [removed, given] = ["-hset", "+hset"].map(|rule| ["ACL", "SETUSER", "tide", rule]);
     refusing("a permission removed (ACL)", &redis, &url, &removed, &given).await;
 }
 
@@ -304,16 +311,13 @@ async fn one_key_of_a_wrong_type() {
     let redis = RedisServer::start().await.unwrap();
     let region = LoadedRegion::on_server(&redis.url(), LONG_TIMEOUT).await;
     let node = region.node();
-    let keys = async || redis.command::<Vec<Vec<u8>>>(&["KEYS", "tidegate:*"]).await.unwrap();
-    let before = keys().await;
+    let before = redis.records().await;
     assert_eq!(node.spend(&OTHER, 5).await, 5);
-    let after = keys().await;
-    let [of_other] = after.iter().filter(|key| !before.contains(key)).collect::<Vec<_>>()[..]
-    else {
-        panic!("{before:?} {after:?}")
-    };
-    redis.command::<()>(&[b"DEL", &of_other[..]]).await.unwrap();
-    redis.command::<()>(&[b"LPUSH", &of_other[..], b"x"]).await.unwrap();
+    let mut hashes = redis.records().await.into_iter().map(|record| record.hash);
+    let of_other = hashes.find(|hash| before.iter().all(|record| record.hash != *hash));
+    let of_other = of_other.expect("the other caller is in a hash of its own");
+    redis.command::<()>(&["DEL", &of_other]).await.unwrap();
+    redis.command::<()>(&["LPUSH", &of_other, "x"]).await.unwrap();
     for _ in 0..50 {
         let check = node.check(&OTHER, 1).await;
         assert!(check.degraded, "{check:?}");
@@ -321,7 +325,7 @@ async fn one_key_of_a_wrong_type() {
     assert!(node.metric(r#"tidegate_store_errors_total{kind="record"}"#).await.unwrap() > 5.0);
     assert_eq!(region.load.read(|results| results.degraded.0), 0, "no breaker has opened");
     assert!(region.cluster.process("eu-0").log().contains("remove it"));
-    redis.command::<()>(&[b"DEL", &of_other[..]]).await.unwrap();
+    redis.command::<()>(&["DEL", &of_other]).await.unwrap();
     let healed = Instant::now();
     eventually(
         SOON,

@@ -134,11 +134,13 @@ struct World {
 impl World {
     /// The test owns Redis, so that it can kill it meanwhile.
     async fn new(policies: &str) -> (Self, RedisServer) {
+        let redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]);
+        Self::on(redis.await.expect("it starts"), policies).await
+    }
+
+    async fn on(redis: RedisServer, policies: &str) -> (Self, RedisServer) {
         let site = Site::new(policies);
         site.write("secrets", SECRET);
-        let redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
-            .await
-            .expect("it starts");
         let (receiver, listener) =
             (Arc::<Receiver>::default(), TcpListener::bind("127.0.0.1:0").await.expect("a port"));
         let receiver_port = listener.local_addr().expect("it is bound").port();
@@ -319,6 +321,23 @@ async fn storm(ordered: bool) {
         assert!(numbers.iter().copied().eq(0..all / SENDERS.len()), "{sender}: {numbers:?}");
     }
     assert_eq!(other.has_queue(0, 0).await["bytes"], 0);
+}
+
+#[tokio::test]
+async fn a_restricted_server_queues_and_retries_deliveries() {
+    let redis = RedisServer::start_restricted().await.expect("it starts");
+    let (world, _redis) = World::on(redis, "").await;
+    let node = world.start("one", "").await;
+    *world.receiver.refuses.lock() = Some(("-0", StatusCode::SERVICE_UNAVAILABLE));
+    let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
+    assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
+    eventually(SOON, "the first delivery is tried again", async || {
+        ensure(world.receiver.attempts.load(Relaxed) >= 2, String::new)
+    })
+    .await;
+    *world.receiver.refuses.lock() = None;
+    world.has_taken(&[0, 1]).await;
+    node.has_queue(0, 0).await;
 }
 
 #[tokio::test]

@@ -31,11 +31,9 @@ pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
 
 /// Buckets of a store that lies on several servers.
 ///
-/// There are as many as an engine may have shards, and the same bits choose both. So the records of a bucket are in one
-/// shard, and healing a bucket reads one shard only. Up to a thousand servers have a bucket each, as many as a Redis
-/// Cluster may have. Of three servers each has a third to within two percent. The markers that are lost with a server
-/// can be checked in a few milliseconds.
-pub const BUCKETS: usize = 1_024;
+/// A call has callers of one bucket only, and each bucket has an epoch to probe. So there are few, which still spreads
+/// a region over as many servers. The same bits choose bucket and shard, so healing a bucket reads few shards.
+pub const BUCKETS: usize = 32;
 
 /// One of the parts that the callers of a store are divided into; all of them are bucket 0 of a store that is one
 /// server.
@@ -46,7 +44,7 @@ impl CallerBucket {
     /// The only one of a store that is one server.
     pub const ALL: Self = Self(0);
 
-    /// Which of `count` buckets a caller is in: a power of two, 1 to [`BUCKETS`].
+    /// Which of `count` buckets a caller is in: a power of two, up to 65,536.
     pub const fn of(caller: Caller, count: usize) -> Self {
         Self((caller_position(caller) as usize & (count - 1)) as u16)
     }
@@ -83,8 +81,8 @@ mod tests {
     }
 
     #[test]
-    fn one_bucket_is_everywhere_and_one_of_many_in_one_shard() {
+    fn one_bucket_is_everywhere_and_one_of_many_in_few_shards() {
         assert!(CallerBucket::ALL.shards(1, 64).eq(0..64));
-        assert!(CallerBucket(65).shards(BUCKETS, 64).eq([1]));
+        assert!(CallerBucket(1).shards(BUCKETS, 64).eq([1, 33]));
     }
 }

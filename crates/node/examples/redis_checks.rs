@@ -43,6 +43,8 @@ use tidegate_node::{
 type Failed = Box<dyn Error>;
 
 const SECRET: Secret = Secret([7; 16]);
+/// The caller that all clients share in some rounds.
+const HOT_CALLER: &str = "key-hot";
 const SERVER_CORE: &str = "0";
 const CLIENT_CORE: &str = "1";
 
@@ -105,8 +107,8 @@ async fn of_limits(
     limits: usize,
     arguments: &Arguments,
 ) -> Result<(), Failed> {
-    let mut node = BenchNode::start(limits, server.port).await?;
-    let call = node.find_hot(limits, server).await?;
+    let node = BenchNode::start(limits, server.port).await?;
+    let call = node.record_call(limits, server).await?;
     let node = Arc::new(node);
     let mut legs: [(String, Vec<Leg>); 4] = [
         ("redis-benchmark".into(), Vec::new()),
@@ -219,8 +221,6 @@ impl Drop for PinnedRedis {
 
 struct BenchNode {
     limiter: Limiter,
-    /// The caller that all tasks share.
-    hot: String,
 }
 
 impl BenchNode {
@@ -271,7 +271,7 @@ impl BenchNode {
         let engine = Arc::new(engine);
         let limiter = Limiter::new(engine, store, policies, settings, metrics, clock);
         limiter.start();
-        Ok(Self { limiter, hot: String::new() })
+        Ok(Self { limiter })
     }
 
     async fn check(&self, key: &str) -> Result<(), Failed> {
@@ -284,36 +284,25 @@ impl BenchNode {
         }
     }
 
-    /// Finds a caller whose calls `redis-benchmark` can send: no key has a zero byte. Returns the words of a call
-    /// for it.
-    async fn find_hot(
-        &mut self,
+    /// Returns the words of a call for one caller, in a form that `redis-benchmark` can send.
+    async fn record_call(
+        &self,
         limits: usize,
         server: &PinnedRedis,
     ) -> Result<Vec<OsString>, Failed> {
         let client = redis::Client::open(format!("redis://127.0.0.1:{}/0", server.port))?;
         let monitor = client.get_async_monitor().await?;
         let mut seen = monitor.into_on_message::<String>();
-        for n in 0.. {
-            let key = format!("key-h{n:06}");
-            self.check(&key).await?;
-            // The node's other calls have no record: the marker is their only key.
-            let keys = (1 + limits).to_string().into_bytes();
-            let words = loop {
-                let words = words(&seen.next().await.ok_or("nothing was seen")?);
-                if words.first().is_some_and(|name| name == b"EVALSHA")
-                    && words.get(2) == Some(&keys)
-                {
-                    break words;
-                }
-            };
-            if words[..words.len() - 1].iter().flatten().all(|byte| *byte != 0) {
-                self.hot = key;
+        self.check(HOT_CALLER).await?;
+        // The marker, the list of hashes, and a hash for each limit. The node's other calls have fewer keys.
+        let keys = (2 + limits).to_string().into_bytes();
+        loop {
+            let words = words(&seen.next().await.ok_or("nothing was seen")?);
+            if words.first().is_some_and(|name| name == b"EVALSHA") && words.get(2) == Some(&keys) {
                 let words = with_argument_in_script(words, &client).await?;
                 return Ok(words.into_iter().map(OsString::from_vec).collect());
             }
         }
-        Err("every caller has a zero byte".into())
     }
 
     /// Runs as many tasks as clients. Each waits for an answer before its next check, for one shared caller or for its
@@ -327,7 +316,7 @@ impl BenchNode {
         let left = Arc::new(AtomicU64::new(arguments.calls));
         let (before, own, begun) = (server.cpu()?, own_cpu()?, Instant::now());
         let tasks = (0..arguments.clients).map(|client| {
-            let key = if one { self.hot.clone() } else { format!("key-{client:07}") };
+            let key = if one { HOT_CALLER.into() } else { format!("key-{client:07}") };
             let (node, left) = (Arc::clone(self), Arc::clone(&left));
             tokio::spawn(async move {
                 while left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {

@@ -11,7 +11,8 @@ use tidegate_core::ids::NodeId;
 
 use cli::{
     arguments::{
-        Bench, Certs, Check, ClusterCommand, Dev, PolicyCommand, Ready, Reset, Serve, Usage,
+        Bench, Certs, Check, ClusterCommand, Dev, PolicyCommand, Ready, Reset, Serve, StoreCommand,
+        Usage,
     },
     caller, commands,
     exit::{CliError, Exit},
@@ -59,6 +60,9 @@ enum Command {
     /// Act on a running cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Try a Redis before nodes use it.
+    #[command(subcommand)]
+    Store(StoreCommand),
     /// Run another program that dies with its parent process.
     #[command(hide = true)]
     ExecChild(dev::exec_child::ExecChild),
@@ -116,6 +120,9 @@ fn run(command: Command) -> Result<Exit, CliError> {
         Command::Policy(PolicyCommand::Plan(asked)) => cli::plan::run(&asked),
         Command::Policy(PolicyCommand::Canary(asked)) => {
             runtime()?.block_on(cli::canary::run(&asked))
+        }
+        Command::Store(StoreCommand::Check(asked)) => {
+            runtime()?.block_on(cli::store::check(&asked))
         }
         Command::ExecChild(asked) => dev::exec_child::run(&asked),
     }

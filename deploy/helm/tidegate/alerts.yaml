@@ -187,7 +187,8 @@ groups:
           summary: Redis in region {{ $labels.tidegate_region }} may delete counts
           description: >-
             When its memory is full, customers can use more than their limits, and nothing shows it. `strict` and
-            `bounded` limits refuse everything until this is mended. Set `maxmemory-policy noeviction` in Redis.
+            `bounded` limits refuse everything, unless `store.trust` is `assumed`. Set `maxmemory-policy noeviction` in
+            Redis.
           runbook_url: docs/runbook.md#tidegatestoremayevict
 
       - alert: TidegateWrongStore

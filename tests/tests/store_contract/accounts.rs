@@ -51,7 +51,7 @@ impl StoreFixture {
         epoch: StoreEpoch,
         change: &RosterChange,
     ) -> (bool, Roster) {
-        let bucket = CallerBucket(if self.cluster.is_some() { self.bucket } else { 0 });
+        let bucket = self.stored_bucket();
         let call = RosterCall::Change(epoch, change.clone());
         match self.store.answer_roster(bucket, &call).await.expect("answered") {
             RosterReply::Roster { allowed, roster, .. } => (allowed, roster),
@@ -61,7 +61,7 @@ impl StoreFixture {
 
     /// All records under rights, by their used units.
     async fn accounts(&self) -> Vec<(Key, WindowId, Counts, RightsAccount)> {
-        let bucket = CallerBucket(if self.cluster.is_some() { self.bucket } else { 0 });
+        let bucket = self.stored_bucket();
         let (mut all, mut page) = (Vec::new(), Some(0));
         while let Some(at) = page {
             let call = RosterCall::ReadAccounts(at);
@@ -115,7 +115,7 @@ fn changed(mut operation: Operation, change: impl Fn(&mut RightsRequest)) -> Ope
     operation
 }
 
-pub(super) async fn contract_of_rights(s: &StoreFixture) {
+async fn contract_of_rights(s: &StoreFixture) {
     let epoch = s.epoch().await;
     let apply = async |operation| s.outcome(vec![operation]).await;
     let spend = |label, cost| s.spend(20, label, cost, epoch);
@@ -242,7 +242,7 @@ pub(super) async fn contract_of_rights(s: &StoreFixture) {
 }
 
 /// Continues [`contract_of_rights`], with a bucket that drains a share of 10 in a term of 10 µs.
-pub(super) async fn contract_of_renewal(s: &StoreFixture) {
+async fn contract_of_renewal(s: &StoreFixture) {
     let epoch = s.epoch().await;
     let passes = async |at: u64, work| {
         let operation = changed(Operation { work, ..s.spend(21, at / 10, 1, epoch) }, |request| {
@@ -269,7 +269,7 @@ pub(super) async fn contract_of_renewal(s: &StoreFixture) {
 }
 
 /// Continues [`contract_of_rights`]: an overdraft needs room beside the use of other regions, which only the store has.
-pub(super) async fn contract_of_overdrafts(s: &StoreFixture) {
+async fn contract_of_overdrafts(s: &StoreFixture) {
     let epoch = s.epoch().await;
     let (bucket, sliding) = (Renewal::Bucket(Micros(10)), Renewal::SlidingWindow(Micros(10)));
     // The other region's entry is as of 2 µs into its window, and the request comes 7 µs into window 300.
@@ -350,7 +350,7 @@ pub(super) fn random_change(random: &mut Xoshiro256PlusPlus, base: u64) -> Roste
 }
 
 /// Continues [`contract_of_rights`]: a reservation whose units time has freed refunds no later use.
-pub(super) async fn contract_of_renewed_holds(s: &StoreFixture) {
+async fn contract_of_renewed_holds(s: &StoreFixture) {
     let epoch = s.epoch().await;
     let hold =
         HoldTerms { id: HoldId(1), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
@@ -382,4 +382,12 @@ pub(super) async fn contract_of_renewed_holds(s: &StoreFixture) {
         net_after(2_006, Work::Charge { cost: 10, hold: None }).await;
         assert!(net_after(2_009, Work::Peek).await >= 7, "{rule:?}");
     }
+}
+
+/// The contract of records under rights.
+pub(super) async fn contract(s: &StoreFixture) {
+    contract_of_rights(s).await;
+    contract_of_renewal(s).await;
+    contract_of_overdrafts(s).await;
+    contract_of_renewed_holds(s).await;
 }

@@ -3,8 +3,9 @@
 use super::*;
 
 const SEEN: Duration = Duration::from_secs(10);
-/// The permissions that `docs/configuration.md` lists.
-const PERMISSIONS: &str = "~test:* +evalsha +script|load +info +time +get +set +pttl +scan";
+/// The permissions that `docs/configuration.md` lists as necessary.
+pub(super) const PERMISSIONS: &str = "~test:* +eval +evalsha +get +set +del +exists +expire +pttl +hget +hmget \
+                                      +hgetall +hscan +hset +hdel +zadd +zrangebyscore +zrem";
 
 /// A server whose user `gate` has these permissions, and a store that uses it.
 async fn as_user(permissions: &str) -> StoreFixture {
@@ -65,34 +66,23 @@ async fn another_database_must_exist_and_needs_the_permission_to_select_it() {
 
 #[tokio::test]
 async fn every_missing_permission_is_named_when_connecting() {
-    for permission in
-        ["+evalsha", "+script|load", "+info", "+time", "+get", "+set", "+pttl", "+scan"]
-    {
-        let s = as_user(PERMISSIONS.replace(permission, "").replace("  ", " ").trim()).await;
+    for permission in PERMISSIONS.split(' ').skip(1) {
+        let s = as_user(&format!("{PERMISSIONS} {}", permission.replace('+', "-"))).await;
         let error = refusal(&s).await;
-        assert!(
-            error.contains(permission) && error.contains("ACL SETUSER"),
-            "{permission}: {error}"
-        );
-        for other in
-            ["+evalsha", "+script|load", "+info", "+time", "+get", "+set", "+pttl", "+scan"]
-        {
-            assert_eq!(error.contains(other), other == permission, "{permission}: {error}");
-        }
+        let named: Vec<_> = error.split([' ', ':']).filter(|word| word.starts_with('+')).collect();
+        let is_script = permission.starts_with("+eval");
+        let expected = if is_script { vec!["+eval", "+evalsha"] } else { vec![permission] };
+        assert!(named == expected && error.contains("ACL SETUSER"), "{permission}: {error}");
         assert!(!s.store.is_reachable());
     }
     let s = as_user_with_database(1, PERMISSIONS).await;
     let error = refusal(&s).await;
     assert!(error.contains("lacks the permissions +select: grant them"), "{error}");
-    let s = as_user_with_database(1, &PERMISSIONS.replace(" +set", "")).await;
-    let error = refusal(&s).await;
-    assert!(error.contains("+select, +set on keys ~test:*"), "{error}");
+    let error = refusal(&as_user(&format!("{PERMISSIONS} -get -zadd")).await).await;
+    assert!(error.contains("lacks the permissions +get, +zadd: grant them"), "{error}");
     let s = as_user(&PERMISSIONS.replace("~test:*", "~other:*")).await;
     let error = refusal(&s).await;
-    assert!(
-        error.contains("+get on keys ~test:*, +pttl on keys ~test:*, +set on keys ~test:*"),
-        "{error}"
-    );
+    assert!(error.contains("on keys ~test:*"), "{error}");
 }
 
 #[tokio::test]
@@ -101,16 +91,16 @@ async fn a_permission_that_is_revoked_while_connected_is_named() {
     s.until_reachable().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let mut connection = s.connection().await;
-    set_user(&mut connection, "-set").await;
+    set_user(&mut connection, "-hset").await;
     let error = refusal(&s).await;
-    assert!(error.contains("lacks a permission") || error.contains("+set"), "{error}");
-    set_user(&mut connection, "-get").await;
+    assert!(error.contains("lacks a permission") || error.contains("+hset"), "{error}");
+    set_user(&mut connection, "-hmget").await;
     eventually(SEEN, "the missing permissions are named", async || {
         let error = refusal(&s).await;
-        ensure(error.contains("+get on keys ~test:*"), || error)
+        ensure(error.contains("+hmget, +hset"), || error)
     })
     .await;
-    set_user(&mut connection, "+get +set").await;
+    set_user(&mut connection, "+hmget +hset").await;
     s.until_reachable().await;
     assert_eq!(s.used(1, 5).await, 7);
 }

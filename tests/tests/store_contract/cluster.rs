@@ -29,14 +29,10 @@ impl StoreFixture {
         (slot, self.servers().owner(slot).await)
     }
 
-    fn marker(&self) -> String {
-        format!("test:{{{}}}epoch", self.bucket)
-    }
-
-    /// The key of a caller's record, which must exist.
-    async fn record(&self, caller: u64) -> String {
-        let Key { caller, limit } = self.key(caller);
-        format!("test:{{{}}}{caller:?}{:08x}", self.bucket, limit.0)
+    /// The key of the hash that has a caller's record.
+    fn hash_of(&self, caller: u64) -> String {
+        let number = u64::from(self.key(caller).limit.0) << 15 | u64::from(self.bucket);
+        self.marker().replace("epoch", &format!("{number:012x}"))
     }
 
     fn access(&self) -> Result<StoreAccess, StoreError> {
@@ -60,7 +56,7 @@ async fn spread() -> (StoreFixture, impl Fn(&StoreFixture, u64) -> Vec<Operation
             let key = Key { caller: Caller([7 | bucket << 32, 9]), limit: LimitId(1) };
             Operation { key, ..s.charge(1, 5, cost, 40) }
         };
-        [0, 1, 3].map(charge).into()
+        ON_THREE_SERVERS.map(u64::from).map(charge).into()
     };
     (s, charges)
 }
@@ -180,7 +176,7 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
     let (mut s, charges) = spread().await;
     assert!(admitted(&s.outcome(charges(&s, 1)).await));
     // The last server of the command.
-    let owner = s.servers().owner(s.servers().slot_of_bucket(3).await).await;
+    let owner = s.servers().owner(s.servers().slot_of_bucket(ON_THREE_SERVERS[2]).await).await;
     let servers = s.cluster.as_mut().expect("a cluster");
     servers.server_mut(owner).kill().expect("killed");
     let failed = s.store.apply(&StoreCommand::new(charges(&s, 20))).await;
@@ -200,20 +196,18 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
 #[tokio::test]
 async fn records_are_on_all_servers_and_each_bucket_has_a_marker_of_its_own() {
     let mut s = StoreFixture::cluster().await;
-    for bucket in 0..60 {
+    for bucket in 0..BUCKETS as u16 {
         s = s.in_bucket(bucket);
         assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     }
     let mut records = 0;
     for at in 0..3 {
-        let here: i64 = s.servers().command(at, &["DBSIZE"]).await;
-        let markers: Vec<String> = s.servers().command(at, &["KEYS", "test:*epoch"]).await;
-        assert!((300..380).contains(&markers.len()), "{} markers on {at}", markers.len());
-        let here = here - markers.len() as i64;
-        assert!(here > 10, "{here} records on {at}");
+        let server = s.servers().server(at);
+        let (here, markers) = (server.records().await.len(), server.epochs().await.len());
+        assert!((10..=12).contains(&here) && here == markers, "{here}, {markers} on {at}");
         records += here;
     }
-    assert_eq!(records, 60);
+    assert_eq!(records, BUCKETS);
 }
 
 #[tokio::test]
@@ -223,7 +217,7 @@ async fn a_wiped_server_begins_new_epochs_of_its_own_buckets_without_any_check()
     let before = s.store.epochs();
     s.servers().command::<()>(at, &["FLUSHALL"]).await;
     let mut lost = 0;
-    for bucket in 0..1_024 {
+    for bucket in 0..BUCKETS as u16 {
         let owner = s.servers().slot_of_bucket(bucket).await / 5_462;
         lost += usize::from(usize::from(owner) == at);
     }
@@ -277,7 +271,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
         assert!(admitted(&s.outcome(vec![s.charge(caller, 5, 7, 10)]).await));
     }
     let before = s.epoch().await;
-    let (one, marker) = (s.record(1).await, s.marker());
+    let (one, marker) = (s.hash_of(1), s.marker());
     let servers = s.servers();
 
     servers.begin_to_move(slot, from, to).await;
@@ -292,7 +286,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
     );
     assert!(admitted(&s.outcome(vec![s.charge(2, 5, 1, 10)]).await));
 
-    servers.move_keys(&[marker], from, to).await;
+    servers.move_keys(&[marker.replace("epoch", "parts"), marker], from, to).await;
     assert!(
         is_unserved(&s.try_outcome(vec![s.charge(2, 5, 1, 10)]).await),
         "its record has not moved"
@@ -345,7 +339,7 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     let port = s.servers().server(at).port().to_string();
     let unavailable = s.store.unavailable();
     assert!(unavailable.len() == 1 && unavailable[0].contains(&port), "{unavailable:?}");
-    for bucket in [0, 1, 3] {
+    for bucket in ON_THREE_SERVERS {
         s = s.in_bucket(bucket);
         let answer = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
         let is_there = s.servers().slot_of_bucket(bucket).await / 5_462 != at as u16;
@@ -359,7 +353,7 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     eventually(SEEN, "it is found again, in other epochs", async || {
         let (unavailable, epochs) = (s.store.unavailable(), s.store.epochs());
         let newer = before.iter().zip(epochs).filter(|((_, old), (_, new))| new > old).count();
-        ensure(unavailable.is_empty() && newer > 300, || format!("{unavailable:?}, {newer} newer"))
+        ensure(unavailable.is_empty() && newer >= 10, || format!("{unavailable:?}, {newer} newer"))
     })
     .await;
 }
@@ -386,9 +380,9 @@ async fn a_url_of_the_wrong_kind_of_server_is_reported() {
 #[tokio::test]
 async fn a_cluster_names_the_permissions_that_a_user_lacks() {
     let cluster = redis_cluster::RedisCluster::start(1, 0).await;
-    let sufficient = "+evalsha +script|load +info +time +get +set +pttl +scan +cluster|nodes +cluster|info +asking";
+    let sufficient = format!("{} +cluster|nodes +cluster|info +asking", acl::PERMISSIONS);
     let set = async |permissions: &str| {
-        let mut words = vec!["ACL", "SETUSER", "gate", "reset", "on", ">word", "~test:*"];
+        let mut words = vec!["ACL", "SETUSER", "gate", "reset", "on", ">word"];
         words.extend(permissions.split(' '));
         cluster.command::<()>(0, &words).await;
     };
@@ -397,10 +391,10 @@ async fn a_cluster_names_the_permissions_that_a_user_lacks() {
     eventually(SEEN, "the missing permissions are named", async || {
         let answer = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
         let error = answer.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
-        ensure(error.contains("+get on keys ~test:*, +cluster|info"), || error.clone())
+        ensure(error.contains("+cluster|info, +get:"), || error.clone())
     })
     .await;
-    set(sufficient).await;
+    set(&sufficient).await;
     s.until_whole().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let secret = tidegate_core::ids::Secret([1; 16]);
@@ -478,7 +472,7 @@ async fn a_command_that_may_have_been_carried_out_is_not_sent_again() {
     let s = StoreFixture::at(&format!("redis-cluster://127.0.0.1:{port}"));
     s.until_whole().await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 1, 100)]).await));
-    *breaker.word.lock() = s.record(1).await.into_bytes();
+    *breaker.word.lock() = s.hash_of(1).into_bytes();
     for broken in 1..=5 {
         breaker.armed.store(true, Ordering::SeqCst);
         let answer = s.try_outcome(vec![s.charge(1, 5, 1, 100)]).await;

@@ -1,6 +1,6 @@
 //! When a store begins a new epoch, and when it does not.
 
-use tidegate_core::ids::{Boot, NodeId, Session};
+use tidegate_core::ids::{Boot, NodeId, Secret, Session};
 
 use super::*;
 
@@ -67,7 +67,7 @@ async fn a_restarted_redis_is_in_a_new_epoch_also_where_it_kept_its_records() {
 }
 
 #[tokio::test]
-async fn a_promoted_replica_is_in_a_new_epoch_under_a_connection_that_stands() {
+async fn a_replica_is_refused_and_is_in_a_new_epoch_once_it_is_promoted() {
     let primary = RedisServer::start().await.expect("redis-server");
     let s = StoreFixture::redis().await;
     let port = primary.port().to_string();
@@ -77,21 +77,24 @@ async fn a_promoted_replica_is_in_a_new_epoch_under_a_connection_that_stands() {
     let before = theirs.epoch().await;
     assert!(admitted(&theirs.outcome(vec![theirs.charge(1, 5, 7, 10)]).await));
     eventually(SEEN, "the replica has all records", async || {
-        let mut connection = s.connection().await;
-        let keys = redis::cmd("DBSIZE").query_async::<u64>(&mut connection).await;
-        let keys = keys.map_err(|error| error.to_string())?;
-        // The marker, and two records.
-        ensure(keys == 3, || format!("{keys} keys"))?;
+        let records = s.redis.as_ref().expect("a server").records().await.len();
+        ensure(records == 2, || format!("{records} records"))?;
         // It takes over its primary's replication ID last.
         let info = run::<String>(&s, &["INFO", "replication"]).await;
         ensure(info.contains("master_link_status:up"), || info)
     })
     .await;
-    assert_eq!(s.epoch_of_a_peek().await, before, "a replica is of its primary's history");
+    eventually(SEEN, "the replica is refused", async || {
+        let error = s.store.last_error().map(|error| error.to_string()).unwrap_or_default();
+        ensure(error.contains("read-only replica"), || error)
+    })
+    .await;
 
     run::<()>(&s, &["REPLICAOF", "NO", "ONE"]).await;
     eventually(SEEN, "a probe sees the promotion", async || {
-        ensure(s.seen_epoch() > Some(before), || format!("{:?}", s.seen_epoch()))
+        ensure(s.seen_epoch() > Some(before) && s.store.is_reachable(), || {
+            format!("{:?}", s.seen_epoch())
+        })
     })
     .await;
     assert!(s.epoch().await > before);
@@ -127,7 +130,7 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
         epochs.push(epoch);
     }
     eventually(SEEN, "all agree", async || {
-        let epoch = other.epoch().await;
+        let epoch = other.epoch_of_a_peek().await;
         ensure(epochs.iter().all(|one| *one == epoch), || format!("{epoch}, {epochs:?}"))
     })
     .await;
@@ -136,7 +139,8 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
 
 #[tokio::test]
 async fn a_marker_that_is_not_one_is_refused_by_its_name_and_nothing_is_done() {
-    for foreign in [&["LPUSH", MARKER, "x"][..], &["SET", MARKER, "2 abc 5"], &["SET", MARKER, ""]]
+    for foreign in
+        [&["LPUSH", MARKER, "x"][..], &["HSET", MARKER, "marker", "2 abc 5"], &["SET", MARKER, ""]]
     {
         let s = StoreFixture::redis().await;
         assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
@@ -176,7 +180,7 @@ async fn a_memory_store_is_of_one_epoch_and_a_later_one_of_a_later() {
 }
 
 impl StoreFixture {
-    /// The epoch of an answer to a peek, which a replica answers too.
+    /// The epoch of an answer to a peek, which writes no record.
     pub(super) async fn epoch_of_a_peek(&self) -> StoreEpoch {
         let peek = Operation { work: Work::Peek, ..self.charge(1, 5, 1, 0) };
         eventually(SEEN, "the store answers a peek", async || {
@@ -222,4 +226,18 @@ async fn all_nodes_recognise_their_cluster_also_after_a_failover() {
     let owner = cluster.owner(first_bucket).await;
     cluster.server_mut(owner).kill().expect("killed");
     identity([&nodes[0], &nodes[1]], Some(&before)).await;
+}
+
+#[tokio::test]
+async fn the_secret_outlives_the_server_of_the_first_bucket() {
+    let first = StoreFixture::cluster().await;
+    let (ours, theirs) = (Secret([1; 16]), Secret([2; 16]));
+    assert_eq!(first.store.agree_on_secret(ours).await, Ok(ours));
+    let servers = first.servers();
+    let owner = servers.owner(servers.slot_of_bucket(0).await).await;
+    servers.server(owner).wipe().await;
+
+    let second = StoreFixture::at(&servers.url());
+    second.until_whole().await;
+    assert_eq!(second.store.agree_on_secret(theirs).await, Ok(ours));
 }

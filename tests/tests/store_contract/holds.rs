@@ -248,17 +248,22 @@ async fn idempotency_keys(s: &StoreFixture) {
     .await;
 }
 
+/// The contract of holds and idempotency keys.
+pub(super) async fn contract(s: &StoreFixture) {
+    reservations(s).await;
+    places(s).await;
+    resets(s).await;
+    many_holds(s).await;
+    idempotency_keys(s).await;
+}
+
 #[tokio::test]
 async fn every_store_holds() {
     for (kind, mut subject) in StoreFixture::all().await {
-        let buckets: &[u16] = if kind == "cluster" { &[0, 1, 3] } else { &[0] };
+        let buckets: &[u16] = if kind == "cluster" { &ON_THREE_SERVERS } else { &[0] };
         for bucket in buckets {
             subject = subject.in_bucket(*bucket);
-            reservations(&subject).await;
-            places(&subject).await;
-            resets(&subject).await;
-            many_holds(&subject).await;
-            idempotency_keys(&subject).await;
+            contract(&subject).await;
         }
     }
 }

@@ -141,42 +141,55 @@ async fn a_rollback_is_a_refund(s: &StoreFixture) {
     assert_eq!(s.reply(s.merge(30, &[sent])).await.total(), 0);
 }
 
+/// The contract of merges.
+pub(super) async fn contract(s: &StoreFixture) {
+    checks_decide_by_the_total(s).await;
+    merges_commute_and_are_idempotent(s).await;
+    meters_follow_merges(s).await;
+    a_rollback_is_a_refund(s).await;
+}
+
 #[tokio::test]
 async fn every_store_merges() {
     for (_, subject) in StoreFixture::all().await {
-        let subject = subject.in_bucket(3);
-        checks_decide_by_the_total(&subject).await;
-        merges_commute_and_are_idempotent(&subject).await;
-        meters_follow_merges(&subject).await;
-        a_rollback_is_a_refund(&subject).await;
+        let subject = subject.in_bucket(8);
+        contract(&subject).await;
     }
+}
+
+/// The contract of pages, on an empty store.
+pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
+    let mut expected = BTreeMap::new();
+    for bucket in ON_THREE_SERVERS.into_iter().chain([BUCKETS as u16 - 1]) {
+        s = s.in_bucket(bucket);
+        // Each bucket gets one hash that takes several pages, and more small hashes than one page lists.
+        let merge = |number: u64| {
+            let mut operation = s.merge(3 * number, &[entry(US, 1, number, 0)]);
+            operation.key.caller.0[0] |= (number.saturating_sub(600) * BUCKETS as u64) << 32;
+            Operation { quantity: 9, ..operation }
+        };
+        let merges: Vec<_> = (1..=750).map(merge).collect();
+        for command in merges.chunks(128) {
+            s.apply(command.to_vec()).await;
+        }
+        expected.extend(merges.iter().zip(1..).map(|(merge, used)| (merge.key, (9, used))));
+        let global = Operation { quantity: 20, ..s.charge(500, 5, 3, 20) };
+        expected.insert(global.key, (20, 3));
+        s.apply(vec![global, s.charge(502, 5, 3, 20)]).await;
+    }
+    let (records, repeated) = s.swept().await;
+    let found =
+        records.iter().map(|(key, record)| (*key, (record.quantity, record.total(WindowId(5)))));
+    assert!(found.eq(expected), "{} records", records.len());
+    assert_eq!(repeated, 0);
+    s
 }
 
 #[tokio::test]
 async fn pages_have_every_record_of_a_global_limit() {
-    for (kind, mut s) in StoreFixture::all().await {
-        let mut expected = BTreeMap::new();
-        // These buckets are on three servers of a cluster. Each gets several pages.
-        for bucket in [0, 1, 3, 700, 1_023] {
-            s = s.in_bucket(bucket);
-            let merge =
-                |caller| Operation { quantity: 9, ..s.merge(caller, &[entry(US, 1, caller, 0)]) };
-            let merges: Vec<_> = (1..=384).map(merge).collect();
-            for command in merges.chunks(128) {
-                s.apply(command.to_vec()).await;
-            }
-            expected.extend(merges.iter().zip(1..).map(|(merge, used)| (merge.key, (9, used))));
-            let global = Operation { quantity: 20, ..s.charge(500, 5, 3, 20) };
-            expected.insert(global.key, (20, 3));
-            s.apply(vec![global, s.charge(501, 5, 3, 20)]).await;
-        }
-        let (records, repeated) = s.swept().await;
-        let found = records
-            .iter()
-            .map(|(key, record)| (*key, (record.quantity, record.total(WindowId(5)))));
-        assert!(found.eq(expected), "{kind}: {} records", records.len());
-        // A scan repeats keys only if the server's table shrinks.
-        assert_eq!(repeated, 0, "{kind}");
+    for (kind, subject) in StoreFixture::all().await {
+        eprintln!("{kind}");
+        contract_of_pages(subject).await;
     }
 }
 
@@ -196,11 +209,20 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
         }
     };
     s.apply((1..=HOLDS_MAX as u64).map(hold).collect()).await;
+    // One hash is replaced by a list, and another gets fields that are no records.
+    let redis = s.redis.as_ref().expect("a server");
+    let hash = redis.records().await.remove(0).hash;
+    s.apply(vec![Operation { quantity: 9, ..s.charge(3, 5, 1, 9) }]).await;
+    let other = redis.records().await.remove(0).hash;
+    assert_ne!(other, hash);
     let mut connection = s.connection().await;
     let mut commands = redis::pipe();
-    commands.cmd("LPUSH").arg("test:a list, 16 bytes").arg("x");
-    commands.cmd("SET").arg("test:a text, 16 bytes").arg(b"\x07\xc1".repeat(1_000));
-    commands.cmd("SET").arg("test:a word, 16 bytes").arg(b"\x07\xa1x");
+    commands.cmd("DEL").arg(&other).cmd("LPUSH").arg(&other).arg("x");
+    let lives_long = b"\x08\xce\xff\xff\xff\xff";
+    let long = [&lives_long[..], &b"\xc1".repeat(2_000)].concat();
+    commands.cmd("HSET").arg(&hash).arg("a text, 16 bytes").arg(long);
+    commands.cmd("HSET").arg(&hash).arg("a word, 16 bytes").arg(b"\x08\xa1x");
+    commands.cmd("HSET").arg(&hash).arg("no caller").arg(lives_long);
     commands.query_async::<()>(&mut connection).await.expect("written");
     let (records, _) = s.swept().await;
     let holds = records[&s.key(1)].holds.as_ref().expect("holds").all();

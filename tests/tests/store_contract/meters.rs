@@ -114,11 +114,16 @@ async fn mixed_limits(s: &StoreFixture) {
     assert!(admitted && parts.iter().all(|(_, counts, _)| counts.used == 10));
 }
 
+/// The contract of meters.
+pub(super) async fn contract(s: &StoreFixture) {
+    of_every_rule(s).await;
+    mixed_limits(s).await;
+}
+
 #[tokio::test]
 async fn every_store_counts_by_every_rule() {
     for (_, subject) in StoreFixture::all().await {
-        of_every_rule(&subject).await;
-        mixed_limits(&subject).await;
+        contract(&subject).await;
     }
 }
 
@@ -298,7 +303,7 @@ async fn redis_measures_as_memory_does() {
         traffic.pass();
         clock.set_at(traffic.now.0).await;
         match traffic.random.random_range(0..200) {
-            0 => twins.begin_epoch(&server.url()).await,
+            0 => twins.begin_epoch(server.server()).await,
             1..5 => twins.compare_pages().await,
             _ => {}
         }

@@ -52,14 +52,11 @@ impl<'a> Twins<'a> {
         assert_eq!(found, expected, "seed {}", self.seed);
     }
 
-    /// Begins an epoch, as after a failover: the marker gets another replication ID than its server has.
-    pub(super) async fn begin_epoch(&mut self, url: &str) {
-        let script = "redis.call('SET', KEYS[1], (string.gsub(redis.call('GET', KEYS[1]), '^2 %x+', '2 0')))";
-        let client = redis::Client::open(url).expect("a URL");
-        let mut connection = client.get_multiplexed_async_connection().await.expect("connected");
-        let mut tamper = redis::cmd("EVAL");
-        tamper.arg(script).arg(1).arg(format!("test:{{{}}}epoch", self.redis.bucket));
-        tamper.query_async::<()>(&mut connection).await.expect("changed");
+    /// Begins an epoch, as after a failover: the marker gets another replication ID, and loses its counts of calls.
+    pub(super) async fn begin_epoch(&mut self, server: &RedisServer) {
+        let script = "local text = string.gsub(redis.call('HGET', KEYS[1], 'marker'), '^2 %x+', '2 0') \
+                      redis.call('DEL', KEYS[1]) redis.call('HSET', KEYS[1], 'marker', text)";
+        server.command::<()>(&["EVAL", script, "1", &self.redis.marker()]).await.expect("changed");
         let epoch = self.redis.epoch_of_a_peek().await;
         assert!(epoch > self.epoch());
         self.epochs.push(epoch);
@@ -227,26 +224,29 @@ fn random_command(
 #[tokio::test]
 async fn redis_answers_as_memory_does() {
     let s = StoreFixture::redis().await;
-    answers_as_memory_does(&s, &s.redis.as_ref().expect("a server").url()).await;
+    answers_as_memory_does(&s, s.redis.as_ref().expect("a server"), 5_000).await;
 }
 
 #[tokio::test]
 async fn a_cluster_answers_as_memory_does() {
-    let s = StoreFixture::cluster().await.in_bucket(700);
-    let port = s.servers().server(s.place().await.1).port();
-    answers_as_memory_does(&s, &format!("redis://127.0.0.1:{port}")).await;
+    let s = StoreFixture::cluster().await.in_bucket(20);
+    answers_as_memory_does(&s, s.servers().server(s.place().await.1), 5_000).await;
 }
 
-/// `url` is that of the server with the records.
-async fn answers_as_memory_does(redis: &StoreFixture, url: &str) {
+/// Compares the answers to this number of random commands. `server` has the records.
+pub(super) async fn answers_as_memory_does(
+    redis: &StoreFixture,
+    server: &RedisServer,
+    rounds: u64,
+) {
     let (mut twins, mut random) = Twins::new(redis).await;
-    for round in 0..random_rounds(5_000) {
+    for round in 0..random_rounds(rounds) {
         let base = 100 + round / 40;
         match round % 1_000 {
             // In each epoch, windows from some point on are open, and later all are.
             0 => twins.change(accounts::begin(None, (base + 3) * 10)).await,
             400 => twins.change(RosterChange::Open).await,
-            999 => twins.begin_epoch(url).await,
+            999 => twins.begin_epoch(server).await,
             _ if random.random_bool(0.02) => {
                 twins.change(accounts::random_change(&mut random, base)).await;
             }

@@ -129,7 +129,7 @@ impl<G: GuardFamily> Engine<G> {
                 && !again
                 && self.settings.cached_max > 0
                 && plan.limit().algorithm == Algorithm::FixedWindow
-                && !plan.has_rights()
+                && shares.is_none()
                 && !plan.policy.shadow;
             plan.is_spent = false;
             let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
@@ -169,11 +169,8 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         let until = self.command_deadline(shows.max(reading));
-        let operations = ticket.planned.iter().map(|plan| {
-            let mut operation = plan.operation(ticket.purpose, clock, until);
-            operation.expires += self.expiry_jitter(plan.key, plan.limit().term());
-            operation
-        });
+        let operations =
+            ticket.planned.iter().map(|plan| plan.operation(ticket.purpose, clock, until));
         StoreCommand { once: ticket.once, ..StoreCommand::new(operations.collect()) }
     }
 
@@ -212,13 +209,6 @@ impl<G: GuardFamily> Engine<G> {
             };
             self.regions.iter().filter(|region| !is_met(*region)).map(kept).sum()
         })
-    }
-
-    /// How much longer than needed a key's record is kept. It is the same on all nodes.
-    pub(super) fn expiry_jitter(&self, key: Key, window: Window) -> Micros {
-        let spread = window.usual_length().divided_by(2).min(self.settings.expiry_spread_max);
-        // A fingerprint is a keyed hash, so it is evenly spread over all numbers of 64 bits.
-        Micros(((u128::from(spread.0) * u128::from(key.caller.0[1])) >> 64) as u64)
     }
 
     /// The deadline of a command that is built now, by the store's clock. There is none if that clock is unknown.

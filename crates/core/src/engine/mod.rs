@@ -14,7 +14,7 @@ use crate::{
     ids::{Key, LimitId, NodeId, RegionNumber, Session, SessionNumber},
     invariants::Invariant,
     memory::MemoryUsage,
-    partition::{self, BUCKETS},
+    partition,
     replication::{PeerStatus, QuarantineNotice, RegionFreshness, Replication, ReplicationStats},
     rights::{RegionShares, Regions},
     store::{StoreCommand, StoreReply},
@@ -63,7 +63,7 @@ pub struct EngineSettings {
     pub gossip: Micros,
     /// Number of shards of the tables: a power of two, 1 to 1,024.
     pub shards: usize,
-    /// Number of buckets that the store divides callers into, each with its own epochs: 1, or [`BUCKETS`] if it has
+    /// Number of buckets that the store divides callers into, each with its own epochs: 1, or [`BUCKETS`](crate::store::BUCKETS) if it has
     /// several servers. A power of two, 1 to 1,024.
     pub buckets: usize,
     /// The most records that the node caches. A full cache evicts. 0 for a node without peers whose store is its own
@@ -77,9 +77,6 @@ pub struct EngineSettings {
     /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
     /// timeout.
     pub call_max: Option<Micros>,
-    /// The records of a window expire spread over half a window, and at most over this time. A store that deletes
-    /// millions of records at once has little time left for checks.
-    pub expiry_spread_max: Micros,
     /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.
     pub expects_peers: bool,
     /// The regions that share limits under rights, with their weights; only the own one, if there is no
@@ -115,7 +112,6 @@ impl EngineSettings {
             outbox_max: 65_536,
             accounts_max: 4_000_000,
             call_max: None,
-            expiry_spread_max: Micros::ZERO,
             expects_peers: false,
             reclaim_after: Micros::from_secs(30),
             clock_error: Micros::from_millis(500),
@@ -124,9 +120,12 @@ impl EngineSettings {
     }
 }
 
+/// The most shards of an engine, and the most buckets of its store.
+const PARTS_MAX: usize = 1_024;
+
 /// An engine cannot start with these settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("`{setting}` is {value}, and must be a power of two from 1 to {BUCKETS}")]
+#[error("`{setting}` is {value}, and must be a power of two from 1 to {PARTS_MAX}")]
 pub struct InvalidSettings {
     /// The name of the setting.
     pub setting: &'static str,
@@ -327,7 +326,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Result<Self, InvalidSettings> {
         let (count, buckets) = (settings.shards, settings.buckets);
         for (setting, value) in [("shards", count), ("buckets", buckets)] {
-            if !value.is_power_of_two() || value > BUCKETS {
+            if !value.is_power_of_two() || value > PARTS_MAX {
                 return Err(InvalidSettings { setting, value });
             }
         }

@@ -43,9 +43,7 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
     ) -> Operation {
         let clock = self.clock.with(|clock| clock.store_offset(now));
-        let mut bounds =
-            WindowValidity::of(shape.window, label, clock).with_rights(shape.has_rights());
-        bounds.expires += self.expiry_jitter(key, shape.window);
+        let bounds = WindowValidity::of(shape.window, label, clock).with_rights(shape.has_rights());
         let basis = shape.meter_rule(bounds.starts).map_or(Basis::Count, Basis::Meter);
         let quantity = if shape.is_global() { shape.quantity } else { 0 };
         Operation { quantity, ..bounds.operation(key, label, basis, work) }

@@ -131,7 +131,6 @@ impl<G: GuardFamily> Engine<G> {
             self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
         let mut bounds =
             WindowValidity::of(limit.term(), label, clock).with_rights(limit.has_rights());
-        bounds.expires += self.expiry_jitter(key, limit.term());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
         // and would refund the entry of another request.
         if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {

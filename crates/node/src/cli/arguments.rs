@@ -288,6 +288,48 @@ pub(crate) enum ClusterCommand {
     },
 }
 
+/// `tidegate store`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StoreCommand {
+    /// Show what works on a Redis, what does not, and what to change. It writes only keys of its own, and removes them.
+    Check(Box<StoreCheck>),
+}
+
+/// `tidegate store check`. Each option is the setting of `[store]` with that name.
+#[derive(Debug, Args)]
+pub(crate) struct StoreCheck {
+    /// The server, as in `store.url`.
+    #[arg(required_unless_present = "config")]
+    pub(crate) url: Option<GivenUrl>,
+    /// Take the URL and all other settings from a node's configuration file.
+    #[arg(long, value_name = "FILE", exclusive = true)]
+    pub(crate) config: Option<PathBuf>,
+    /// The prefix of keys that the user may write. Default: tidegate.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+    /// `assumed` accepts a server that may evict, or whose settings cannot be verified.
+    #[arg(long, value_name = "verified|assumed")]
+    pub(crate) trust: Option<String>,
+    /// The file with the password, if the URL has none.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) password_file: Option<PathBuf>,
+    /// The file with the sentinels' own password.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) sentinel_password_file: Option<PathBuf>,
+    /// For TLS: the server's authority, or its self-signed certificate. Default: those that the system trusts.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca: Option<PathBuf>,
+    /// For TLS: your own certificate, if the server requires one.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cert: Option<PathBuf>,
+    /// The key of that certificate.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key: Option<PathBuf>,
+    /// For TLS: the name in the server's certificate, if it is not the host.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tls_name: Option<String>,
+}
+
 /// `tidegate policy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {

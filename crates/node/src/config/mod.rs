@@ -26,6 +26,7 @@ pub use policies::{
 pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::CLOCK_ERROR;
 pub use secret::BearerToken;
+pub use timeouts::{DefaultTimeouts, ROUND_TRIP_MAX, Timeouts};
 use variables::Variables;
 pub use webhook::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
 
@@ -37,6 +38,7 @@ mod resolve;
 mod secret;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod variables;
 mod webhook;
 
@@ -60,6 +62,8 @@ pub struct NodeConfig {
     pub listen: ListenConfig,
     /// Its region's store.
     pub store: StoreBackend,
+    /// The timeouts that follow the round trip to Redis.
+    pub default_timeouts: DefaultTimeouts,
     /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
     pub remember: Duration,
     /// How it connects to other nodes; `None` for a single region without peers.
@@ -217,15 +221,35 @@ pub struct RedisConfig {
     pub fence: Duration,
     /// When the circuit breaker opens, since the store fails or is slow.
     pub breaker: breaker::BreakerSettings,
+    /// Whether `strict` and `bounded` limits need settings of the server that a node can verify.
+    pub trust: StoreTrust,
+}
+
+/// `store.trust`: what `strict` and `bounded` limits need of a Redis server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreTrust {
+    /// The server must show that it evicts nothing, and writes nothing without its replicas.
+    Verified,
+    /// The operator accepts that an eviction or a failover can make these limits go over.
+    Assumed,
+}
+
+impl StoreBackend {
+    /// Whether `store.trust` is `assumed`.
+    pub fn is_trust_assumed(&self) -> bool {
+        matches!(self, Self::Redis(redis) if redis.trust == StoreTrust::Assumed)
+    }
 }
 
 /// Certificate files (PEM) for TLS with a Redis server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisTls {
-    /// The certificate authorities of the server; `None`: the system's.
+    /// The certificate authorities of the server, or its own certificate; `None`: the system's.
     pub ca: Option<PathBuf>,
     /// The node's certificate and its key, if the server requires one.
     pub client: Option<(PathBuf, PathBuf)>,
+    /// The name that the certificates of servers must have; `None`: their host.
+    pub name: Option<ServerName<'static>>,
 }
 
 /// Removes user and password from a URL, to show it.

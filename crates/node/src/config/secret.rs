@@ -1,4 +1,4 @@
-//! Reads secrets from their files: the one that hashes callers, bearer tokens, and the URL of Redis.
+//! Reads secrets from their files: the one that hashes callers, and bearer tokens.
 
 use std::{
     fmt::{self, Write},
@@ -9,8 +9,6 @@ use std::{
 };
 
 use tidegate_core::ids::{CallerHasher, Secret};
-
-use crate::store::RedisUrl;
 
 /// The longest secret file, in bytes.
 const BYTES_MAX: usize = 4_096;
@@ -61,21 +59,6 @@ impl fmt::Debug for BearerToken {
 /// Reads the secret that hashes callers from a file; the error says what is wrong with it.
 pub(super) fn read(file: &Path) -> Result<Secret, String> {
     read_file(file, from_bytes)
-}
-
-/// Reads a URL of Redis from a file. White space around it does not count. The error says what is wrong with it, and
-/// does not repeat the URL.
-pub(super) fn read_url(file: &Path) -> Result<RedisUrl, String> {
-    let bytes = contents(file)?;
-    let parse = |bytes: &[u8]| match std::str::from_utf8(bytes.trim_ascii()) {
-        Ok("") => Err("is empty".to_owned()),
-        Ok(url) if url.len() <= BYTES_MAX => RedisUrl::parse(url).map_err(str::to_owned),
-        Ok(_) => Err(format!("has more than {BYTES_MAX} bytes")),
-        Err(_) => Err("is not UTF-8".into()),
-    };
-    parse(&bytes).map_err(|wrong| {
-        format!("{} {wrong}: write \"redis://127.0.0.1:6379/0\" into it", file.display())
-    })
 }
 
 /// The content of a file, as far as one byte beyond the longest secret.

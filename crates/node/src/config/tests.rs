@@ -74,6 +74,7 @@ fn the_example_says_what_it_shows() {
         id: NodeId::new("eu", "eu-0").expect("names"),
         policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
         counts_max: 4_000_000,
+        default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),
             grpc: None,
@@ -95,6 +96,7 @@ fn the_example_says_what_it_shows() {
             calls_max: 8_192,
             fence: Duration::from_secs(10),
             breaker: breaker::BreakerSettings::default(),
+            trust: StoreTrust::Verified,
         })),
         remember: Duration::from_secs(3_600),
         cluster: Some(ClusterConfig {
@@ -134,7 +136,11 @@ fn the_example_says_what_it_shows() {
 /// A line of the example that sets a field to its default may be left out.
 #[test]
 fn the_example_names_the_defaults() {
-    let full = parse(EXAMPLE).expect("right");
+    // These are comments, so that they follow the round trip in a copy of the example.
+    let example = ["deadline", "timeout", "p95"].iter().fold(EXAMPLE.to_owned(), |text, field| {
+        text.replace(&format!("\n# {field} = "), &format!("\n{field} = "))
+    });
+    let full = parse(&example).expect("right");
     let mut tried = 0;
     let breaker =
         ["failures", "p95", "calls_min", "in_a_row", "window", "backoff", "backoff_max", "probes"];
@@ -148,12 +154,13 @@ fn the_example_names_the_defaults() {
         "namespace",
         "calls_max",
         "fence",
+        "trust",
     ];
     let cluster = ["advertise", "gossip", "clock_error", "reclaim_after"];
     for field in others.into_iter().chain(cluster).chain(breaker) {
         let without = |line: &&str| !line.starts_with(&format!("{field} = "));
-        let lines: Vec<_> = EXAMPLE.lines().filter(without).collect();
-        tried += EXAMPLE.lines().count() - lines.len();
+        let lines: Vec<_> = example.lines().filter(without).collect();
+        tried += example.lines().count() - lines.len();
         let config = parse(&lines.join("\n")).expect(field);
         assert_eq!(
             (config.listen, config.store),
@@ -165,7 +172,7 @@ fn the_example_names_the_defaults() {
         };
         assert_eq!(cluster(config.cluster), cluster(full.cluster.clone()), "{field}");
     }
-    assert_eq!(tried, 21);
+    assert_eq!(tried, 22);
 }
 
 #[test]
@@ -177,6 +184,7 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
         id: NodeId::new("local", "local-0").expect("names"),
         policies: None,
         counts_max: 4_000_000,
+        default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),
             grpc: None,
@@ -541,13 +549,26 @@ fn redis_is_spoken_to_by_certificates_if_its_url_says_so() {
         StoreBackend::Redis(redis) => redis.tls.expect("by certificates"),
         StoreBackend::Memory(_) => panic!("a Redis store"),
     };
-    assert_eq!(tls(""), RedisTls { ca: None, client: None });
+    assert_eq!(tls(""), RedisTls { ca: None, client: None, name: None });
     let all = tls("ca = \"a\"\ncert = \"b\"\nkey = \"c\"");
     assert_eq!(all.ca.and_then(|ca| ca.file_name().map(ToOwned::to_owned)), path("a"));
     assert!(all.client.is_some());
     for (url, more, wanted) in [
         ("redis://x", "ca = \"a\"", "\"store.ca\": is for TLS: leave it out"),
         ("redis://x", "key = \"c\"", "\"store.key\": is for TLS: leave it out"),
+        ("redis://x", "tls_name = 'a'", "\"store.tls_name\": is for TLS: leave it out"),
+        ("rediss://x", "tls_name = 'a b'", "\"store.tls_name\": is no DNS name"),
+        (
+            "redis://:p@x",
+            "password_file = 'p'",
+            "\"store.password_file\": the URL has a password too",
+        ),
+        ("redis://x", "password_file = 'none'", "none cannot be read"),
+        (
+            "redis://x",
+            "sentinel_password_file = 'p'",
+            "\"store.sentinel_password_file\": is for sentinels",
+        ),
         ("rediss://x", "cert = \"b\"", "\"store.cert\": comes with store.key"),
         ("rediss://x", "key = \"c\"", "\"store.key\": comes with store.cert"),
         ("rediss://x", "ca = \"\"", "\"store.ca\": is empty"),
@@ -567,10 +588,9 @@ fn redis_is_one_server() {
         ("redis://:hunter2/+b=@x/0", "has a / in its user or password; write it as %2F"),
         ("redis-cluster://:hunter2/b@x:1,y:1", "has a / in its user or password"),
         ("redis-sentinel://:hunter2/b@x/y", "has a / in its user or password"),
-        ("unix:///run/redis", "Unix sockets are not supported"),
-        ("redis+unix:///run/redis", "Unix sockets are not supported"),
+        ("unix://:hunter2/b@/run/redis", "is not unix:///path"),
         ("redis-sentinel://:hunter2@x", "is not redis-sentinel://host:port"),
-        ("rediss+sentinel://:hunter2@x/y", "TLS to sentinels is not supported"),
+        ("rediss+sentinel://:hunter2@x/y", "does not begin with redis://"),
         ("redis-cluster://:hunter2@x:1,y/3", "has only database 0"),
         ("redis-cluster://:hunter2@x:1,:hunter2@y:1", "is not redis-cluster://host:port"),
         ("rediss-cluster://:hunter2@x/0#insecure", "has something behind a # or ?"),
@@ -618,7 +638,7 @@ fn a_url_may_be_in_a_file() {
     for (content, wrong) in [
         ("", "url is empty: write"),
         ("redis://:hunter2/@x", "url has a / in its user or password; write it as %2F: write"),
-        (&"hunter2".repeat(1_000), "has more than 4096 bytes"),
+        (&"hunter2".repeat(3_000), "has more than 16384 bytes"),
     ] {
         write(content);
         let error = NodeConfig::parse(text, directory.path()).expect_err("wrong").to_string();

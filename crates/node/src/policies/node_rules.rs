@@ -100,11 +100,11 @@ pub(crate) fn rights_obstacle(config: &NodeConfig) -> Option<&'static str> {
             "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
         );
     };
-    let in_cluster = matches!(&config.store, StoreBackend::Redis(redis) if redis.url.is_cluster());
-    // A cluster would adopt a configuration bucket by bucket, and the region would be only as far as the last.
-    (in_cluster && regions.epoch() > ConfigEpoch(0)).then_some(
-        "is not supported if `store.url` is a Redis Cluster and `cluster.config_epoch` is above 0: write consistency = \
-         \"eventual\", or give the region a standalone Redis or one with sentinels",
+    let is_spread = matches!(&config.store, StoreBackend::Redis(redis) if redis.url.is_spread());
+    // Its servers would adopt a configuration bucket by bucket, and the region would be only as far as the last.
+    (is_spread && regions.epoch() > ConfigEpoch(0)).then_some(
+        "is not supported if `store.url` is a Redis Cluster or redis-proxy:// and `cluster.config_epoch` is above 0: \
+         write consistency = \"eventual\", or give the region a standalone Redis or one with sentinels",
     )
 }
 

@@ -47,6 +47,7 @@ use ratelimit::RatelimitParts;
 use reload_state::ReloadState;
 use replication::ReplicationDriver;
 use resets::AnnouncedResets;
+use round_trip::LateMeasurement;
 use snapshots::Snapshots;
 use supervise::{exchange_result, run_as_task, task_result, unexpected_end};
 use view::{CallerAccess, Listeners, View};
@@ -55,6 +56,7 @@ pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
 pub use error::ServerError;
 pub use front::run_front;
+pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
 pub use view::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use wan::{WanError, WanLinks};
 
@@ -85,8 +87,10 @@ mod reload_state;
 mod replication;
 mod resets;
 mod rights;
+mod round_trip;
 mod snapshots;
 mod store_calls;
+mod store_check;
 mod supervise;
 #[cfg(test)]
 mod tests;
@@ -120,6 +124,7 @@ pub struct Server {
     view: Arc<View>,
     peers: ReplicationDriver,
     tracer: Option<Tracer>,
+    late_measurement: Option<LateMeasurement>,
     config: NodeConfig,
     clock: SystemClock,
 }
@@ -148,6 +153,7 @@ impl Server {
             }
             None => None,
         };
+        let late_measurement = round_trip::fit_timeouts(&mut config).await?;
         let http =
             HttpAddress::reserve(&config.listen.http, http_tls(&config, tls.as_ref())).await?;
         let grpc = config
@@ -265,6 +271,8 @@ impl Server {
             announced_resets: AnnouncedResets::default(),
             region_names,
             present_regions,
+            is_trust_assumed: config.store.is_trust_assumed(),
+            opens_unproven: config.cluster.as_ref().is_some_and(|cluster| cluster.opens_unproven),
         });
         Ok(Self {
             http,
@@ -277,6 +285,7 @@ impl Server {
             view,
             peers,
             tracer,
+            late_measurement,
             config,
             clock,
         })
@@ -332,6 +341,7 @@ impl Server {
             view,
             peers,
             tracer,
+            late_measurement,
             config,
             clock,
         } = self;
@@ -387,6 +397,11 @@ impl Server {
                     tokio::join!(
                         Box::pin(readiness::upkeep(&limiter, &store, &view, &config, clock)),
                         heal::watch(&view.engine, clock),
+                        async {
+                            if let Some(measurement) = late_measurement {
+                                measurement.advise(&store).await;
+                            }
+                        },
                         async {
                             if let Some(snapshots) = &view.snapshots {
                                 snapshots.keep_writing(&limiter, &store).await;

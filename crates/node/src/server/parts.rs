@@ -9,7 +9,6 @@ use tidegate_core::{
     policy::PolicySet,
     store::BUCKETS,
     store_guard::CallAdmissionSettings,
-    time::Micros,
 };
 
 use super::{
@@ -25,10 +24,6 @@ use crate::{
     membership::{self, NodeFacts},
     store::{RedisSettings, RedisTlsConnector, Store, snapshot::Lock},
 };
-
-/// The longest time over which the records of one window expire in Redis. Ten million records then expire at 33,000
-/// per second. Redis may still delete them in bursts.
-const EXPIRY_SPREAD_MAX: Micros = Micros::from_secs(300);
 
 /// Removes this node itself from its seeds, as far as it is visible there.
 pub(super) fn remove_own_seeds(cluster: &mut ClusterConfig, advertise: SocketAddr) {
@@ -58,9 +53,9 @@ pub(super) fn http_tls(
 pub(super) fn store_tls(
     redis: &config::RedisConfig,
 ) -> Result<Option<RedisTlsConnector>, ServerError> {
-    let tls = redis.tls.as_ref().map(|RedisTls { ca, client }| {
+    let tls = redis.tls.as_ref().map(|RedisTls { ca, client, name }| {
         let client = client.as_ref().map(|(cert, key)| (&**cert, &**key));
-        RedisTlsConnector::read(ca.as_deref(), client)
+        RedisTlsConnector::read(ca.as_deref(), client).map(|tls| tls.with_name(name.clone()))
     });
     tls.transpose().map_err(ServerError::Store)
 }
@@ -85,7 +80,11 @@ pub(super) fn store(
         }
         config::StoreBackend::Redis(redis) => redis,
     };
-    let settings = RedisSettings {
+    Ok((Store::on_redis(redis_settings(redis)?, clock), None, None))
+}
+
+pub(super) fn redis_settings(redis: &config::RedisConfig) -> Result<RedisSettings, ServerError> {
+    Ok(RedisSettings {
         url: redis.url.clone(),
         tls: store_tls(redis)?,
         namespace: redis.namespace.clone(),
@@ -94,8 +93,7 @@ pub(super) fn store(
             calls_max: redis.calls_max,
             timeout: clock::span(redis.timeout),
         },
-    };
-    Ok((Store::on_redis(settings, clock), None, None))
+    })
 }
 
 pub(super) fn faults(config: &NodeConfig, wan: Option<&WanLinks>) -> Arc<FaultInjector> {
@@ -143,9 +141,8 @@ pub(super) fn engine_settings(config: &NodeConfig, session: &Session) -> EngineS
     }
     if let config::StoreBackend::Redis(redis) = &config.store {
         settings.call_max = Some(clock::span(redis.timeout));
-        settings.expiry_spread_max = EXPIRY_SPREAD_MAX;
         settings.fence = clock::span(redis.fence);
-        if redis.url.is_cluster() {
+        if redis.url.is_spread() {
             settings.buckets = BUCKETS;
         }
     }

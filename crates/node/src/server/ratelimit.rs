@@ -159,19 +159,16 @@ struct NodeBackend {
 }
 
 impl NodeBackend {
-    /// Whether the store has ever run a step for this process. Until then each replica would admit the whole limit, so
-    /// a rollout with a wrong password must not go on.
-    fn has_used_store(&self) -> bool {
-        let (store, limiter) = (&self.view.store, &self.view.limiter);
-        let has_answered = !store.epochs().is_empty();
-        if !has_answered && store.last_error().is_some() {
+    /// Names the variables to check, once, if the store has failed and never worked.
+    fn warn_of_unusable_store(&self) {
+        let store = &self.view.store;
+        if !store.has_worked() && store.last_error().is_some() {
             self.store_warning.call_once(|| {
                 tracing::warn!(
                     "this process is unhealthy until Redis has accepted it: check REDIS_URL, REDIS_TYPE, REDIS_AUTH and REDIS_TLS"
                 );
             });
         }
-        has_answered && limiter.has_started()
     }
 }
 
@@ -193,8 +190,8 @@ impl RatelimitBackend for NodeBackend {
 
     fn is_healthy(&self) -> bool {
         let Self { view, process, .. } = self;
-        let lacks_store =
-            !self.has_used_store() || (process.needs_store && !view.store.is_reachable());
+        self.warn_of_unusable_store();
+        let lacks_store = process.needs_store && !view.store.is_reachable();
         let lacks_descriptors =
             process.needs_descriptors && view.limiter.policies().descriptors.is_empty();
         view.accepts_checks() && !lacks_store && !lacks_descriptors

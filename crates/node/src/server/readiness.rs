@@ -83,11 +83,14 @@ pub(super) async fn upkeep(
     );
 }
 
-/// Suspends `strict` and `bounded` limits while the store's settings would break their guarantee.
+/// Suspends `strict` and `bounded` limits while the store's settings would break their guarantee, unless the operator
+/// accepts that.
 async fn suspend_unsafe_rights(store: &Store, view: &View) {
+    if view.is_trust_assumed {
+        return;
+    }
     let mut unsafe_for_rights = match store {
         Store::Redis(redis) => redis.unsafe_for_rights(),
-        Store::Cluster(cluster) => cluster.unsafe_for_rights(),
         Store::Memory(_) => return,
     };
     loop {

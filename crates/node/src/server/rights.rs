@@ -8,6 +8,11 @@ use tokio::time;
 use tracing::{info, warn};
 
 use super::view::View;
+use crate::store::UnsafeForRights;
+
+/// The remedy for a server whose settings cannot be changed or verified.
+pub(super) const OR_ASSUME_TRUST: &str = "If you cannot change that, set `store.trust = \"assumed\"`. These limits \
+    then work, but an eviction or a failover can make them go over";
 
 /// A shorter closure is not worth a line in the log.
 const WARN_AFTER: Duration = Duration::from_secs(1);
@@ -27,14 +32,14 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
         return None;
     }
     if status.rights_suspended {
-        let why = if status.clock.alarm {
-            "the clock of this region's store is off (`cluster.clock_error`)"
-        } else if view.store.may_evict() {
-            "the Redis of `store.url` may evict records: set `maxmemory-policy noeviction`"
-        } else if view.store.unsafe_for_rights().is_some() {
-            "the Redis of `store.url` accepts writes without its replicas: set `min-replicas-to-write 1`"
-        } else {
-            "see the log for the reason, and `tidegate_rights_suspended`"
+        let unsafe_for_rights = view.store.unsafe_for_rights().filter(|_| !view.is_trust_assumed);
+        let why = match unsafe_for_rights {
+            _ if status.clock.alarm => {
+                "the clock of this region's store is off (`cluster.clock_error`)".to_owned()
+            }
+            Some(why @ UnsafeForRights::NotChecked) => why.to_string(),
+            Some(why) => format!("{why}. {OR_ASSUME_TRUST}"),
+            None => "see the log for the reason, and `tidegate_rights_suspended`".to_owned(),
         };
         return Some(format!("{LIMITS}: {why}"));
     }
@@ -85,6 +90,12 @@ pub(super) fn reason(view: &View, status: &EngineStatus) -> Option<String> {
             format!("{awaited} nodes that may have admitted requests are missing or have restarted")
         }
     };
+    if status.lost > 0 && view.opens_unproven {
+        return Some(format!(
+            "{LIMITS} for `cluster.reclaim_after`, because the store has lost its counts and {waits}. They then open \
+             by themselves, and may be exceeded"
+        ));
+    }
     if status.lost > 0 {
         return Some(format!(
             "{LIMITS} until their windows end, because the store has lost its counts and {waits}. `tidegate cluster \

@@ -116,6 +116,10 @@ pub(super) struct View {
     pub(super) region_names: Vec<ids::RegionName>,
     /// The regions in `cluster.regions`.
     pub(super) present_regions: Vec<ids::RegionName>,
+    /// Whether `store.trust` is `assumed`.
+    pub(super) is_trust_assumed: bool,
+    /// Whether `cluster.unproven` is `open`.
+    pub(super) opens_unproven: bool,
 }
 
 /// Whether connections to `listen.http` are accepted. Until the node can decide checks they are refused, so that load
@@ -190,10 +194,11 @@ impl View {
         policies.hash.clone()
     }
 
-    /// Whether clients should send checks here. The node answers them by `on_store_failure` if need be, also before it
-    /// has reached its store for the first time.
+    /// Whether clients should send checks here. The node answers them by `on_store_failure` if need be.
     pub(super) fn accepts_checks(&self) -> bool {
         *self.callers.borrow() == CallerAccess::Accepted && !*self.draining.borrow()
+            // Each node would admit the whole limit, so a rollout with a wrong address or password must not go on.
+            && self.store.has_worked() && self.limiter.has_started()
             // Such a node refuses what another node of its region would admit.
             && !self.engine.status(self.clock.now()).roster.is_shut_out
     }
@@ -201,7 +206,7 @@ impl View {
     /// Whether all is well, for operators. An open circuit breaker does not make the node unready: all nodes of a region
     /// would be at once, and none could answer by `on_store_failure`.
     pub(super) fn is_ready(&self) -> bool {
-        self.store.is_reachable() && self.limiter.has_started() && self.accepts_checks()
+        self.store.is_reachable() && self.accepts_checks()
     }
 
     /// The state of the store, as `/readyz` names it.

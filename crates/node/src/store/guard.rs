@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use rand::Rng;
 use tidegate_core::{
-    breaker::{BreakerTransition, TripReason},
+    breaker::{BreakerState, BreakerTransition, TripReason},
     store::StoreReply,
     store_guard::{
         CallAdmission, CallAdmissionSettings, CallAdmissionStatus, CallPermit, StoreFailure,
@@ -172,6 +172,24 @@ impl StoreGuard {
     }
 }
 
+/// The state of two guards together: the worse state, and the sums of their counts.
+pub(super) fn combined(
+    one: CallAdmissionStatus,
+    other: CallAdmissionStatus,
+) -> CallAdmissionStatus {
+    use BreakerState::{Closed, HalfOpen, Open};
+    CallAdmissionStatus {
+        state: match (one.state, other.state) {
+            (Open, _) | (_, Open) => Open,
+            (HalfOpen, _) | (_, HalfOpen) => HalfOpen,
+            (Closed, Closed) => Closed,
+        },
+        opened: std::array::from_fn(|at| (one.opened[at].0, one.opened[at].1 + other.opened[at].1)),
+        calls: one.calls + other.calls,
+        calls_limit: one.calls_limit + other.calls_limit,
+    }
+}
+
 impl Permit {
     /// Records the store's answer and how long it took. If a call was repeated because its window did not fit, the
     /// second answer counts.
@@ -224,7 +242,7 @@ mod tests {
         assert_eq!(guard.state(true).calls, 2);
         drop(held);
         let state = guard.state(true);
-        assert_eq!((state.state, state.calls), (breaker::BreakerState::Closed, 0));
+        assert_eq!((state.state, state.calls), (BreakerState::Closed, 0));
     }
 
     #[test]

@@ -5,8 +5,8 @@
 //! 2 HISTORY EPOCH OPENS WHOLE CONFIG FROM MEMBERS |KNOWS_ALL CANDIDATES UNREAD AWAITED SETTLED|FOUNDED SHARES
 //! ```
 //!
-//! `redis/step/epoch.lua` reads the part before the first `|`. When an epoch begins, it keeps the part behind the second. Lists are
-//! separated by commas, and `-` is an empty one.
+//! `redis/step/epoch.lua` reads the part before the first `|`. When an epoch begins, it keeps the part behind the
+//! second. An unknown history is `0`. Lists are separated by commas, and `-` is an empty one.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 

@@ -16,9 +16,10 @@ pub use error::StoreError;
 pub use fill::StoreFill;
 pub use guard::{Permit, StoreAccess};
 pub use memory::MemoryStore;
-pub(crate) use redis::SideConnection;
+pub(crate) use redis::{LuaScript, SideConnection, StaticScript};
 pub use redis::{
-    RedisCluster, RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, STEP_SCRIPT,
+    RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, STEP_SCRIPT,
+    ServerFindings, hash_tag,
 };
 pub use rights_safety::UnsafeForRights;
 pub use throttled_log::ThrottledLog;
@@ -43,10 +44,8 @@ pub(crate) fn fuzz_reply(bytes: &[u8]) {
 pub enum Store {
     /// In this process.
     Memory(MemoryStore),
-    /// Shared by the nodes of the region.
+    /// Shared by the nodes of the region: one server, or several behind a proxy or in a Redis Cluster.
     Redis(Box<RedisStore>),
-    /// Redis Cluster, shared likewise.
-    Cluster(Box<RedisCluster>),
 }
 
 impl Store {
@@ -56,7 +55,6 @@ impl Store {
         match self {
             Self::Memory(memory) => memory.keep_sweeping().await,
             Self::Redis(redis) => redis.keep_connected().await,
-            Self::Cluster(cluster) => cluster.keep_connected().await,
         }
     }
 
@@ -69,8 +67,7 @@ impl Store {
     pub fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
         match self {
             Self::Memory(_) => Ok(None),
-            Self::Redis(redis) => Ok(Some(redis.access())),
-            Self::Cluster(cluster) => cluster.access(command),
+            Self::Redis(redis) => redis.access(command),
         }
     }
 
@@ -103,7 +100,6 @@ impl Store {
         match self {
             Self::Memory(_) => None,
             Self::Redis(redis) => Some(redis.guard_state()),
-            Self::Cluster(cluster) => Some(cluster.guard_state()),
         }
     }
 
@@ -112,8 +108,6 @@ impl Store {
         match self {
             Self::Memory(memory) => memory.apply(command),
             Self::Redis(redis) => redis.apply(command).await,
-            // Its future is large, and would make that of every store large.
-            Self::Cluster(cluster) => Box::pin(cluster.apply(command)).await,
         }
     }
 
@@ -125,8 +119,7 @@ impl Store {
     ) -> Result<RosterReply, StoreError> {
         match self {
             Self::Memory(memory) => Ok(memory.answer_roster(call)),
-            Self::Redis(redis) => redis.answer_roster(call).await,
-            Self::Cluster(cluster) => cluster.answer_roster(bucket, call).await,
+            Self::Redis(redis) => redis.answer_roster(bucket, call).await,
         }
     }
 
@@ -139,21 +132,15 @@ impl Store {
         match self {
             Self::Memory(memory) => Ok(memory.read_page(cursor)),
             Self::Redis(redis) => redis.read_page(cursor).await,
-            Self::Cluster(cluster) => cluster.read_page(cursor).await,
         }
     }
 
     /// The clock of the store, or of one of its servers.
     pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
-        if let Self::Cluster(cluster) = self {
-            return Box::pin(cluster.read_clock()).await;
-        }
-        // A command without operations changes nothing, and returns the time.
-        match self.apply(&StoreCommand::default()).await? {
-            StoreReply::Done { now, .. }
-            | StoreReply::WrongWindow { now, .. }
-            | StoreReply::Repeated { now, .. }
-            | StoreReply::IdempotencyMismatch { now, .. } => Ok(now),
+        match self {
+            // A command without operations changes nothing, and returns the time.
+            Self::Memory(memory) => Ok(memory.apply(&StoreCommand::default())?.now()),
+            Self::Redis(redis) => redis.read_clock().await,
         }
     }
 
@@ -162,7 +149,6 @@ impl Store {
         match self {
             Self::Memory(_) => Ok(ours),
             Self::Redis(redis) => redis.agree_on_secret(ours).await,
-            Self::Cluster(cluster) => cluster.agree_on_secret(ours).await,
         }
     }
 
@@ -170,17 +156,15 @@ impl Store {
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Memory(_) => "memory",
-            Self::Redis(_) | Self::Cluster(_) => "redis",
+            Self::Redis(_) => "redis",
         }
     }
 
     /// The newest epoch seen of each bucket of callers; empty if the store was never reached.
     pub fn epochs(&self) -> Vec<(CallerBucket, StoreEpoch)> {
-        let one = |epoch| (CallerBucket::ALL, epoch);
         match self {
-            Self::Memory(memory) => vec![one(memory.epoch())],
-            Self::Redis(redis) => redis.epoch().map(one).into_iter().collect(),
-            Self::Cluster(cluster) => cluster.epochs().collect(),
+            Self::Memory(memory) => vec![(CallerBucket::ALL, memory.epoch())],
+            Self::Redis(redis) => redis.epochs().collect(),
         }
     }
 
@@ -191,7 +175,6 @@ impl Store {
             // No other node uses it.
             Self::Memory(_) => Some(identity_of(&[&session.to_string()])),
             Self::Redis(redis) => redis.identity(),
-            Self::Cluster(cluster) => cluster.identity(),
         }
     }
 
@@ -200,15 +183,14 @@ impl Store {
         match self {
             Self::Memory(_) => None,
             Self::Redis(redis) => redis.last_error(),
-            Self::Cluster(cluster) => cluster.last_error(),
         }
     }
 
     /// The parts that cannot be used while the rest can, a sentence for each.
     pub fn unavailable(&self) -> Vec<String> {
         match self {
-            Self::Memory(_) | Self::Redis(_) => Vec::new(),
-            Self::Cluster(cluster) => cluster.unavailable(),
+            Self::Memory(_) => Vec::new(),
+            Self::Redis(redis) => redis.unavailable(),
         }
     }
 
@@ -217,7 +199,6 @@ impl Store {
         match self {
             Self::Memory(_) => None,
             Self::Redis(redis) => *redis.unsafe_for_rights().borrow(),
-            Self::Cluster(cluster) => *cluster.unsafe_for_rights().borrow(),
         }
     }
 
@@ -226,7 +207,6 @@ impl Store {
         match self {
             Self::Memory(memory) => Some(memory.fill()),
             Self::Redis(redis) => redis.fill(),
-            Self::Cluster(cluster) => cluster.fill(),
         }
     }
 
@@ -235,12 +215,19 @@ impl Store {
         self.unsafe_for_rights() == Some(UnsafeForRights::Evicts)
     }
 
+    /// Whether it could be used at any time since this node started.
+    pub fn has_worked(&self) -> bool {
+        match self {
+            Self::Memory(_) => true,
+            Self::Redis(redis) => redis.has_worked(),
+        }
+    }
+
     /// Whether the store, or a part of it, can be used at the moment.
     pub fn is_reachable(&self) -> bool {
         match self {
             Self::Memory(_) => true,
             Self::Redis(redis) => redis.is_reachable(),
-            Self::Cluster(cluster) => cluster.is_reachable(),
         }
     }
 }

@@ -12,6 +12,8 @@ pub enum UnsafeForRights {
     Evicts,
     /// It has replicas, and writes without them: two servers may spend the same rights after a failover.
     WritesWithoutReplicas,
+    /// It does not report its eviction policy or its replication ID, as proxies and some hosted services.
+    Unverifiable,
 }
 
 impl fmt::Display for UnsafeForRights {
@@ -25,15 +27,16 @@ impl fmt::Display for UnsafeForRights {
                 "redis has replicas, but accepts writes without them: set `min-replicas-to-write 1`, and \
                  `min-replicas-max-lag` to no more than store.fence"
             }
+            Self::Unverifiable => "redis does not report its eviction policy and its replicas (INFO)",
         })
     }
 }
 
 /// What `INFO memory` and `INFO replication` of a server report.
 pub(super) struct RedisStatus<'a> {
-    /// Its eviction policy.
-    pub(super) policy: &'a str,
-    /// Its replication ID.
+    /// Its eviction policy, if it reports one.
+    pub(super) policy: Option<&'a str>,
+    /// Its replication ID; empty if it reports none.
     pub(super) history: &'a str,
     /// Whether replicas are connected.
     pub(super) has_replicas: bool,
@@ -57,8 +60,11 @@ impl ReplicaHistory {
         if status.has_replicas && self.replicated.as_deref() != Some(status.history) {
             self.replicated = Some(status.history.to_owned());
         }
-        if status.policy != "noeviction" {
+        if status.policy.is_some_and(|policy| policy != "noeviction") {
             return Some(UnsafeForRights::Evicts);
+        }
+        if status.policy.is_none() || status.history.is_empty() {
+            return Some(UnsafeForRights::Unverifiable);
         }
         let replicated = self.replicated.as_deref() == Some(status.history);
         (replicated && !status.stops_alone).then_some(UnsafeForRights::WritesWithoutReplicas)
@@ -75,7 +81,12 @@ mod tests {
         has_replicas: bool,
         stops_alone: bool,
     ) -> Option<UnsafeForRights> {
-        seen.unsafe_for_rights(&RedisStatus { policy, history: "a", has_replicas, stops_alone })
+        seen.unsafe_for_rights(&RedisStatus {
+            policy: Some(policy),
+            history: "a",
+            has_replicas,
+            stops_alone,
+        })
     }
 
     #[test]
@@ -106,7 +117,7 @@ mod tests {
         );
         assert_eq!(unsafe_reason(&mut seen, "noeviction", false, true), None);
         let status = RedisStatus {
-            policy: "noeviction",
+            policy: Some("noeviction"),
             history: "b",
             has_replicas: false,
             stops_alone: false,

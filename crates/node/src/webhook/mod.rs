@@ -152,6 +152,18 @@ pub fn check_files(config: &WebhookConfig) -> Result<(), String> {
     config.senders.iter().try_for_each(|sender| Sender::new(sender).map(drop))
 }
 
+/// Whether Redis keeps queues over a restart, if it reports that. It runs the script of the queues, and writes nothing.
+///
+/// # Errors
+///
+/// Why that script does not work there.
+pub(crate) async fn are_queues_durable(
+    store: &Arc<Store>,
+    namespace: &str,
+) -> Result<Option<bool>, StoreError> {
+    Ok(WebhookQueues::new(Arc::clone(store), namespace).status("trial").await?.durable)
+}
+
 impl Webhooks {
     /// The webhooks in a node's configuration, if it has any.
     ///

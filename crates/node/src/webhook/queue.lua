@@ -18,8 +18,8 @@ local BATCH, BATCH_BYTES = 20, 1048576
 local DROPS_MAX = 2000
 local removed_bytes = 0
 
-local clock = redis.call('TIME')
-local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
+-- clock.lua has read the time in microseconds.
+local now = math.floor(now / 1000)
 
 local function number(field)
   return tonumber(redis.call('HGET', state, field)) or 0
@@ -273,6 +273,8 @@ function operations.release_failed(most, retries)
 end
 
 function operations.status()
+  -- Many hosted services forbid INFO in scripts.
+  local persistence = redis.pcall('INFO', 'persistence')
   local oldest = first(waiting)
   return {
     redis.call('XLEN', waiting),
@@ -281,7 +283,7 @@ function operations.status()
     oldest and age(oldest[1]) or 0,
     redis.call('HGET', state, 'error'),
     redis.call('LRANGE', reasons, 0, -1),
-    string.find(redis.call('INFO', 'persistence'), 'aof_enabled:1', 1, true) and 1 or 0,
+    type(persistence) == 'string' and tonumber(string.match(persistence, 'aof_enabled:(%d)') or '') or false,
   }
 end
 

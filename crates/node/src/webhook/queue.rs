@@ -1,18 +1,15 @@
 //! The queues in Redis: one stream for each sender. `queue.lua` makes each operation atomic.
 
-use std::{
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use redis::{FromRedisValue, Script, ToRedisArgs};
+use redis::{FromRedisValue, ToRedisArgs};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tidegate_core::store_guard::StoreFailure;
 
 use crate::{
     config::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig},
-    store::{SideConnection, Store, StoreError},
+    store::{LuaScript, SideConnection, StaticScript, Store, StoreError},
 };
 
 /// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
@@ -20,7 +17,9 @@ const IDS_MAX: u64 = 1_000_000;
 /// The script's keys, after the prefix of the sender.
 const KEYS: [&str; 7] = ["waiting", "failed", "ids", "state", "reasons", "due", "progress"];
 
-static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("queue.lua")));
+static SCRIPT: StaticScript = StaticScript::new(|| {
+    LuaScript::new(concat!(include_str!("../store/redis/clock.lua"), include_str!("queue.lua")))
+});
 
 /// The queues of all senders.
 pub(super) struct WebhookQueues {
@@ -145,8 +144,8 @@ pub struct QueueStatus {
     pub error: Option<String>,
     /// The 10 newest failures.
     pub failures: Vec<FailedDelivery>,
-    /// Whether Redis writes an append-only file.
-    pub durable: bool,
+    /// Whether Redis writes an append-only file; `None` if it does not report that.
+    pub durable: Option<bool>,
 }
 
 /// A delivery that has failed.
@@ -179,11 +178,8 @@ impl WebhookQueues {
         let Store::Redis(store) = &*self.store else {
             return Err(StoreFailure::Unreachable.into());
         };
-        let mut call = SCRIPT.prepare_invoke();
-        for key in KEYS {
-            call.key(format!("{}:webhook:{sender}:{key}", self.namespace));
-        }
-        self.connection.run(store, call.arg(arguments)).await
+        let keys = KEYS.map(|key| format!("{}:webhook:{sender}:{key}", self.namespace));
+        self.connection.run(store, &SCRIPT, &keys, arguments).await
     }
 
     /// Takes a delivery. Also returns how many older ones were dropped for it.

@@ -80,7 +80,8 @@ impl Webhooks {
                 ));
             }
         }
-        if all.iter().filter_map(|one| one.queue.as_ref()).any(|queue| !queue.durable) {
+        if all.iter().filter_map(|one| one.queue.as_ref()).any(|queue| queue.durable == Some(false))
+        {
             problems.push(
                 "a restart of Redis would lose queued deliveries: set `appendonly yes` there"
                     .into(),

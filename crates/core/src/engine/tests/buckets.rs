@@ -3,6 +3,7 @@
 use alloc::collections::BTreeSet;
 
 use super::*;
+use crate::store::BUCKETS;
 
 const SERVERS: usize = 4;
 

@@ -160,26 +160,6 @@ fn records_leave_the_cache_when_their_window_is_over() {
 }
 
 #[test]
-fn records_of_one_window_expire_spread_over_half_a_window_or_the_set_time() {
-    let expiries = |spread, key: &str| -> Vec<StoreTime> {
-        let world = World::tuned(POLICIES, &[EU], |settings| settings.expiry_spread_max = spread);
-        let plan = world.try_plan(0, (key, 1), Purpose::Charge, &CheckOptions::default());
-        let CheckPlan::Send(command, _) = plan else { panic!("nothing to send") };
-        command.operations.iter().map(|operation| operation.expires).collect()
-    };
-    let earliest = expiries(Micros::ZERO, "any");
-    // The windows are an hour and a minute.
-    for (limit, spread) in [(0, Micros::from_secs(300)), (1, Micros::from_secs(30))] {
-        let mut by_quarter = [0; 4];
-        for name in names(200) {
-            let expires = expiries(Micros::from_secs(300), &name)[limit];
-            by_quarter[((expires.0 - earliest[limit].0) * 4 / spread.0) as usize] += 1;
-        }
-        assert!(by_quarter.iter().all(|callers| *callers > 30), "{by_quarter:?}");
-    }
-}
-
-#[test]
 fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
     for hours in [-2, 2] {
         let mut world = three_regions();

@@ -1,21 +1,15 @@
 //! The settings of the node: the file of `TIDEGATE_CONFIG`, with the variables written over it.
 
-use std::{
-    env::VarError,
-    fmt::Write as _,
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{env::VarError, fmt::Write as _, path::Path, time::Duration};
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use tidegate_core::ids::NodeName;
 use toml::Spanned;
 
 use super::{VariableNames, environment::Environment};
 use crate::config::{
-    ConfigError, ListenTls, NodeConfig, raw,
+    ConfigError, ListenTls, NodeConfig, StoreBackend, raw,
     raw::{ConfigFile, SpannedText},
     read, resolve,
     variables::Variables,
@@ -23,6 +17,8 @@ use crate::config::{
 
 /// Tidegate's own endpoints are not offered to the network, unless the file names addresses for them.
 const THIS_MACHINE: &str = "127.0.0.1:0";
+/// What is encoded in the path of a URL.
+const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 const DAY: Duration = Duration::from_secs(86_400);
 /// The upper end of `store.timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(5);
@@ -72,7 +68,11 @@ pub(super) fn config(
             return None;
         }
     };
-    Overlay { environment, names }.grpc_tls(&mut config);
+    let mut overlay = Overlay { environment, names };
+    overlay.grpc_tls(&mut config);
+    if has_store {
+        overlay.redis_logins(&mut config);
+    }
     Some(config)
 }
 
@@ -163,6 +163,16 @@ impl Overlay<'_> {
         {
             store.kind = written("redis");
             (store.url, store.url_file) = (self.set("store.url", "REDIS_URL", url), None);
+            if ["REDIS_AUTH", "REDIS_AUTH_FILE"]
+                .iter()
+                .any(|name| self.environment.text(name).is_some())
+            {
+                store.password_file = None;
+            }
+            if store.password_file.is_none() {
+                // A message may advise to set it.
+                self.names.add("store.password_file", "REDIS_AUTH_FILE");
+            }
             for (file, setting, name) in [
                 (&mut store.ca, "store.ca", "REDIS_TLS_CACERT"),
                 (&mut store.cert, "store.cert", "REDIS_TLS_CLIENT_CERT"),
@@ -216,11 +226,23 @@ impl Overlay<'_> {
     fn redis_url(&mut self) -> Option<(String, bool)> {
         const NAME: &str = "REDIS_URL";
         let environment = &mut *self.environment;
-        environment.tolerate(|it| it.word("REDIS_SOCKET_TYPE", &["tcp", "tcp4", "tcp6", "unix"]));
-        let Some(servers) = environment.text(NAME).filter(|url| !url.starts_with('/')) else {
-            let message = "expected host:port, such as redis:6379; Unix sockets are not supported";
-            return environment.refuse(NAME, message);
+        let socket_type = environment
+            .tolerate(|it| it.word("REDIS_SOCKET_TYPE", &["tcp", "tcp4", "tcp6", "unix"]));
+        let Some(servers) = environment.text(NAME) else {
+            return environment.refuse(
+                NAME,
+                "expected host:port, such as redis:6379, or the path of a Unix socket",
+            );
         };
+        // `host:port` means TCP, whatever the type is.
+        let is_relative_path = socket_type == Some("unix") && !servers.contains(':');
+        if servers.starts_with('/') || is_relative_path {
+            let path = environment.path(NAME)?.to_string_lossy().into_owned();
+            return self.redis_socket_url(&utf8_percent_encode(&path, IN_PATH).to_string());
+        }
+        if let Some(("unix" | "redis+unix", socket)) = servers.split_once("://") {
+            return self.redis_socket_url(socket);
+        }
         // The store's messages advise schemes such as rediss-cluster://, so these work here too.
         let (scheme, servers) = servers.split_once("://").unwrap_or(("", &servers));
         let has_tls = environment.is_on("REDIS_TLS") || scheme.starts_with("rediss");
@@ -230,11 +252,9 @@ impl Overlay<'_> {
         {
             Some("CLUSTER") => ("-cluster", servers),
             _ if scheme.ends_with("-cluster") => ("-cluster", servers),
+            _ if scheme.ends_with("-proxy") => ("-proxy", servers),
+            _ if scheme.ends_with("-sentinel") => ("-sentinel", servers),
             Some("SENTINEL") => match servers.split_once(',') {
-                _ if has_tls => {
-                    let message = "TLS with sentinels is not supported: connect to the primary, with REDIS_TYPE=SINGLE";
-                    return environment.refuse("REDIS_TLS", message);
-                }
                 Some((primary, sentinels)) => ("-sentinel", format!("{sentinels}/{primary}")),
                 None => {
                     let message = "expected the primary's name and the sentinels, such as main,a:26379,b:26379";
@@ -249,17 +269,42 @@ impl Overlay<'_> {
         Some((format!("{scheme}{kind}://{login}{servers}"), has_tls))
     }
 
-    /// `user:password@`, encoded for a URL.
-    fn redis_login(&mut self) -> Option<String> {
+    /// The value of `store.url` for `[user:password@]/path`, and that it has no TLS.
+    fn redis_socket_url(&mut self, socket: &str) -> Option<(String, bool)> {
+        let kind = self.environment.word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"]);
+        if self.environment.is_on("REDIS_TLS") || kind.is_some_and(|kind| kind != "SINGLE") {
+            let message = "a Unix socket leads to one server, without TLS: remove REDIS_TLS and REDIS_TYPE, or write host:port";
+            return self.environment.refuse("REDIS_URL", message);
+        }
+        let login = self.redis_login().filter(|_| socket.starts_with('/')).unwrap_or_default();
+        Some((format!("unix://{login}{socket}"), false))
+    }
+
+    /// Adds the logins that `store.url` cannot hold: that in a file, and that of the sentinels.
+    fn redis_logins(&mut self, config: &mut NodeConfig) {
         const FILE: &str = "REDIS_AUTH_FILE";
-        let file: Option<PathBuf> = self.environment.path(FILE);
-        let login = match file.map(fs::read_to_string) {
-            Some(Ok(text)) => text.trim().to_owned(),
-            Some(Err(error)) => {
-                return self.environment.refuse(FILE, format_args!("cannot be read: {error}"));
-            }
-            None => self.environment.text("REDIS_AUTH")?,
-        };
+        const SENTINEL: &str = "REDIS_SENTINEL_AUTH";
+        let StoreBackend::Redis(redis) = &mut config.store else { return };
+        // A login in the URL wins.
+        if let Some(file) = self.environment.path(FILE).filter(|_| !redis.url.has_password())
+            && let Err(wrong) = redis.url.follow_auth_file(&file)
+        {
+            self.environment.refuse::<()>(FILE, wrong);
+        }
+        if let Some(login) = self.environment.text(SENTINEL) {
+            redis.url.set_sentinel_auth(&login);
+        }
+        if self.environment.text(SENTINEL).is_some()
+            || self.environment.text("TIDEGATE_CONFIG").is_none()
+        {
+            self.names.add("store.sentinel_password_file", SENTINEL);
+        }
+    }
+
+    /// `user:password@` of `REDIS_AUTH`, encoded for a URL. `REDIS_AUTH_FILE` wins over it.
+    fn redis_login(&self) -> Option<String> {
+        let has_file = self.environment.text("REDIS_AUTH_FILE").is_some();
+        let login = self.environment.text("REDIS_AUTH").filter(|_| !has_file)?;
         let (user, password) = login.split_once(':').unwrap_or(("", &login));
         let [user, password] =
             [user, password].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));

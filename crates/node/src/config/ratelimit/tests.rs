@@ -44,10 +44,19 @@ fn the_variables_for_redis_become_a_url() {
         ("REDIS_URL=redis://r:1/2 REDIS_AUTH=u:p:q REDIS_TLS=1", "rediss://u:p%3Aq@r:1/2"),
         ("REDIS_URL=rediss-cluster://a:1,b:2", "rediss-cluster://a:1,b:2"),
         ("REDIS_URL=main,a:1,b:2 REDIS_TYPE=sentinel", "redis-sentinel://a:1,b:2/main"),
+        ("REDIS_URL=main,a:1 REDIS_TYPE=sentinel REDIS_TLS=1", "rediss-sentinel://a:1/main"),
+        ("REDIS_URL=redis-proxy://a:1 REDIS_AUTH=p", "redis-proxy://:p@a:1"),
+        ("REDIS_URL=/run/r?.sock REDIS_SOCKET_TYPE=unix REDIS_AUTH=p", "unix://:p@/run/r%3F.sock"),
+        ("REDIS_URL=r:1 REDIS_SOCKET_TYPE=unix", "redis://r:1"),
         ("REDIS_URL=a:1,b:2 REDIS_TYPE=CLUSTER REDIS_TLS=True", "rediss-cluster://a:1,b:2"),
     ] {
         assert_eq!(Ok(redis(variables).url), RedisUrl::parse(url), "{variables}");
     }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "u:p:q\n").unwrap();
+    let in_file =
+        redis(&format!("REDIS_URL=r:1 REDIS_AUTH=x REDIS_AUTH_FILE={}", file.path().display()));
+    assert_eq!(Ok(in_file.url), RedisUrl::parse("redis://u:p%3Aq@r:1"));
     assert_eq!(redis("REDIS_URL=r:1 REDIS_TIMEOUT=1s500ms").timeout, Duration::from_millis(1_500));
     assert_eq!(redis("REDIS_URL=r:1 REDIS_TIMEOUT=10s").timeout, Duration::from_secs(5));
     let namespace = |prefix| redis(&format!("REDIS_URL=r:1 CACHE_KEY_PREFIX={prefix}")).namespace;
@@ -82,7 +91,8 @@ fn a_variable_wins_over_the_file_and_the_file_over_a_default() {
 fn a_mistake_names_its_variable_and_no_password() {
     for (variables, name) in [
         ("REDIS_URL=", "REDIS_URL"),
-        ("REDIS_URL=/run/redis.sock", "REDIS_URL"),
+        ("REDIS_URL=/run/redis.sock REDIS_TLS=true", "REDIS_URL"),
+        ("REDIS_AUTH_FILE=/missing", "REDIS_AUTH_FILE"),
         ("REDIS_URL=r:port", "REDIS_URL"),
         ("REDIS_TYPE=SENTINEL", "REDIS_URL"),
         ("REDIS_TLS=true REDIS_TLS_CLIENT_CERT=/c", "REDIS_TLS_CLIENT_CERT"),

@@ -58,11 +58,14 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "REDIS_HEALTH_CHECK_PING_INTERVAL REDIS_HEALTH_CHECK_FAILURE_THRESHOLD",
         "set REDIS_HEALTH_CHECK_ACTIVE_CONNECTION=true",
     ),
-    ("REDIS_AWS_IAM_*", "log in with REDIS_AUTH"),
-    ("REDIS_SENTINEL_AUTH", "use sentinels without a password, or connect to the primary"),
+    (
+        "REDIS_AWS_IAM_*",
+        "let a sidecar write user:token into the file of REDIS_AUTH_FILE, and renew it there",
+    ),
     (
         "REDIS_TLS_SKIP_HOSTNAME_VERIFICATION",
-        "the name is always verified; write a name of the server's certificate in REDIS_URL",
+        "the name is always verified; write a name of the server's certificate in REDIS_URL, or as \
+         store.tls_name in the file of TIDEGATE_CONFIG",
     ),
     ("MEMCACHE_*", "counts are in Redis; remove it"),
 ];

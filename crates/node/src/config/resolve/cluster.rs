@@ -40,6 +40,7 @@ impl Resolver<'_> {
         &mut self,
         table: &Spanned<raw::ClusterTable>,
         own: Option<&RegionName>,
+        is_trust_assumed: bool,
     ) -> Option<ClusterConfig> {
         let raw = table.get_ref();
         let listen = self.required("cluster.listen", &raw.listen, table, Self::cluster_listen);
@@ -76,13 +77,10 @@ impl Resolver<'_> {
                 "is no longer a setting, because regions detect this themselves: remove the line";
             self.refuse::<()>("cluster.founded", founded, wrong)?;
         }
-        let opens_unproven = match raw.unproven.as_ref().map(|text| (text, text.get_ref().as_str()))
-        {
-            None | Some((_, "closed")) => Some(false),
-            Some((_, "open")) => Some(true),
-            Some((text, _)) => {
-                self.refuse("cluster.unproven", text, "must be \"closed\" or \"open\"")
-            }
+        let opens_unproven = match &raw.unproven {
+            Some(text) => self.word("cluster.unproven", text, &[("closed", false), ("open", true)]),
+            // A rented server fails over without notice, and would close a monthly limit for weeks.
+            None => Some(is_trust_assumed),
         };
         Some(ClusterConfig {
             listen: listen?,

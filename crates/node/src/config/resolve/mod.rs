@@ -14,8 +14,8 @@ use tidegate_core::{
 use toml::Spanned;
 
 use super::{
-    ClusterConfig, ConfigError, ConfigProblem, ListenAddress, ListenConfig, NodeConfig,
-    RedisConfig, StoreBackend, raw,
+    ClusterConfig, ConfigError, ConfigProblem, DefaultTimeouts, ListenAddress, ListenConfig,
+    NodeConfig, RedisConfig, StoreBackend, raw,
 };
 
 mod breaker;
@@ -98,7 +98,10 @@ impl Resolver<'_> {
         let written = raw.store.remember.as_ref();
         let remember = self.span("store.remember", written, REMEMBER, REMEMBER_RANGE);
         let cluster = match &raw.cluster {
-            Some(cluster) => self.cluster(cluster, id.as_ref().map(|id| &id.region)).map(Some),
+            Some(cluster) => {
+                let is_trust_assumed = store.as_ref().is_some_and(StoreBackend::is_trust_assumed);
+                self.cluster(cluster, id.as_ref().map(|id| &id.region), is_trust_assumed).map(Some)
+            }
             None => Some(None),
         };
         let identity = self.identity(&raw.identity);
@@ -119,6 +122,11 @@ impl Resolver<'_> {
             counts_max: counts_max?,
             listen: listen?,
             store: store?,
+            default_timeouts: DefaultTimeouts {
+                timeout: raw.store.timeout.is_none(),
+                p95: raw.store.breaker.as_ref().is_none_or(|table| table.get_ref().p95.is_none()),
+                deadline: raw.listen.deadline.is_none(),
+            },
             remember: remember?,
             cluster: cluster?,
             identity: identity?,

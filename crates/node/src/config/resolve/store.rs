@@ -2,14 +2,14 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use rustls::pki_types::ServerName;
 use tidegate_core::{breaker, time::Micros};
 
 use super::Resolver;
 use crate::{
     config::{
-        MemoryStoreConfig, RedisConfig, RedisTls, SnapshotConfig, StoreBackend,
+        MemoryStoreConfig, RedisConfig, RedisTls, SnapshotConfig, StoreBackend, StoreTrust,
         raw::{self, SpannedText},
-        secret,
     },
     store::RedisUrl,
 };
@@ -50,12 +50,16 @@ impl Resolver<'_> {
         for (field, text) in [
             ("store.url", &raw.url),
             ("store.url_file", &raw.url_file),
+            ("store.password_file", &raw.password_file),
+            ("store.sentinel_password_file", &raw.sentinel_password_file),
+            ("store.tls_name", &raw.tls_name),
             ("store.ca", &raw.ca),
             ("store.cert", &raw.cert),
             ("store.key", &raw.key),
             ("store.timeout", &raw.timeout),
             ("store.namespace", &raw.namespace),
             ("store.fence", &raw.fence),
+            ("store.trust", &raw.trust),
         ] {
             if let Some(text) = text {
                 let message = format_args!("the memory store has no such setting: {REMEDY}");
@@ -112,6 +116,7 @@ impl Resolver<'_> {
                 self.missing("store.url", kind, message)
             }
         };
+        let url = url.and_then(|url| self.with_password_files(raw, url));
         let tls = self.redis_tls(raw, url.as_ref());
         let timeout = self.span("store.timeout", raw.timeout.as_ref(), TIMEOUT, TIMEOUT_RANGE);
         let namespace = match &raw.namespace {
@@ -129,6 +134,11 @@ impl Resolver<'_> {
             Some(table) => self.breaker(table.get_ref()),
             None => Some(breaker::BreakerSettings::default()),
         };
+        let choices = [("verified", StoreTrust::Verified), ("assumed", StoreTrust::Assumed)];
+        let trust = match &raw.trust {
+            Some(text) => self.word("store.trust", text, &choices),
+            None => Some(StoreTrust::Verified),
+        };
         Some(RedisConfig {
             url: url?,
             tls: tls?,
@@ -137,6 +147,7 @@ impl Resolver<'_> {
             calls_max: calls_max?,
             fence: fence?,
             breaker: breaker?,
+            trust: trust?,
         })
     }
 
@@ -148,14 +159,14 @@ impl Resolver<'_> {
     ) -> Option<Option<RedisTls>> {
         let files = [("store.ca", &raw.ca), ("store.cert", &raw.cert), ("store.key", &raw.key)];
         if url.is_some_and(|url| !url.has_tls()) {
-            let mut given =
-                files.into_iter().filter_map(|(field, text)| Some((field, text.as_ref()?)));
+            let all = files.into_iter().chain([("store.tls_name", &raw.tls_name)]);
+            let mut given = all.filter_map(|(field, text)| Some((field, text.as_ref()?)));
             return match given.next() {
                 None => Some(None),
                 Some((field, text)) => self.refuse(
                     field,
                     text,
-                    "is for TLS: leave it out, or write a url that begins with rediss:// or rediss-cluster://",
+                    "is for TLS: leave it out, or write a url that begins with rediss, such as rediss://",
                 ),
             };
         }
@@ -176,12 +187,41 @@ impl Resolver<'_> {
                 return self.refuse(field, text.as_ref()?, message);
             }
         };
-        Some(Some(RedisTls { ca: ca?, client }))
+        let name = match &raw.tls_name {
+            Some(text) => {
+                let name = ServerName::try_from(text.get_ref().clone());
+                let name = name.map_err(
+                    |_| "is no DNS name or IP address: write one such as \"redis.example.com\"",
+                );
+                Some(self.taken("store.tls_name", text, name)?)
+            }
+            None => None,
+        };
+        Some(Some(RedisTls { ca: ca?, client, name }))
+    }
+
+    /// Adds the passwords in files to a URL.
+    fn with_password_files(
+        &mut self,
+        raw: &raw::StoreTable,
+        mut url: RedisUrl,
+    ) -> Option<RedisUrl> {
+        if let Some(text) = &raw.password_file {
+            const FIELD: &str = "store.password_file";
+            let file = self.path(FIELD, text)?;
+            url = self.taken(FIELD, text, url.with_password_file(&file))?;
+        }
+        if let Some(text) = &raw.sentinel_password_file {
+            const FIELD: &str = "store.sentinel_password_file";
+            let file = self.path(FIELD, text)?;
+            url = self.taken(FIELD, text, url.with_sentinel_password_file(&file))?;
+        }
+        Some(url)
     }
 
     /// A URL that the client can use. Errors do not repeat the URL: it may hold a password.
     fn redis_url(&mut self, text: &SpannedText) -> Option<RedisUrl> {
-        const WANTED: &str = "write it as \"redis://127.0.0.1:6379/0\"";
+        const WANTED: &str = "that of a single server is like \"redis://127.0.0.1:6379/0\"";
         match RedisUrl::parse(text.get_ref()) {
             Ok(url) => Some(url),
             Err(wrong) => self.refuse("store.url", text, format_args!("{wrong}: {WANTED}")),
@@ -192,7 +232,7 @@ impl Resolver<'_> {
     fn redis_url_in(&mut self, text: &SpannedText) -> Option<RedisUrl> {
         const FIELD: &str = "store.url_file";
         let file = self.path(FIELD, text)?;
-        self.taken(FIELD, text, secret::read_url(&file))
+        self.taken(FIELD, text, RedisUrl::read(&file))
     }
 
     fn namespace(&mut self, text: &SpannedText) -> Option<String> {

@@ -23,9 +23,9 @@ impl Resolver<'_> {
     ) -> Option<WebhookConfig> {
         let raw = table.get_ref();
         if store.is_some_and(
-            |store| !matches!(store, StoreBackend::Redis(redis) if !redis.url.is_cluster()),
+            |store| !matches!(store, StoreBackend::Redis(redis) if !redis.url.is_spread()),
         ) {
-            let message = "needs a Redis for its queues, standalone or with sentinels: set store.kind and store.url";
+            let message = "needs a Redis for its queues, standalone or with sentinels, not a Redis Cluster or redis-proxy://: set store.kind and store.url";
             self.refuse::<()>("webhook", table, message);
         }
         if !(1..=SENDERS_MAX).contains(&raw.sender.len()) {

@@ -59,9 +59,7 @@ impl Limiter {
         match &*self.0.store {
             Store::Memory(store) => self.decide_in_memory(store, check),
             // Boxed, since this future is large. Otherwise checks of the memory store would have to copy it too.
-            Store::Redis(_) | Store::Cluster(_) => {
-                Box::pin(self.decide_within(check, deadline)).await
-            }
+            Store::Redis(_) => Box::pin(self.decide_within(check, deadline)).await,
         }
     }
 

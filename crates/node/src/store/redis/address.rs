@@ -4,13 +4,13 @@ use std::{collections::HashMap, time::Duration};
 
 use futures_util::future::join_all;
 use tidegate_core::store_guard::StoreFailure;
-use tokio_rustls::TlsConnector;
 
 use super::{
     StoreError,
     cluster::NODES_BYTES_MAX,
     connection::{RedisEndpoint, WANTS_PASSWORD},
-    url::RedisLogin,
+    login::RedisLogin,
+    tls::RedisTlsConnector,
 };
 
 /// Characters of a host's name, at most.
@@ -22,21 +22,36 @@ const ASK_MAX: Duration = Duration::from_millis(500);
 pub(super) enum ServerLocator {
     At(Box<RedisEndpoint>),
     /// The primary of this name, as the sentinel with the latest failover reports it.
-    Primary {
-        name: String,
-        sentinels: Vec<(String, u16)>,
-        login: RedisLogin,
-    },
+    Primary(Box<Sentinels>),
+}
+
+/// The sentinels that monitor a primary.
+pub(super) struct Sentinels {
+    /// Their name for the primary.
+    name: String,
+    endpoints: Vec<RedisEndpoint>,
+    /// How to log in at the primary.
+    login: RedisLogin,
+    tls: Option<RedisTlsConnector>,
 }
 
 /// Some servers of a cluster, and how to log in at all of them.
 pub(super) struct ClusterSeeds {
     pub(super) places: Vec<(String, u16)>,
-    pub(super) login: RedisLogin,
-    pub(super) tls: Option<TlsConnector>,
+    login: RedisLogin,
+    tls: Option<RedisTlsConnector>,
 }
 
 impl ClusterSeeds {
+    pub(super) fn new(
+        places: Vec<(String, u16)>,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        let tls = tls.map(|tls| tls.with_hosts_of_url(&places));
+        Self { places, login, tls }
+    }
+
     /// Whether servers are addressed by host name, as their certificates require.
     pub(super) const fn are_named(&self) -> bool {
         self.tls.is_some()
@@ -50,13 +65,33 @@ impl ClusterSeeds {
 }
 
 impl ServerLocator {
+    pub(super) fn at(server: RedisEndpoint) -> Self {
+        Self::At(Box::new(server))
+    }
+
+    /// Follows the primary of this name. `login` is for the primary, and `tls` for it and the sentinels.
+    pub(super) fn through_sentinels(
+        places: &[(String, u16)],
+        sentinel_login: &RedisLogin,
+        name: String,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        let endpoint = |(host, port): &(String, u16)| {
+            RedisEndpoint::new(host, *port, sentinel_login.clone(), tls.clone())
+        };
+        let endpoints = places.iter().map(endpoint).collect();
+        let tls = tls.map(|tls| tls.with_hosts_of_url(places));
+        Self::Primary(Box::new(Sentinels { name, endpoints, login, tls }))
+    }
+
     /// The server, wherever it is now.
     pub(super) async fn server(&self) -> Result<RedisEndpoint, StoreError> {
         match self {
             Self::At(server) => Ok((**server).clone()),
-            Self::Primary { login, .. } => {
-                let SentinelReply { host, port, .. } = self.primary().await?;
-                Ok(RedisEndpoint::new(&host, port, login.clone(), None))
+            Self::Primary(sentinels) => {
+                let SentinelReply { host, port, .. } = sentinels.primary().await?;
+                Ok(RedisEndpoint::new(&host, port, sentinels.login.clone(), sentinels.tls.clone()))
             }
         }
     }
@@ -65,30 +100,36 @@ impl ServerLocator {
     pub(super) async fn has_moved(&self, server: &RedisEndpoint) -> bool {
         let is_elsewhere =
             |now: SentinelReply| (&*now.host, now.port) != (&*server.host, server.port);
-        self.follows() && self.primary().await.is_ok_and(is_elsewhere)
+        let Self::Primary(sentinels) = self else { return false };
+        sentinels.primary().await.is_ok_and(is_elsewhere)
     }
 
     /// Whether it follows the primary through failovers.
     pub(super) const fn follows(&self) -> bool {
-        matches!(self, Self::Primary { .. })
+        matches!(self, Self::Primary(_))
     }
+}
 
+impl Sentinels {
     /// Finds the primary. All sentinels are queried at once, and the one with the latest failover is believed: one that
     /// was cut off still names the old primary.
     async fn primary(&self) -> Result<SentinelReply, StoreError> {
-        let Self::Primary { name, sentinels, .. } = self else {
-            return Err(StoreFailure::Unreachable.into());
-        };
-        let answers = sentinels.iter().map(async |(host, port)| {
-            ask(host, *port, name).await.map_err(|mut error| {
+        let name = &self.name;
+        let answers = self.endpoints.iter().map(async |sentinel| {
+            ask(sentinel, name).await.map_err(|mut error| {
                 if error.kind == StoreFailure::Refused {
+                    const SETTING: &str = "`store.sentinel_password_file`";
                     let detail = if error.detail == WANTS_PASSWORD {
-                        "it requires a password, and sentinels with a password are not supported: remove its \
-                         `requirepass`"
+                        format!("it requires a password: set {SETTING}")
                     } else {
-                        &error.detail
+                        // The login in the URL is the primary's.
+                        let detail = error
+                            .detail
+                            .replace("password in `store.url`", &format!("password in {SETTING}"));
+                        detail.replace("`store.url` has one", &format!("{SETTING} has one"))
                     };
-                    let of = format!("the sentinel {host}:{port} of `store.url`");
+                    let of =
+                        format!("the sentinel {}:{} of `store.url`", sentinel.host, sentinel.port);
                     error.detail = format!("{of}, queried for `{name}`: {detail}");
                 }
                 error
@@ -115,8 +156,7 @@ struct SentinelReply {
 }
 
 /// Queries a sentinel for the address of a primary.
-async fn ask(host: &str, port: u16, name: &str) -> Result<SentinelReply, StoreError> {
-    let sentinel = RedisEndpoint::new(host, port, RedisLogin::default(), None);
+async fn ask(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, StoreError> {
     let mut sentinel = sentinel.connect(0, ASK_MAX).await?;
     let mut question = redis::cmd("SENTINEL");
     let answer = question.arg("master").arg(name).query_async(&mut sentinel).await;

@@ -1,28 +1,30 @@
 //! Connections to a server. Errors explain in terms of `store.url` why there is none.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_util::{StreamExt as _, future::select_ok};
 use redis::{
     AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisError, RedisFuture,
     RedisResult, Value, ValueCodec,
     aio::{ConnectionLike, MultiplexedConnection},
 };
-use rustls::pki_types::ServerName;
 use tidegate_core::store_guard::StoreFailure;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
-    net::{TcpStream, lookup_host},
-    sync::Mutex,
+    net::{TcpStream, UnixStream, lookup_host},
     task::{AbortHandle, JoinSet},
-    time::{self, Instant},
+    time,
 };
-use tokio_rustls::TlsConnector;
 use tokio_util::codec::FramedRead;
 
 use super::{
-    StoreError, answer_limit::LimitedAnswers, grouped_writes::GroupedWrites, url::RedisLogin,
+    StoreError,
+    answer_limit::LimitedAnswers,
+    grouped_writes::GroupedWrites,
+    login::{Credentials, RedisLogin},
+    renewal::renew_login,
+    role::connect_to_primary,
+    tls::{RedisTlsConnector, speaks_tls},
 };
 use crate::sanitize::sanitize;
 
@@ -34,37 +36,82 @@ const ADDRESSES_MAX: usize = 16;
 /// The error if a server requires a password that a node does not have.
 pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `store.url` has none: \
     write it before the host, as in redis://:password@host:port, or with a user as in \
-    redis://user:password@host:port";
+    redis://user:password@host:port, or set `store.password_file`";
 
 /// What is wrong with user or password, if that is why a server refused.
 pub(super) fn login_mistake(error: &RedisError) -> Option<&'static str> {
-    match error.code() {
-        Some("NOAUTH") => Some(WANTS_PASSWORD),
-        Some("WRONGPASS") => Some(
+    // Proxies use the words of Redis 5.
+    let says = |words: &str| error.to_string().contains(words);
+    if error.code() == Some("NOAUTH") {
+        Some(WANTS_PASSWORD)
+    } else if error.code() == Some("WRONGPASS") || says("invalid password") {
+        Some(
             "the server does not accept the user or the password in `store.url`: compare them with its `requirepass` or \
              ACL",
-        ),
-        _ if error.to_string().contains("without any password configured") => Some(
+        )
+    } else if says("without any password configured") || says("Client sent AUTH, but no") {
+        Some(
             "the server has no password, and `store.url` has one: remove it there, or set `requirepass` on the server",
-        ),
-        _ => None,
+        )
+    } else {
+        None
     }
 }
 
 /// The address of a server, and how to log in there.
 #[derive(Clone)]
 pub(super) struct RedisEndpoint {
+    /// Its name or address, or the path of its Unix socket.
     pub(super) host: String,
     pub(super) port: u16,
-    login: RedisLogin,
-    tls: Option<TlsConnector>,
+    pub(super) login: RedisLogin,
+    choice: AddressChoice,
+    tls: Option<RedisTlsConnector>,
     answer_bytes_max: usize,
+}
+
+/// Which address a connection goes to.
+#[derive(Clone)]
+enum AddressChoice {
+    /// The address of the host that answers first.
+    Any,
+    /// An address of the host that leads to no replica.
+    Primary,
+    Socket(PathBuf),
+}
+
+/// The other end of one connection.
+pub(super) enum SocketAddress {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
 }
 
 impl RedisEndpoint {
     /// A server; `tls` has the certificates, if connections to it are encrypted.
-    pub(super) fn new(host: &str, port: u16, login: RedisLogin, tls: Option<TlsConnector>) -> Self {
-        Self { host: host.into(), port, login, tls, answer_bytes_max: ANSWER_BYTES_MAX }
+    pub(super) fn new(
+        host: &str,
+        port: u16,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        let choice = AddressChoice::Any;
+        Self { host: host.into(), port, login, choice, tls, answer_bytes_max: ANSWER_BYTES_MAX }
+    }
+
+    /// The primary among the addresses of a host.
+    pub(super) fn primary_of(
+        host: &str,
+        port: u16,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        Self { choice: AddressChoice::Primary, ..Self::new(host, port, login, tls) }
+    }
+
+    /// A server that listens on a Unix socket.
+    pub(super) fn socket(path: PathBuf, login: RedisLogin) -> Self {
+        let server = Self::new(&path.to_string_lossy(), 0, login, None);
+        Self { choice: AddressChoice::Socket(path), ..server }
     }
 
     /// The database that the node uses there.
@@ -77,127 +124,247 @@ impl RedisEndpoint {
         Self { answer_bytes_max, ..self }
     }
 
-    /// Connects, logs in, and selects a database. `within` bounds connecting, and later each answer.
+    /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each answer.
+    ///
+    /// If the login is in a file, the connection logs in again whenever that changes.
     pub(super) async fn connect(
         &self,
         database: i64,
         within: Duration,
     ) -> Result<RedisConnection, StoreError> {
-        let until = Instant::now() + within;
-        let stream = time::timeout_at(until, reach(&self.host, self.port)).await;
-        let stream = stream
-            .map_err(|_| StoreFailure::Timeout)?
-            .map_err(|error| self.no_connection(&error))?;
-        stream.set_nodelay(true).map_err(|error| self.no_connection(&error))?;
-        let Some(tls) = &self.tls else {
-            return self.log_in(stream, database, within).await;
+        let last_good = self.login.last_good();
+        let current = time::timeout(within, self.login.current()).await;
+        let mut credentials = current.unwrap_or_else(|_| last_good.clone());
+        let mut connection = match Box::pin(self.connect_as(&credentials, database, within)).await {
+            Ok(connection) if credentials == last_good => connection,
+            Ok(connection) => {
+                self.login.mark_accepted(&credentials);
+                connection
+            }
+            // The file may be half written, or ahead of the server.
+            Err(error) if error.kind == StoreFailure::Refused && credentials != last_good => {
+                let fallback = Box::pin(self.connect_as(&last_good, database, within)).await;
+                let Ok(connection) = fallback else { return Err(error) };
+                self.login.mark_failed(&credentials, &error);
+                credentials = last_good;
+                connection
+            }
+            Err(error) => return Err(error),
         };
-        let name = ServerName::try_from(self.host.clone());
-        let name = name.map_err(|error| StoreError::refused(error.to_string()))?;
-        let stream = match time::timeout_at(until, tls.connect(name, stream)).await {
+        if self.login.has_files() {
+            let mut renewal = JoinSet::new();
+            renewal.spawn(renew_login(self.clone(), connection.clone(), credentials));
+            connection.renewal = Some(Arc::new(renewal));
+        }
+        Ok(connection)
+    }
+
+    /// Chooses an address, and connects to it.
+    async fn connect_as(
+        &self,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        if let AddressChoice::Socket(path) = &self.choice {
+            return self
+                .open(&SocketAddress::Unix(path.clone()), credentials, database, within)
+                .await;
+        }
+        let found = self.in_time(within, lookup_host((&*self.host, self.port))).await?;
+        let addresses: Vec<_> = found.take(ADDRESSES_MAX).collect();
+        if matches!(self.choice, AddressChoice::Primary) && addresses.len() > 1 {
+            return connect_to_primary(self, &addresses, credentials, database, within).await;
+        }
+        let stream = self.in_time(within, first_of(addresses.into_iter())).await?;
+        self.log_in_over_tcp(stream, credentials, database, within).await
+    }
+
+    /// Connects to one address, logs in, and selects a database.
+    pub(super) async fn open(
+        &self,
+        address: &SocketAddress,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        match address {
+            SocketAddress::Tcp(address) => {
+                let stream = self.in_time(within, TcpStream::connect(*address)).await?;
+                self.log_in_over_tcp(stream, credentials, database, within).await
+            }
+            SocketAddress::Unix(path) => {
+                let stream = self.in_time(within, UnixStream::connect(path)).await?;
+                let address = SocketAddress::Unix(path.clone());
+                Box::pin(self.log_in(stream, address, credentials, database, within)).await
+            }
+        }
+    }
+
+    /// Waits for a step towards a connection.
+    async fn in_time<T>(
+        &self,
+        within: Duration,
+        step: impl Future<Output = io::Result<T>>,
+    ) -> Result<T, StoreError> {
+        let done = time::timeout(within, step).await.map_err(|_| StoreFailure::Timeout)?;
+        done.map_err(|error| self.no_connection(&error))
+    }
+
+    async fn log_in_over_tcp(
+        &self,
+        stream: TcpStream,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        let address = stream.set_nodelay(true).and_then(|()| stream.peer_addr());
+        let address = SocketAddress::Tcp(address.map_err(|error| self.no_connection(&error))?);
+        let Some(tls) = &self.tls else {
+            return Box::pin(self.log_in(stream, address, credentials, database, within)).await;
+        };
+        let stream = match time::timeout(within, Box::pin(tls.handshake(&self.host, stream))).await
+        {
             Ok(stream) => stream.map_err(|error| no_tls(&error.to_string()))?,
             // A server without TLS waits for the end of a line.
             Err(_) => return Err(no_tls("no answer in time")),
         };
-        self.log_in(stream, database, within).await
+        Box::pin(self.log_in(stream, address, credentials, database, within)).await
     }
 
+    /// Sends `PING`, and if necessary `AUTH` and `SELECT`. Nothing else: twemproxy hangs up at an unknown command.
     async fn log_in(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        address: SocketAddress,
+        credentials: &Credentials,
         database: i64,
         within: Duration,
     ) -> Result<RedisConnection, StoreError> {
         let mut stream = LimitedAnswers::new(stream, self.answer_bytes_max);
         let greeted = time::timeout(within, greet(&mut stream)).await;
         if let Err(error) = greeted.map_err(|_| StoreFailure::Timeout)?
-            && self.is_turned_away(&error)
+            && is_turned_away(&error, credentials)
         {
-            return Err(self.no_answer(&error));
+            return Err(Box::pin(self.no_greeting(&error, &address, within)).await);
         }
         // `RedisConnection` has the timeout, so that a call with its own deadline is spared a second timer.
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
-        // The library would only log in: it does not report why a login failed.
-        let no_login = RedisConnectionInfo::default();
+        // The library sends nothing itself: it does not report why a login failed, and proxies lack `CLIENT SETINFO`.
+        let silent = RedisConnectionInfo::default().set_skip_set_lib_name();
         let stream = GroupedWrites::new(stream);
-        let made = MultiplexedConnection::new_with_config(&no_login, stream, config);
-        let made = time::timeout(within, made).await.map_err(|_| StoreFailure::Timeout)?;
-        let (calls, driver) = made.map_err(|error| self.no_answer(&error))?;
+        let made = MultiplexedConnection::new_with_config(&silent, stream, config).await;
+        let (calls, driver) = made.map_err(|error| StoreError::from_redis(&error))?;
         let mut drivers = JoinSet::new();
         let driver = drivers.spawn(driver);
         let driver = Arc::new(Driver { task: driver, _owner: drivers });
-        let mut connection = RedisConnection { calls, driver, within };
+        let address = Arc::new(address);
+        let mut connection = RedisConnection { calls, driver, renewal: None, address, within };
 
-        if let Some(password) = &self.login.password {
-            let mut login = redis::cmd("AUTH");
-            let login = login.arg(self.login.user.as_deref()).arg(password);
-            let answer = login.query_async::<Value>(&mut connection).await;
-            answer.map_err(|error| self.no_login(&error))?;
-        }
+        self.authenticate(&mut connection, credentials).await?;
         if database != 0 {
             let mut select = redis::cmd("SELECT");
             let selected = select.arg(database).query_async::<Value>(&mut connection).await;
-            selected.map_err(|error| StoreError::from_redis(&error))?;
+            let remedy =
+                "if it is a proxy, it has only database 0: leave the database out of `store.url`";
+            selected.map_err(|error| no_answer(&error, "SELECT", remedy))?;
         }
         Ok(connection)
     }
 
-    /// Why a TCP connection could not be made.
+    /// Sends `AUTH`, if there is a password.
+    pub(super) async fn authenticate(
+        &self,
+        connection: &mut RedisConnection,
+        credentials: &Credentials,
+    ) -> Result<(), StoreError> {
+        let Some(password) = &credentials.password else { return Ok(()) };
+        let mut login = redis::cmd("AUTH");
+        let login = login.arg(credentials.user.as_deref()).arg(password);
+        login.exec_async(connection).await.map_err(|error| self.no_login(&error))
+    }
+
+    /// Why a connection could not be made.
     fn no_connection(&self, error: &io::Error) -> StoreError {
         let kind = match error.kind() {
-            io::ErrorKind::ConnectionRefused => StoreFailure::Unreachable,
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => StoreFailure::Unreachable,
             _ => StoreFailure::Broken,
         };
         let why = sanitize(&error.to_string());
-        StoreError::new(kind, format!("{}:{}: {why}", self.host, self.port))
+        let detail = match self.choice {
+            AddressChoice::Socket(_) => format!("{}: {why}", self.host),
+            _ => format!("{}:{}: {why}", self.host, self.port),
+        };
+        StoreError::new(kind, detail)
     }
 
-    /// Whether the server rejects all commands of this node, given its answer to the first.
-    fn is_turned_away(&self, error: &RedisError) -> bool {
-        match error.code() {
-            Some("NOAUTH") => self.login.password.is_none(),
-            // It has no room for another client, or accepts none from other machines.
-            None | Some("ERR" | "DENIED") => true,
-            // This user may not send PING, or the server cannot write at the moment: it still reports its cluster.
-            Some(_) => false,
+    /// Why the server did not answer the first command. TLS is named as the cause only after a test for it.
+    async fn no_greeting(
+        &self,
+        error: &RedisError,
+        address: &SocketAddress,
+        within: Duration,
+    ) -> StoreError {
+        if let (None, None, SocketAddress::Tcp(address)) = (error.code(), &self.tls, address) {
+            let test = async {
+                speaks_tls(&self.host, TcpStream::connect(*address).await.ok()?).await.then_some(())
+            };
+            if time::timeout(within, test).await == Ok(Some(())) {
+                return StoreError::refused(
+                    "the server speaks TLS: begin `store.url` with rediss://, rediss-proxy://, rediss-sentinel:// or \
+                     rediss-cluster://"
+                        .into(),
+                );
+            }
         }
+        let remedy = match &self.tls {
+            // With TLS 1.3, the server's verdict on the node's certificate comes after the handshake.
+            Some(_) if error.to_string().contains("alert") => "check `store.cert` and `store.key`",
+            Some(_) => "it may be a proxy that reaches no server, or it may require `store.cert`",
+            None => "it may be a proxy that reaches no server, or no Redis at all",
+        };
+        no_answer(error, "the first command", remedy)
     }
 
     /// Why the server did not accept the login. An unknown message is not repeated: a server that lacks the command
     /// puts the password into it.
     fn no_login(&self, error: &RedisError) -> StoreError {
-        if error.code().is_none() || login_mistake(error).is_some() {
-            return self.no_answer(error);
+        if error.code().is_none() {
+            return no_answer(
+                error,
+                "AUTH",
+                "if it is a proxy such as twemproxy, leave the user out of `store.url`",
+            );
         }
-        StoreError::refused(
+        let mistake = login_mistake(error).unwrap_or(
             "the server answers AUTH with an error, which may contain the password and is not shown: does it support \
-             the login in `store.url`?"
-                .into(),
-        )
-    }
-
-    /// Why the server did not answer the first commands as it should.
-    fn no_answer(&self, error: &RedisError) -> StoreError {
-        if error.is_timeout() || !error.is_io_error() {
-            return StoreError::from_redis(error);
-        }
-        let remedy = if self.tls.is_some() {
-            "check `store.cert` and `store.key`"
-        } else {
-            "if it speaks TLS only, begin `store.url` with rediss:// or rediss-cluster://"
-        };
-        let why = sanitize(&error.to_string());
-        StoreError::refused(format!(
-            "the server closed the connection at the first command ({why}): {remedy}"
-        ))
+             the user and password in `store.url`?",
+        );
+        StoreError::refused(mistake.replace("store.url", self.login.setting()))
     }
 }
 
-/// Connects to the first address of a host that answers: the others may be of servers that are gone.
-async fn reach(host: &str, port: u16) -> io::Result<TcpStream> {
-    first_of(lookup_host((host, port)).await?.take(ADDRESSES_MAX)).await
+/// Whether the server rejects all commands of this node, given its answer to the first.
+fn is_turned_away(error: &RedisError, credentials: &Credentials) -> bool {
+    match error.code() {
+        Some("NOAUTH") => credentials.password.is_none(),
+        // It has no room for another client, or accepts none from other machines.
+        None | Some("ERR" | "DENIED") => true,
+        // This user may not send PING, or the server cannot write at the moment: it still reports its cluster.
+        Some(_) => false,
+    }
 }
 
+/// Why the server did not answer a command of the login as it should. `remedy` is for a closed connection.
+fn no_answer(error: &RedisError, command: &str, remedy: &str) -> StoreError {
+    if error.is_timeout() || !error.is_io_error() {
+        return StoreError::from_redis(error);
+    }
+    let why = sanitize(&error.to_string());
+    StoreError::refused(format!("the server closed the connection at {command} ({why}): {remedy}"))
+}
+
+/// Connects to the first address that answers: the others may be of servers that are gone.
 async fn first_of(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let tries: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
     if tries.is_empty() {
@@ -223,14 +390,17 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResul
 }
 
 fn no_tls(why: &str) -> StoreError {
-    let remedy = if why.contains("CaUsedAsEndEntity") {
-        "the server uses an authority's certificate, or a self-signed one: give it its own certificate, signed by \
-         the authority in `store.ca`"
-    } else if why.contains("not valid for name") {
-        "write the host in `store.url` as the server's certificate names it; in a Redis Cluster, set \
-         `cluster-announce-hostname` on its servers"
+    let remedy = if why.contains("not valid for name") {
+        "write the host in `store.url` as the server's certificate names it, or set `store.tls_name` to that name"
+    } else if why.contains("Expired") || why.contains("expired") {
+        "renew the server's certificate"
+    } else if why.contains("invalid peer certificate") {
+        "set `store.ca` to the authority that signed the server's certificate, or to that certificate itself"
+    } else if why.contains("alert") {
+        "check `store.cert` and `store.key`"
     } else {
-        "check `store.ca`; if the server speaks no TLS, begin `store.url` with redis:// or redis-cluster://"
+        "if the server speaks no TLS, begin `store.url` with redis:// or another scheme without rediss; if it is a \
+         proxy, it may reach no server"
     };
     StoreError::refused(format!("TLS with the server failed ({}): {remedy}", sanitize(why)))
 }
@@ -240,8 +410,11 @@ fn no_tls(why: &str) -> StoreError {
 pub(super) struct RedisConnection {
     calls: MultiplexedConnection,
     driver: Arc<Driver>,
+    /// The task that logs in again. It ends with the last clone, and its own clone lacks this field.
+    renewal: Option<Arc<JoinSet<()>>>,
+    pub(super) address: Arc<SocketAddress>,
     /// How long a call through [`ConnectionLike`] waits for its answer.
-    within: Duration,
+    pub(super) within: Duration,
 }
 
 /// The task that writes calls and reads answers.
@@ -287,73 +460,6 @@ impl ConnectionLike for RedisConnection {
     }
 }
 
-/// A connection, and the server's replication ID. A broken one is never used again, so it belongs to one server.
-pub(super) struct RedisLink {
-    pub(super) connection: RedisConnection,
-    /// The server's replication ID; empty until the first probe.
-    pub(super) history: ArcSwap<String>,
-}
-
-impl RedisLink {
-    pub(super) fn new(connection: RedisConnection) -> Self {
-        Self { connection, history: ArcSwap::default() }
-    }
-}
-
-/// Keeps a connection to one server. After it ended, the next call opens another one, and concurrent calls wait for it.
-pub(super) struct ConnectionManager {
-    server: RedisEndpoint,
-    within: Duration,
-    current: ArcSwapOption<RedisLink>,
-    /// Held by the call that connects.
-    connecting: Mutex<()>,
-}
-
-impl ConnectionManager {
-    /// Begins with a connection to the server.
-    pub(super) fn new(
-        server: RedisEndpoint,
-        within: Duration,
-        connection: RedisConnection,
-    ) -> Self {
-        let current = ArcSwapOption::from_pointee(RedisLink::new(connection));
-        Self { server, within, current, connecting: Mutex::new(()) }
-    }
-
-    pub(super) const fn server(&self) -> &RedisEndpoint {
-        &self.server
-    }
-
-    /// Returns the connection, or opens a new one.
-    pub(super) async fn link(&self) -> Result<Arc<RedisLink>, StoreError> {
-        match self.usable() {
-            Some(link) => Ok(link),
-            // Boxed, so that the future of every call is not as large as this one.
-            None => Box::pin(self.connect()).await,
-        }
-    }
-
-    fn usable(&self) -> Option<Arc<RedisLink>> {
-        self.current.load_full().filter(|link| !link.connection.has_ended())
-    }
-
-    async fn connect(&self) -> Result<Arc<RedisLink>, StoreError> {
-        let _turn = self.connecting.lock().await;
-        if let Some(made_meanwhile) = self.usable() {
-            return Ok(made_meanwhile);
-        }
-        let connection = self.server.connect(self.server.database(), self.within).await?;
-        let made = Arc::new(RedisLink::new(connection));
-        self.current.store(Some(Arc::clone(&made)));
-        Ok(made)
-    }
-
-    /// Records that a call found this connection broken.
-    pub(super) fn mark_broken(&self, broken: &Arc<RedisLink>) {
-        self.current.compare_and_swap(broken, None);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tidegate_core::{rights::REGIONS_MAX, store::COUNT_MAX};
@@ -363,6 +469,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::store::redis::{ServerFindings, link::ConnectionManager};
 
     const SOON: Duration = Duration::from_secs(10);
     const PASSWORD: &str = "correct-horse";
@@ -379,7 +486,8 @@ mod tests {
         hangs_up: bool,
     ) -> Result<RedisConnection, StoreError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let login = RedisLogin { password: Some(PASSWORD.into()), ..RedisLogin::default() };
+        let login =
+            RedisLogin::new(Credentials { user: None, password: Some(PASSWORD.into()) }, 0, false);
         let server = endpoint(&listener, login);
         let serve = async {
             let (stream, _) = listener.accept().await.unwrap();
@@ -391,6 +499,7 @@ mod tests {
                 let answer = if is_named { answer } else { "+OK\r\n" };
                 write.write_all(answer.as_bytes()).await.unwrap();
                 if is_named && hangs_up {
+                    drop(listener);
                     return;
                 }
             }
@@ -428,6 +537,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_closed_connection_is_not_blamed_on_tls() {
+        for command in ["PING", "AUTH"] {
+            let error = connect_to(command, "", true).await.err().expect("refused").to_string();
+            assert!(error.contains("proxy") && !error.contains("TLS"), "{error}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_server_that_cannot_write_is_connected_to() {
         let answer = "-MISCONF Redis is configured to save RDB snapshots\r\n";
         assert!(connect_to("PING", answer, false).await.is_ok());
@@ -456,7 +573,8 @@ mod tests {
             }
         };
         let calls = async {
-            let mut connection = server.log_in(stream, 0, SOON).await.unwrap();
+            let (address, nobody) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let mut connection = server.log_in(stream, address, &nobody, 0, SOON).await.unwrap();
             assert_eq!(connection.within, SOON);
             connection.within = Duration::from_millis(10);
             let alone = redis::cmd("GET").exec_async(&mut connection).await;
@@ -489,7 +607,8 @@ mod tests {
         };
         let calls = async {
             let connection = server.connect(0, SOON).await.unwrap();
-            let manager = ConnectionManager::new(server, SOON, connection);
+            let manager =
+                ConnectionManager::new(server, ServerFindings::default(), SOON, connection);
             for _ in 0..3 {
                 let link = manager.link().await.unwrap();
                 let mut connection = link.connection.clone();

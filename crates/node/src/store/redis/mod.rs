@@ -1,6 +1,7 @@
 //! The store on Redis. Only this module and the queue of webhooks use the Redis client.
 //!
-//! One script per check, one shared connection, a deadline on every call. A broken connection is replaced, but no
+//! A single server, the primary of sentinels, a proxy and a Redis Cluster differ only in which server has a bucket of
+//! callers. One script per check, one shared connection per server, a deadline on every call. A broken connection is replaced, but no
 //! command is ever sent twice. A call that may have been carried out returns [`StoreFailure::Timeout`] or
 //! [`StoreFailure::Broken`], and its caller decides.
 
@@ -8,58 +9,78 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use arc_swap::ArcSwapOption;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
-use redis::{ErrorKind, RedisError, ServerErrorKind, Value, aio::ConnectionLike};
+use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
 use tidegate_core::{
-    ids::Secret,
-    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
+    ids::StoreEpoch,
+    store::{BUCKETS, CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
     store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
+    time::{MonoTime, StoreTime},
 };
-use tokio::{sync::watch, time};
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
 
 use super::{
-    Store, StoreError, UnsafeForRights,
-    guard::{StoreAccess, StoreGuard},
+    Store, StoreError, StoreFill, UnsafeForRights,
+    guard::{self, StoreAccess, StoreGuard},
+    identity_of,
 };
-use crate::{
-    clock::{self, SystemClock},
-    sanitize::sanitize,
-};
+use crate::clock::{self, SystemClock};
 use address::{ClusterSeeds, ServerLocator};
-pub use cluster::RedisCluster;
-use connection::{ConnectionManager, RedisEndpoint, RedisLink, login_mistake};
+use cluster::ClusterRouter;
+use connection::RedisEndpoint;
+pub use inspect::ServerFindings;
+use inspect::ServerRole;
+use ledger::CallLedger;
+use link::RedisLink;
+pub use login::RedisLogin;
 use names::KeyNames;
-use probe::{PROBE_TIMEOUT, load_script};
+pub use names::hash_tag;
+use probe::PROBE_TIMEOUT;
 pub use protocol::STEP_SCRIPT;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) use protocol::fuzz_reply;
-use protocol::read_answer;
-use roster::{Markers, ROSTER_SCRIPT};
+use protocol::{STEP, UPKEEP};
+pub(crate) use script::{LuaScript, StaticScript};
+use server::Server;
 pub(crate) use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
-pub use url::{RedisLogin, RedisUrl};
+pub use url::RedisUrl;
 
-mod acl;
 mod address;
 mod answer_limit;
 mod cluster;
 mod connection;
+mod error;
 mod grouped_writes;
+mod inspect;
+mod ledger;
+mod link;
+mod login;
 mod names;
 mod pack;
 mod page;
 mod probe;
 mod protocol;
 mod record;
+mod renewal;
+mod role;
 mod roster;
+mod script;
+mod secret;
+mod server;
 mod side_connection;
 mod tls;
+mod two_phase;
 mod url;
 
 /// Where Redis is, and how it is used.
@@ -81,6 +102,11 @@ impl RedisSettings {
         clock::duration(self.calls.timeout)
     }
 
+    /// How many buckets the callers are divided into.
+    const fn buckets(&self) -> usize {
+        if self.url.is_spread() { BUCKETS } else { 1 }
+    }
+
     /// Creates the circuit breaker and the concurrency limit of one server.
     fn new_guard(&self, clock: SystemClock) -> StoreGuard {
         StoreGuard::new(self.calls, clock, Box::new(StdRng::from_rng(&mut rand::rng())))
@@ -100,259 +126,343 @@ impl fmt::Debug for RedisSettings {
 impl Store {
     /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it.
     pub fn on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
-        let tls = settings.tls.clone().map(|tls| tls.0);
+        let tls = settings.tls.clone();
         let server = match settings.url.clone() {
             RedisUrl::Server { host, port, login } => {
-                ServerLocator::At(Box::new(RedisEndpoint::new(&host, port, login, tls)))
+                ServerLocator::at(RedisEndpoint::primary_of(&host, port, login, tls))
             }
-            RedisUrl::Sentinel { sentinels, name, login } => {
-                ServerLocator::Primary { name, sentinels, login }
+            RedisUrl::Proxy { host, port, login } => {
+                ServerLocator::at(RedisEndpoint::new(&host, port, login, tls))
+            }
+            RedisUrl::Socket { path, login } => {
+                ServerLocator::at(RedisEndpoint::socket(path, login))
+            }
+            RedisUrl::Sentinel { sentinels, name, login, sentinel_login } => {
+                ServerLocator::through_sentinels(&sentinels, &sentinel_login, name, login, tls)
             }
             RedisUrl::Cluster { seeds, login } => {
-                let seeds = ClusterSeeds { places: seeds, login, tls };
-                return Self::Cluster(Box::new(RedisCluster::new(settings, seeds, clock)));
+                let seeds = ClusterSeeds::new(seeds, login, tls);
+                let topology = Topology::Cluster(ClusterRouter::new(seeds));
+                return Self::Redis(Box::new(RedisStore::new(settings, topology, clock)));
             }
         };
-        Self::Redis(Box::new(RedisStore::new(settings, server, clock)))
+        let topology = Topology::at(server, &settings, clock);
+        Self::Redis(Box::new(RedisStore::new(settings, topology, clock)))
     }
 }
 
-/// A Redis server that the nodes of a region share.
+/// The Redis that the nodes of a region share.
 pub struct RedisStore {
     settings: RedisSettings,
-    place: ServerLocator,
-    guard: Arc<StoreGuard>,
-    /// Absent until the first connection, and after a probe that failed.
-    manager: ArcSwapOption<ConnectionManager>,
-    reachable: AtomicBool,
-    /// Why the last probe failed.
-    last_error: ArcSwapOption<StoreError>,
-    /// The newest epoch that a probe has read, 0 before the first.
-    epoch: AtomicU64,
-    /// The server's identity at the last probe; absent if that failed.
-    identity: ArcSwapOption<String>,
-    /// Why the server is unsafe for limits under rights.
+    topology: Topology,
+    buckets: Box<[Bucket]>,
+    /// Names this run of the node in markers.
+    node: [u8; 8],
+    has_worked: AtomicBool,
+    /// Why some server is unsafe for limits under rights.
     unsafe_for_rights: watch::Sender<Option<UnsafeForRights>>,
-    /// Its memory, at the last probe that read it.
-    fill: ArcSwapOption<super::StoreFill>,
-    /// The script's SHA-1 in hex, for `EVALSHA`.
-    hash: String,
+    /// When the state of a proxy was last logged, and its failure if any.
+    last_logged: Mutex<Option<(MonoTime, Option<StoreFailure>)>>,
+    clock: SystemClock,
+}
+
+/// Which server has which bucket.
+enum Topology {
+    /// One address, and a connection to it for each bucket.
+    At(ServerLocator, Vec<Arc<Server>>),
+    Cluster(ClusterRouter),
+}
+
+/// A part of the callers whose keys are on one server.
+struct Bucket {
     names: KeyNames,
+    /// Its slot in a Redis Cluster.
+    slot: u16,
+    ledger: CallLedger,
+}
+
+/// A call of a script. It is built for the connection that it is sent over.
+struct ScriptCall<'a> {
+    script: &'a LuaScript,
+    build: &'a (dyn Fn(&RedisLink) -> Cmd + Sync),
+}
+
+impl Topology {
+    fn at(locator: ServerLocator, settings: &RedisSettings, clock: SystemClock) -> Self {
+        let server = |_| Arc::new(Server::new(settings.new_guard(clock)));
+        Self::At(locator, (0..settings.buckets()).map(server).collect())
+    }
+}
+
+impl ScriptCall<'_> {
+    /// Sends the call to a server. The inner error is a cluster's redirection.
+    async fn send(
+        &self,
+        server: &Server,
+        asking: bool,
+        until: Instant,
+    ) -> Result<RedisResult<Value>, StoreError> {
+        let manager = server.manager()?;
+        let sending = async {
+            let link = manager.link().await?;
+            match self.script.send(&link.connection, &(self.build)(&link), asking).await {
+                Err(error) if !cluster::is_redirect(&error) => {
+                    let error = StoreError::from_redis(&error);
+                    server.handle_failure(&link, &error);
+                    Err(error)
+                }
+                answer => Ok(answer),
+            }
+        };
+        time::timeout_at(until, sending).await.unwrap_or(Err(StoreFailure::Timeout.into()))
+    }
 }
 
 impl RedisStore {
-    fn new(settings: RedisSettings, place: ServerLocator, clock: SystemClock) -> Self {
+    fn new(settings: RedisSettings, topology: Topology, clock: SystemClock) -> Self {
+        let bucket = |number| {
+            let names = KeyNames::new(&settings.namespace, CallerBucket(number as u16));
+            Bucket { slot: cluster::slot_of(&names.marker), names, ledger: CallLedger::default() }
+        };
         Self {
-            guard: Arc::new(settings.new_guard(clock)),
-            names: KeyNames::on_one(&settings.namespace),
+            buckets: (0..settings.buckets()).map(bucket).collect(),
             settings,
-            place,
-            manager: ArcSwapOption::empty(),
-            reachable: AtomicBool::new(false),
-            last_error: ArcSwapOption::empty(),
-            epoch: AtomicU64::new(0),
-            identity: ArcSwapOption::empty(),
+            topology,
+            node: rand::random(),
+            has_worked: AtomicBool::new(false),
             unsafe_for_rights: watch::Sender::new(Some(UnsafeForRights::NotChecked)),
-            fill: ArcSwapOption::empty(),
-            hash: hash(),
+            last_logged: Mutex::new(None),
+            clock,
         }
     }
 
-    /// The guard of its calls, and whether it can be reached.
-    pub(super) fn access(&self) -> StoreAccess {
-        StoreAccess {
-            guard: Arc::clone(&self.guard),
-            reachable: self.is_reachable(),
-            last_error: self.last_error(),
-        }
-    }
-
-    /// The state of its circuit breaker and its concurrency limit.
-    pub(super) fn guard_state(&self) -> CallAdmissionStatus {
-        self.guard.state(self.is_reachable())
-    }
-
-    /// Whether the last probe was answered.
-    pub fn is_reachable(&self) -> bool {
-        self.reachable.load(Ordering::Relaxed)
-    }
-
-    /// Returns the secret that hashes this region's callers: `ours`, unless an earlier node stored one.
-    pub async fn agree_on_secret(&self, ours: Secret) -> Result<Secret, StoreError> {
-        let key = self.names.secret();
-        let mut pipeline = redis::pipe();
-        pipeline.cmd("SET").arg(&key).arg(&ours.0[..]).arg("NX").ignore();
-        pipeline.cmd("GET").arg(&key);
-        let call = |link: Arc<RedisLink>| async move {
-            let answer = pipeline.query_async::<(Vec<u8>,)>(&mut link.connection.clone()).await;
-            answer.map_err(|error| StoreError::from_redis(&error))
-        };
-        let (found,) = self.on_link(PROBE_TIMEOUT, call).await?;
-        read_secret(&key, found)
-    }
-
-    /// Carries out one command. Callers must bound how many run at a time: see [`Store::admit`].
-    pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
-        if !self.is_reachable() {
-            return Err(StoreError::without_connection(self.last_error()));
-        }
-        self.on_link(self.settings.timeout(), |link| self.apply_on(link, command)).await
-    }
-
-    /// Makes a call on the shared connection, within `timeout`.
-    ///
-    /// If the connection breaks, the next call connects again, perhaps to another server behind the same address. Until
-    /// the next probe, the script checks the replication ID.
-    async fn on_link<T, F: Future<Output = Result<T, StoreError>>>(
-        &self,
-        timeout: Duration,
-        call: impl FnOnce(Arc<RedisLink>) -> F,
-    ) -> Result<T, StoreError> {
-        let manager = self.manager.load_full().ok_or(StoreFailure::Unreachable)?;
-        let calling = async {
-            let link = manager.link().await?;
-            let answer = call(Arc::clone(&link)).await;
-            let failure = answer.as_ref().err().map(|error| error.kind);
-            if matches!(failure, Some(StoreFailure::Broken | StoreFailure::Unreadable)) {
-                manager.mark_broken(&link);
-            }
-            answer
-        };
-        time::timeout(timeout, calling).await.unwrap_or(Err(StoreFailure::Timeout.into()))
-    }
-
-    /// Answers a node's call about the roster.
-    pub async fn answer_roster(&self, call: &RosterCall) -> Result<RosterReply, StoreError> {
-        Box::pin(roster::answer(self, CallerBucket::ALL, call)).await
-    }
-
-    /// Reads a page of the records under global limits.
-    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
-        Box::pin(page::read_page(self, CallerBucket::ALL, cursor)).await
-    }
-
-    async fn apply_on(
-        &self,
-        link: Arc<RedisLink>,
-        command: &StoreCommand,
-    ) -> Result<StoreReply, StoreError> {
-        let connection = &mut link.connection.clone();
-        let packed = self.call(&link.history.load(), command);
-        let answer = match connection.send_without_timeout(&packed).await {
-            // A restarted Redis has lost the script, and has not run it.
-            Err(e) if e.kind() == ErrorKind::Server(ServerErrorKind::NoScript) => {
-                match load_script(connection).await {
-                    Ok(()) => connection.send_without_timeout(&packed).await,
-                    Err(e) => Err(e),
+    /// Connects to all servers, and from then on probes them. Never returns; drop it to stop.
+    pub async fn keep_connected(&self) {
+        let probes = async {
+            match &self.topology {
+                Topology::At(locator, servers) => {
+                    let name = (servers.len() > 1).then_some("behind the proxy");
+                    join_all(servers.iter().map(|server| self.keep_probing(server, locator, name)))
+                        .await;
                 }
+                Topology::Cluster(cluster) => cluster.keep_connected(self).await,
             }
-            other => other,
         };
-        read_answer(command, &answer.map_err(|e| StoreError::from_redis(&e))?)
+        tokio::join!(Box::pin(probes), Box::pin(self.keep_list_short()));
     }
 
-    fn call(&self, history: &str, command: &StoreCommand) -> redis::Cmd {
-        let newest = self.epoch.load(Ordering::Relaxed);
-        self.names.step(CallerBucket::ALL, &self.hash, (history, newest), command)
-    }
-}
+    // -- calls
 
-/// The script's SHA-1 in hex.
-fn hash() -> String {
-    redis::Script::new(STEP_SCRIPT).get_hash().to_owned()
-}
-
-/// Messages of Redis and the script for a record that cannot be used, since its key holds something else. Older servers
-/// put other words in front, and the client library separates the first word.
-const OF_ONE_RECORD: [&str; 5] = [
-    "WRONGTYPE",
-    "TIDEGATE record",
-    "\"TIDEGATE\": record",
-    "Bad data format in input",
-    "bytes in input",
-];
-
-/// Whether Redis refused since the user, or the script, lacks a permission.
-fn is_permission_denied(error: &RedisError) -> bool {
-    let message = error.to_string();
-    // Messages about scripts, of servers of version 6 and of later ones.
-    let of_scripts = ["ACL failure in script", "The user executing the script can't"];
-    error.code() == Some("NOPERM") || of_scripts.iter().any(|words| message.contains(words))
-}
-
-impl StoreError {
-    /// Converts an error, with the server's own text sanitized.
-    fn from_redis(error: &RedisError) -> Self {
-        let message = error.to_string();
-        let clean = sanitize(&message);
-        match error.kind() {
-            _ if error.is_timeout() => StoreFailure::Timeout.into(),
-            _ if error.is_connection_refusal() => StoreFailure::Unreachable.into(),
-            ErrorKind::Io => Self::new(StoreFailure::Broken, clean),
-            // The answer is malformed; the command may have been carried out.
-            ErrorKind::Parse | ErrorKind::UnexpectedReturnType => Self::unreadable(clean),
-            _ if is_permission_denied(error) => Self::refused(format!(
-                "the user of `store.url` lacks a permission, see its ACL: {clean}"
-            )),
-            // The script reads everything before its first write, so an error means that nothing was written. The other
-            // errors are found before anything is sent.
-            _ if OF_ONE_RECORD.iter().any(|words| message.contains(words)) => {
-                Self::new(StoreFailure::Record, clean)
-            }
-            _ => Self::refused(login_mistake(error).map_or(clean, Into::into)),
+    /// Carries out one command. Callers must bound how many run at a time, by [`Store::admit`]. A command over several
+    /// buckets passes the servers' guards by itself.
+    pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        match self.bucket_of(command) {
+            Some(bucket) => self.step(bucket, command, self.settings.timeout()).await,
+            None => Box::pin(self.apply_two_phase(command)).await,
         }
     }
-}
 
-/// Reads the value of a secret's key.
-fn read_secret(key: &str, found: Vec<u8>) -> Result<Secret, StoreError> {
-    let wrong = |_| StoreError::refused(format!("`{key}` is not a secret of 16 bytes: remove it"));
-    found.try_into().map(Secret).map_err(wrong)
-}
-
-impl Markers for RedisStore {
-    fn names(&self) -> &KeyNames {
-        &self.names
+    /// Answers a node's call about the roster of a bucket.
+    pub async fn answer_roster(
+        &self,
+        bucket: CallerBucket,
+        call: &RosterCall,
+    ) -> Result<RosterReply, StoreError> {
+        Box::pin(roster::answer(self, bucket, call)).await
     }
 
-    async fn empty_step(&self, _: CallerBucket) -> Result<StoreReply, StoreError> {
-        self.apply(&StoreCommand::default()).await
+    /// The clock of the first server that answers its probes.
+    pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
+        let is_up = |bucket: &_| self.server_of(*bucket).is_ok_and(|server| server.is_reachable());
+        let bucket = self.all_buckets().find(is_up).unwrap_or_default();
+        Ok(self.step(bucket, &StoreCommand::default(), self.settings.timeout()).await?.now())
     }
 
-    async fn ask(&self, _: CallerBucket, command: redis::Cmd) -> Result<Value, StoreError> {
-        let call = |link: Arc<RedisLink>| async move {
-            let answer = command.query_async(&mut link.connection.clone()).await;
-            answer.map_err(|error| StoreError::from_redis(&error))
+    /// Carries out a command on the server that has a bucket.
+    async fn step(
+        &self,
+        bucket: CallerBucket,
+        command: &StoreCommand,
+        within: Duration,
+    ) -> Result<StoreReply, StoreError> {
+        let call =
+            ScriptCall { script: &STEP, build: &|link| self.step_call(bucket, command, link) };
+        self.read_step(bucket, command, &self.send(bucket, &call, within).await?)
+    }
+
+    fn step_call(&self, bucket: CallerBucket, command: &StoreCommand, link: &RedisLink) -> Cmd {
+        let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
+        protocol::step_call(names, link, &self.node, ledger.claim(self.clock.now()), command)
+    }
+
+    fn read_step(
+        &self,
+        bucket: CallerBucket,
+        command: &StoreCommand,
+        answer: &Value,
+    ) -> Result<StoreReply, StoreError> {
+        let (calls, reply) = protocol::read_answer(command, answer)?;
+        self.buckets[bucket.index()].ledger.note(self.clock.now(), reply.epoch(), calls);
+        Ok(reply)
+    }
+
+    /// Runs an operation of `upkeep.lua` on the server that has a bucket. `keys` follow the marker.
+    async fn upkeep<T: FromRedisValue>(
+        &self,
+        bucket: CallerBucket,
+        keys: &[Vec<u8>],
+        arguments: impl ToRedisArgs + Sync,
+    ) -> Result<T, StoreError> {
+        let names = &self.buckets[bucket.index()].names;
+        let build = |link: &RedisLink| {
+            let mut call = UPKEEP.call(1 + keys.len() + usize::from(!link.has_time), 0);
+            call.arg(&names.marker).arg(keys).arg((!link.has_time).then_some(&names.clock));
+            call.arg(&arguments);
+            call
         };
-        self.on_link(PROBE_TIMEOUT, call).await
+        let (call, within) =
+            (ScriptCall { script: &UPKEEP, build: &build }, self.settings.timeout());
+        let answer = self.send(bucket, &call, PROBE_TIMEOUT.max(within)).await?;
+        T::from_redis_value(answer).map_err(|error| StoreError::from_redis(&error.into()))
     }
 
-    async fn run(&self, bucket: CallerBucket, args: &[&[u8]]) -> Result<Value, StoreError> {
-        let call = |link: Arc<RedisLink>| async move {
-            let answer =
-                run_roster_script(&mut link.connection.clone(), &self.names, bucket, args).await;
-            answer.map_err(|error| StoreError::from_redis(&error))
-        };
-        self.on_link(PROBE_TIMEOUT, call).await
-    }
-}
-
-/// Runs the script of rosters, which the server may not have loaded yet.
-async fn run_roster_script(
-    connection: &mut impl ConnectionLike,
-    names: &KeyNames,
-    bucket: CallerBucket,
-    args: &[&[u8]],
-) -> Result<Value, RedisError> {
-    let hash = redis::Script::new(ROSTER_SCRIPT).get_hash().to_owned();
-    let mut call = redis::cmd("EVALSHA");
-    call.arg(hash).arg(1).arg(names.marker(bucket)).arg(args);
-    match call.query_async(connection).await {
-        Err(e) if e.kind() == ErrorKind::Server(ServerErrorKind::NoScript) => {
-            let mut load = redis::cmd("SCRIPT");
-            load.arg("LOAD").arg(ROSTER_SCRIPT).query_async::<()>(connection).await?;
-            call.query_async(connection).await
+    /// Sends a call to the server that has a bucket.
+    async fn send(
+        &self,
+        bucket: CallerBucket,
+        call: &ScriptCall<'_>,
+        within: Duration,
+    ) -> Result<Value, StoreError> {
+        let until = Instant::now() + within;
+        match &self.topology {
+            Topology::At(_, servers) => {
+                let answer = call.send(&servers[bucket.index()], false, until).await?;
+                answer.map_err(|_| StoreError::of_cluster())
+            }
+            // Boxed, since it would make the future of every call large.
+            Topology::Cluster(cluster) => {
+                Box::pin(cluster.send(self.buckets[bucket.index()].slot, call, until)).await
+            }
         }
-        other => other,
+    }
+
+    // -- buckets and servers
+
+    fn all_buckets(&self) -> impl Iterator<Item = CallerBucket> + use<> {
+        (0..self.buckets.len() as u16).map(CallerBucket)
+    }
+
+    /// The bucket of all callers of a command; `None` if there are several.
+    fn bucket_of(&self, command: &StoreCommand) -> Option<CallerBucket> {
+        let count = self.buckets.len();
+        let mut buckets = command.operations.iter().map(|o| CallerBucket::of(o.key.caller, count));
+        let first = buckets.next().unwrap_or_default();
+        buckets.all(|bucket| bucket == first).then_some(first)
+    }
+
+    fn server_of(&self, bucket: CallerBucket) -> Result<Arc<Server>, StoreError> {
+        match &self.topology {
+            Topology::At(_, servers) => Ok(Arc::clone(&servers[bucket.index()])),
+            Topology::Cluster(cluster) => cluster.owner(self.buckets[bucket.index()].slot),
+        }
+    }
+
+    fn servers(&self) -> Vec<Arc<Server>> {
+        match &self.topology {
+            Topology::At(_, servers) => servers.clone(),
+            Topology::Cluster(cluster) => cluster.primaries(),
+        }
+    }
+
+    fn role(&self) -> ServerRole {
+        match &self.topology {
+            Topology::At(_, servers) if servers.len() == 1 => ServerRole::Alone,
+            Topology::At(..) => ServerRole::Proxy,
+            Topology::Cluster(_) => ServerRole::InCluster,
+        }
+    }
+
+    // -- state
+
+    /// The guard of the server that has a command's records; `None` for a command over several buckets.
+    ///
+    /// # Errors
+    ///
+    /// Why the command cannot be sent to any server.
+    pub(super) fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
+        self.bucket_of(command).map(|bucket| Ok(self.server_of(bucket)?.access())).transpose()
+    }
+
+    /// The state of all guards together: open if one is, and the sums of their counts.
+    pub(super) fn guard_state(&self) -> CallAdmissionStatus {
+        let each =
+            self.servers().into_iter().map(|server| server.guard.state(server.is_reachable()));
+        each.reduce(guard::combined)
+            .unwrap_or_else(|| self.settings.new_guard(self.clock).state(false))
+    }
+
+    /// Whether any server has answered its last probe.
+    pub fn is_reachable(&self) -> bool {
+        self.servers().iter().any(|server| server.is_reachable())
+    }
+
+    /// Whether any server has ever answered a probe.
+    pub fn has_worked(&self) -> bool {
+        self.has_worked.load(Ordering::Relaxed)
+    }
+
+    /// Why the last probe of some server failed, if one did.
+    pub fn last_error(&self) -> Option<StoreError> {
+        let of_cluster = match &self.topology {
+            Topology::At(..) => None,
+            Topology::Cluster(cluster) => cluster.last_error(),
+        };
+        of_cluster.or_else(|| self.servers().iter().find_map(|server| server.last_error()))
+    }
+
+    /// The parts of several that cannot be used, a sentence for each; empty if all callers are served.
+    pub fn unavailable(&self) -> Vec<String> {
+        let servers = match &self.topology {
+            Topology::At(_, servers) => servers,
+            Topology::Cluster(cluster) => return cluster.unavailable(),
+        };
+        let (down, all) = (servers.iter().filter(|s| !s.is_reachable()).count(), servers.len());
+        let sentence = (down > 0 && all > 1).then(|| {
+            let why = self.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
+            format!("{down} of {all} buckets of callers behind the proxy cannot be used: {why}")
+        });
+        sentence.into_iter().collect()
+    }
+
+    /// Why some server is unsafe for limits under rights, as far as was seen.
+    pub fn unsafe_for_rights(&self) -> watch::Receiver<Option<UnsafeForRights>> {
+        self.unsafe_for_rights.subscribe()
+    }
+
+    /// What the first reachable server offers; nothing while there is none.
+    pub fn findings(&self) -> ServerFindings {
+        let manager = self.servers().iter().find_map(|server| server.manager().ok());
+        manager.map(|manager| manager.findings.clone()).unwrap_or_default()
+    }
+
+    /// The newest epochs of its buckets, as far as servers have answered.
+    pub fn epochs(&self) -> impl Iterator<Item = (CallerBucket, StoreEpoch)> {
+        let buckets = self.all_buckets().zip(&self.buckets);
+        buckets.filter_map(|(number, bucket)| Some((number, bucket.ledger.epoch()?)))
+    }
+
+    /// Identifies the store by the epoch of its first bucket, which is the microsecond in which that began. `None` while
+    /// its server cannot be reached.
+    pub fn identity(&self) -> Option<String> {
+        self.server_of(CallerBucket::ALL).ok().filter(|server| server.is_reachable())?;
+        let epoch = self.buckets[0].ledger.epoch()?;
+        Some(identity_of(&[&self.settings.namespace, &epoch.0.to_string()]))
+    }
+
+    /// How full its fullest server is, as of the last ten seconds.
+    pub fn fill(&self) -> Option<StoreFill> {
+        let each =
+            self.servers().into_iter().filter_map(|server| server.status.lock().as_ref()?.fill);
+        each.max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
     }
 }

@@ -1,165 +1,114 @@
-//! The names of keys in Redis, and the bytes of a call. No other module builds them.
+//! The names of keys in Redis. No other module builds them.
+//!
+//! All keys of a bucket begin with `namespace:{tag}`, so a Redis Cluster or a proxy keeps them on one server.
 
-use redis::Cmd;
 use tidegate_core::{
-    ids::{Caller, Key, LimitId, StoreEpoch},
-    store::{CallerBucket, RequestId},
+    ids::{Key, LimitId},
+    store::{BUCKETS, CallerBucket, RequestId},
 };
 
-use crate::store::identity_of;
+use super::cluster::{SLOTS, slot_of};
 
-/// An odd number of which half the bits are set: 2^64 by the golden ratio.
-const LIMIT_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+/// The callers of a limit are divided into 2^15 parts. With ten million callers a part has about 300, and Redis still
+/// stores its hash compactly (`hash-max-listpack-entries` is 512).
+const PART_BITS: u32 = 15;
 
-/// The parts of a call beside its records: `EVALSHA`, the hash, the number of keys, the marker, the idempotency record
-/// and the script's argument.
-const PARTS_BESIDE_RECORDS: usize = 6;
-/// Room for one part of a call, in bytes, without the namespace.
-const PART_BYTES: usize = 80;
+/// The number of a hash of records: a limit, and a part of its callers. Its lowest bits are those of their bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PartNumber(pub(super) u64);
 
-/// Builds the names of this store's keys.
+impl PartNumber {
+    /// How many bits a number has.
+    pub(super) const BITS: u32 = u32::BITS + PART_BITS;
+
+    /// The hash that has a key's record.
+    pub(super) fn of(key: &Key) -> Self {
+        let part = CallerBucket::of(key.caller, 1 << PART_BITS);
+        Self(u64::from(key.limit.0) << PART_BITS | u64::from(part.0))
+    }
+
+    pub(super) const fn limit(self) -> LimitId {
+        LimitId((self.0 >> PART_BITS) as u32)
+    }
+}
+
+/// The hash tag of a bucket's keys. That of bucket 0 is `0`.
+///
+/// Each bucket's slot lies in another of [`BUCKETS`] equal ranges, so that a cluster's servers get equal parts.
+pub fn hash_tag(bucket: CallerBucket) -> String {
+    // twemproxy's default hash hardly mixes the last bytes, so the number comes first.
+    let mut tags = (0..u32::MAX).map(|n| if n == 0 { "0".into() } else { format!("{n}-part") });
+    let range_of = |tag: &str| usize::from(slot_of(tag)) * BUCKETS / SLOTS;
+    let wanted = (range_of("0") + bucket.index()) % BUCKETS;
+    tags.find(|tag| range_of(tag) == wanted).unwrap_or_default()
+}
+
+/// Builds the names of one bucket's keys.
 #[derive(Debug)]
 pub(super) struct KeyNames {
-    namespace: String,
-    /// Whether records are on several servers: then those of a bucket are in one slot, with their marker.
-    in_cluster: bool,
+    prefix: String,
+    /// The marker, which has the bucket's epoch. It is the first key of every call, by which proxies route.
+    pub(super) marker: String,
+    /// The list of the bucket's hashes.
+    pub(super) parts: String,
+    /// The key that shows the time where scripts may not call `TIME`; see `clock.lua`.
+    pub(super) clock: String,
 }
 
 impl KeyNames {
-    /// The names on a single server.
-    pub(super) fn on_one(namespace: &str) -> Self {
-        Self { namespace: namespace.into(), in_cluster: false }
+    pub(super) fn new(namespace: &str, bucket: CallerBucket) -> Self {
+        let prefix = format!("{namespace}:{{{}}}", hash_tag(bucket));
+        let [marker, parts, clock] = ["epoch", "parts", "clock"].map(|end| prefix.clone() + end);
+        Self { prefix, marker, parts, clock }
     }
 
-    /// The names in a Redis Cluster.
-    pub(super) fn in_cluster(namespace: &str) -> Self {
-        Self { namespace: namespace.into(), in_cluster: true }
-    }
-
-    /// The first part of every key.
-    pub(super) fn namespace(&self) -> &str {
-        &self.namespace
-    }
-
-    /// Identifies a store: by the server's replication ID, which is random, and by the epoch, which differs between two
-    /// databases of one server.
-    pub(super) fn identity(&self, history: &str, epoch: StoreEpoch) -> String {
-        identity_of(&[&self.namespace, history, &epoch.0.to_string()])
-    }
-
-    /// The key of the secret that hashes callers.
+    /// The secret that hashes callers.
     pub(super) fn secret(&self) -> String {
-        format!("{}:secret", self.namespace)
+        self.prefix.clone() + "secret"
     }
 
-    /// The key of a marker, which has the epoch of a bucket's records. On a single server all records are in bucket 0.
-    /// In a cluster the bucket's number is the hash tag of marker and records, so that they are in one slot.
-    pub(super) fn marker(&self, bucket: CallerBucket) -> String {
-        [&self.namespace, ":{", itoa::Buffer::new().format(bucket.0), "}epoch"].concat()
+    /// A key that never exists, for trying permissions.
+    pub(super) fn absent(&self) -> String {
+        self.prefix.clone() + "absent"
     }
 
-    /// The key of a record. In a cluster it is `namespace:{bucket}callerlimit`, caller and limit in hex. On a single
-    /// server it is `namespace:` and 16 bytes: the caller's fingerprint mixed with the limit's number. Such a key of 25
-    /// bytes takes half the memory of one in hex.
-    pub(super) fn record(&self, bucket: CallerBucket, key: &Key) -> Vec<u8> {
-        let Self { namespace, in_cluster } = self;
-        let (caller, limit) = (key.caller, key.limit.0);
-        if *in_cluster {
-            return format!("{namespace}:{{{}}}{caller:?}{limit:08x}", bucket.0).into_bytes();
-        }
-        // The factor is odd, so a caller's keys differ between limits. Two callers' keys collide as rarely as their
-        // fingerprints.
-        let Caller([low, high]) = caller;
-        let mixed = Caller([low ^ u64::from(limit).wrapping_mul(LIMIT_FACTOR), high]);
-        let mut name = Vec::with_capacity(namespace.len() + 1 + 16);
-        name.extend_from_slice(namespace.as_bytes());
-        name.push(b':');
-        name.extend_from_slice(&mixed.to_bytes());
-        name
+    /// A hash of records. Its name ends with its number in 12 hex digits.
+    pub(super) fn part(&self, number: PartNumber) -> Vec<u8> {
+        let digit = |place: u32| b"0123456789abcdef"[(number.0 >> (4 * place)) as usize & 15];
+        self.prefix.bytes().chain((0..12).rev().map(digit)).collect()
     }
 
-    /// A pattern that the keys of a bucket's records match, or those of all buckets. Other keys may match too.
-    pub(super) fn records(&self, bucket: Option<CallerBucket>) -> Vec<u8> {
-        let special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b']' | b'\\');
-        let escaped = self.namespace.bytes().flat_map(|byte| {
-            let escape = special(&byte).then_some(b'\\');
-            escape.into_iter().chain([byte])
-        });
-        let bucket = bucket.filter(|_| self.in_cluster);
-        let tag = bucket.map_or(":*".into(), |bucket| format!(":{{{}}}*", bucket.0));
-        escaped.chain(tag.into_bytes()).collect()
-    }
-
-    /// The caller whose record under a limit has this key; `None` if the key is no such record.
-    pub(super) fn caller_of(&self, name: &[u8], limit: LimitId) -> Option<Caller> {
-        let rest = name.strip_prefix(self.namespace.as_bytes())?.strip_prefix(b":")?;
-        if !self.in_cluster {
-            let Caller([mixed, high]) = Caller::from_bytes(rest.try_into().ok()?);
-            return Some(Caller([mixed ^ u64::from(limit.0).wrapping_mul(LIMIT_FACTOR), high]));
-        }
-        let text = std::str::from_utf8(rest).ok()?.split_once('}')?.1;
-        let half = |at: usize| u64::from_str_radix(text.get(at..at + 16)?, 16).ok();
-        (text.len() == 40).then(|| Some(Caller([half(16)?, half(0)?])))?
-    }
-
-    /// The key of a request's idempotency record, beside the records of its caller.
-    pub(super) fn request(&self, bucket: CallerBucket, key: &Key, id: &RequestId) -> String {
-        let Self { namespace, in_cluster } = self;
-        let (caller, [low, high]) = (key.caller, id.0);
-        if *in_cluster {
-            format!("{namespace}:{{{}}}{caller:?}once{high:016x}{low:016x}", bucket.0)
-        } else {
-            format!("{namespace}:{{{caller:?}}}once{high:016x}{low:016x}")
-        }
-    }
-
-    /// A call of the script with its keys, of records and of the idempotency record, and with its argument.
-    pub(super) fn call(
-        &self,
-        hash: &str,
-        bucket: CallerBucket,
-        keys: &[Key],
-        remembered: Option<String>,
-        argument: &[u8],
-    ) -> Cmd {
-        let parts = PARTS_BESIDE_RECORDS + keys.len();
-        let bytes = parts * (self.namespace.len() + PART_BYTES) + argument.len();
-        let mut call = Cmd::with_capacity(parts, bytes);
-        let names = 1 + keys.len() + usize::from(remembered.is_some());
-        call.arg("EVALSHA").arg(hash).arg(names).arg(self.marker(bucket));
-        for key in keys {
-            call.arg(self.record(bucket, key));
-        }
-        call.arg(remembered).arg(argument);
-        call
+    /// The idempotency record of a request.
+    pub(super) fn request(&self, key: &Key, RequestId([low, high]): &RequestId) -> String {
+        format!("{}{:?}once{high:016x}{low:016x}", self.prefix, key.caller)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tidegate_core::ids::Caller;
+
     use super::*;
 
     #[test]
-    fn in_a_cluster_marker_and_records_of_a_bucket_have_one_tag() {
-        let key = Key { caller: Caller([1, 2]), limit: LimitId(3) };
-        let (one, many) = (KeyNames::on_one("a"), KeyNames::in_cluster("a"));
-        assert_eq!(one.marker(CallerBucket::ALL), "a:{0}epoch");
-        let of = |limit| one.record(CallerBucket::ALL, &Key { limit: LimitId(limit), ..key });
-        assert_eq!((of(0).len(), &of(0)[..3]), (18, &b"a:\x01"[..]));
-        assert!(of(3) != of(0) && of(3) != of(4));
-        assert_eq!(many.marker(CallerBucket(9)), "a:{9}epoch");
-        for names in [&one, &many] {
-            let record = names.record(CallerBucket(9), &key);
-            assert_eq!(names.caller_of(&record, key.limit), Some(key.caller));
-            assert_eq!(names.caller_of(names.marker(CallerBucket(9)).as_bytes(), key.limit), None);
+    fn the_keys_of_a_bucket_have_one_tag() {
+        let key = Key { caller: Caller([0x1_8002 << 32, 2]), limit: LimitId(3) };
+        let (names, part) = (KeyNames::new("a", CallerBucket::ALL), PartNumber::of(&key));
+        assert_eq!((&*names.marker, &*names.parts), ("a:{0}epoch", "a:{0}parts"));
+        assert_eq!((&*names.part(part), part.limit()), (&b"a:{0}000000018002"[..], key.limit));
+        assert!(names.request(&key, &RequestId([5, 6])).starts_with("a:{0}"));
+    }
+
+    #[test]
+    fn servers_with_equal_ranges_of_slots_get_equal_parts() {
+        for servers in 2..=BUCKETS {
+            let mut buckets = vec![0_usize; servers];
+            for bucket in 0..BUCKETS {
+                let marker = KeyNames::new("a", CallerBucket(bucket as u16)).marker;
+                buckets[usize::from(slot_of(&marker)) * servers / SLOTS] += 1;
+            }
+            let most = BUCKETS.div_ceil(servers) + 1;
+            assert!(buckets.iter().all(|count| *count <= most), "{buckets:?}");
         }
-        let text = format!("a:{{9}}{:?}00000003", key.caller);
-        assert_eq!(many.record(CallerBucket(9), &key), text.as_bytes());
-        let id = RequestId([5, 6]);
-        let request = "once00000000000000060000000000000005";
-        let of_one = format!("a:{{{:?}}}{request}", key.caller);
-        assert_eq!(one.request(CallerBucket::ALL, &key, &id), of_one);
-        let of_many = format!("a:{{9}}{:?}{request}", key.caller);
-        assert_eq!(many.request(CallerBucket(9), &key, &id), of_many);
     }
 }

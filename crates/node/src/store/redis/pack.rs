@@ -19,8 +19,10 @@ impl Packer {
         let Ok(_) = encode::write_array_len(&mut self.0, items as u32);
     }
 
-    pub(super) fn text(&mut self, text: &str) {
-        let Ok(()) = encode::write_str(&mut self.0, text);
+    /// Writes a string, which in Lua has arbitrary bytes.
+    pub(super) fn bytes(&mut self, bytes: &[u8]) {
+        let Ok(_) = encode::write_str_len(&mut self.0, bytes.len() as u32);
+        self.0.as_mut_vec().extend_from_slice(bytes);
     }
 
     /// Writes numbers, each at most [`COUNT_MAX`]: Lua has no larger whole numbers.

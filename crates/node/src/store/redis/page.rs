@@ -1,50 +1,145 @@
-//! Reads the records of a server by pages, for the sweep and for vouching. A page is one step of `SCAN`.
+//! Reads records by pages, for the sweep and for vouching: first the numbers of some hashes, then their records.
 
-use redis::{FromRedisValue as _, Value};
+use std::time::Duration;
+
+use redis::Value;
 use tidegate_core::{
-    ids::Key,
+    ids::{Caller, Key},
     store::{CallerBucket, RecordPage},
 };
+use tokio::time;
 
-use super::{StoreError, record::read_record, roster::Markers};
+use super::{RedisStore, StoreError, names::PartNumber, record::read_record};
 
-/// Reads a page from the server that has a bucket: the records of any limit whose keys match `pattern`.
-///
-/// A record with many holds or a long log has only the hold that ends first, and the latest use.
-pub(super) async fn scan(
-    store: &impl Markers,
-    bucket: CallerBucket,
-    pattern: &[u8],
-    cursor: u64,
-) -> Result<RecordPage, StoreError> {
-    let (cursor, count) = (cursor.to_string(), RecordPage::KEYS.to_string());
-    let reply = store.run(bucket, &[b"page", cursor.as_bytes(), pattern, count.as_bytes()]).await?;
-    let unreadable = || StoreError::unreadable("an invalid page of records".into());
-    let Value::Array(parts) = reply else { return Err(unreadable()) };
-    let (next, found) = parts.split_first().ok_or_else(unreadable)?;
-    let next = u64::from_redis_value_ref(next).map_err(|_| unreadable())?;
-    let mut records = Vec::with_capacity(found.len() / 2);
-    for pair in found.chunks(2) {
-        let [Value::BulkString(name), Value::BulkString(bytes)] = pair else {
-            return Err(unreadable());
-        };
-        // Other keys may hold anything, and must not stop the scan.
-        if let Some((limit, record)) = read_record(bytes)
-            && let Some(caller) = store.names().caller_of(name, limit)
-        {
-            records.push((Key { caller, limit }, record));
-        }
-    }
-    Ok(RecordPage { records, next: (next > 0).then_some(next) })
+/// The most hashes of one page.
+const PARTS_MAX: usize = 128;
+/// A cursor is the number of a hash, and in this many further bits the cursor of `HSCAN` within it.
+const WITHIN_BITS: u32 = u64::BITS - PartNumber::BITS;
+/// The time between two pages that are only read to shorten the list of hashes.
+const TIDY_EVERY: Duration = Duration::from_secs(10);
+
+fn unreadable() -> StoreError {
+    StoreError::unreadable("an invalid page of records".into())
 }
 
-/// Reads a page of the records under global limits, from the server that has a bucket.
-pub(super) async fn read_page(
-    store: &impl Markers,
-    bucket: CallerBucket,
-    cursor: u64,
-) -> Result<RecordPage, StoreError> {
-    let mut page = scan(store, bucket, &store.names().records(None), cursor).await?;
-    page.records.retain(|(_, record)| record.quantity > 0);
-    Ok(page)
+impl RedisStore {
+    /// Reads a page of the records under global limits, bucket after bucket. A cursor means the same on every node.
+    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+        let mut page = RecordPage { records: Vec::new(), next: Some(cursor) };
+        let mut bucket = (cursor >> WITHIN_BITS) as usize % self.buckets.len();
+        let mut seen = 0;
+        while let Some(from) = page.next {
+            let found = match Box::pin(self.scan(CallerBucket(bucket as u16), from)).await {
+                Ok(found) => found,
+                Err(error) if from == cursor => return Err(error),
+                Err(_) => break,
+            };
+            seen += found.records.len();
+            page.records.extend(found.records.into_iter().filter(|(_, r)| r.quantity > 0));
+            bucket += 1;
+            let next_bucket =
+                (bucket < self.buckets.len()).then_some((bucket as u64) << WITHIN_BITS);
+            page.next = found.next.or(next_bucket);
+            // Small buckets share a page, since a slow sweep pauses after each.
+            if found.next.is_some() || seen >= PARTS_MAX {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    /// Reads a page of a bucket's records, of any limit.
+    ///
+    /// A record with many holds or a long log has only the hold that ends first, and the latest use.
+    pub(super) async fn scan(
+        &self,
+        bucket: CallerBucket,
+        cursor: u64,
+    ) -> Result<RecordPage, StoreError> {
+        let first = PartNumber(cursor >> WITHIN_BITS);
+        let parts = self.list_parts(bucket, first).await?;
+        let Some(last) = parts.last() else { return Ok(RecordPage::default()) };
+        let within = if parts[0] == first { cursor % (1 << WITHIN_BITS) } else { 0 };
+        let arguments = ("read_parts", parts.len(), within, RecordPage::KEYS);
+        let reply: Vec<Value> =
+            self.upkeep(bucket, &self.keys_of(bucket, &parts), arguments).await?;
+        let [Value::Int(finished), within, found @ ..] = &*reply else { return Err(unreadable()) };
+        let mut records = Vec::with_capacity(found.len() / 3);
+        for triple in found.chunks(3) {
+            let [Value::Int(at), Value::BulkString(caller), Value::BulkString(bytes)] = triple
+            else {
+                return Err(unreadable());
+            };
+            let limit = parts.get(*at as usize).ok_or_else(unreadable)?.limit();
+            // A field that Tidegate did not write must not stop the sweep.
+            if let (Ok(caller), Some(record)) = (caller[..].try_into(), read_record(bytes)) {
+                records.push((Key { caller: Caller::from_bytes(caller), limit }, record));
+            }
+        }
+        let next = match parts.get(*finished as usize) {
+            Some(part) => {
+                let within = redis::from_redis_value_ref::<u64>(within).ok();
+                let within = within.filter(|within| *within < 1 << WITHIN_BITS);
+                Some(part.0 << WITHIN_BITS | within.ok_or_else(unreadable)?)
+            }
+            None if parts.len() < PARTS_MAX => None,
+            // The next number of the same bucket.
+            None => (last.0 + self.buckets.len() as u64).checked_mul(1 << WITHIN_BITS),
+        };
+        Ok(RecordPage { records, next })
+    }
+
+    /// The numbers of a bucket's next hashes, from `first` on.
+    async fn list_parts(
+        &self,
+        bucket: CallerBucket,
+        first: PartNumber,
+    ) -> Result<Vec<PartNumber>, StoreError> {
+        let arguments = ("list_parts", first.0, PARTS_MAX);
+        let numbers: Vec<u64> = self.upkeep(bucket, &self.keys_of(bucket, &[]), arguments).await?;
+        let is_sound = numbers.iter().all(|number| *number < 1 << PartNumber::BITS);
+        is_sound.then(|| numbers.into_iter().map(PartNumber).collect()).ok_or_else(unreadable)
+    }
+
+    /// The names of a bucket's list of hashes, and of some hashes.
+    fn keys_of(&self, bucket: CallerBucket, parts: &[PartNumber]) -> Vec<Vec<u8>> {
+        let names = &self.buckets[bucket.index()].names;
+        let hashes = parts.iter().map(|part| names.part(*part));
+        [names.parts.clone().into_bytes()].into_iter().chain(hashes).collect()
+    }
+
+    /// Reads a page now and then, which removes expired hashes from the list. A region without others has no sweep.
+    pub(super) async fn keep_list_short(&self) {
+        // Nodes may live for minutes only, so each begins somewhere else.
+        let anywhere = || rand::random::<u64>() << WITHIN_BITS;
+        let mut cursor = anywhere();
+        loop {
+            time::sleep(TIDY_EVERY).await;
+            // The probes report a server that fails. It must not hold up the other servers' buckets.
+            let page = self.read_page(cursor).await;
+            cursor = page.map_or_else(|_| anywhere(), |page| page.next.unwrap_or(0));
+        }
+    }
+
+    /// Deletes all keys of this namespace, except idempotency records, which expire soon. Stop
+    /// [`keep_connected`](Self::keep_connected) first, or its probes write the markers again.
+    ///
+    /// # Errors
+    ///
+    /// The first failure. The keys of other buckets are deleted all the same.
+    pub async fn remove_keys(&self) -> Result<(), StoreError> {
+        let remove = async |bucket: CallerBucket| {
+            let mut first = PartNumber(0);
+            loop {
+                let parts = self.list_parts(bucket, first).await?;
+                let Some(last) = parts.last() else { break };
+                first = PartNumber(last.0 + 1);
+                self.upkeep::<u64>(bucket, &self.keys_of(bucket, &parts), ("remove", 2)).await?;
+            }
+            let names = &self.buckets[bucket.index()].names;
+            let rest = [names.secret(), names.parts.clone()].map(String::into_bytes);
+            self.upkeep::<u64>(bucket, &rest, ("remove", 0)).await.map(drop)
+        };
+        futures_util::future::join_all(self.all_buckets().map(remove)).await.into_iter().collect()
+    }
 }

@@ -1,211 +1,250 @@
-//! Connects to Redis, and probes it: whether it answers, its replication ID, and whether this user has the permissions
-//! that the script needs.
+//! Connects to a server, and probes it: whether it answers, its settings, and the epochs of its buckets.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use redis::{RedisError, aio::ConnectionLike};
-use tidegate_core::{ids::StoreEpoch, store::StoreCommand, store_guard::StoreFailure};
-use tokio::{sync::watch, time};
+use futures_util::future::join_all;
+use tidegate_core::{
+    store::{CallerBucket, StoreCommand},
+    store_guard::StoreFailure,
+    time::Micros,
+};
+use tokio::time;
 use tracing::{info, warn};
 
-use super::{ConnectionManager, RedisStore, STEP_SCRIPT, StoreError, UnsafeForRights};
+use super::{
+    RedisStore, StoreError, Topology,
+    address::ServerLocator,
+    connection::RedisConnection,
+    inspect::{self, ServerRole},
+    link::{ConnectionManager, RedisLink},
+    server::{Server, ServerStatus},
+};
 use crate::store::{
-    StoreFill,
+    StoreFill, UnsafeForRights,
     rights_safety::{RedisStatus, ReplicaHistory},
 };
 
-/// How often an unreachable Redis is tried, and a reachable one probed.
+/// How often an unreachable server is tried, and a reachable one probed.
 pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
 /// How long a connection or a probe may take.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long it may take to connect, to check all permissions and to probe for the first time: more than a dozen round
-/// trips, each of which has its own bound.
-pub(super) const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// How long it may take to connect, to inspect the server and to probe it for the first time: about ten round trips.
+const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// Probes between two readings of the server's memory and its eviction policy.
-pub(super) const PROBES_PER_LOOK: u32 = 40;
+const PROBES_PER_LOOK: u32 = 40;
 /// Probes between two queries of the sentinels: about a second.
 const PROBES_PER_QUESTION: u32 = 4;
+/// The buckets behind a proxy fail and return together. For this long, one line in the log stands for all.
+const ONE_LINE_FOR: Micros = Micros::from_secs(2);
 
-/// What is kept from one probe to the next.
+/// What is kept from one probe of a server to the next.
 #[derive(Default)]
 struct ProbeState {
     probes: u32,
-    policy: String,
-    seen: ReplicaHistory,
+    /// Its eviction policy, if it reports one.
+    policy: Option<String>,
+    /// The replication ID under which that was read.
+    policy_under: Arc<String>,
+    fill: Option<StoreFill>,
+    replicas: ReplicaHistory,
+    /// The replication ID under which each of its buckets was last read.
+    read_under: BTreeMap<CallerBucket, Arc<String>>,
 }
 
 impl RedisStore {
-    /// Connects, and from then on probes Redis. Never returns; drop it to stop.
-    pub async fn keep_connected(&self) {
+    /// Connects to a server, and from then on probes it, until it is retired. `name` is that of one of several.
+    pub(super) async fn keep_probing(
+        &self,
+        server: &Arc<Server>,
+        locator: &ServerLocator,
+        name: Option<&str>,
+    ) {
         let mut every = time::interval(PROBE_EVERY);
         every.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
-        let mut logged = None;
-        let mut memory = ProbeState::default();
+        let (mut state, mut logged) = (ProbeState::default(), None);
         loop {
-            every.tick().await;
-            let is_new = self.manager.load().is_none();
-            let most = if is_new { CONNECT_MAX } else { self.probe_timeout() };
-            let probe = time::timeout(most, self.probe(&mut memory)).await;
-            let mut answer = probe.unwrap_or(Err(StoreFailure::Timeout.into()));
-            if answer.is_ok() && Box::pin(self.has_moved(&memory)).await {
-                let reason = "the sentinels report another primary";
-                answer = Err(StoreError::new(StoreFailure::Broken, reason.into()));
+            tokio::select! {
+                () = server.wake.notified() => {}
+                _ = every.tick() => {}
             }
-            let is_up = answer.is_ok();
-            if !is_up {
-                // A connection may be dead without an error, until TCP times out: the next probe opens another one.
-                self.manager.store(None);
-                self.identity.store(None);
+            if server.is_retired() {
+                return;
             }
-            self.last_error.store(answer.as_ref().err().cloned().map(Arc::new));
-            let was_up = self.reachable.swap(is_up, Ordering::Relaxed);
-            match answer {
-                Ok(()) if !was_up => {
-                    logged = None;
-                    info!(namespace = %self.settings.namespace, "redis is reachable");
+            // A probe of an open connection is up to four calls.
+            let usual = PROBE_TIMEOUT.max(4 * self.settings.timeout());
+            let most = if server.is_reachable() { usual } else { CONNECT_MAX };
+            let probe = time::timeout(most, Box::pin(self.probe(server, locator, &mut state)));
+            let mut result = probe.await.unwrap_or(Err(StoreFailure::Timeout.into()));
+            if let Ok(manager) = &result
+                && state.probes.is_multiple_of(PROBES_PER_QUESTION)
+                && Box::pin(locator.has_moved(&manager.server)).await
+            {
+                let reason = "the primary has moved to another server";
+                result = Err(StoreError::new(StoreFailure::Broken, reason.into()));
+            }
+            self.has_worked.fetch_or(result.is_ok(), Ordering::Relaxed);
+            let failure = result.as_ref().err().map(|error| error.kind);
+            server.handle_probe(result);
+            // Logged once, and again if the reason changes.
+            if logged.replace(failure) != Some(failure) {
+                self.log_state(name, server.last_error());
+                if let Topology::Cluster(cluster) = &self.topology {
+                    cluster.refresh_soon();
                 }
-                Ok(()) => {}
-                // Logged once, and again if the reason changes.
-                Err(reason) if was_up || logged.as_ref() != Some(&reason.kind) => {
-                    logged = Some(reason.kind);
-                    warn!(%reason, "redis cannot be used; checks are answered by on_store_failure");
-                }
-                Err(_) => {}
             }
         }
     }
 
-    /// Whether sentinels report another primary. They are queried now and then, and have a timeout of their own.
-    async fn has_moved(&self, memory: &ProbeState) -> bool {
-        let Some(manager) = self.manager.load_full() else { return false };
-        memory.probes.is_multiple_of(PROBES_PER_QUESTION)
-            && self.place.has_moved(manager.server()).await
-    }
-
-    /// Runs an empty step, which needs the same permissions as every other, and returns the epoch of Redis.
-    async fn probe(&self, memory: &mut ProbeState) -> Result<(), StoreError> {
-        let (manager, is_new) = match self.manager.load_full() {
-            Some(manager) => (manager, false),
-            None => (Arc::new(Box::pin(self.connect()).await?), true),
+    async fn probe(
+        &self,
+        server: &Arc<Server>,
+        locator: &ServerLocator,
+        state: &mut ProbeState,
+    ) -> Result<Arc<ConnectionManager>, StoreError> {
+        let is_here = |bucket: &CallerBucket| {
+            self.server_of(*bucket).is_ok_and(|owner| Arc::ptr_eq(&owner, server))
+        };
+        let buckets: Vec<_> = self.all_buckets().filter(is_here).collect();
+        let manager = if let Ok(manager) = server.manager() {
+            manager
+        } else {
+            state.probes = 0;
+            // Calls have a deadline of their own; this one only cleans up after a dropped call.
+            let within = PROBE_TIMEOUT.max(self.settings.timeout());
+            let names = buckets.first().map(|bucket| &self.buckets[bucket.index()].names);
+            Arc::new(inspect::connect(locator.server().await?, self.role(), names, within).await?)
         };
         let link = manager.link().await?;
-        let mut connection = link.connection.clone();
-        // The address may lead to another server since the last probe.
-        let is_first = link.history.load().is_empty();
-        let replication = info(&mut connection, "replication").await?;
-        if is_first
-            && field(&info(&mut connection, "cluster").await?, "cluster_enabled") == Some("1")
-        {
-            let reason = "the server is part of a Redis Cluster: write `store.url` as redis-cluster://host:port,host:port";
-            return Err(StoreError::refused(reason.into()));
+        // Where sentinels promote replicas there are some, connected or not.
+        let status = state.read_status(&manager, &link, locator.follows()).await?;
+        *server.status.lock() = Some(status);
+        self.update_unsafe_for_rights();
+        state.probes = state.probes.wrapping_add(1);
+        if self.role() == ServerRole::InCluster {
+            super::cluster::check_state(&link.connection).await?;
+            self.read_epochs(&buckets, &link, state).await;
+        } else {
+            for bucket in buckets {
+                self.read_epoch(bucket, &link).await?;
+            }
         }
-        if self.place.follows() && field(&replication, "role") != Some("master") {
-            return Err(StoreError::new(
-                StoreFailure::Broken,
-                "the server is no longer the primary".into(),
-            ));
+        Ok(manager)
+    }
+
+    /// Reads the epochs of a cluster's primary: of all buckets if its replication ID has changed or is missing, and
+    /// always of one more, in turn. A wiped server keeps its ID and loses all markers, which that one bucket shows.
+    ///
+    /// A bucket that fails may be moving. That says nothing about the server, and the next probe tries again.
+    async fn read_epochs(
+        &self,
+        buckets: &[CallerBucket],
+        link: &RedisLink,
+        state: &mut ProbeState,
+    ) {
+        let Some(turn) = (state.probes as usize).checked_rem(buckets.len()) else { return };
+        let (history, ledger) =
+            (link.history.load_full(), &self.buckets[buckets[turn].index()].ledger);
+        let before = ledger.epoch();
+        let has_begun =
+            self.read_epoch(buckets[turn], link).await.is_ok() && ledger.epoch() != before;
+        state.read_under.retain(|bucket, under| {
+            !has_begun && !history.is_empty() && *under == history && buckets.contains(bucket)
+        });
+        let unread = buckets.iter().filter(|bucket| !state.read_under.contains_key(bucket));
+        let read = join_all(unread.map(async |bucket| {
+            self.read_epoch(*bucket, link).await.map(|()| (*bucket, Arc::clone(&history)))
+        }));
+        let read = read.await;
+        state.read_under.extend(read.into_iter().flatten());
+    }
+
+    /// Runs an empty step, which begins an epoch if the bucket has lost anything.
+    async fn read_epoch(&self, bucket: CallerBucket, link: &RedisLink) -> Result<(), StoreError> {
+        let command = StoreCommand::default();
+        let call = self.step_call(bucket, &command, link);
+        let answer = super::protocol::STEP.send(&link.connection, &call, false).await;
+        let answer = answer.map_err(|error| StoreError::from_redis(&error))?;
+        self.read_step(bucket, &command, &answer).map(drop)
+    }
+
+    fn log_state(&self, server: Option<&str>, error: Option<StoreError>) {
+        if self.role() == ServerRole::Proxy {
+            let (now, kind) = (self.clock.now(), error.as_ref().map(|error| error.kind));
+            let mut last = self.last_logged.lock();
+            if last.is_some_and(|(at, logged)| logged == kind && now.since(at) < ONE_LINE_FOR) {
+                return;
+            }
+            *last = Some((now, kind));
         }
-        let Some(history) = field(&replication, "master_replid") else {
-            let reason = "INFO replication has no master_replid: is it a Redis server?";
-            return Err(StoreError::refused(reason.into()));
+        let namespace = &self.settings.namespace;
+        match (server, error) {
+            (_, None) => info!(server, %namespace, "redis is reachable"),
+            (None, Some(reason)) => {
+                warn!(%reason, "redis cannot be used; checks are answered by on_store_failure");
+            }
+            (Some(server), Some(reason)) => warn!(
+                server, %reason,
+                "redis cannot be used; checks of this server's callers are answered by on_store_failure"
+            ),
+        }
+    }
+
+    /// Updates why some server is unsafe for rights. One that was never probed does not count: it receives no commands.
+    pub(super) fn update_unsafe_for_rights(&self) {
+        let statuses: Vec<_> = self.servers().iter().filter_map(|s| *s.status.lock()).collect();
+        let found = statuses.iter().find_map(|status| status.unsafe_for_rights);
+        let reason = if statuses.is_empty() { Some(UnsafeForRights::NotChecked) } else { found };
+        self.unsafe_for_rights.send_if_modified(|known| std::mem::replace(known, reason) != reason);
+    }
+}
+
+impl ProbeState {
+    /// Reads what `INFO` reports of a server, if anything.
+    async fn read_status(
+        &mut self,
+        manager: &ConnectionManager,
+        link: &RedisLink,
+        has_sentinels: bool,
+    ) -> Result<ServerStatus, StoreError> {
+        let findings = &manager.findings;
+        let replication = if findings.has_replication_id {
+            link.read_replication().await?
+        } else {
+            String::new()
         };
-        link.history.store(Arc::new(history.to_owned()));
-        let ProbeState { probes, policy, seen } = memory;
-        if is_first || probes.is_multiple_of(PROBES_PER_LOOK) {
-            let memory_info = info(&mut connection, "memory").await?;
-            self.fill.store(StoreFill::of_redis(&memory_info).map(Arc::new));
-            // A server that does not report it has the default.
-            *policy = field(&memory_info, "maxmemory_policy").unwrap_or("noeviction").to_owned();
+        let history = link.history.load_full();
+        if self.probes.is_multiple_of(PROBES_PER_LOOK) || history != self.policy_under {
+            let memory = if findings.has_info {
+                info(&link.connection, "memory").await?
+            } else {
+                String::new()
+            };
+            self.policy_under = Arc::clone(&history);
+            self.fill = StoreFill::of_redis(&memory);
+            self.policy = field(&memory, "maxmemory_policy").map(str::to_owned);
         }
-        *probes = probes.wrapping_add(1);
-        let reason = seen.unsafe_for_rights(&RedisStatus {
-            policy,
-            history,
-            // Where sentinels promote replicas there are some, connected or not.
-            has_replicas: self.place.follows()
+        let unsafe_for_rights = self.replicas.unsafe_for_rights(&RedisStatus {
+            policy: self.policy.as_deref(),
+            history: &history,
+            has_replicas: has_sentinels
                 || field(&replication, "connected_slaves").is_some_and(|n| n != "0"),
             stops_alone: field(&replication, "min_slaves_good_slaves").is_some(),
         });
-        self.update_unsafe_for_rights(reason, is_new);
-        let reply = self.apply_on(Arc::clone(&link), &StoreCommand::default()).await?;
-        self.epoch.fetch_max(reply.epoch().0, Ordering::Relaxed);
-        self.identity.store(Some(Arc::new(self.names.identity(history, reply.epoch()))));
-        if is_new {
-            self.manager.store(Some(manager));
-        }
-        Ok(())
-    }
-
-    /// How long a probe of an open connection may take: it is up to three calls.
-    fn probe_timeout(&self) -> Duration {
-        PROBE_TIMEOUT.max(4 * self.settings.timeout())
-    }
-
-    /// Connects to the server, wherever it is, and checks that this user has all permissions that a node needs.
-    async fn connect(&self) -> Result<ConnectionManager, StoreError> {
-        let server = self.place.server().await?;
-        // Calls have a deadline of their own; this one only cleans up after a dropped call.
-        let within = PROBE_TIMEOUT.max(self.settings.timeout());
-        // Without a database, so that the permission to select one is checked with all others.
-        let mut connection = server.connect(0, within).await?;
-        self.names.check_permissions(&mut connection, server.database()).await?;
-        Ok(ConnectionManager::new(server, within, connection))
-    }
-
-    /// Records whether the server's settings are unsafe for limits under rights, and logs it once per connection and
-    /// change.
-    fn update_unsafe_for_rights(&self, reason: Option<UnsafeForRights>, is_new: bool) {
-        let changed = self.unsafe_for_rights.send_if_modified(|known| {
-            let changed = *known != reason;
-            *known = reason;
-            changed
-        });
-        if let Some(reason) = reason.filter(|_| changed || is_new) {
-            warn!("{reason}; until then `strict` and `bounded` limits are closed");
-        }
-    }
-
-    /// Why the server is unsafe for limits under rights, as far as was seen.
-    pub fn unsafe_for_rights(&self) -> watch::Receiver<Option<UnsafeForRights>> {
-        self.unsafe_for_rights.subscribe()
-    }
-
-    /// The newest epoch that a probe has read; `None` before the first.
-    pub fn epoch(&self) -> Option<StoreEpoch> {
-        let epoch = self.epoch.load(Ordering::Relaxed);
-        (epoch > 0).then_some(StoreEpoch(epoch))
-    }
-
-    /// The server's identity, if the last probe was answered.
-    pub fn identity(&self) -> Option<String> {
-        self.identity.load_full().map(|identity| (*identity).clone())
-    }
-
-    /// How full the server is, as of the last ten seconds.
-    pub fn fill(&self) -> Option<StoreFill> {
-        self.fill.load().as_deref().copied()
-    }
-
-    /// Why the last probe failed, if it did.
-    pub fn last_error(&self) -> Option<StoreError> {
-        self.last_error.load_full().map(|error| (*error).clone())
+        Ok(ServerStatus { unsafe_for_rights, fill: self.fill })
     }
 }
 
-/// Loads the script into a server.
-pub(super) async fn load_script(connection: &mut impl ConnectionLike) -> Result<(), RedisError> {
-    redis::cmd("SCRIPT").arg("LOAD").arg(STEP_SCRIPT).query_async::<()>(connection).await
-}
-
+/// Reads a section of `INFO`.
 pub(super) async fn info(
-    connection: &mut impl ConnectionLike,
+    connection: &RedisConnection,
     section: &str,
 ) -> Result<String, StoreError> {
-    let answer = redis::cmd("INFO").arg(section).query_async(connection).await;
-    answer.map_err(|e| StoreError::from_redis(&e))
+    let answer = redis::cmd("INFO").arg(section).query_async(&mut connection.clone()).await;
+    answer.map_err(|error| StoreError::from_redis(&error))
 }
 
 /// The value of a line `name:value`.

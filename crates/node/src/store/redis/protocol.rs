@@ -2,15 +2,14 @@
 //!
 //! The numbers that both sides know are in one table, which also writes the first lines of the script.
 
-use redis::Value;
+use redis::{Cmd, Value};
 use tidegate_core::{
     algorithm::{self, Bucket, Level, LimitStatus, Renewal, Rule},
     ids::{Key, RegionNumber, StoreEpoch},
     store::{
-        self, Access, Basis, CallerBucket, CommandAnswer, Counts, HoldStatus, HoldTerms,
-        Idempotency, IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress,
-        ProgressChange, Record, RenewalRequest, RightsRequest, RightsState, StoreCommand,
-        StoreReply, Work,
+        self, Access, Basis, CommandAnswer, Counts, HoldStatus, HoldTerms, Idempotency,
+        IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress, ProgressChange, Record,
+        RenewalRequest, RightsRequest, RightsState, StoreCommand, StoreReply, Work,
     },
     time::{Micros, StoreTime, WindowId},
 };
@@ -18,9 +17,12 @@ use tidegate_core::{
 #[cfg(any(test, feature = "fuzzing"))]
 use super::answer_limit;
 use super::{
-    KeyNames, StoreError,
+    StoreError,
+    link::RedisLink,
+    names::{KeyNames, PartNumber},
     pack::{Packer, Unpacker},
     record::{entry_numbers, read_record},
+    script::{LuaScript, StaticScript},
 };
 
 /// Defines each number as a constant of this module, and as a local of the script.
@@ -31,8 +33,11 @@ macro_rules! numbers_of_the_script {
         /// The script that carries out a command: the Lua translation of the core's `step`.
         pub const STEP_SCRIPT: &str = concat!(
             $("local ", stringify!($name), " = ", $value, "\n",)*
+            "\n", include_str!("clock.lua"),
             "\n", include_str!("step/arguments.lua"),
             "\n", include_str!("step/epoch.lua"),
+            "\n", include_str!("part.lua"),
+            "\n", include_str!("step/parts.lua"),
             "\n", include_str!("step/records.lua"),
             "\n", include_str!("step/entries.lua"),
             "\n", include_str!("step/sliding_window.lua"),
@@ -47,6 +52,14 @@ macro_rules! numbers_of_the_script {
             "\n", include_str!("step/drafts.lua"),
             "\n", include_str!("step/idempotency.lua"),
             "\n", include_str!("step/step.lua"),
+        );
+
+        /// The script for rosters, pages of records, and the secret.
+        pub(super) const UPKEEP_SCRIPT: &str = concat!(
+            $("local ", stringify!($name), " = ", $value, "\n",)*
+            "\n", include_str!("clock.lua"),
+            "\n", include_str!("part.lua"),
+            "\n", include_str!("upkeep.lua"),
         );
     };
 }
@@ -93,7 +106,9 @@ numbers_of_the_script! {
     NOT_ADMITTED = 4;
 
     // The first number of a record.
-    RECORD_VERSION = 7;
+    RECORD_VERSION = 8;
+    /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
+    CALLS_KEPT = 7_200_000_000;
 
     // Constants of the core.
     OWN_REGION = 0;
@@ -118,45 +133,57 @@ const _: () = assert!(
     "the script has other constants than the core"
 );
 
-/// Room for an operation, or for what comes before the first, in bytes. Few need more.
-const USUAL_BYTES: usize = 96;
+pub(super) static STEP: StaticScript = StaticScript::new(|| LuaScript::new(STEP_SCRIPT));
+pub(super) static UPKEEP: StaticScript = StaticScript::new(|| LuaScript::new(UPKEEP_SCRIPT));
 
-impl KeyNames {
-    /// Builds a call of the script: a command whose records are in one bucket. It carries the server's replication ID,
-    /// if known, and the newest epoch seen of the bucket, or 0.
-    pub(super) fn step(
-        &self,
-        bucket: CallerBucket,
-        hash: &str,
-        (history, newest): (&str, u64),
-        command: &StoreCommand,
-    ) -> redis::Cmd {
-        let operations = &command.operations;
-        let has_merges = operations.first().is_some_and(|first| first.work == Work::Merge);
-        let once = command.once.as_ref().filter(|_| !operations.is_empty() && !has_merges);
-        // `step/arguments.lua` describes this list.
-        let mut list = Packer::with_capacity((1 + operations.len()) * USUAL_BYTES);
-        list.list(3 + operations.len());
-        list.text(history);
-        list.numbers(&[newest]);
-        match once {
-            Some(once) => pack_idempotency(&mut list, once, command),
-            None => list.numbers(&[0]),
-        }
-        let mut keys: Vec<Key> = Vec::with_capacity(operations.len());
-        let pack = if has_merges { pack_merge } else { pack_operation };
-        for operation in operations {
-            let known = keys.iter().position(|key| *key == operation.key);
-            let place = known.unwrap_or_else(|| {
-                keys.push(operation.key);
-                keys.len() - 1
-            });
-            // The marker is the first of the keys, and Lua counts from one.
-            pack(&mut list, place as u64 + 2, operation);
-        }
-        let record = once.zip(keys.first()).map(|(once, key)| self.request(bucket, key, &once.id));
-        self.call(hash, bucket, &keys, record, &list.into_bytes())
+/// Room for an operation, or for what comes before the first, in bytes. Few need more.
+const USUAL_BYTES: usize = 112;
+/// The keys before those of records: the marker, and the list of hashes.
+const FIRST_KEYS: usize = 2;
+
+/// Builds a call of the step: a command whose records are in one bucket. `node` names this node in the marker, and
+/// `claim` is its [claim](super::ledger::CallLedger::claim).
+pub(super) fn step_call(
+    names: &KeyNames,
+    link: &RedisLink,
+    node: &[u8],
+    claim: [u64; 2],
+    command: &StoreCommand,
+) -> Cmd {
+    let operations = &command.operations;
+    let has_merges = operations.first().is_some_and(|first| first.work == Work::Merge);
+    let once = command.once.as_ref().filter(|_| !operations.is_empty() && !has_merges);
+    // `step/arguments.lua` describes this list.
+    let mut list = Packer::with_capacity((1 + operations.len()) * USUAL_BYTES);
+    list.list(5 + operations.len());
+    list.bytes(link.history.load().as_bytes());
+    list.bytes(node);
+    list.numbers(&claim);
+    match once {
+        Some(once) => pack_idempotency(&mut list, once, command),
+        None => list.numbers(&[0]),
     }
+    let mut keys: Vec<Key> = Vec::with_capacity(operations.len());
+    let pack = if has_merges { pack_merge } else { pack_operation };
+    // The idempotency record comes before the hashes, and Lua counts from one.
+    let first = FIRST_KEYS + usize::from(once.is_some()) + 1;
+    for operation in operations {
+        let known = keys.iter().position(|key| *key == operation.key);
+        let place = known.unwrap_or_else(|| {
+            keys.push(operation.key);
+            keys.len() - 1
+        });
+        pack(&mut list, (first + place) as u64, operation);
+    }
+    let (list, count) = (list.into_bytes(), first - 1 + keys.len() + usize::from(!link.has_time));
+    let mut call = STEP.call(count, list.len() + count * (names.marker.len() + 8));
+    call.arg(&names.marker).arg(&names.parts);
+    call.arg(once.zip(keys.first()).map(|(once, key)| names.request(key, &once.id)));
+    for key in &keys {
+        call.arg(names.part(PartNumber::of(key)));
+    }
+    call.arg((!link.has_time).then_some(&names.clock)).arg(list);
+    call
 }
 
 fn pack_idempotency(list: &mut Packer, once: &Idempotency, command: &StoreCommand) {
@@ -166,12 +193,12 @@ fn pack_idempotency(list: &mut Packer, once: &Idempotency, command: &StoreComman
     list.list_of(&command.progress.as_deref().map_or_else(Vec::new, progress_numbers));
 }
 
-/// The first numbers of an operation or a merge, whose record is at `place` in the script's keys.
-fn head(place: u64, work: u64, operation: &Operation) -> [u64; 6] {
-    // A scan needs the limit's number to read a key. Other records are smaller without it.
-    let is_scanned = operation.quantity > 0 || matches!(operation.basis, Basis::Rights(_));
-    let limit = if is_scanned { operation.key.limit.0.into() } else { 0 };
-    [place, work, operation.label.0, operation.expires.0, limit, operation.quantity]
+/// Begins the list of an operation or a merge, whose hash is at `place` in the script's keys. `more` values follow.
+fn pack_head(list: &mut Packer, place: u64, work: u64, operation: &Operation, more: usize) {
+    list.list(6 + more);
+    list.numbers(&[place, work, operation.label.0, operation.expires.0]);
+    list.bytes(&operation.key.caller.to_bytes());
+    list.numbers(&[operation.quantity]);
 }
 
 fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
@@ -194,12 +221,11 @@ fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
         _ => operation.max_used,
     };
     let Operation { not_before, not_after, enforce, refused, .. } = *operation;
-    let head = head(place, work, operation);
     let tail = [amount, not_before.0, not_after.0, max_used, enforce.into(), refused];
     let hold = operation.work.hold();
     let has_basis = hold.is_some() || operation.basis != Basis::Count;
-    list.list(head.len() + tail.len() + 2 * usize::from(has_basis) + usize::from(hold.is_some()));
-    list.numbers(&head);
+    let more = tail.len() + 2 * usize::from(has_basis) + usize::from(hold.is_some());
+    pack_head(list, place, work, operation, more);
     list.numbers(&tail);
     if has_basis {
         pack_basis(list, operation);
@@ -218,9 +244,8 @@ fn pack_merge(list: &mut Packer, place: u64, operation: &Operation) {
     let merge = operation.merge.as_deref();
     let has_meter = matches!(operation.basis, Basis::Meter(Rule::Bucket(..) | Rule::SlidingLog(_)));
     let level = merge.filter(|_| has_meter).and_then(|merge| Some((merge.level?, merge.is_recent)));
-    let head = head(place, MERGE, operation);
-    list.list(head.len() + 1 + 2 * usize::from(has_meter) + usize::from(level.is_some()));
-    list.numbers(&head);
+    let more = 1 + 2 * usize::from(has_meter) + usize::from(level.is_some());
+    pack_head(list, place, MERGE, operation, more);
     let entries = merge.into_iter().flat_map(|merge| &merge.entries);
     let entries = entries.filter(|entry| entry.label == operation.label);
     list.list(entries.clone().count());
@@ -291,14 +316,17 @@ fn rights_numbers(request: &RightsRequest, floor: Counts) -> Vec<u64> {
     numbers
 }
 
-/// Parses the answer to a command.
+/// Parses the answer to a command. It also has the count of this node's writing calls, or 0 if this is none.
 pub(super) fn read_answer(
     command: &StoreCommand,
     answer: &Value,
-) -> Result<StoreReply, StoreError> {
+) -> Result<(u64, StoreReply), StoreError> {
     let operations = &command.operations;
     let reply = match answer {
-        Value::BulkString(bytes) => read_reply(bytes, operations),
+        Value::BulkString(bytes) => {
+            let mut values = Unpacker(bytes);
+            values.number().zip(read_reply(values.0, operations))
+        }
         _ => None,
     };
     reply.ok_or_else(|| {
@@ -315,7 +343,7 @@ fn read_reply(bytes: &[u8], operations: &[Operation]) -> Option<StoreReply> {
     let records = values.list()?;
     let mut next_record = || match values.bytes()? {
         [] => Some(None),
-        bytes => Some(Some(read_record(bytes)?.1)),
+        bytes => Some(Some(read_record(bytes)?)),
     };
     let reply = match kind {
         WRONG_WINDOW if rest.len() == operations.len() => {
@@ -432,7 +460,7 @@ pub(in crate::store) fn fuzz_reply(bytes: &[u8]) {
     for expected in 0..4 {
         let peek = Operation::new(key, WindowId(1), Basis::Count, Work::Peek);
         let reply = read_answer(&StoreCommand::new(vec![peek; expected]), &value);
-        if let Ok(StoreReply::Done { operations, .. }) = reply {
+        if let Ok((_, StoreReply::Done { operations, .. })) = reply {
             assert_eq!(operations.len(), expected);
         }
     }
@@ -448,8 +476,8 @@ mod tests {
 
     use super::*;
 
-    /// Window 5, epoch 9, used 3 and before that 2, limit 4 with the quantity 10, and region 8 with 6 in window 4.
-    const RECORD: &[u8] = b"\x07\x05\x09\x03\x02\x04\x0a\x91\x94\xff\x08\x01\x06";
+    /// Expiry 100, window 5, epoch 9, used 3 and before that 2, the quantity 10, and region 8 with 6 in window 4.
+    const RECORD: &[u8] = b"\x08\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
 
     fn read(numbers: &[u8], record: &[u8], after: &[u8]) -> Option<StoreReply> {
         let key = Key { caller: Caller([1, 2]), limit: LimitId(4) };
@@ -461,7 +489,7 @@ mod tests {
     /// Nodes of two versions may share a Redis. Each sends its own script, but they must read the same records.
     #[test]
     fn a_record_has_these_bytes() {
-        let (limit, record) = read_record(RECORD).expect("a record");
+        let record = read_record(RECORD).expect("a record");
         let used = |used| Counts { used, refunded: 0 };
         let entry = Entry::new(RegionNumber(8), EpochTag(1), WindowId(4), used(6));
         let expected = Record {
@@ -469,9 +497,9 @@ mod tests {
             previous: used(2),
             quantity: 10,
             entries: [entry].into_iter().collect(),
-            ..Record::fresh(WindowId(5), StoreTime(u64::MAX), EpochTag(9))
+            ..Record::fresh(WindowId(5), StoreTime(100_000_000), EpochTag(9))
         };
-        assert_eq!((limit, record), (LimitId(4), expected));
+        assert_eq!(record, expected);
     }
 
     #[test]
@@ -487,7 +515,7 @@ mod tests {
             ("more after its end", &numbers, RECORD, b"\x01"),
             ("a record that is cut", &numbers, &RECORD[..12], b""),
             ("another version", &numbers, b"\x06\x05", b""),
-            ("more refunded than used", &numbers, b"\x07\x05\x09\x03\0\0\0\0\x04", b""),
+            ("more refunded than used", &numbers, b"\x08\x64\x05\x09\x03\0\0\0\x04", b""),
         ] {
             assert_eq!(read(numbers, record, after), None, "{mistake}");
         }

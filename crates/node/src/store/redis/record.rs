@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
-    ids::{LimitId, RegionNumber},
+    ids::RegionNumber,
     rights::{RegionTotals, RightsAccount},
     store::{COUNT_MAX, Counts, Entries, Entry, EpochTag, Hold, HoldId, Holds, OnExpiry, Record},
     time::{ClusterTime, Micros, StoreTime, WindowId},
@@ -27,19 +27,17 @@ pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
     (numbers, ENTRY_NUMBERS - zeros)
 }
 
-/// Parses a record, and the number of its limit. That is 0 unless the limit is global or under rights.
-///
-/// Redis keeps a record's expiry with its key, so the result never expires.
-pub(super) fn read_record(bytes: &[u8]) -> Option<(LimitId, Record)> {
+/// Parses a record.
+pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
     let values = &mut Unpacker(bytes);
     if values.number()? != RECORD_VERSION {
         return None;
     }
+    let expires = StoreTime(field(values)?.saturating_mul(1_000_000));
     let label = WindowId(field(values)?);
     let epoch = EpochTag(field(values)?.try_into().ok()?);
-    let mut record = Record::fresh(label, StoreTime(u64::MAX), epoch);
+    let mut record = Record::fresh(label, expires, epoch);
     (record.current.used, record.previous.used) = (field(values)?, field(values)?);
-    let limit = LimitId(field(values)?.try_into().ok()?);
     record.quantity = field(values)?;
     if has_list(values)? {
         record.entries = read_entries(values, label)?;
@@ -55,7 +53,7 @@ pub(super) fn read_record(bytes: &[u8]) -> Option<(LimitId, Record)> {
     if has_list(values)? {
         record.holds = Some(Box::new(read_holds(&values.list_of_numbers()?)?));
     }
-    record.own_entries().iter().all(Entry::is_sound).then_some((limit, record))
+    record.own_entries().iter().all(Entry::is_sound).then_some(record)
 }
 
 /// The next number of a record. Zeros at its end are left out.

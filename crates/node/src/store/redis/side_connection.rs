@@ -5,13 +5,12 @@ use std::{
     time::Duration,
 };
 
-use redis::{FromRedisValue, ScriptInvocation};
-use tidegate_core::store_guard::StoreFailure;
+use redis::{FromRedisValue, ToRedisArgs};
+use tidegate_core::{store::CallerBucket, store_guard::StoreFailure};
 use tokio::{sync::Mutex, time};
 
 use super::{
-    RedisStore, StoreError,
-    connection::{ConnectionManager, RedisConnection},
+    RedisStore, StoreError, connection::RedisConnection, link::ConnectionManager, script::LuaScript,
 };
 
 /// How long a call may take, with a new connection and a write to the server's disk.
@@ -29,24 +28,30 @@ impl SideConnection {
         Self { answer_bytes_max, current: Mutex::default() }
     }
 
-    /// Runs a script. After an error, it may have run or not.
+    /// Runs a script that begins with `clock.lua`. After an error, it may have run or not.
     pub(crate) async fn run<T: FromRedisValue>(
         &self,
         store: &RedisStore,
-        script: &ScriptInvocation<'_>,
+        script: &LuaScript,
+        keys: &[String],
+        arguments: impl ToRedisArgs,
     ) -> Result<T, StoreError> {
         let call = async {
-            let mut connection = self.connection(store).await?;
-            script
-                .invoke_async(&mut connection)
-                .await
-                .map_err(|error| StoreError::from_redis(&error))
+            let manager = store.server_of(CallerBucket::ALL)?.manager()?;
+            let clock = (!manager.findings.has_time).then_some(&store.buckets[0].names.clock);
+            let mut call = script.call(keys.len() + usize::from(clock.is_some()), 0);
+            call.arg(keys).arg(clock).arg(arguments);
+            let answer = script.send(&self.connection(&manager).await?, &call, false).await;
+            let answer = answer.and_then(|value| Ok(redis::from_redis_value(value)?));
+            answer.map_err(|error| StoreError::from_redis(&error))
         };
         let answer = time::timeout(CALL_MAX, Box::pin(call))
             .await
             .unwrap_or(Err(StoreFailure::Timeout.into()));
         // A connection that the network has lost never ends by itself.
-        if answer.as_ref().is_err_and(|error| error.kind == StoreFailure::Timeout)
+        if answer
+            .as_ref()
+            .is_err_and(|error| error.kind == StoreFailure::Timeout || error.ends_connection())
             && let Ok(mut current) = self.current.try_lock()
         {
             *current = None;
@@ -54,12 +59,11 @@ impl SideConnection {
         answer
     }
 
-    async fn connection(&self, store: &RedisStore) -> Result<RedisConnection, StoreError> {
-        let manager = store
-            .manager
-            .load_full()
-            .ok_or_else(|| StoreError::without_connection(store.last_error()))?;
-        let of_store = Arc::downgrade(&manager);
+    async fn connection(
+        &self,
+        manager: &Arc<ConnectionManager>,
+    ) -> Result<RedisConnection, StoreError> {
+        let of_store = Arc::downgrade(manager);
         let mut current = self.current.lock().await;
         if let Some((opened_for, connection)) = &*current
             && opened_for.ptr_eq(&of_store)
@@ -67,7 +71,7 @@ impl SideConnection {
         {
             return Ok(connection.clone());
         }
-        let server = manager.server().clone().with_answers_of(self.answer_bytes_max);
+        let server = manager.server.clone().with_answers_of(self.answer_bytes_max);
         let connection = server.connect(server.database(), CALL_MAX).await?;
         *current = Some((of_store, connection.clone()));
         Ok(connection)

@@ -1,8 +1,11 @@
 //! Parses `store.url`.
 
-use std::fmt;
+use std::path::PathBuf;
 
+use percent_encoding::percent_decode_str;
 use redis::{ConnectionAddr, IntoConnectionInfo as _};
+
+use super::login::{Credentials, RedisLogin};
 
 /// The default port of sentinels.
 const SENTINEL_PORT: u16 = 26_379;
@@ -21,14 +24,34 @@ pub enum RedisUrl {
         /// How to log in.
         login: RedisLogin,
     },
-    /// The primary that sentinels report: `redis-sentinel://[user:password@]host:port,host:port/name[/database]`.
+    /// One server on this machine: `unix://[user:password@]/path[?db=database]`, or `redis+unix://…`.
+    Socket {
+        /// The path of its Unix socket.
+        path: PathBuf,
+        /// How to log in.
+        login: RedisLogin,
+    },
+    /// A proxy that spreads keys over several servers by their hash tag: `redis-proxy://[user:password@]host:port`, or
+    /// `rediss-proxy://…`.
+    Proxy {
+        /// Its name or address.
+        host: String,
+        /// Its port.
+        port: u16,
+        /// How to log in.
+        login: RedisLogin,
+    },
+    /// The primary that sentinels report: `redis-sentinel://[user:password@]host:port,host:port/name[/database]`, or
+    /// `rediss-sentinel://…`.
     Sentinel {
         /// Hosts and ports of the sentinels.
         sentinels: Vec<(String, u16)>,
         /// The sentinels' name for the primary.
         name: String,
-        /// How to log in at the primary. Sentinels need no login.
+        /// How to log in at the primary.
         login: RedisLogin,
+        /// How to log in at the sentinels.
+        sentinel_login: Box<RedisLogin>,
     },
     /// A Redis Cluster: `redis-cluster://[user:password@]host:port,host:port`, or `rediss-cluster://…`.
     Cluster {
@@ -39,15 +62,6 @@ pub enum RedisUrl {
     },
 }
 
-/// How to log in at a server. `Debug` shows neither user nor password.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct RedisLogin {
-    pub(super) user: Option<String>,
-    pub(super) password: Option<String>,
-    pub(super) database: i64,
-    pub(super) has_tls: bool,
-}
-
 impl RedisUrl {
     /// Parses a URL.
     ///
@@ -56,48 +70,74 @@ impl RedisUrl {
     /// What is wrong with it, as the end of a sentence. It repeats nothing of the URL, which may hold a password.
     pub fn parse(url: &str) -> Result<Self, &'static str> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-        match scheme {
-            "redis" | "rediss" | "redis-sentinel" | "redis-cluster" | "rediss-cluster" => {}
-            "unix" | "redis+unix" => return Err("Unix sockets are not supported"),
-            _ if scheme.contains("sentinel") => return Err("TLS to sentinels is not supported"),
-            _ => {
-                return Err(
-                    "does not begin with redis://, rediss://, redis-sentinel://, redis-cluster:// or rediss-cluster://",
-                );
-            }
+        if matches!(scheme, "unix" | "redis+unix") {
+            return Self::parse_socket(rest)
+                .ok_or("is not unix:///path, or unix://user:password@/path?db=0");
         }
+        let has_tls = scheme.starts_with("rediss");
+        let kind = scheme.strip_prefix(if has_tls { "rediss" } else { "redis" });
+        let Some(kind @ ("" | "-proxy" | "-sentinel" | "-cluster")) = kind else {
+            return Err(
+                "does not begin with redis://, redis-proxy://, redis-sentinel://, redis-cluster://, one of these \
+                 with rediss for TLS, or unix://",
+            );
+        };
         // A `#` can turn off the verification of the server. A `?` can choose a protocol in which the client library
         // reconnects silently.
         if rest.contains(['#', '?']) {
-            return Err("has something behind a # or ?; write these as %23 and %3F in a password");
+            return Err(
+                "has something behind a # or ?, but takes no options. For TLS, begin it with rediss. In a password, \
+                 write # and ? as %23 and %3F",
+            );
         }
         // The user's part ends with the last `@`, but a URL's host ends at the first slash.
         let (user, servers) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
         if user.contains('/') {
             return Err("has a / in its user or password; write it as %2F");
         }
-        match scheme {
-            "redis" | "rediss" => {
-                let (host, port, login) =
-                    parse_server(rest, scheme == "rediss").ok_or("is not complete")?;
+        match kind {
+            "" => {
+                let (host, port, login) = parse_server(rest, has_tls).ok_or("is not complete")?;
                 Ok(Self::Server { host, port, login })
             }
-            "redis-sentinel" => Self::parse_sentinel(user, servers)
+            "-proxy" => {
+                let (host, port, login) =
+                    parse_server(rest, has_tls).ok_or("is not redis-proxy://host:port")?;
+                if login.database != 0 {
+                    return Err("names a database: a proxy has only database 0, leave it out");
+                }
+                Ok(Self::Proxy { host, port, login })
+            }
+            "-sentinel" => Self::parse_sentinel(user, servers, has_tls)
                 .ok_or("is not redis-sentinel://host:port,host:port/name or …/name/database"),
-            _ => Self::parse_cluster(user, servers, scheme == "rediss-cluster"),
+            _ => Self::parse_cluster(user, servers, has_tls),
         }
     }
 
+    /// Parses `[user:password@]/path[?db=database]`.
+    fn parse_socket(text: &str) -> Option<Self> {
+        let (text, database) = text.split_once("?db=").unwrap_or((text, "0"));
+        let (user, path) = text.split_at(text.find('/')?);
+        let is_user = user.is_empty() || user.ends_with('@');
+        if !is_user || text.contains(['#', '?']) || path.ends_with('/') {
+            return None;
+        }
+        let login = parse_login(user, &database.parse::<u32>().ok()?.to_string(), false)?;
+        let path = percent_decode_str(path).decode_utf8().ok()?.into_owned().into();
+        Some(Self::Socket { path, login })
+    }
+
     /// Parses `host:port,host:port/name[/database]`. `user` ends with an `@`, or is empty.
-    fn parse_sentinel(user: &str, servers: &str) -> Option<Self> {
+    fn parse_sentinel(user: &str, servers: &str, has_tls: bool) -> Option<Self> {
         if user.contains(',') {
-            return None; // the user is the primary's: sentinels have none of their own
+            return None; // the user is the primary's: the sentinels' password is in a file
         }
         let mut parts = servers.split('/');
         let sentinels = parse_hosts(parts.next()?, SENTINEL_PORT)?;
         let name = parts.next().filter(|name| !name.is_empty())?.to_owned();
-        let login = parse_login(user, parts.next().unwrap_or("0"), false)?;
-        parts.next().is_none().then_some(Self::Sentinel { sentinels, name, login })
+        let login = parse_login(user, parts.next().unwrap_or("0"), has_tls)?;
+        let sentinel_login = Box::new(RedisLogin::new(Credentials::default(), 0, has_tls));
+        parts.next().is_none().then_some(Self::Sentinel { sentinels, name, login, sentinel_login })
     }
 
     /// Parses `host:port,host:port[/0]`. `user` ends with an `@`, or is empty.
@@ -120,12 +160,32 @@ impl RedisUrl {
         matches!(self, Self::Cluster { .. })
     }
 
+    /// Whether keys are spread over several servers: by a Redis Cluster, or by a proxy.
+    pub const fn is_spread(&self) -> bool {
+        matches!(self, Self::Cluster { .. } | Self::Proxy { .. })
+    }
+
     /// Whether connections to the servers are encrypted.
     pub const fn has_tls(&self) -> bool {
+        self.login().has_tls
+    }
+
+    pub(super) const fn login(&self) -> &RedisLogin {
         let (Self::Server { login, .. }
+        | Self::Socket { login, .. }
+        | Self::Proxy { login, .. }
         | Self::Sentinel { login, .. }
         | Self::Cluster { login, .. }) = self;
-        login.has_tls
+        login
+    }
+
+    pub(super) const fn login_mut(&mut self) -> &mut RedisLogin {
+        let (Self::Server { login, .. }
+        | Self::Socket { login, .. }
+        | Self::Proxy { login, .. }
+        | Self::Sentinel { login, .. }
+        | Self::Cluster { login, .. }) = self;
+        login
     }
 }
 
@@ -135,13 +195,11 @@ fn parse_server(text: &str, has_tls: bool) -> Option<(String, u16, RedisLogin)> 
     let info = format!("redis://{text}").into_connection_info().ok()?;
     let ConnectionAddr::Tcp(host, port) = info.addr() else { return None };
     let settings = info.redis_settings();
-    let login = RedisLogin {
+    let credentials = Credentials {
         user: settings.username().map(Into::into),
         password: settings.password().map(Into::into),
-        database: settings.db(),
-        has_tls,
     };
-    Some((host.clone(), *port, login))
+    Some((host.clone(), *port, RedisLogin::new(credentials, settings.db(), has_tls)))
 }
 
 /// Parses a login without a server. `user` ends with an `@`, or is empty.
@@ -163,22 +221,13 @@ fn parse_hosts(hosts: &str, port: u16) -> Option<Vec<(String, u16)>> {
     hosts.split(',').map(parse_host).collect()
 }
 
-impl fmt::Debug for RedisLogin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { database, has_tls, user: _, password: _ } = self;
-        f.debug_struct("RedisLogin")
-            .field("database", database)
-            .field("has_tls", has_tls)
-            .finish_non_exhaustive()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn login(database: i64, has_tls: bool) -> RedisLogin {
-        RedisLogin { user: Some("u".into()), password: Some("p".into()), database, has_tls }
+        let credentials = Credentials { user: Some("u".into()), password: Some("p".into()) };
+        RedisLogin::new(credentials, database, has_tls)
     }
 
     fn hosts<const N: usize>(hosts: [(&str, u16); N]) -> Vec<(String, u16)> {
@@ -198,12 +247,24 @@ mod tests {
     }
 
     #[test]
+    fn a_url_names_a_proxy_or_a_socket() {
+        let proxy = RedisUrl::Proxy { host: "a".into(), port: 1, login: login(0, true) };
+        assert_eq!(RedisUrl::parse("rediss-proxy://u:p@a:1/0"), Ok(proxy));
+        let socket = RedisUrl::Socket { path: "/run/r@1 a".into(), login: login(3, false) };
+        assert_eq!(RedisUrl::parse("redis+unix://u:p@/run/r@1%20a?db=3"), Ok(socket));
+        for bad in ["redis-proxy://a:1/3", "unix://run/r", "unix:///", "unix:///r?db=1&pass=p"] {
+            assert!(RedisUrl::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
     fn a_url_names_sentinels_and_the_primary() {
-        let url = RedisUrl::parse("redis-sentinel://u:p@a:1,b,[::1]:7,[::1]/main/3");
+        let url = RedisUrl::parse("rediss-sentinel://u:p@a:1,b,[::1]:7,[::1]/main/3");
         let expected = RedisUrl::Sentinel {
             sentinels: hosts([("a", 1), ("b", SENTINEL_PORT), ("::1", 7), ("::1", SENTINEL_PORT)]),
             name: "main".into(),
-            login: login(3, false),
+            login: login(3, true),
+            sentinel_login: Box::new(RedisLogin::new(Credentials::default(), 0, true)),
         };
         assert_eq!(url, Ok(expected));
         let bad = ["a:1", "a:1/", "/main", "a:x/main", "a:1,/main", "a:1/main/0/1", "a:1/main/x"];

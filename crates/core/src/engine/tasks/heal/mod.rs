@@ -254,13 +254,10 @@ impl<G: GuardFamily> Engine<G> {
         let bounds = WindowValidity::of(window, label, clock).with_rights(true);
         // The previous window takes no more requests, but may still count.
         let not_after = WindowValidity::of(window, label.next(), clock).not_after;
-        let (expires, quantity) =
-            (bounds.expires + self.expiry_jitter(key, window), limit.quantity);
         Some(Operation {
             floor: counts,
             not_after,
-            expires,
-            quantity,
+            quantity: limit.quantity,
             ..bounds.operation(key, label, basis, Work::Lift)
         })
     }

@@ -109,9 +109,7 @@ impl<G: GuardFamily> Engine<G> {
         self.rosters.with(|rosters| {
             rosters.waits_for_regions = founding == Founding::Unknown;
             rosters.note_siblings(now, &peers, self.settings.reclaim_after);
-            let is_new = matches!(founding, Founding::New(_));
-            let may_found = rosters.may_found(self.own_region, is_new);
-            let founding = if is_new && !may_found { Founding::Forgotten } else { founding };
+            let founding = rosters.founding(self.own_region, founding);
             let may_answer = now.since(rosters.met_at) < MEETING && rosters.standings.len() == 1;
             RosterContext {
                 now,
@@ -229,15 +227,24 @@ impl Rosters {
         (reclaim_after + read_every).times(2)
     }
 
-    /// Whether this session may begin in buckets that no session has used, in a region that is new. Once it has begun in
-    /// one it may in all others, but not in one that loses its memory after that.
-    fn may_found(&mut self, own: RegionNumber, is_new: bool) -> bool {
+    /// Whether this session may begin in buckets that no session has used, in a region that peers report as new. Once it
+    /// has begun in one it may in all others, but not in one that loses its memory after that.
+    fn founding(&mut self, own: RegionNumber, by_peers: Founding) -> Founding {
+        let is_new = matches!(by_peers, Founding::New(_));
         let is_founded = |standing: &BucketMembership| {
             standing.roster().is_some_and(|roster| roster.facts.founded.contains_key(&own))
         };
         let has_read_all = self.standings.iter().all(|standing| standing.roster().is_some());
-        self.founds |= is_new && has_read_all && !self.standings.iter().any(is_founded);
+        let is_any_founded = self.standings.iter().any(is_founded);
+        self.founds |= is_new && has_read_all && !is_any_founded;
         self.founds &= self.standings.iter().any(|standing| standing.member_in.is_none());
-        self.founds
+        if !is_new || self.founds {
+            by_peers
+        } else if has_read_all || is_any_founded {
+            Founding::Forgotten
+        } else {
+            // A slow server must not make the buckets of the others look as if they had lost their counts.
+            Founding::Unknown
+        }
     }
 }

@@ -455,8 +455,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Operation {
         let (clock, shows) = self.clock.with(|c| (c.store_offset(now), c.store_time(now)));
         let bounds = WindowValidity::of(of.limit.term(), of.label, clock).with_rights(true);
-        let mut bounds = bounds.until(self.command_deadline(shows));
-        bounds.expires += self.expiry_jitter(of.key, of.limit.term());
+        let bounds = bounds.until(self.command_deadline(shows));
         let basis = Basis::Rights(Box::new(rights));
         Operation {
             quantity: of.limit.quantity,

@@ -18,6 +18,12 @@ pub(super) enum Redirect {
     Down,
 }
 
+/// Whether an error is a [`Redirect`].
+pub(in crate::store::redis) fn is_redirect(error: &RedisError) -> bool {
+    use ServerErrorKind::{Ask, ClusterDown, Moved, TryAgain};
+    matches!(error.kind(), ErrorKind::Server(Moved | Ask | TryAgain | ClusterDown))
+}
+
 impl Redirect {
     /// Parses an error of the server at an address; `None` if it is no redirection.
     pub(super) fn of(error: &RedisError, said_by: &Address) -> Option<Self> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, ops::RangeInclusive, sync::Arc};
 use super::super::address::is_host;
 
 /// Slots of every Redis Cluster.
-pub(super) const SLOTS: usize = 16_384;
+pub(in crate::store::redis) const SLOTS: usize = 16_384;
 /// Primaries at a time, at most: as many as a Redis Cluster should have. Further ones are ignored.
 pub(super) const PRIMARIES_MAX: usize = 1_000;
 
@@ -44,7 +44,7 @@ impl fmt::Display for Address {
 }
 
 /// The slot of a key: the hash of the text between the first brace and the next closing one, if there is any.
-pub(super) fn slot_of(key: &str) -> u16 {
+pub(in crate::store::redis) fn slot_of(key: &str) -> u16 {
     let tag = key.split_once('{').and_then(|(_, rest)| Some(rest.split_once('}')?.0));
     let hashed = tag.filter(|tag| !tag.is_empty()).unwrap_or(key);
     crc16(hashed.as_bytes()) % SLOTS as u16
@@ -184,7 +184,6 @@ impl SlotMap {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidegate_core::store::BUCKETS;
 
     use super::*;
 
@@ -208,24 +207,6 @@ mod tests {
         assert_eq!(slot_of("test:{foo}bar"), 12_182);
         assert_eq!(slot_of("{}foo"), crc16(b"{}foo") % 16_384);
         assert_eq!(slot_of("a{b{c}}"), slot_of("b{c"));
-    }
-
-    #[test]
-    fn buckets_are_spread_over_servers_evenly() {
-        let slots = (0..BUCKETS).map(|bucket| slot_of(&format!("ns:{{{bucket}}}epoch")));
-        let slots: std::collections::BTreeSet<_> = slots.collect();
-        assert_eq!(slots.len(), BUCKETS, "no two have one slot");
-        for servers in [2, 3, 5, 6, 16] {
-            let part = SLOTS / servers;
-            let counts = (0..servers).map(|server| {
-                slots
-                    .iter()
-                    .filter(|slot| (usize::from(**slot) / part).min(servers - 1) == server)
-                    .count()
-            });
-            let (least, most) = (counts.clone().min().unwrap(), counts.max().unwrap());
-            assert!(10 * most <= 13 * least, "{servers} servers: {least} to {most}");
-        }
     }
 
     #[test]

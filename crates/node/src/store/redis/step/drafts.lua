@@ -6,10 +6,10 @@
 
 local operations = {}
 for i = FIRST_OPERATION, #args do
-  local key, work, label, expires, limit, quantity, amount, not_before, not_after, max_used, enforce, refused, basis,
+  local key, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce, refused, basis,
     parameters, terms = unpack(args[i])
   operations[#operations + 1] = {
-    key = key, work = work, label = label, expires = expires, limit = limit, quantity = quantity, amount = amount,
+    key = key, work = work, label = label, expires = expires, caller = caller, quantity = quantity, amount = amount,
     is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = enforce == 1, refused = refused,
     basis = basis or COUNT, rule = basis and rule_of(basis, parameters),
     request = basis == RIGHTS and rights().request(parameters),
@@ -28,7 +28,7 @@ local function unfold(r)
 end
 
 local function new_draft(op)
-  local r = read(op.key, op.label)
+  local r = read(op.key, op.caller, op.label)
   if not pcall(unfold, r) then fail_at(op.key, 'other content') end
   follow_clock(r.holds)
   -- The clock was set back. A refusal writes that too: else the meter would stand still until the clock is back.
@@ -37,7 +37,7 @@ local function new_draft(op)
   for field, value in pairs(r) do charged[field] = value end
   charged.holds, charged.entries = {unpack(r.holds)}, {}
   for i, entry in ipairs(r.entries) do charged.entries[i] = {unpack(entry)} end
-  return {lifted = r, charged = charged, moved = false}
+  return {lifted = r, charged = charged, moved = false, usual = op.expires}
 end
 
 local function enter(r, label)
@@ -49,7 +49,6 @@ end
 -- Takes what an operation states, whether its command is admitted or not.
 local function take_facts(r, op)
   r.expires = max(r.expires, op.expires)
-  if op.limit > 0 then r.limit = op.limit end
   if op.quantity > 0 then r.quantity = op.quantity end
   if op.label == r.label then r.refused = min(r.refused + op.refused, COUNT_MAX) end
   if op.request then

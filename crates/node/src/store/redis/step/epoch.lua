@@ -1,10 +1,10 @@
--- The epoch. If the marker is missing or has another replication ID than the caller, the server is queried. If the
--- marker does not have the server's ID, the records may be incomplete, and a new epoch begins. marker.rs has its text.
-local marker = redis.pcall('GET', KEYS[1])
-if type(marker) == 'table' then
-  if not string.find(marker.err, '^WRONGTYPE') then return marker end
-  marker = 'another type'
-end
+-- The epoch. A new one begins when the bucket's records may be incomplete.
+--
+-- The marker is a hash. Its field `marker` has the text of marker.rs, and `before` the previous replication ID.
+-- Each node has a field {how many of its calls have written in this epoch, when the last one did}.
+local found = redis.pcall('HMGET', KEYS[1], 'marker', node, 'before')
+if found.err and not string.find(found.err, '^WRONGTYPE') then return found end
+local marker, calls = found[1] or found.err, found[2] and cmsgpack.unpack(found[2]) or 0
 local history, epoch, opens, whole, config, from, members, facts
 if marker then
   local text = '^2 (%x+) (%d+) (%d+) ([01]) (%d+) (%d+)( [%d ]*)|[^|]*|(.*)$'
@@ -14,23 +14,50 @@ if marker then
   end
   epoch = tonumber(epoch)
 end
-local begun = false
-if history ~= known_history then
-  local truth = string.match(redis.call('INFO', 'replication'), 'master_replid:(%x+)')
-  if not truth then return redis.error_reply('TIDEGATE INFO replication has no master_replid') end
-  if history ~= truth then
-    -- A server that was wiped has lost its epochs: they may be ahead of the clock.
-    epoch = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now)
-    history, opens, whole, members, begun = truth, '0', '0', ' ', true
-  end
+
+-- After a promotion, some nodes send the previous ID until their next probe. They must not begin further epochs.
+local STALE_FOR = 10000000
+local is_stale = known_history == found[3] and epoch and now - epoch < STALE_FOR
+local is_other_server = known_history ~= '' and known_history ~= history and not is_stale
+-- This shows a loss where there is no ID, as behind a proxy. ../ledger.rs has the node's half.
+local has_lost_calls = epoch == newest_epoch and calls < answered_calls
+local begun = not epoch or epoch < newest_epoch or is_other_server or has_lost_calls
+local history_before = found[3] or '0'
+if begun then
+  -- A server that was wiped has lost its epochs: they may be ahead of the clock.
+  epoch = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now)
+  if is_other_server then history, history_before = known_history, history or '0' end
+  opens, whole, members, calls = '0', '0', ' ', 0
 end
 
 -- The epoch as entries name it: `EpochTag::of`.
 local present_tag = math.fmod(epoch, 4294967295) + 1
 
--- Writes the marker of an epoch that begins, once nothing can fail any more. Facts that outlive epochs are kept.
-local function begin()
-  if not begun then return end
-  local head = string.format('2 %s %.0f 0 0 %s %s', history, epoch, config or '0', from or '0')
-  redis.call('SET', KEYS[1], head .. ' |0 - - - -|' .. (facts or '- -'))
+-- Whether this call has written a record, which a replica may lose.
+local has_written = false
+
+-- Deletes the counts of nodes that have not written for a long time.
+local function forget_departed_nodes()
+  local fields = redis.call('HGETALL', KEYS[1])
+  for i = 1, #fields, 2 do
+    if fields[i] ~= 'marker' and fields[i] ~= 'before' then
+      local _, last_write = cmsgpack.unpack(fields[i + 1])
+      if last_write + CALLS_KEPT < now then redis.call('HDEL', KEYS[1], fields[i]) end
+    end
+  end
+end
+
+-- Ends the script with a reply. It writes the marker last, when nothing can fail any more.
+local function finish(numbers, records)
+  if begun then
+    -- Facts that outlive epochs are kept.
+    local head = string.format('2 %s %.0f 0 0 %s %s', history or '0', epoch, config or '0', from or '0')
+    redis.call('DEL', KEYS[1])
+    redis.call('HSET', KEYS[1], 'marker', head .. ' |0 - - - -|' .. (facts or '- -'), 'before', history_before)
+  end
+  if has_written then
+    redis.call('HSET', KEYS[1], node, cmsgpack.pack(calls + 1, now))
+    if calls == 0 then forget_departed_nodes() end
+  end
+  return cmsgpack.pack(has_written and calls + 1 or 0, numbers, records)
 end

@@ -39,16 +39,16 @@ local function merge_all()
   local merged, values, reply, records = {}, {}, {1, now, epoch}, {}
   local last = #reply
   for i = FIRST_OPERATION, #args do
-    local key, _, label, expires, limit, quantity, entries, basis, parameters, sent = unpack(args[i])
-    local r = merged[key] or read(key, 0)
-    merged[key] = r
+    local key, _, label, expires, caller, quantity, entries, basis, parameters, sent = unpack(args[i])
+    local r = merged[key] or read(key, caller, 0)
+    merged[key], r.usual = r, expires
     enter_epoch(r, present_tag)
     local before = basis and total(r, label)
     -- A record that only receives keeps three windows: the sender's clock may be ahead.
     drop_before(r.entries, label - 2)
     for e = 1, #entries do merge_into(r, entries[e]) end
     if expires > r.expires then r.expires = expires end
-    if r.quantity == 0 and quantity > 0 then r.limit, r.quantity = limit, quantity end
+    if r.quantity == 0 then r.quantity = quantity end
 
     local growth = basis and total(r, label) - before
     local has_status = basis and follows(r, quantity, growth, sent)
@@ -69,9 +69,8 @@ local function merge_all()
     local is_long = r.hold_list or basis == SLIDING_LOG
     records[i - FIRST_OPERATION + 1] = is_long and packed(r, true) or values[key]
   end
-  begin()
-  for key = 2, #KEYS do write(key, merged[key], values[key]) end
-  return cmsgpack.pack(reply, records)
+  for key, r in pairs(merged) do write(key, r, values[key], r.usual) end
+  return finish(reply, records)
 end
 
 if args[FIRST_OPERATION] and args[FIRST_OPERATION][WORK] == MERGE then return merge_all() end

@@ -1,9 +1,9 @@
 -- Records: how they are read and written. ../record.rs reads the same bytes.
 --
 -- A record is a sequence of values in MessagePack. A missing list is a 0, and zeros at the end are left out:
---   RECORD_VERSION, label, epoch tag, used, previous used, limit, quantity, entries, refunded, previous refunded,
---   refused, account, meter, holds
--- Later fields go to the end, where this script ignores them. The limit's number is 0 unless a scan needs it.
+--   RECORD_VERSION, expiry in seconds, label, epoch tag, used, previous used, quantity, entries, refunded,
+--   previous refunded, refused, account, meter, holds
+-- Later fields go to the end, where this script ignores them.
 -- Account, meter and holds stay lists here, since most commands do not look into them. Their files describe them.
 --
 -- An entry is a list with these places, also without zeros at its end. It needs no conversion but that of its label,
@@ -14,14 +14,12 @@ local KIND, READ_AT, UNIT, LEVEL, DEBT = 1, 2, 3, 4, 5
 
 -- Ends the script, since a key holds something else than a record.
 local function fail_at(key, what)
-  -- Keys of records have arbitrary bytes.
-  local shown = string.gsub(KEYS[key], '[^%w%p]', function(c) return string.format('\\x%02x', string.byte(c)) end)
-  error('TIDEGATE record ' .. shown .. ' has ' .. what, 0)
+  error('TIDEGATE record ' .. KEYS[key] .. ' has ' .. what, 0)
 end
 
 -- Parses a record; nil if it has another version. The arithmetic raises an error at anything but a number.
 local function parse(value)
-  local version, label, tag, used, previous_used, limit, quantity, entries, refunded, previous_refunded, refused,
+  local version, expiry, label, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
     account, meter, holds = cmsgpack.unpack(value)
   if version ~= RECORD_VERSION then return nil end
   if not entries or entries == 0 then entries = {} end
@@ -32,27 +30,32 @@ local function parse(value)
     entry[LABEL], entry[USED] = last, entry[USED] + 0
   end
   return {
-    found = value, expires = 0, label = (label or 0) + 0, tag = (tag or 0) + 0, entries = entries,
+    found = value, expiry = expiry + 0, expires = expiry * 1000000, label = (label or 0) + 0, tag = (tag or 0) + 0, entries = entries,
     used = (used or 0) + 0, refunded = (refunded or 0) + 0, refused = (refused or 0) + 0,
     previous_used = (previous_used or 0) + 0, previous_refunded = (previous_refunded or 0) + 0,
-    limit = limit or 0, quantity = quantity or 0,
+    quantity = quantity or 0,
     account_list = account ~= 0 and account, meter_list = meter ~= 0 and meter, hold_list = holds ~= 0 and holds,
   }
 end
 
--- Reads a record, or makes an empty one in window `label`. `found` has its bytes in Redis, if it is there.
--- `expires` is the time that this command needs it until.
-local function read(key, label)
-  local value = redis.call('GET', KEYS[key])
-  if not value then
-    return {
-      expires = 0, label = label, tag = present_tag, entries = {}, used = 0, refunded = 0, refused = 0,
-      previous_used = 0, previous_refunded = 0, limit = 0, quantity = 0,
-    }
+-- Reads a caller's record, or makes an empty one in window `label`. `found` has its bytes in Redis, if it is there.
+-- `expiry` is as stored, and `expires` the time that this command needs the record until.
+local function read(key, caller, label)
+  local value = redis.call('HGET', KEYS[key], caller)
+  if value then
+    local is_parsed, record = pcall(parse, value)
+    if not is_parsed then fail_at(key, 'other content') elseif not record then fail_at(key, 'another version') end
+    record.caller = caller
+    if record.expires > now then return record end
   end
-  local is_parsed, record = pcall(parse, value)
-  if not is_parsed then fail_at(key, 'other content') end
-  return record or fail_at(key, 'another version')
+  return {
+    caller = caller, expiry = 0, expires = 0, label = label, tag = present_tag, entries = {}, used = 0, refunded = 0,
+    refused = 0, previous_used = 0, previous_refunded = 0, quantity = 0,
+  }
+end
+
+local function seconds_of(micros)
+  return math.ceil(micros / 1000000)
 end
 
 -- The bytes of a record. With `for_reply` they lack its meter and its holds, which may be long.
@@ -65,11 +68,12 @@ local function packed(r, for_reply)
   local meter, holds = r.meter_list, r.hold_list
   if for_reply then meter, holds = meter and meter[KIND] == RENEWAL and meter, nil end
   local fields = {
-    RECORD_VERSION, r.label, r.tag, r.used, r.previous_used, r.limit, r.quantity, entries[1] and entries or 0,
-    r.refunded, r.previous_refunded, r.refused, r.account_list or 0, meter or 0, holds or 0,
+    RECORD_VERSION, seconds_of(r.expires), r.label, r.tag, r.used, r.previous_used, r.quantity,
+    entries[1] and entries or 0, r.refunded, r.previous_refunded, r.refused,
+    r.account_list or 0, meter or 0, holds or 0,
   }
   local count = #fields
-  while fields[count] == 0 do count = count - 1 end
+  while count > 2 and fields[count] == 0 do count = count - 1 end
   local value = cmsgpack.pack(unpack(fields, 1, count))
   -- The step goes on with the entries, so they get their whole labels back.
   last = r.label
@@ -88,22 +92,11 @@ local function is_empty(r)
     and not (account and #account > 2) and not (meter and meter[KIND] == BUCKET and meter[LEVEL] > 0)
 end
 
--- Writes a record if its bytes have changed. Its life never gets shorter, since merges and charges need different
--- windows. With `must_last`, a longer life alone is worth a write.
-local function write(key, r, value, must_last)
-  local is_changed, expires = value ~= r.found, r.expires
-  if not r.found then
-    if is_empty(r) or expires <= now then return end
-  elseif not is_changed and not must_last then
-    return
-  else
-    -- 10 ms cover the rounding of the time to live, so that a flood of refusals writes nothing.
-    local lives = redis.call('PTTL', KEYS[key]) + (is_changed and 0 or 10)
-    if expires <= now + lives * 1000 then
-      if is_changed then redis.call('SET', KEYS[key], value, 'KEEPTTL') end
-      return
-    end
-  end
-  -- Redis formats a Lua number as a float, which takes longer.
-  redis.call('SET', KEYS[key], value, 'PXAT', string.format('%d', math.ceil(expires / 1000)))
+-- Writes a record if its bytes have changed. `usual` is the time that its operation alone needs it until.
+local function write(key, r, value, usual)
+  if value == r.found or not r.found and (is_empty(r) or r.expires <= now) then return end
+  redis.call('HSET', KEYS[key], r.caller, value)
+  has_written = true
+  local expiry = seconds_of(r.expires)
+  if expiry > r.expiry then keep_part(KEYS[key], expiry, seconds_of(usual)) end
 end

@@ -80,8 +80,7 @@ local function by_meter(d, op)
   if op.basis == BUCKET then
     -- A level is stored until it has drained. If the refill was slowed, even a refusal must make the record live
     -- longer: else the bucket is full too early.
-    local drained = now + algorithm.reset(r, rule)
-    r.expires, d.must_last = max(r.expires, drained), d.must_last or drained > op.expires
+    r.expires = max(r.expires, now + algorithm.reset(r, rule))
   end
   return passes, refunded, wait
 end
@@ -121,9 +120,8 @@ end
 -- The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough.
 local function wrong_window()
   local reply = {WRONG_WINDOW, now, epoch}
-  for _, op in ipairs(operations) do reply[#reply + 1] = read(op.key, 0).label end
-  begin()
-  return cmsgpack.pack(reply, {})
+  for _, op in ipairs(operations) do reply[#reply + 1] = read(op.key, op.caller, 0).label end
+  return finish(reply, {})
 end
 
 -- Every operation is carried out on its draft.
@@ -184,7 +182,6 @@ for i, op in ipairs(operations) do
 end
 append(reply, in_the_way)
 
-begin()
-for key, d in pairs(writes and drafts or {}) do write(key, d.outcome, d.value, d.must_last) end
+for key, d in pairs(writes and drafts or {}) do write(key, d.outcome, d.value, d.usual) end
 if once then remember(answer, has_changed) end
-return cmsgpack.pack(reply, records)
+return finish(reply, records)

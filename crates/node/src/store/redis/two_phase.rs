@@ -16,13 +16,13 @@ use tidegate_core::{
 };
 use tokio::time::Instant;
 
-use super::RedisCluster;
+use super::RedisStore;
 use crate::{
     clock::{self},
     store::StoreError,
 };
 
-impl RedisCluster {
+impl RedisStore {
     /// Carries out a command over several buckets.
     pub(super) async fn apply_two_phase(
         &self,
@@ -34,7 +34,7 @@ impl RedisCluster {
             // The command has one bucket, and was sent there.
             return Err(StoreError::refused("a command without places".into()));
         };
-        let within = self.0.settings.timeout();
+        let within = self.settings.timeout();
         let until = Instant::now() + within;
         let mut next = commit.begin();
         loop {
@@ -84,9 +84,9 @@ impl RedisCluster {
         within: Duration,
     ) -> Result<StoreReply, StoreError> {
         let bucket = CallerBucket::of(key.caller, BUCKETS);
-        let mut permit = self.bucket_access(bucket)?.admit(None)?;
+        let mut permit = self.server_of(bucket)?.access().admit(None)?;
         let sent_at = clock::instant();
-        let answer = self.0.step(command, bucket, within).await;
+        let answer = self.step(bucket, command, within).await;
         permit.note(clock::span(sent_at.elapsed()), &answer);
         answer
     }

@@ -1,0 +1,81 @@
+//! `tidegate store check`: prints what works on a Redis, and what to change.
+
+use std::path::{Path, PathBuf};
+
+use tidegate_node::{
+    config::NodeConfig,
+    server::{StoreFinding, WorkingLimits, check_store},
+};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::{
+    arguments::StoreCheck,
+    commands::stopped_by,
+    exit::{CliError, Exit},
+    output,
+};
+
+/// The width of the column of subjects.
+const SUBJECT_CHARS: usize = 16;
+
+/// Tries the store, and prints a line for each trial.
+pub(crate) async fn check(asked: &StoreCheck) -> Result<Exit, CliError> {
+    let config = match &asked.config {
+        Some(file) => NodeConfig::load(Some(file)).map_err(CliError::usage)?,
+        None => config_of_options(asked)?,
+    };
+    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::broken)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::broken)?;
+    let stop = async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    };
+    let report = Box::pin(check_store(config, stop)).await.map_err(stopped_by)?;
+    report.findings.iter().for_each(print);
+    let (summary, exit) = match report.working_limits() {
+        WorkingLimits::All => ("All limits work.", Exit::Done),
+        WorkingLimits::Some => ("Some limits do not work.", Exit::No),
+        WorkingLimits::None => ("No limit works.", Exit::Unreachable),
+    };
+    output::line(&format!("\n{summary}"));
+    Ok(exit)
+}
+
+/// Prints a finding, with a line for each sentence.
+fn print(StoreFinding { subject, result, .. }: &StoreFinding) {
+    let (mark, text) = match result {
+        Ok(text) => ("ok", text),
+        Err(text) => ("NO", text),
+    };
+    let head = format!("{mark}  {subject:SUBJECT_CHARS$} ");
+    let next_line = format!(".\n{}", " ".repeat(head.len()));
+    output::line(&format!("{head}{}", text.replace(". ", &next_line)));
+}
+
+/// The configuration of a node whose `[store]` has the options, which are named as its settings.
+fn config_of_options(asked: &StoreCheck) -> Result<NodeConfig, CliError> {
+    let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+    let settings = [
+        ("kind", Some("redis".to_owned())),
+        ("url", asked.url.as_ref().map(|url| url.0.clone())),
+        ("namespace", asked.namespace.clone()),
+        ("trust", asked.trust.clone()),
+        ("password_file", path(&asked.password_file)),
+        ("sentinel_password_file", path(&asked.sentinel_password_file)),
+        ("ca", path(&asked.ca)),
+        ("cert", path(&asked.cert)),
+        ("key", path(&asked.key)),
+        ("tls_name", asked.tls_name.clone()),
+    ];
+    // A JSON string is a TOML string too.
+    let line = |(name, value): (&str, Option<String>)| {
+        Some(format!("store.{name} = {}\n", serde_json::Value::from(value?)))
+    };
+    let text: String = settings.into_iter().filter_map(line).collect();
+    NodeConfig::parse(&text, Path::new("")).map_err(|mut error| {
+        error.problems.iter_mut().for_each(|problem| problem.line = None);
+        CliError::usage(error)
+    })
+}

@@ -1,0 +1,333 @@
+//! `tidegate store check`: tries a Redis as a node would use it, under a namespace of its own.
+
+use std::{sync::Arc, time::Duration};
+
+use rand::{SeedableRng as _, rngs::StdRng};
+use tidegate_core::{
+    engine::Engine,
+    ids::{Boot, Secret, Session},
+    policy::PolicySet,
+    rights::RosterChange,
+    store::RosterCall,
+    store_guard::StoreFailure,
+};
+use tokio::time;
+
+use super::{
+    ServerError,
+    parts::{engine_settings, redis_settings},
+    rights::OR_ASSUME_TRUST,
+    round_trip::{CALL_MAX, connect_and_measure},
+};
+use crate::{
+    clock::{self, SystemClock},
+    config::{NodeConfig, StoreBackend},
+    service::{CheckRequest, Limiter, LimiterSettings, RateLimiter as _},
+    store::{RedisStore, Store, StoreError},
+    telemetry::Metrics,
+    webhook,
+};
+
+/// How long all trials may take together.
+const TRIALS_MAX: Duration = Duration::from_secs(7);
+/// How long the removal of the keys may take.
+const REMOVAL_MAX: Duration = Duration::from_millis(2_500);
+/// How often the servers of a store that has several are checked, until all are connected.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long all servers may take to connect, after the first.
+const ALL_SERVERS_MAX: Duration = Duration::from_secs(2);
+/// How many callers are tried to find one whose server runs.
+const CALLERS_MAX: u32 = 256;
+const POLICIES: &str = r#"
+[[policy]]
+name = "trial"
+key = ["user"]
+limit = [{ name = "two", quantity = 2, window = "400d", scope = "global", consistency = "plain" }]
+"#;
+
+/// Which limits work on a store. The worst is the greatest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WorkingLimits {
+    /// All of them.
+    All,
+    /// Some do not, or not for all callers.
+    Some,
+    /// None of them.
+    None,
+}
+
+/// The result of one trial.
+#[derive(Debug)]
+pub struct StoreFinding {
+    /// What was tried.
+    pub subject: &'static str,
+    /// How it works, or why it does not and what to change.
+    pub result: Result<String, String>,
+    /// Which limits work if it fails.
+    if_failed: WorkingLimits,
+}
+
+/// The results of all trials, in their order.
+#[derive(Debug, Default)]
+pub struct StoreReport {
+    /// Trials after one that leaves no limit working are left out.
+    pub findings: Vec<StoreFinding>,
+}
+
+impl StoreReport {
+    /// Which limits work.
+    pub fn working_limits(&self) -> WorkingLimits {
+        let failed = self.findings.iter().filter(|finding| finding.result.is_err());
+        failed.map(|finding| finding.if_failed).max().unwrap_or(WorkingLimits::All)
+    }
+
+    fn add(
+        &mut self,
+        subject: &'static str,
+        if_failed: WorkingLimits,
+        result: Result<String, String>,
+    ) {
+        self.findings.push(StoreFinding { subject, result, if_failed });
+    }
+}
+
+/// Tries the Redis of a configuration, and removes the keys that this has written, also if `interrupt` ends the trials.
+///
+/// # Errors
+///
+/// If the configuration has no Redis, or a file that it names cannot be read.
+pub async fn check_store(
+    config: NodeConfig,
+    interrupt: impl Future<Output = ()>,
+) -> Result<StoreReport, ServerError> {
+    let no_redis = || {
+        ServerError::Store(
+            "the configuration has no Redis: set `store.kind` and `store.url`".into(),
+        )
+    };
+    let StoreBackend::Redis(redis) = &config.store else { return Err(no_redis()) };
+    let mut settings = redis_settings(redis)?;
+    // An ACL may allow only keys that begin with the namespace and a colon.
+    let namespace = format!("{}:check-{:08x}", settings.namespace, rand::random::<u32>());
+    settings.namespace.clone_from(&namespace);
+    (settings.calls.timeout, settings.calls.breaker.p95) = (CALL_MAX, None);
+    let (is_spread, clock) = (settings.url.is_spread(), SystemClock::start());
+    let store = Arc::new(Store::on_redis(settings, clock));
+    let Store::Redis(redis) = &*store else { return Err(no_redis()) };
+    let trials = Trials { config, store: &store, redis, namespace: &namespace, is_spread, clock };
+
+    let mut report = StoreReport::default();
+    let unfinished = tokio::select! {
+        () = Box::pin(trials.run(&mut report)) => None,
+        () = store.maintain() => None,
+        () = time::sleep(TRIALS_MAX) => Some(format!("they took more than {TRIALS_MAX:?}: the server is too slow, or too far away")),
+        () = interrupt => Some("they were interrupted".to_owned()),
+    };
+    if let Some(why) = unfinished {
+        let has_decided = report.findings.iter().any(|finding| finding.subject == "checks");
+        let working = if has_decided { WorkingLimits::Some } else { WorkingLimits::None };
+        report.add("other trials", working, Err(why));
+    }
+    // Probes have stopped, so none writes a key again.
+    let removed = time::timeout(REMOVAL_MAX, redis.remove_keys()).await;
+    let removed = removed.unwrap_or(Err(StoreFailure::Timeout.into()));
+    if store.has_worked() {
+        let result = match removed {
+            Ok(()) => Ok(format!("removed its keys, `{namespace}:*`")),
+            Err(error) => Err(format!("{error}. Delete the keys `{namespace}:*` yourself")),
+        };
+        report.add("clean-up", WorkingLimits::All, result);
+    }
+    Ok(report)
+}
+
+/// The trials of one store.
+struct Trials<'a> {
+    config: NodeConfig,
+    store: &'a Arc<Store>,
+    redis: &'a RedisStore,
+    namespace: &'a str,
+    /// Whether it is a Redis Cluster or a proxy.
+    is_spread: bool,
+    clock: SystemClock,
+}
+
+impl Trials<'_> {
+    async fn run(&self, report: &mut StoreReport) {
+        use WorkingLimits as Limits;
+        let round_trip = match connect_and_measure(self.store).await {
+            Ok(round_trip) => round_trip,
+            Err(error) => return report.add("connection", Limits::None, Err(error.to_string())),
+        };
+        report.add("connection", Limits::Some, self.connection(round_trip).await);
+        let checks = self.checks().await;
+        let has_failed = checks.is_err();
+        report.add("checks", Limits::None, checks);
+        if has_failed {
+            return;
+        }
+        report.add("timeouts", Limits::Some, self.timeouts(round_trip));
+        report.add("clock", Limits::Some, self.clock().await.map_err(|error| error.to_string()));
+        report.add("lost counts", Limits::Some, Ok(self.losses().to_owned()));
+        report.add("strict, bounded", Limits::Some, self.rights().await);
+        report.add("webhooks", Limits::All, self.webhooks().await);
+        // Last, since it takes a round trip for each bucket.
+        report.add("global limits", Limits::Some, self.sweep().await);
+    }
+
+    async fn connection(&self, round_trip: Duration) -> Result<String, String> {
+        let all_connected = async {
+            while !self.store.unavailable().is_empty() {
+                time::sleep(LOOK_EVERY).await;
+            }
+        };
+        let round_trip = format!("round trip {:.1} ms", round_trip.as_secs_f64() * 1e3);
+        if time::timeout(ALL_SERVERS_MAX, all_connected).await.is_err() {
+            return Err(format!("{round_trip}. {}", self.store.unavailable().join(". ")));
+        }
+        let version = self.redis.findings().version.map(|version| format!(", {version}"));
+        Ok(round_trip + &version.unwrap_or_default())
+    }
+
+    /// Uses up a limit, through the same code as a node's checks.
+    async fn checks(&self) -> Result<String, String> {
+        let limiter = self.limiter();
+        limiter.start();
+        let mut failure = String::new();
+        // Where some servers are down, another caller may be on one that runs.
+        'callers: for caller in (0..CALLERS_MAX).map(|number| number.to_string()) {
+            let (attributes, mut answers) = ([("user", &*caller)], [false; 3]);
+            for allowed in &mut answers {
+                let decision = limiter.check(CheckRequest::new(&attributes, 1)).await;
+                let decision = decision.map_err(|error| error.to_string())?;
+                if decision.degraded {
+                    let error = limiter.recent_store_refusal().or_else(|| self.store.last_error());
+                    failure = error.unwrap_or_else(|| StoreFailure::Timeout.into()).to_string();
+                    if self.store.unavailable().is_empty() {
+                        break 'callers;
+                    }
+                    continue 'callers;
+                }
+                *allowed = decision.allowed;
+            }
+            return match answers {
+                [true, true, false] => {
+                    Ok("a limit of 2 admitted two checks, and refused the third".into())
+                }
+                _ => Err(format!(
+                    "a limit of 2 answered three checks with {answers:?}: the server loses writes"
+                )),
+            };
+        }
+        Err(failure)
+    }
+
+    fn limiter(&self) -> Limiter {
+        let Self { config, clock, .. } = self;
+        let session =
+            Session { id: config.id.clone(), boot: Boot(SystemClock::boot_number(rand::random())) };
+        let mut settings =
+            engine_settings(&NodeConfig { cluster: None, ..config.clone() }, &session);
+        settings.call_max = Some(CALL_MAX);
+        let random = Box::new(StdRng::from_rng(&mut rand::rng()));
+        let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), random);
+        Limiter::new(
+            Arc::new(engine.expect("its shards and buckets are constants")),
+            Arc::clone(self.store),
+            Arc::new(PolicySet::parse(POLICIES).expect("the text is a constant")),
+            LimiterSettings {
+                secret: Secret(rand::random()),
+                remember: clock::span(config.remember),
+                deadline: 2 * clock::duration(CALL_MAX),
+            },
+            Arc::new(Metrics::new()),
+            *clock,
+        )
+    }
+
+    fn timeouts(&self, round_trip: Duration) -> Result<String, String> {
+        let mut config = self.config.clone();
+        config.follow_round_trip(round_trip);
+        let timeouts = config.timeouts().ok_or("there is no Redis")?;
+        match timeouts.advice(round_trip) {
+            Some(advice) => Err(format!("too short for this round trip. Set {advice}")),
+            None => Ok(timeouts.to_string()),
+        }
+    }
+
+    async fn clock(&self) -> Result<String, StoreError> {
+        let before = clock::unix_time();
+        let theirs = Duration::from_micros(self.store.read_clock().await?.0);
+        let ours = (before + clock::unix_time()) / 2;
+        let source = if self.redis.findings().has_time {
+            "read by TIME"
+        } else {
+            "read from a key's expiry, since scripts may not call TIME"
+        };
+        Ok(format!("{} ms from this machine's, {source}", theirs.abs_diff(ours).as_millis()))
+    }
+
+    fn losses(&self) -> &'static str {
+        if self.redis.findings().has_replication_id {
+            "a restart or a failover shows in the replication ID"
+        } else {
+            "without a replication ID, a node notices within 250 ms that its own writes are missing"
+        }
+    }
+
+    /// Reads pages as the sweep does, up to the record of the checks.
+    async fn sweep(&self) -> Result<String, String> {
+        let mut cursor = Some(0);
+        while let Some(at) = cursor {
+            let page = self.store.read_page(at).await;
+            let page = page.map_err(|error| format!("the sweep cannot read records: {error}"))?;
+            if !page.records.is_empty() {
+                return Ok("the sweep that repairs other regions can read the records".into());
+            }
+            cursor = page.next;
+        }
+        Err("the sweep does not find the record that was just written".into())
+    }
+
+    async fn rights(&self) -> Result<String, String> {
+        if let Some((bucket, epoch)) = self.store.epochs().first().copied() {
+            let read = RosterCall::Change(epoch, RosterChange::Read);
+            self.store.answer_roster(bucket, &read).await.map_err(|error| error.to_string())?;
+        }
+        match self.store.unsafe_for_rights() {
+            None => Ok("the server evicts nothing, and its replication is safe".into()),
+            Some(_) if self.config.store.is_trust_assumed() && self.store.fill().is_none() => Ok(
+                "trust is assumed, so an eviction or a failover can make them go over. Nodes cannot see the server's \
+                 memory: monitor it yourself"
+                    .into(),
+            ),
+            Some(_) if self.config.store.is_trust_assumed() => {
+                Ok("trust is assumed, so an eviction or a failover can make them go over".into())
+            }
+            Some(why) => Err(format!("{why}. {OR_ASSUME_TRUST}")),
+        }
+    }
+
+    async fn webhooks(&self) -> Result<String, String> {
+        const REMEDY: &str = "If you run `tidegate webhook`, give it another Redis";
+        if self.is_spread {
+            return Err(format!(
+                "their queues need one server, not a cluster or a proxy. {REMEDY}"
+            ));
+        }
+        match webhook::are_queues_durable(self.store, self.namespace).await {
+            Ok(None) => Ok(
+                "their queues can be read. Make sure that the server keeps its data over a restart"
+                    .into(),
+            ),
+            Ok(Some(true)) => Ok("their queues can be read, and survive a restart".into()),
+            Ok(Some(false)) => {
+                Ok("their queues can be read. A restart loses the queues: set `appendonly yes`".into())
+            }
+            Err(error) if error.detail.contains("permission") => {
+                Err("only `tidegate webhook` needs them. Its user also needs +@stream +@sortedset +@list +@hash".into())
+            }
+            Err(error) => Err(format!("{error}. {REMEDY}")),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Notices that a server has lost writes, without `INFO` and without a broken connection.
+//!
+//! A bucket's marker counts each node's writing calls, and each reply has that count. The node sends the highest count
+//! that it has received. A server that has fewer has lost calls, and the script begins a new epoch before it decides.
+
+use parking_lot::Mutex;
+use tidegate_core::{
+    ids::StoreEpoch,
+    store::COUNT_MAX,
+    time::{Micros, MonoTime},
+};
+
+use super::protocol::CALLS_KEPT;
+
+/// A node forgets its count well before the marker may.
+const REMEMBERED: Micros = Micros(CALLS_KEPT / 2);
+
+/// The replies that one node has received from one bucket.
+#[derive(Debug, Default)]
+pub(super) struct CallLedger(Mutex<ReceivedCounts>);
+
+#[derive(Debug, Default)]
+struct ReceivedCounts {
+    /// The newest epoch; 0 before the first reply.
+    epoch: u64,
+    highest: u64,
+    /// Bit `n` is set if the count `highest - n` was received. Concurrent replies arrive here in any order.
+    recent: u128,
+    last_write: MonoTime,
+}
+
+impl CallLedger {
+    /// The newest epoch in any reply; `None` before the first.
+    pub(super) fn epoch(&self) -> Option<StoreEpoch> {
+        Some(self.0.lock().epoch).filter(|epoch| *epoch > 0).map(StoreEpoch)
+    }
+
+    /// What the next call sends: the newest epoch, and how many writing calls the marker must have in it.
+    pub(super) fn claim(&self, now: MonoTime) -> [u64; 2] {
+        let mut counts = self.0.lock();
+        if now.since(counts.last_write) > REMEMBERED {
+            (counts.highest, counts.recent) = (0, 0);
+        }
+        [counts.epoch, counts.highest]
+    }
+
+    /// Records a reply. Its `count` is 0 if the call has written nothing.
+    pub(super) fn note(&self, now: MonoTime, epoch: StoreEpoch, count: u64) {
+        let mut counts = self.0.lock();
+        if epoch.0 > counts.epoch {
+            *counts = ReceivedCounts { epoch: epoch.0, ..ReceivedCounts::default() };
+        }
+        if epoch.0 < counts.epoch || count == 0 {
+            return;
+        }
+        counts.last_write = now;
+        let shifted = |bits: u128, by: u64| if by < 128 { bits << by } else { 0 };
+        if count > counts.highest {
+            counts.recent = shifted(counts.recent, count - counts.highest) | 1;
+            counts.highest = count;
+            return;
+        }
+        let bit = shifted(1, counts.highest - count);
+        if counts.recent & bit == 0 {
+            counts.recent |= bit;
+        } else {
+            // Calls that were under way have made up for the lost ones, so the count alone would not show the loss.
+            // No marker has this many, so the next call begins an epoch.
+            counts.highest = COUNT_MAX;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(replies: &[(u64, u64)]) -> CallLedger {
+        let ledger = CallLedger::default();
+        for (epoch, count) in replies {
+            ledger.note(MonoTime(0), StoreEpoch(*epoch), *count);
+        }
+        ledger
+    }
+
+    #[test]
+    fn replies_in_any_order_or_with_gaps_are_no_loss() {
+        let ledger = after(&[(7, 2), (7, 0), (7, 1), (7, 0), (7, 500), (7, 3), (7, 499)]);
+        assert_eq!(ledger.claim(MonoTime(0)), [7, 500]);
+    }
+
+    #[test]
+    fn a_count_that_repeats_demands_a_new_epoch_once() {
+        let lost = [(7, 1), (7, 2), (7, 3), (7, 2), (7, 4)];
+        assert_eq!(after(&lost).claim(MonoTime(0)), [7, COUNT_MAX]);
+        let healed = [&lost[..], &[(8, 1), (7, 5), (7, 1)]].concat();
+        assert_eq!(after(&healed).claim(MonoTime(0)), [8, 1]);
+    }
+
+    #[test]
+    fn an_idle_node_forgets_its_count_before_the_marker_does() {
+        let (ledger, later) = (after(&[(7, 1)]), MonoTime(CALLS_KEPT * 3 / 4));
+        assert_eq!(ledger.claim(later), [7, 0]);
+        ledger.note(later, StoreEpoch(7), 1);
+        assert_eq!(ledger.claim(later), [7, 1]);
+    }
+}

@@ -1,0 +1,12 @@
+-- What both scripts know of the hashes of records; see step/parts.lua.
+
+-- The number of a hash, as its list has it. It ends the hash's name, in 12 hex digits.
+local function number_of_part(hash)
+  return string.format('%.0f', tonumber(string.sub(hash, -12, -7), 16) * 16777216 + tonumber(string.sub(hash, -6), 16))
+end
+
+-- When a record expires, in seconds since 1970; nil if these bytes are no record of this version.
+local function expiry_of(value)
+  local is_parsed, _, version, seconds = pcall(cmsgpack.unpack_limit, value, 2)
+  return is_parsed and version == RECORD_VERSION and type(seconds) == 'number' and seconds or nil
+end

@@ -1,0 +1,72 @@
+-- What a node needs of a bucket beside the step. ARGV[1] names the operation, and KEYS[1] is the bucket's marker.
+-- These are scripts and not plain commands, since a proxy sends a script to the server of its first key.
+-- step/parts.lua describes the hashes of records, and step/epoch.lua the marker.
+local marker, operations = KEYS[1], {}
+
+-- Returns the secret in KEYS[2], after storing `new`, if that is given and there is none.
+function operations.secret(new)
+  return redis.call('GET', KEYS[2]) or new ~= nil and redis.call('SET', KEYS[2], new) and new
+end
+
+function operations.read_marker()
+  return redis.call('HGET', marker, 'marker')
+end
+
+-- Changes the marker by compare-and-set, and returns 1 or 0. A change may depend on the time, so it has a deadline.
+function operations.change_marker(old, new, deadline)
+  if now > tonumber(deadline) or redis.call('HGET', marker, 'marker') ~= old then return 0 end
+  redis.call('HSET', marker, 'marker', new)
+  return 1
+end
+
+-- Returns the numbers of some hashes from `first` on. KEYS[2] is their list.
+function operations.list_parts(first, count)
+  return redis.call('ZRANGEBYSCORE', KEYS[2], first, '+inf', 'LIMIT', 0, count)
+end
+
+-- Keeps the hold that ends first, and the latest use of a log. The rest could make a page longer than a node accepts.
+local function shortened(value)
+  local METER, HOLDS = 13, 14
+  local fields = {cmsgpack.unpack(value)}
+  local meter, holds = fields[METER], fields[HOLDS]
+  if type(holds) == 'table' then fields[HOLDS] = {unpack(holds, 1, 6)} end
+  if type(meter) == 'table' and meter[1] == SLIDING_LOG and meter[3] then
+    fields[METER] = {meter[1], meter[2], meter[#meter - 1], meter[#meter]}
+  end
+  return cmsgpack.pack(unpack(fields))
+end
+
+-- Reads the hashes from KEYS[3] on, the first from `cursor` on, until it has seen `wanted` records. Returns {how many
+-- hashes it has finished, the cursor in the next one, and for each live record: its hash from 0 on, caller and bytes}.
+function operations.read_parts(count, cursor, wanted)
+  local LONG_BYTES = 1024
+  local reply, finished, left = {0, 0}, 0, tonumber(wanted)
+  while finished < tonumber(count) and left > 0 do
+    local hash = KEYS[3 + finished]
+    local found = redis.pcall('HSCAN', hash, cursor, 'COUNT', 64)
+    -- A key that holds something else must not stop the sweep.
+    if found.err and not string.find(found.err, '^WRONGTYPE') then return found end
+    local fields = found[2] or {}
+    if not fields[1] and redis.call('EXISTS', hash) == 0 then redis.pcall('ZREM', KEYS[2], number_of_part(hash)) end
+    for i = 1, #fields, 2 do
+      local value = fields[i + 1]
+      local is_live = fields[i] ~= '' and (expiry_of(value) or 0) * 1000000 > now
+      if is_live and #value > LONG_BYTES then is_live, value = pcall(shortened, value) end
+      if is_live then
+        local last = #reply
+        reply[last + 1], reply[last + 2], reply[last + 3] = finished, fields[i], value
+      end
+    end
+    cursor, left = found[1] or '0', left - #fields / 2
+    if cursor == '0' then finished = finished + 1 end
+  end
+  reply[1], reply[2] = finished, cursor
+  return reply
+end
+
+-- Deletes all keys but the first `kept`.
+function operations.remove(kept)
+  return redis.call('DEL', unpack(KEYS, kept + 1))
+end
+
+return operations[ARGV[1]](unpack(ARGV, 2))

@@ -1,0 +1,70 @@
+//! The contract of stores, and the differential test, on a restricted server and behind proxies.
+
+use super::*;
+
+/// Random commands of the differential test: enough for two epochs.
+const ROUNDS: u64 = 1_200;
+
+/// Runs the contracts of every store. Each has a bucket of its own, since their callers are the same.
+async fn behind(program: ProxyProgram) {
+    let mut s = merges::contract_of_pages(StoreFixture::proxy(program).await).await;
+    for server in &s.proxy.as_ref().expect("a proxy").servers {
+        let markers: Vec<String> = server.command(&["KEYS", "*epoch"]).await.expect("answered");
+        assert!(markers.len() >= 5, "the buckets are not spread evenly: {markers:?}");
+    }
+    s = s.in_bucket(10);
+    contract(&s).await;
+    accounts::contract(&s).await;
+    s = s.in_bucket(11);
+    holds::contract(&s).await;
+    s = s.in_bucket(12);
+    merges::contract(&s).await;
+    s = s.in_bucket(13);
+    meters::contract(&s).await;
+}
+
+/// Runs the differential test in the bucket of a proxy's store.
+async fn answers_as_memory_does_behind(program: ProxyProgram) {
+    let s = StoreFixture::proxy(program).await.in_bucket(7);
+    let proxy = s.proxy.as_ref().expect("a proxy");
+    let server = &proxy.servers[proxy.owner(&s.marker()).await];
+    model::answers_as_memory_does(&s, server, ROUNDS).await;
+}
+
+#[tokio::test]
+async fn twemproxy_keeps_the_contract() {
+    behind(ProxyProgram::Twemproxy).await;
+    answers_as_memory_does_behind(ProxyProgram::Twemproxy).await;
+}
+
+#[tokio::test]
+async fn envoy_keeps_the_contract() {
+    behind(ProxyProgram::Envoy).await;
+    answers_as_memory_does_behind(ProxyProgram::Envoy).await;
+}
+
+/// [`StoreFixture::all`] has this server for the other contracts.
+#[tokio::test]
+async fn a_restricted_server_answers_as_memory_does() {
+    let s = StoreFixture::restricted().await;
+    model::answers_as_memory_does(&s, s.redis.as_ref().expect("a server"), ROUNDS).await;
+}
+
+/// The server goes back to an earlier state, and neither a replication ID nor a broken connection shows it.
+#[tokio::test]
+async fn lost_calls_begin_a_new_epoch_without_any_check() {
+    let s = StoreFixture::restricted().await;
+    let (server, marker) = (s.redis.as_ref().expect("a server"), s.marker());
+    let before = s.epoch().await;
+    let earlier: Vec<u8> = server.command(&["DUMP", &marker]).await.expect("dumped");
+    assert_eq!(s.epoch().await, before);
+    let restore = [b"RESTORE", marker.as_bytes(), b"0", &earlier, b"REPLACE"];
+    server.command::<()>(&restore).await.expect("restored");
+    let lost = tokio::time::Instant::now();
+    let after = eventually(Duration::from_secs(10), "a probe finds the loss", async || {
+        s.seen_epoch().filter(|epoch| *epoch > before).ok_or("not yet".into())
+    })
+    .await;
+    eprintln!("an idle store has noticed the loss after {:?}", lost.elapsed());
+    assert_eq!(s.epoch().await, after, "it begins once");
+}
