@@ -137,13 +137,13 @@ class Server:
 
 
 class Node(Server):
-    """A node without peers."""
+    """A node. `settings` may have more of the top level, and further tables."""
 
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings=""):
         http, self.admin = free_port(), free_port()
         config = directory / f"node-{http}.toml"
         config.write_text(
-            f'policies = "{policies}"\n'
+            f'policies = "{policies}"\n{settings}'
             f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\ndeadline = "10s"\n'
             + (self.store(redis, http) if redis else store)
         )

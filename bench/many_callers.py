@@ -92,14 +92,14 @@ def resident(node):
     return int(status.split("VmRSS:")[1].split()[0]) * 1024
 
 
-def metric(node, name):
+def metric(node, name, label=""):
     samples = node.get("/metrics")
     if samples is None:
         raise SystemExit("the node does not answer /metrics")
-    return sum(float(sample.split()[-1]) for sample in samples.splitlines() if sample.startswith(name))
+    return sum(float(sample.split()[-1]) for sample in samples.splitlines() if sample.startswith(name) and label in sample)
 
 
-def send_callers(port, first, last, per_second=None):
+def send_callers(port, first, last, per_second=None, name="caller-{:09}"):
     """Sends one check for each caller, in batches. Returns the seconds that it took, and how many were admitted."""
     head = "POST /v1/check/batch HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\nContent-Length: "
     started, admitted = time.monotonic(), 0
@@ -109,7 +109,7 @@ def send_callers(port, first, last, per_second=None):
             if per_second:
                 time.sleep(max(0, started + (begin - first) / per_second - time.monotonic()))
             checks = ",".join(
-                f'{{"attributes":{{"api_key":"caller-{caller:09}","route":"/api/orders"}}}}'
+                f'{{"attributes":{{"api_key":"{name.format(caller)}","route":"/api/orders"}}}}'
                 for caller in range(begin, min(begin + BATCH, last))
             )
             body = f'{{"checks":[{checks}]}}'

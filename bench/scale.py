@@ -9,13 +9,12 @@ import signal
 import statistics
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 
 import grpc_calls
 import many_callers
 import two_builds
-from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, dev_cluster, free_port
+from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, free_port
 
 CALLERS = 100_000
 
@@ -83,22 +82,6 @@ def latency_under_load(arguments, directory):
         print("| {:.0%} | {:,} | {:.2f} | {:.2f} | {:.2f} | {:.2f} |".format(part, *medians))
 
 
-def idle_nodes(arguments):
-    def used(nodes):
-        """Nanoseconds on a processor, nanoseconds in its queue, and how often threads have run."""
-        threads = [path for node in nodes for path in Path(f"/proc/{node['pid']}/task").glob("*/schedstat")]
-        return [sum(column) for column in zip(*(map(int, path.read_text().split()) for path in threads))]
-
-    seconds = 20
-    with dev_cluster(arguments.tidegate, HERE / "one-limit.toml") as nodes:
-        # Threads of the start have ended by then.
-        time.sleep(12)
-        before = used(nodes)
-        time.sleep(seconds)
-        running, _, wakes = ((after - at) / len(nodes) / seconds for after, at in zip(used(nodes), before))
-    print(f"an idle node takes {running / 1e9:.2%} of a core, and wakes {wakes:.0f} times a second")
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--tidegate", required=True)
@@ -108,11 +91,10 @@ def main():
     callers.add_argument("--callers", type=int, default=10_000_000)
     callers.add_argument("--rate", type=int, default=5_000, help="other checks per second, for the latency")
     callers.add_argument("--window", type=int, help="seconds, over half the time to send all callers: 120, or 300")
-    callers.add_argument("--hz", type=int, default=100, help="`hz` of Redis, whose own default is 10")
+    callers.add_argument("--hz", type=int, default=10, help="`hz` of Redis")
     commands.add_parser("policies", help="checks per second with 1 to 1,000 policies")
     latency_parser = commands.add_parser("latency", help="latency at parts of the highest rate")
     latency_parser.add_argument("store", nargs="?", choices=["memory", "redis"], default="memory")
-    commands.add_parser("idle", help="processor time of idle nodes")
     commands.add_parser("grpc", help="calls from Envoy, beside an empty tonic service")
     against = commands.add_parser("against", help="processor time of a check, compared with another build")
     against.add_argument("other", help="the program `tidegate` of that build")
@@ -128,8 +110,6 @@ def main():
             grpc_calls.compare(arguments.tidegate, directory)
         elif arguments.command == "against":
             two_builds.compare(arguments.tidegate, arguments.other, directory)
-        elif arguments.command == "idle":
-            idle_nodes(arguments)
         else:
             many_callers.measure(arguments, directory)
 

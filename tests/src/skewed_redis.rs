@@ -182,13 +182,3 @@ async fn number(client: &mut BufReader<OwnedReadHalf>, sign: u8) -> io::Result<u
     let number = text.and_then(|text| text.trim_end().parse().ok());
     number.ok_or_else(|| io::Error::other(format!("no command: {line:?}")))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_script_works_with_another_clock() {
-        assert!(skewed(tidegate_node::store::STEP_SCRIPT).is_some());
-    }
-}

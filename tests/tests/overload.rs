@@ -1,7 +1,12 @@
-//! More load than a store can take: it is shed at once, with a clear answer, and counted.
+//! More load than a store can take: it is shed by priority, with a clear answer, and counted. Floods of refused
+//! callers do not reach the store.
 
 use hyper::Method;
-use tidegate_tests::{SOON, ensure, eventually, redis_server::RedisServer, site::Site};
+use serde_json::{Value, json};
+use tidegate_tests::{
+    SOON, cluster::ClusterBuilder, ensure, eventually, node::NodeClient, redis_server::RedisServer,
+    site::Site,
+};
 use tokio::task::JoinSet;
 
 const POLICIES: &str = r#"
@@ -83,6 +88,90 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     })
     .await;
     served.stop().await;
+}
+
+/// A batch of checks on `/closed`, by some callers in turn.
+fn batch_of(checks: usize, callers: usize) -> Value {
+    let attributes = |n| json!({ "api_key": format!("b{}", n % callers), "route": "/closed" });
+    (0..checks).map(|n| json!({ "attributes": attributes(n) })).collect()
+}
+
+/// How many results of a batch have this reason.
+fn count(answer: &Value, reason: &Value) -> usize {
+    let results = answer["results"].as_array().expect("results");
+    results.iter().filter(|result| result["reason"] == *reason).count()
+}
+
+#[tokio::test]
+async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
+    const CALLS: &str = "tidegate_store_calls";
+    const SHED: &str = r#"tidegate_store_errors_total{kind="overload"}"#;
+    let site = Site::new(POLICIES);
+    let place = site.place("eu", "eu-0");
+    let redis = RedisServer::start().await.unwrap();
+    let store = format!(
+        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\ncalls_max = 8\n[store.breaker]\np95 = \"off\"",
+        redis.url()
+    );
+    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let node = &served.node;
+    assert!(!node.check(&DEGRADE, 1).await.degraded);
+    let send = |route: &'static str, count: usize| -> JoinSet<_> {
+        let check = |n| {
+            let (node, key) = (node.clone(), format!("k{n}"));
+            async move { node.check(&[("api_key", &key), ("route", route)], 1).await.degraded }
+        };
+        (0..count).map(check).collect()
+    };
+
+    // While Redis is frozen, each kind takes all the calls that it may.
+    redis.pause().unwrap();
+    let batch = |node: NodeClient| async move { node.batch(&batch_of(100, 100)).await.json() };
+    let batches: JoinSet<_> = [node.clone(), node.clone()].into_iter().map(batch).collect();
+    node.metric_reaches(CALLS, 4.0).await;
+    let open = send("/degrade", 10);
+    node.metric_reaches(SHED, 8.0).await;
+    // A background call charges the checks that were admitted without the store.
+    node.metric_reaches(CALLS, 7.0).await;
+    let closed = send("/closed", 1);
+    node.metric_reaches(CALLS, 8.0).await;
+    redis.resume().unwrap();
+
+    assert_eq!(closed.join_all().await, [false]);
+    assert_eq!(open.join_all().await.into_iter().filter(|degraded| *degraded).count(), 8);
+    for answer in batches.join_all().await {
+        assert_eq!(count(&answer, &Value::Null), 100, "{answer}");
+    }
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn callers_over_their_limit_are_refused_from_memory_until_a_refund() {
+    let policies = POLICIES.replace("quantity = 1000", "quantity = 1");
+    let region = ClusterBuilder::new(&["eu"], &policies).redis(2).start().await;
+    let (node, sibling) = (region.node("eu-0"), region.node("eu-1"));
+    let calls =
+        async || node.metric(r#"rate_limit_store_seconds_count{op="check"}"#).await.unwrap();
+    let (before, mut refused) = (calls().await, 0);
+    for _ in 0..3 {
+        refused += count(&node.batch(&batch_of(1_000, 10)).await.json(), &"limit".into());
+    }
+    let calls = calls().await - before;
+    assert!(refused == 2_990 && calls < 150.0, "{refused} refusals in {calls} calls");
+    let counted = node.metric(r#"rate_limit_exceeded_total{policy="closed",limit="quota"}"#).await;
+    assert_eq!(counted, Ok(2_990.0));
+
+    let caller = [("api_key", "b0"), ("route", "/closed")];
+    let refund = async |through: &NodeClient| {
+        let label = node.check_raw(&caller, 1).await.json()["limits"][0]["label"].take();
+        let attributes = json!({ "api_key": "b0", "route": "/closed" });
+        let body = json!({ "attributes": attributes, "cost": 1, "label": label }).to_string();
+        assert_eq!(through.request(Method::POST, "/v1/refund", &[], body).await.status, 200);
+    };
+    refund(node).await;
+    assert_eq!(node.spend(&caller, 5).await, 1, "this node's refund shows at once");
+    refund(sibling).await;
+    node.admits(&caller, SOON).await;
 }
 
 #[tokio::test]

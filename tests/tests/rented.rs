@@ -79,7 +79,7 @@ async fn share_one_limit_and_lose_a_server(program: ProxyProgram) {
     assert!((1..CALLERS).contains(&on_dead_server), "{on_dead_server}");
     share_one_limit(&region).await;
 
-    proxy.servers[1].kill().unwrap();
+    proxy.servers[1].kill().expect("it works");
     // Enough failures to open a breaker that the servers would share.
     for _ in 0..10 {
         assert_eq!(callers.charge(node, 1).await, CALLERS - on_dead_server);
@@ -91,7 +91,7 @@ async fn share_one_limit_and_lose_a_server(program: ProxyProgram) {
     .await;
     assert_eq!(callers.charge(node, 1).await, CALLERS - on_dead_server);
 
-    proxy.servers[1].restart().await.unwrap();
+    proxy.servers[1].restart().await.expect("it works");
     region.wait_for_stores().await;
     Callers::new("/narrow", 0..CALLERS).wait_for_use(node, 10, SOON).await;
     region.stop().await;

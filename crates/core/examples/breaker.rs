@@ -11,7 +11,7 @@ use std::{
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
-    store_guard::{CallAdmission, CallAdmissionSettings},
+    store_guard::{CallAdmission, CallAdmissionSettings, CallPriority},
     time::{Micros, MonoTime},
 };
 
@@ -28,7 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // A call every 10 us of virtual time, answered after 400 us.
         let now = black_box(MonoTime(n * 10));
         let took = black_box(Micros::new(400));
-        if let Ok(mut call) = calls.admit(now) {
+        if let Ok(mut call) = calls.admit(now, CallPriority::FailsOpen) {
             passed += 1;
             call.note(took, Ok(()));
             calls.end(now + took, call);

@@ -4,7 +4,7 @@
 use tidegate_core::{
     breaker::{self, BreakerTransition},
     engine::StoreResult,
-    store_guard::{CallAdmission, CallAdmissionSettings, CallPermit, StoreFailure},
+    store_guard::{CallAdmission, CallAdmissionSettings, CallPermit, CallPriority, StoreFailure},
     time::{Micros, MonoTime},
 };
 
@@ -46,8 +46,9 @@ impl SimStoreGuard {
     /// A guard of a store that has not been reached yet.
     pub fn new(settings: &StoreSettings, random: RandomStream) -> Self {
         let StoreSettings { breaker, calls_max, timeout, .. } = *settings;
+        // A simulated store carries out one command in a call, so it takes fewer at first.
         let calls = CallAdmission::new(
-            CallAdmissionSettings { breaker, calls_max, timeout },
+            CallAdmissionSettings { breaker, calls_initial: 64, calls_max, timeout },
             Box::new(random.into_rng()),
         );
         Self { calls, through: 0 }
@@ -65,7 +66,7 @@ impl SimStoreGuard {
 
     /// Admits a call, or returns why it is rejected.
     pub fn admit(&mut self, now: MonoTime) -> Result<SimCallPermit, StoreFailure> {
-        let call = self.calls.admit(now)?;
+        let call = self.calls.admit(now, CallPriority::FailsClosed)?;
         self.through += 1;
         Ok(SimCallPermit { number: self.through, call })
     }

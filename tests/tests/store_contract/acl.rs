@@ -4,7 +4,7 @@ use super::*;
 
 const SEEN: Duration = Duration::from_secs(10);
 /// The permissions that `docs/configuration.md` lists as necessary.
-pub(super) const PERMISSIONS: &str = "~test:* +eval +evalsha +get +set +del +exists +expire +pttl +hget +hmget \
+pub(super) const PERMISSIONS: &str = "~test:* +eval +evalsha +get +set +del +exists +expire +pttl +hget \
                                       +hgetall +hscan +hset +hdel +zadd +zrangebyscore +zrem";
 
 /// A server whose user `gate` has these permissions, and a store that uses it.
@@ -94,13 +94,13 @@ async fn a_permission_that_is_revoked_while_connected_is_named() {
     set_user(&mut connection, "-hset").await;
     let error = refusal(&s).await;
     assert!(error.contains("lacks a permission") || error.contains("+hset"), "{error}");
-    set_user(&mut connection, "-hmget").await;
+    set_user(&mut connection, "-hget").await;
     eventually(SEEN, "the missing permissions are named", async || {
         let error = refusal(&s).await;
-        ensure(error.contains("+hmget, +hset"), || error)
+        ensure(error.contains("+hget, +hset"), || error)
     })
     .await;
-    set_user(&mut connection, "+hmget +hset").await;
+    set_user(&mut connection, "+hget +hset").await;
     s.until_reachable().await;
     assert_eq!(s.used(1, 5).await, 7);
 }

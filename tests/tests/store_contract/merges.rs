@@ -226,7 +226,7 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
     commands.query_async::<()>(&mut connection).await.expect("written");
     let (records, _) = s.swept().await;
     let holds = records[&s.key(1)].holds.as_ref().expect("holds").all();
-    assert_eq!((records.len(), holds.len(), holds[0].id), (1, 1, HoldId(1)), "the first to end");
+    assert_eq!((records.len(), holds.len(), holds[0].id), (1, 16, HoldId(1)), "the first to end");
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ impl<'a> Twins<'a> {
         found
     }
 
-    async fn change(&mut self, change: RosterChange) {
+    pub(super) async fn change(&mut self, change: RosterChange) {
         let (allowed, roster) = self.redis.change_in(self.epoch(), &change).await;
         let expected = self.table.answer_roster(&RosterCall::Change(self.epoch(), change));
         let found = RosterReply::Roster { epoch: self.epoch(), allowed, roster };
@@ -77,9 +77,12 @@ impl<'a> Twins<'a> {
             // Redis has no expiry in a record, and shortens long holds and logs.
             let comparable = |record: &Record| {
                 let first_hold = record.holds.as_ref().map(|holds| holds.all()[0]);
-                let meter =
-                    record.meter.clone().filter(|meter| !matches!(meter.held, MeterState::Log(_)));
-                (Record { expires: StoreTime(0), holds: None, meter, ..record.clone() }, first_hold)
+                let (mut meter, mut last_use) = (record.meter.clone(), None);
+                if let Some(MeterState::Log(log)) = record.meter.as_ref().map(|meter| &meter.held) {
+                    (meter, last_use) = (None, log.entries().last().copied());
+                }
+                let rest = Record { expires: StoreTime(0), holds: None, meter, ..record.clone() };
+                (rest, first_hold, last_use)
             };
             assert_eq!(
                 comparable(&found[&key]),

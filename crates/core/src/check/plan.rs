@@ -21,6 +21,7 @@ use crate::{
     store::{
         Basis, COUNT_MAX, Counts, HoldId, HoldTerms, Idempotency, Operation, RightsRequest, Work,
     },
+    store_guard::CallPriority,
     time::{ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
@@ -250,7 +251,7 @@ pub(crate) struct PlannedLimit {
     /// As in [`Policy::limit`].
     pub(crate) index: usize,
     /// As in [`LimitVerdict::subjects`].
-    subjects: Vec<usize>,
+    pub(crate) subjects: Vec<usize>,
     /// Whether the request has none of the attributes that would name its caller.
     pub(crate) is_anonymous: bool,
     /// What is charged.
@@ -570,6 +571,8 @@ pub struct CheckTicket {
     pub(crate) early: Option<EarlyAnswer>,
     /// Whether it gives the early answer of another ticket, which counts the check.
     pub(crate) is_early_answer: bool,
+    /// Whether its reply is derived from one to other checks, and so does not show which reservations hold units.
+    pub(crate) is_derived: bool,
 }
 
 impl CheckTicket {
@@ -587,6 +590,7 @@ impl CheckTicket {
             once: None,
             unanswered: false,
             early: None,
+            is_derived: false,
             is_early_answer: false,
         }
     }
@@ -613,6 +617,24 @@ impl CheckTicket {
         let may = self.once.is_some() && !self.unanswered && !self.is_answered();
         self.unanswered |= may;
         may
+    }
+
+    /// Notes that its reply is derived from the admission of other checks. A refusal is then not remembered.
+    pub const fn note_derived_reply(&mut self) {
+        self.is_derived = true;
+    }
+
+    /// The priority of its call: high if the request would be refused without the store.
+    pub fn priority(&self) -> CallPriority {
+        let fails_closed = |plan: &PlannedLimit| {
+            !plan.policy.shadow
+                && (plan.has_rights() || plan.policy.on_store_failure == OnStoreFailure::Closed)
+        };
+        if self.purpose == Purpose::Charge && self.planned.iter().any(fails_closed) {
+            CallPriority::FailsClosed
+        } else {
+            CallPriority::FailsOpen
+        }
     }
 
     /// Number of limits in the check.

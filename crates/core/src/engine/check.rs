@@ -82,6 +82,9 @@ impl<G: GuardFamily> Engine<G> {
                 None => {}
             }
         }
+        if let Some(refusal) = self.refuse_from_memory(now, &ticket) {
+            return CheckPlan::Replayed(refusal);
+        }
         let named = ticket.once.filter(|_| ticket.reserve.is_none());
         for (at, plan) in ticket.planned.iter_mut().enumerate() {
             let terms = self.hold_terms(plan, ticket.reserve);
@@ -389,6 +392,9 @@ impl<G: GuardFamily> Engine<G> {
                     None if !admitted => refusal::with_holds(&ticket, &operations, limits),
                     _ => plan::decision(admitted, limits, unanswered.filter(|_| !admitted)),
                 };
+                if !admitted {
+                    self.remember_refusal((now, cluster), &ticket, &operations, &decision);
+                }
                 Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
             }
             // The policies have changed since: another number of limits applies.
@@ -554,16 +560,26 @@ impl<G: GuardFamily> Engine<G> {
             if peeks || is_charged || !shape.is_global() {
                 continue;
             }
-            // A request that can never pass is no demand: no region has to keep units free for it.
-            if !reply.passes && *cost <= limit.capacity() && !plan.suspended {
-                self.with_shard(key, |shard| {
-                    shard.hot_keys.touch(&key, now).map(|forecast| forecast.handle_refusal(*cost))
-                });
+            if !reply.passes && !plan.suspended {
+                self.note_refused_demand(now, plan);
             }
             // A sibling may have sent the charge that a two-phase commit now rolls back.
             if reply.passes && reply.total() > 0 && self.epochs.len() > 1 {
                 self.refresh_at(now + self.settings.gossip, key, shape, label);
             }
+        }
+    }
+
+    /// Counts a refused request as demand, if its key is hot.
+    pub(super) fn note_refused_demand(&self, now: MonoTime, plan: &PlannedLimit) {
+        // A request that can never pass is no demand: no region has to keep units free for it.
+        if plan.cost <= plan.limit().capacity() {
+            self.with_shard(plan.key, |shard| {
+                shard
+                    .hot_keys
+                    .touch(&plan.key, now)
+                    .map(|forecast| forecast.handle_refusal(plan.cost))
+            });
         }
     }
 

@@ -13,6 +13,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::{Key, LimitId, NodeId, RegionNumber, Session, SessionNumber},
     invariants::Invariant,
+    key_table::KeyTable,
     memory::MemoryUsage,
     partition,
     replication::{PeerStatus, QuarantineNotice, RegionFreshness, Replication, ReplicationStats},
@@ -26,6 +27,7 @@ use crate::{
 pub use config::ConfigStatus;
 use gossip_pacing::GossipPacing;
 pub use refund::{CallerRefundResult, CallerRefundTicket};
+use refusals::{RefusalValidity, RememberedRefusal};
 pub use status::EngineStatus;
 pub use tasks::{
     CallerReset, HealStatus, MergeStats, RESERVATIONS_MAX, RESET_KEPT, ReserveStats, RosterStatus,
@@ -43,6 +45,7 @@ mod idempotency;
 mod meters;
 mod observe;
 mod refund;
+mod refusals;
 mod rights;
 mod status;
 mod tasks;
@@ -69,6 +72,9 @@ pub struct EngineSettings {
     /// The most records that the node caches. A full cache evicts. 0 for a node without peers whose store is its own
     /// memory, which needs none.
     pub cached_max: usize,
+    /// The most checks whose refusal the node remembers, to spare its store. A full table evicts. With 0, the default,
+    /// the store decides every check.
+    pub refusals_max: usize,
     /// The most changes that wait for one other region. A sweep brings those that found no room.
     pub outbox_max: usize,
     /// The most accounts of `strict` and `bounded` limits, one for each key and live window. They are never evicted, so
@@ -109,6 +115,7 @@ impl EngineSettings {
             shards: 64,
             buckets: 1,
             cached_max: 262_144,
+            refusals_max: 0,
             outbox_max: 65_536,
             accounts_max: 4_000_000,
             call_max: None,
@@ -144,7 +151,7 @@ pub enum CheckPlan {
     Send(StoreCommand, CheckTicket),
     /// No room for the account of a limit under rights: do not call the store, complete the ticket with [`StoreFailure::Full`].
     Full(CheckTicket),
-    /// A check with this idempotency key was answered before, without the store. This is the same answer.
+    /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
     Replayed(Box<Decision>),
     /// The idempotency key was used before for another request.
     IdempotencyMismatch,
@@ -227,6 +234,9 @@ pub struct Engine<G: GuardFamily> {
     has_peers: AtomicBool,
     /// Whether a check was ever decided without the store. Until then, checks need not look for shares and sums.
     has_fallen_back: AtomicBool,
+    /// Recent refusals, by a key that mixes the callers of a check.
+    refusal_tables: Box<[G::GuardOf<KeyTable<RememberedRefusal>>]>,
+    refusals: RefusalValidity,
     stalest: StalestRegion,
     merges: G::GuardOf<tasks::MergeQueue>,
     refreshes: G::GuardOf<tasks::RefreshQueue>,
@@ -332,6 +342,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         let (cached, accounts) =
             (settings.cached_max.div_ceil(count), settings.accounts_max.div_ceil(count).max(16));
+        let refusals = settings.refusals_max.div_ceil(count);
         let chance = random.next_u64();
         let own_region = RegionNumber::of(&settings.session.id.region);
         let member = SessionNumber::of(&settings.session);
@@ -358,6 +369,8 @@ impl<G: GuardFamily> Engine<G> {
             links: Guard::new(Arc::default()),
             has_peers: AtomicBool::new(false),
             has_fallen_back: AtomicBool::new(false),
+            refusal_tables: (0..count).map(|_| Guard::new(KeyTable::new(refusals))).collect(),
+            refusals: RefusalValidity::new(refusals > 0),
             stalest,
             merges: Guard::new(tasks::MergeQueue::default()),
             refreshes: Guard::new(tasks::RefreshQueue::default()),
@@ -441,6 +454,10 @@ impl<G: GuardFamily> Engine<G> {
                     over_admitted.entry(*limit).or_default().add(*over);
                 }
             });
+        }
+        for table in &self.refusal_tables {
+            memory.counts +=
+                table.with(|table| table.memory_bytes(RememberedRefusal::memory_bytes));
         }
         memory.reserved = self.reserved.with(|reserved| reserved.memory_bytes())
             + self.updates.with(|updates| updates.memory_bytes())
@@ -577,6 +594,9 @@ impl<G: GuardFamily> Engine<G> {
             self.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
         for shard in &self.shards {
             shard.with(|shard| shard.sweep(now, cluster, may_forget));
+        }
+        for table in &self.refusal_tables {
+            table.with(|table| table.sweep(|refusal| refusal.ends <= now));
         }
     }
 

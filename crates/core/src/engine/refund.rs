@@ -168,6 +168,7 @@ impl<G: GuardFamily> Engine<G> {
         shape: LimitShape,
         reply: &OperationReply,
     ) {
+        self.refusals.note_refund(now, &key);
         if self.note_answer([(key, shape.window, label, reply)].into_iter()) && reply.passes {
             let source = ReplySource::Change(Extent::Region);
             self.observe(

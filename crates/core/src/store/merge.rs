@@ -56,12 +56,14 @@ pub(super) fn merge_all<R: Records>(
             drafts.push((operation.key, found, record));
             drafts.len() - 1
         });
-        operations.push(drafts[at].2.merge(operation, now));
+        let (_, found, record) = &mut drafts[at];
+        operations.push(record.merge(operation, now));
+        // As in Redis, which carries out each merge by itself, the next one does not see what is not worth a record.
+        if found.is_none() && (record.is_empty() || record.expires <= now) {
+            drafts.remove(at);
+        }
     }
-    drafts.retain(|(_, found, record)| match found {
-        Some(found) => found != record,
-        None => !record.is_empty() && record.expires > now,
-    });
+    drafts.retain(|(_, found, record)| found.as_ref() != Some(record));
     let fresh = drafts.iter().filter(|(_, found, _)| found.is_none()).count();
     if fresh > 0 && !records.make_room(fresh, now) {
         return Err(TableFull);

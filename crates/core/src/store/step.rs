@@ -303,7 +303,7 @@ impl RecordDraft {
 /// Carries out `command` at `now`: all enforced operations pass, or nothing is charged (INV-4).
 ///
 /// Records take the command's floors and refusals whether it is admitted or not, since these are facts and no requests.
-/// In the same way expired holds are ended. A command of peeks alone writes nothing, but its reply is as if it had.
+/// In the same way expired holds are ended. A command of peeks alone writes only that, but its reply is as if it had.
 /// A command with an idempotency key gets its first answer again, if that is still stored.
 pub fn step<R: Records>(
     records: &mut R,
@@ -430,7 +430,12 @@ pub fn step<R: Records>(
         }
         mem::swap(&mut draft.lifted, &mut draft.charged);
     }
-    let changed = || drafts.iter().filter(|draft| writes && draft.is_worth_writing());
+    // A peek that has ended holds is written, or each further peek would end them again. Under rights it would also write
+    // a renewal, and there a refresh ends them.
+    let has_ended_holds = |draft: &RecordDraft| draft.moved && draft.lifted.epoch != EpochTag::ALL;
+    let changed = || {
+        drafts.iter().filter(|draft| (writes || has_ended_holds(draft)) && draft.is_worth_writing())
+    };
     // A command that changed nothing may be carried out again. If its answer were stored, a refused client could fill
     // the store with idempotency keys.
     let changed_something = |(operation, reply): (&Operation, &OperationReply)| {

@@ -11,14 +11,14 @@
 
 use crate::time::{Micros, MonoTime};
 
-/// The initial and the lowest limit, since a store that is far away needs some calls in flight. Two nodes that share a
-/// store which serves 8,000 calls a second get their replies within 16 ms. A store that replies in 0.5 ms serves
+/// The lowest limit, since a store that is far away needs some calls in flight. A store that replies in 0.5 ms serves
 /// 128,000 calls a second with them.
 const LEAST: u32 = 64;
 
 /// The adaptive concurrency limit (AIMD) of one store's calls.
 #[derive(Debug, Clone)]
 pub(super) struct ConcurrencyLimit {
+    initial: u32,
     most: u32,
     /// Replies that take longer are late: three quarters of the deadline, so that the limit shrinks before calls time
     /// out.
@@ -34,13 +34,14 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// A limit that never exceeds `most`, for calls that are given up after `deadline`.
-    pub(super) fn new(most: u32, deadline: Micros) -> Self {
+    /// A limit that begins at `initial` and never exceeds `most`, for calls that are given up after `deadline`.
+    pub(super) fn new(initial: u32, most: u32, deadline: Micros) -> Self {
         Self {
+            initial,
             most,
             late: Micros(deadline.0 - deadline.0 / 4),
             deadline,
-            limit: LEAST.min(most),
+            limit: initial.max(LEAST).min(most),
             quick: true,
             timely: 0,
             shrunk: None,
@@ -48,12 +49,14 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Begins a call, if one more may wait: end it by [`release`](Self::release), exactly once.
-    #[must_use]
-    pub(super) const fn try_acquire(&mut self) -> bool {
-        let fits = self.under_way < self.limit;
-        self.under_way += fits as u32;
-        fits
+    /// Begins a call: end it by [`release`](Self::release), exactly once.
+    pub(super) const fn acquire(&mut self) {
+        self.under_way += 1;
+    }
+
+    /// Whether one more call may wait.
+    pub(super) const fn has_room(&self) -> bool {
+        self.under_way < self.limit
     }
 
     /// Ends a call. `took`: how long its reply took, up to the deadline if none came; `None` if that says nothing.
@@ -65,7 +68,9 @@ impl ConcurrencyLimit {
             let seen = self.shrunk.is_none_or(|at| now.since(at) >= self.deadline);
             if seen {
                 self.shrunk = Some(now);
-                self.limit = (self.limit - self.limit / 4).max(LEAST.min(self.most));
+                // An unused limit does not grow. So a quiet node must keep the room for its next burst.
+                let least = if was_full { LEAST } else { self.initial.max(LEAST) };
+                self.limit = (self.limit - self.limit / 4).max(least.min(self.limit));
             }
             (self.timely, self.quick) = (0, false);
         } else if was_full {
@@ -98,9 +103,15 @@ mod tests {
 
     const DEADLINE: Micros = Micros::from_millis(30);
 
+    impl ConcurrencyLimit {
+        fn try_acquire(&mut self) -> bool {
+            self.has_room().then(|| self.acquire()).is_some()
+        }
+    }
+
     #[test]
     fn no_more_begin_than_may_wait() {
-        let mut congestion = ConcurrencyLimit::new(3, DEADLINE);
+        let mut congestion = ConcurrencyLimit::new(LEAST, 3, DEADLINE);
         assert_eq!([0; 5].map(|_| congestion.try_acquire()), [true, true, true, false, false]);
         congestion.release(MonoTime(1), None);
         assert_eq!((congestion.try_acquire(), congestion.try_acquire()), (true, false));
@@ -110,7 +121,7 @@ mod tests {
     #[test]
     fn late_answers_shrink_it_once_per_deadline_and_not_below_the_least() {
         let mut congestion =
-            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(1_000, DEADLINE) };
+            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 1_000, DEADLINE) };
         let late = |congestion: &mut ConcurrencyLimit, ms: u64| {
             assert!(congestion.try_acquire());
             congestion.release(MonoTime(ms * 1_000), Some(Micros::from_millis(23)));
@@ -126,9 +137,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_limit_that_is_used_shrinks_below_the_initial_one() {
+        let mut congestion = ConcurrencyLimit::new(256, 8_192, DEADLINE);
+        assert!(congestion.try_acquire());
+        congestion.release(MonoTime(0), Some(DEADLINE));
+        assert_eq!(congestion.limit(), 256);
+        while congestion.try_acquire() {}
+        congestion.release(MonoTime(30_000), Some(DEADLINE));
+        assert_eq!(congestion.limit(), 192);
+    }
+
+    #[test]
     fn it_grows_only_while_it_is_felt() {
         let mut congestion =
-            ConcurrencyLimit { quick: false, ..ConcurrencyLimit::new(64, DEADLINE) };
+            ConcurrencyLimit { quick: false, ..ConcurrencyLimit::new(LEAST, 64, DEADLINE) };
         congestion.most = 100;
         for _ in 0..1_000 {
             assert!(congestion.try_acquire());
@@ -155,7 +177,7 @@ mod tests {
 
     #[test]
     fn it_begins_low_and_doubles_while_answers_are_quick() {
-        let mut congestion = ConcurrencyLimit::new(8_192, DEADLINE);
+        let mut congestion = ConcurrencyLimit::new(LEAST, 8_192, DEADLINE);
         assert_eq!(congestion.limit(), 64);
         assert_eq!(answered(&mut congestion, 64, Micros::from_millis(11)), 128);
         assert_eq!(answered(&mut congestion, 128, Micros::from_millis(1)), 256);
@@ -164,7 +186,7 @@ mod tests {
         assert_eq!(answered(&mut congestion, 255, Micros::from_millis(1)), 257);
         assert_eq!(answered(&mut congestion, 257, Micros::from_millis(1)), 258);
         assert_eq!(
-            answered(&mut ConcurrencyLimit::new(200, DEADLINE), 500, Micros::from_millis(1)),
+            answered(&mut ConcurrencyLimit::new(LEAST, 200, DEADLINE), 500, Micros::from_millis(1)),
             200
         );
     }
@@ -172,7 +194,7 @@ mod tests {
     #[test]
     fn a_late_answer_ends_quick_growth() {
         let mut congestion =
-            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(8_192, DEADLINE) };
+            ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE) };
         assert_eq!(answered(&mut congestion, 1, Micros::from_millis(23)), 96);
         congestion.under_way = 0;
         assert_eq!(answered(&mut congestion, 95, Micros::from_millis(1)), 96);
@@ -205,13 +227,14 @@ mod tests {
     fn of_a_store_asked_three_times_too_much_nobody_waits_in_vain_from_the_first_call_on() {
         for per_ms in [8, 20, 50] {
             let (found, limit) =
-                in_time(per_ms, MonoTime(0), ConcurrencyLimit::new(8_192, DEADLINE));
+                in_time(per_ms, MonoTime(0), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));
             assert!(found > 0.999, "{per_ms} per ms: {found}");
             // Nor is the store idle: it gets at least what it serves in a third of the deadline.
             assert!(u64::from(limit) >= 10 * per_ms, "{per_ms} per ms: {limit}");
         }
         // A store that serves still less is too slow for the initial limit, but not for long.
-        let (found, _) = in_time(3, MonoTime(500_000), ConcurrencyLimit::new(8_192, DEADLINE));
+        let (found, _) =
+            in_time(3, MonoTime(500_000), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));
         assert!(found > 0.999, "{found}");
     }
 
@@ -221,7 +244,7 @@ mod tests {
         let fixed = ConcurrencyLimit {
             late: Micros::from_secs(1),
             limit: 8_192,
-            ..ConcurrencyLimit::new(8_192, DEADLINE)
+            ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE)
         };
         let (blind, _) = in_time(20, MonoTime(2_000_000), fixed);
         assert!(blind < 0.01, "{blind}");
@@ -229,10 +252,10 @@ mod tests {
         let high = ConcurrencyLimit {
             limit: 1_024,
             quick: false,
-            ..ConcurrencyLimit::new(8_192, DEADLINE)
+            ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE)
         };
         let (first, _) = in_time(8, MonoTime(0), high.clone());
-        let low = in_time(8, MonoTime(0), ConcurrencyLimit::new(8_192, DEADLINE)).0;
+        let low = in_time(8, MonoTime(0), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE)).0;
         assert!(first < low, "{first} {low}");
     }
 }

@@ -2,20 +2,20 @@
 //! there is a connection.
 //!
 //! A call to the store needs admission first. If it is rejected, `on_store_failure` decides the check at once (load
-//! shedding). Every admitted call ends with [`CallAdmission::end`] and its noted outcome.
+//! shedding, by [`CallPriority`]). Every admitted call ends with [`CallAdmission::end`] and its noted outcome.
 //!
 //! ```
 //! use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 //! use tidegate_core::{
-//!     store_guard::{CallAdmission, CallAdmissionSettings, StoreFailure},
+//!     store_guard::{CallAdmission, CallAdmissionSettings, CallPriority::FailsOpen, StoreFailure},
 //!     time::{Micros, MonoTime},
 //! };
 //!
 //! let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
 //! let mut calls = CallAdmission::new(CallAdmissionSettings::default(), random);
-//! assert_eq!(calls.admit(MonoTime(0)), Err(StoreFailure::Unreachable));
+//! assert_eq!(calls.admit(MonoTime(0), FailsOpen), Err(StoreFailure::Unreachable));
 //! calls.set_reachable(MonoTime(0), true);
-//! let mut call = calls.admit(MonoTime(0)).expect("there is a connection");
+//! let mut call = calls.admit(MonoTime(0), FailsOpen).expect("there is a connection");
 //! call.note(Micros::from_millis(1), Ok(()));
 //! calls.end(MonoTime(1_000), call);
 //! ```
@@ -33,9 +33,11 @@ use crate::{
 use concurrency_limit::ConcurrencyLimit;
 
 pub use failure::StoreFailure;
+pub use priority::CallPriority;
 
 mod concurrency_limit;
 mod failure;
+mod priority;
 #[cfg(test)]
 mod tests;
 
@@ -44,6 +46,9 @@ mod tests;
 pub struct CallAdmissionSettings {
     /// When the breaker opens and closes.
     pub breaker: breaker::BreakerSettings,
+    /// The calls that may be in flight at first. The default takes Redis about 3 ms, since a call here is one command,
+    /// and many commands share a call of its script.
+    pub calls_initial: u32,
     /// The most calls in flight; fewer while replies are late. 1 or more.
     pub calls_max: u32,
     /// Time after which a call is given up.
@@ -53,7 +58,7 @@ pub struct CallAdmissionSettings {
 impl Default for CallAdmissionSettings {
     fn default() -> Self {
         let breaker = breaker::BreakerSettings::default();
-        Self { breaker, calls_max: 8_192, timeout: Micros::from_millis(30) }
+        Self { breaker, calls_initial: 256, calls_max: 8_192, timeout: Micros::from_millis(30) }
     }
 }
 
@@ -76,6 +81,7 @@ pub struct CallAdmissionStatus {
 #[must_use = "a call that never ends counts as waiting forever"]
 pub struct CallPermit {
     call: breaker::BreakerPermit,
+    priority: CallPriority,
     outcome: breaker::CallOutcome,
     /// How long the reply took, if that says anything about the store's speed.
     took: Option<Micros>,
@@ -91,6 +97,11 @@ impl CallPermit {
         };
     }
 
+    /// Whether a reply or a failure was noted.
+    pub const fn is_used(&self) -> bool {
+        !matches!(self.outcome, breaker::CallOutcome::NotSent)
+    }
+
     /// The call's outcome.
     pub const fn outcome(&self) -> breaker::CallOutcome {
         self.outcome
@@ -101,15 +112,22 @@ impl CallPermit {
 pub struct CallAdmission {
     breaker: Breaker,
     congestion: ConcurrencyLimit,
+    /// Batches would fill any queue. Their own limit has half the deadline, so that other calls are not late.
+    batches: ConcurrencyLimit,
+    /// Background calls in flight.
+    background: u32,
     reachable: bool,
 }
 
 impl CallAdmission {
     /// For a store that has not been reached yet.
     pub fn new(settings: CallAdmissionSettings, random: Box<dyn Rng + Send>) -> Self {
+        let CallAdmissionSettings { breaker, calls_initial, calls_max, timeout } = settings;
         Self {
-            breaker: Breaker::new(settings.breaker, random),
-            congestion: ConcurrencyLimit::new(settings.calls_max, settings.timeout),
+            breaker: Breaker::new(breaker, random),
+            congestion: ConcurrencyLimit::new(calls_initial, calls_max, timeout),
+            batches: ConcurrencyLimit::new(calls_initial / 2, calls_max, timeout.divided_by(2)),
+            background: 0,
             reachable: false,
         }
     }
@@ -126,33 +144,51 @@ impl CallAdmission {
     }
 
     /// Admits a call, or returns why not.
-    pub fn admit(&mut self, now: MonoTime) -> Result<CallPermit, StoreFailure> {
+    pub fn admit(
+        &mut self,
+        now: MonoTime,
+        priority: CallPriority,
+    ) -> Result<CallPermit, StoreFailure> {
         if !self.reachable {
             return Err(StoreFailure::Unreachable);
         }
         let call = self.breaker.admit(now).ok_or(StoreFailure::Open)?;
         let outcome = breaker::CallOutcome::NotSent;
-        if !self.congestion.try_acquire() {
+        if !self.has_room(priority) {
             // An unsent call changes nothing in a closed or half-open breaker.
             self.breaker.complete(now, call, outcome);
             return Err(StoreFailure::Overload);
         }
-        Ok(CallPermit { call, outcome, took: None })
+        self.congestion.acquire();
+        match priority {
+            CallPriority::Batch => self.batches.acquire(),
+            CallPriority::Background => self.background += 1,
+            CallPriority::FailsOpen | CallPriority::FailsClosed => {}
+        }
+        Ok(CallPermit { call, priority, outcome, took: None })
+    }
+
+    const fn has_room(&self, priority: CallPriority) -> bool {
+        let (calls, limit) = (self.congestion.under_way(), self.congestion.limit());
+        match priority {
+            CallPriority::Batch => calls < limit.div_ceil(2) && self.batches.has_room(),
+            CallPriority::Background => {
+                calls < limit.div_ceil(2) || self.background < limit.div_ceil(8)
+            }
+            CallPriority::FailsOpen => calls < limit - limit / 4,
+            CallPriority::FailsClosed => self.congestion.has_room(),
+        }
     }
 
     /// Ends a call.
     pub fn end(&mut self, now: MonoTime, call: CallPermit) -> Option<BreakerTransition> {
         self.congestion.release(now, call.took);
+        match call.priority {
+            CallPriority::Batch => self.batches.release(now, call.took),
+            CallPriority::Background => self.background -= 1,
+            CallPriority::FailsOpen | CallPriority::FailsClosed => {}
+        }
         self.breaker.complete(now, call.call, call.outcome)
-    }
-
-    /// Ends a call, and admits another in its place if possible.
-    pub fn end_and_admit(
-        &mut self,
-        now: MonoTime,
-        call: CallPermit,
-    ) -> (Option<BreakerTransition>, Result<CallPermit, StoreFailure>) {
-        (self.end(now, call), self.admit(now))
     }
 
     // -- getters
@@ -175,11 +211,11 @@ impl CallAdmission {
 
 impl fmt::Debug for CallAdmission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { breaker, congestion, reachable } = self;
+        let Self { breaker, congestion, reachable, .. } = self;
         f.debug_struct("Calls")
             .field("breaker", breaker)
             .field("congestion", congestion)
             .field("reachable", reachable)
-            .finish()
+            .finish_non_exhaustive()
     }
 }

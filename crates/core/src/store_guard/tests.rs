@@ -2,7 +2,10 @@ use std::vec::Vec;
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
-use super::*;
+use super::{
+    CallPriority::{Background, Batch, FailsClosed, FailsOpen},
+    *,
+};
 use crate::breaker::BreakerState::{Closed, Open};
 
 const PICKY: breaker::BreakerSettings = breaker::BreakerSettings {
@@ -18,7 +21,7 @@ const PICKY: breaker::BreakerSettings = breaker::BreakerSettings {
 
 fn unreached(calls_max: u32) -> CallAdmission {
     let settings =
-        CallAdmissionSettings { breaker: PICKY, calls_max, timeout: Micros::from_millis(30) };
+        CallAdmissionSettings { breaker: PICKY, calls_max, ..CallAdmissionSettings::default() };
     CallAdmission::new(settings, Box::new(Xoshiro256PlusPlus::seed_from_u64(1)))
 }
 
@@ -39,7 +42,7 @@ fn ask(
     took: Micros,
     answer: Result<(), StoreFailure>,
 ) -> Option<BreakerTransition> {
-    let mut call = calls.admit(now).expect("it is let through");
+    let mut call = calls.admit(now, FailsClosed).expect("it is let through");
     call.note(took, answer);
     calls.end(now, call)
 }
@@ -47,11 +50,11 @@ fn ask(
 #[test]
 fn without_a_connection_nothing_passes_and_with_one_all_that_fits() {
     let mut calls = unreached(2);
-    assert_eq!(calls.admit(ms(0)), Err(StoreFailure::Unreachable));
+    assert_eq!(calls.admit(ms(0), FailsClosed), Err(StoreFailure::Unreachable));
     assert_eq!(calls.state(ms(0)).state, Open);
     assert_eq!(calls.set_reachable(ms(0), true), Some(BreakerTransition::Closed));
-    let held = [calls.admit(ms(0)), calls.admit(ms(0))];
-    assert_eq!(calls.admit(ms(0)), Err(StoreFailure::Overload));
+    let held = [calls.admit(ms(0), FailsClosed), calls.admit(ms(0), FailsClosed)];
+    assert_eq!(calls.admit(ms(0), FailsClosed), Err(StoreFailure::Overload));
     let state = calls.state(ms(0));
     assert_eq!((state.state, state.calls, state.calls_limit), (Closed, 2, 2));
     for call in held {
@@ -61,7 +64,7 @@ fn without_a_connection_nothing_passes_and_with_one_all_that_fits() {
     let opened = BreakerTransition::Opened { cause: TripReason::Unreachable, wait: None };
     assert_eq!(calls.set_reachable(ms(2), false), Some(opened));
     assert_eq!(calls.set_reachable(ms(3), false), None, "that is no news");
-    assert_eq!(calls.admit(ms(3)), Err(StoreFailure::Unreachable));
+    assert_eq!(calls.admit(ms(3), FailsClosed), Err(StoreFailure::Unreachable));
     let opened = calls.state(ms(3)).opened;
     assert_eq!(opened[TripReason::Unreachable as usize], (TripReason::Unreachable, 1));
 }
@@ -90,7 +93,11 @@ fn only_what_speaks_against_the_store_opens_it() {
         let asked = (0..5).map(|n| ask(&mut calls, ms(30 * n), Micros::from_millis(1), answer));
         let changes: Vec<_> = asked.flatten().collect();
         assert_eq!(!changes.is_empty(), opens, "{answer:?}");
-        assert_eq!(calls.admit(ms(121)).err(), opens.then_some(StoreFailure::Open), "{answer:?}");
+        assert_eq!(
+            calls.admit(ms(121), FailsClosed).err(),
+            opens.then_some(StoreFailure::Open),
+            "{answer:?}"
+        );
     }
 }
 
@@ -130,9 +137,9 @@ fn a_call_that_is_shed_does_not_count_as_a_probe() {
         ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Refused));
     }
     // One from before is still under way when it is half open.
-    assert!(calls.congestion.try_acquire());
+    calls.congestion.acquire();
     for _ in 0..3 {
-        assert_eq!(calls.admit(ms(5_000)), Err(StoreFailure::Overload));
+        assert_eq!(calls.admit(ms(5_000), FailsClosed), Err(StoreFailure::Overload));
     }
     calls.congestion.release(ms(5_000), None);
     assert_eq!(
@@ -144,7 +151,7 @@ fn a_call_that_is_shed_does_not_count_as_a_probe() {
 #[test]
 fn a_call_of_which_nothing_was_noted_was_not_made() {
     let mut calls = calls(8);
-    let call = calls.admit(ms(0)).expect("it is closed");
+    let call = calls.admit(ms(0), FailsClosed).expect("it is closed");
     assert_eq!(call.outcome(), breaker::CallOutcome::NotSent);
     assert_eq!(calls.end(ms(29), call), None);
     assert_eq!(calls.state(ms(29)).calls, 0);
@@ -153,7 +160,7 @@ fn a_call_of_which_nothing_was_noted_was_not_made() {
 #[test]
 fn of_a_call_that_is_made_twice_the_second_answer_counts() {
     let mut calls = calls(8);
-    let mut call = calls.admit(ms(0)).expect("it is closed");
+    let mut call = calls.admit(ms(0), FailsClosed).expect("it is closed");
     call.note(Micros::from_millis(2), Ok(()));
     call.note(Micros::from_millis(3), Err(StoreFailure::Broken));
     assert_eq!((call.outcome(), call.took), (breaker::CallOutcome::Failed, None));
@@ -166,4 +173,46 @@ fn what_was_not_sent_is_certainly_not_done() {
         let Err(failure) = answer else { continue };
         assert_eq!(failure.was_not_applied(), !may_be_done, "{failure:?}");
     }
+}
+
+/// Admits calls until one is shed.
+fn fill(calls: &mut CallAdmission, priority: CallPriority) -> Vec<CallPermit> {
+    core::iter::from_fn(|| calls.admit(ms(0), priority).ok()).collect()
+}
+
+#[test]
+fn batches_are_shed_first_and_checks_that_fail_closed_last() {
+    let admitted = |order: [CallPriority; 4]| {
+        let mut calls = calls(8_192);
+        order.map(|priority| fill(&mut calls, priority).len())
+    };
+    assert_eq!(admitted([Batch, FailsOpen, FailsClosed, Background]), [128, 64, 64, 32]);
+    assert_eq!(admitted([Background, Batch, FailsOpen, FailsClosed]), [128, 0, 64, 64]);
+    assert_eq!(admitted([FailsClosed, FailsOpen, Batch, Background]), [256, 0, 0, 32]);
+}
+
+#[test]
+fn background_calls_get_their_share_again() {
+    let mut calls = calls(8_192);
+    let _checks = fill(&mut calls, FailsClosed);
+    for call in fill(&mut calls, Background) {
+        calls.end(ms(1), call);
+    }
+    assert_eq!(fill(&mut calls, Background).len(), 32);
+}
+
+#[test]
+fn batches_keep_the_queue_far_shorter_than_the_timeout() {
+    // The store takes 50 µs for each call in its queue.
+    let (mut calls, mut now, mut longest) = (calls(8_192), ms(0), 0);
+    for _ in 0..2_000 {
+        let round = fill(&mut calls, Batch);
+        let took = Micros(50 * round.len() as u64);
+        (now, longest) = (now + took, longest.max(took.as_millis()));
+        for mut call in round {
+            call.note(took, Ok(()));
+            calls.end(now, call);
+        }
+    }
+    assert_eq!(longest, 11);
 }

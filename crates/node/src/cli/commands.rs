@@ -115,7 +115,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
             }
         };
         let reload = async || hangup.recv().await.is_some();
-        server.run(stop, reload).await.map_err(stopped_by)
+        Box::pin(server.run(stop, reload)).await.map_err(stopped_by)
     });
     // A thread may still read a file from a disk that does not answer. It must not delay the process.
     runtime.shutdown_timeout(LAST_READS_MAX);

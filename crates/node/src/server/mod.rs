@@ -387,7 +387,7 @@ impl Server {
         let admin = tokio::spawn(api::admin::serve(admin, view.clone(), operators, rest));
         let calls = {
             let (view, stop) = (Arc::clone(&view), until(upkeep_stopped.clone()));
-            async move { store_calls::run(&view, stop).await }
+            async move { Box::pin(store_calls::run(&view, stop)).await }
         };
         let upkeep = {
             let (limiter, store, view, config) =
@@ -415,7 +415,7 @@ impl Server {
                 }
             }
         };
-        let exchange = peers.run(until(rest_stopped));
+        let exchange = Box::pin(peers.run(until(rest_stopped)));
         let asked = watch::Sender::new(());
         let policies = Box::pin(policies::keep_current(asked.subscribe(), &view));
         let mut descriptors =

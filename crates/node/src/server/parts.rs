@@ -92,6 +92,7 @@ pub(super) fn redis_settings(redis: &config::RedisConfig) -> Result<RedisSetting
             breaker: redis.breaker,
             calls_max: redis.calls_max,
             timeout: clock::span(redis.timeout),
+            ..CallAdmissionSettings::default()
         },
     })
 }
@@ -132,6 +133,9 @@ pub(super) fn membership_config(
     }
 }
 
+/// The most checks whose refusal a node with Redis remembers.
+const REFUSALS_MAX: usize = 16_384;
+
 pub(super) fn engine_settings(config: &NodeConfig, session: &Session) -> EngineSettings {
     let mut settings = EngineSettings::new(session.clone());
     settings.accounts_max = config.counts_max;
@@ -140,6 +144,7 @@ pub(super) fn engine_settings(config: &NodeConfig, session: &Session) -> EngineS
         settings.cached_max = 0;
     }
     if let config::StoreBackend::Redis(redis) = &config.store {
+        settings.refusals_max = REFUSALS_MAX;
         settings.call_max = Some(clock::span(redis.timeout));
         settings.fence = clock::span(redis.fence);
         if redis.url.is_spread() {

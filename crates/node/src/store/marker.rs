@@ -25,6 +25,11 @@ pub(in crate::store) struct Marker {
 }
 
 impl Marker {
+    /// How the text of a marker begins. An empty `history` is an unknown one.
+    pub(in crate::store) fn start(history: &str, epoch: StoreEpoch) -> String {
+        format!("2 {} {epoch} ", if history.is_empty() { "0" } else { history })
+    }
+
     /// The text that is stored in Redis.
     pub(in crate::store) fn to_text(&self) -> String {
         let Self { history, epoch, roster } = self;
@@ -33,8 +38,8 @@ impl Marker {
         let newest = facts.shares.newest();
         let opens = opens.map_or(0, |opens| opens.0 + 1);
         let whole = u8::from(roster.is_whole());
-        let mut text =
-            format!("2 {history} {epoch} {opens} {whole} {} {} ", newest.epoch.0, newest.from.0);
+        let mut text = Self::start(history, *epoch);
+        let _ = write!(text, "{opens} {whole} {} {} ", newest.epoch.0, newest.from.0);
         for member in members {
             let _ = write!(text, "{} ", member.0);
         }

@@ -3,12 +3,12 @@
 //! A store carries out commands of the core, each as one atomic step. `tests/tests/store_contract.rs` runs one
 //! suite over every implementation, and compares Redis with the memory store on random commands.
 
-use std::fmt;
+use std::{fmt, sync::Arc, time::Duration};
 
 use tidegate_core::{
-    ids::{CallerHasher, Secret, Session, StoreEpoch},
+    ids::{Caller, CallerHasher, Secret, Session, StoreEpoch},
     store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
-    store_guard::CallAdmissionStatus,
+    store_guard::{CallAdmissionStatus, CallPriority},
     time::StoreTime,
 };
 
@@ -18,8 +18,7 @@ pub use guard::{Permit, StoreAccess};
 pub use memory::MemoryStore;
 pub(crate) use redis::{LuaScript, SideConnection, StaticScript};
 pub use redis::{
-    RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, STEP_SCRIPT,
-    ServerFindings, hash_tag,
+    RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, ServerFindings, hash_tag,
 };
 pub use rights_safety::UnsafeForRights;
 pub use throttled_log::ThrottledLog;
@@ -45,7 +44,7 @@ pub enum Store {
     /// In this process.
     Memory(MemoryStore),
     /// Shared by the nodes of the region: one server, or several behind a proxy or in a Redis Cluster.
-    Redis(Box<RedisStore>),
+    Redis(Arc<RedisStore>),
 }
 
 impl Store {
@@ -71,8 +70,8 @@ impl Store {
         }
     }
 
-    /// Requests a permit for a command; `None` if it needs none. `before` is the permit of a call that ends now: the new
-    /// one takes its place.
+    /// Requests a permit for a command; `None` if it needs none. `before` is a permit that is unused, or whose call
+    /// ends now: the new call takes its place.
     ///
     /// # Errors
     ///
@@ -80,10 +79,25 @@ impl Store {
     pub fn admit(
         &self,
         command: &StoreCommand,
+        priority: CallPriority,
         before: Option<Permit>,
     ) -> Result<Option<Permit>, StoreError> {
         let access = self.access(command)?;
-        access.map(|access| access.admit(before)).transpose()
+        access.map(|access| access.admit(priority, before)).transpose()
+    }
+
+    /// Waits for room for a check of a batch, at the server of one of its callers. `None` if it needs no permit.
+    ///
+    /// # Errors
+    ///
+    /// Why the check may not be sent, such as that there was no room `within` this time.
+    pub async fn admit_in_turn(
+        &self,
+        caller: Option<Caller>,
+        within: Duration,
+    ) -> Result<Option<Permit>, StoreError> {
+        let (Self::Redis(redis), Some(caller)) = (self, caller) else { return Ok(None) };
+        redis.access_of(caller)?.admit_in_turn(within).await.map(Some)
     }
 
     /// Why a command cannot be sent, where there is no connection yet.

@@ -112,6 +112,7 @@ impl<G: GuardFamily> Engine<G> {
     /// the node: the region has carried it out. `is_origin`: the operator has requested it of this node. Returns false if
     /// there are too many.
     pub fn reset_caller(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
+        self.refusals.note_refund(now, &Key { caller: reset.caller, limit: reset.limit });
         let cluster = self.cluster_time(now);
         let age = cluster.since(reset.at);
         let is_from_before = age > now.since(self.began);

@@ -27,6 +27,7 @@ mod hostile;
 mod idle;
 mod meters;
 mod refund;
+mod refusals;
 mod replicate;
 mod reserve;
 mod reset;

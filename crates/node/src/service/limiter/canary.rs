@@ -190,7 +190,7 @@ impl Limiter {
                 options: &options,
                 span: None,
             };
-            if let Ok((old, None)) = limiter.decide(&check, inner.deadline).await {
+            if let Ok((old, None)) = limiter.decide(&check, Ok(None), inner.deadline).await {
                 inner.canary.tally.lock().count(&callers, is_refused_new, !old.allowed);
             }
         });

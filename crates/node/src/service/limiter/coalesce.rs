@@ -14,7 +14,7 @@ use tidegate_core::{
     ids::Key,
     policy::PolicySet,
     store::{CoalescedCommands, StoreCommand, StoreReply},
-    store_guard::StoreFailure,
+    store_guard::{CallPriority, StoreFailure},
 };
 use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 
@@ -56,6 +56,7 @@ struct CheckBatch {
     commands: CoalescedCommands<BatchedCheck>,
     /// The policies that they were planned with.
     policies: Arc<PolicySet>,
+    priority: CallPriority,
 }
 
 struct BatchedCheck {
@@ -78,7 +79,7 @@ pub(super) struct CallSlot {
     inner: Arc<LimiterInner>,
     key: Key,
     /// Reused from one call to the next.
-    permit: Option<Permit>,
+    pub(super) permit: Option<Permit>,
     /// Whether the last check was refused.
     refused: bool,
 }
@@ -145,8 +146,9 @@ impl KeyQueue {
             return Err(next);
         }
         let (command, member) = *next;
+        let priority = member.ticket.priority();
         let commands = CoalescedCommands::new(command, member, self.refused);
-        self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies) });
+        self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies), priority });
         Ok(())
     }
 }
@@ -179,8 +181,12 @@ impl Drop for CallSlot {
 
 impl CallSlot {
     /// Gets a permit for the next call, in place of the previous one.
-    pub(super) fn acquire_permit(&mut self, command: &StoreCommand) -> Result<(), StoreError> {
-        self.permit = self.inner.store.admit(command, self.permit.take())?;
+    pub(super) fn acquire_permit(
+        &mut self,
+        command: &StoreCommand,
+        priority: CallPriority,
+    ) -> Result<(), StoreError> {
+        self.permit = self.inner.store.admit(command, priority, self.permit.take())?;
         Ok(())
     }
 
@@ -213,7 +219,7 @@ impl CallSlot {
     }
 
     /// Sends calls until all checks of a batch are answered, or wait again.
-    async fn run_batch(&mut self, CheckBatch { mut commands, policies }: CheckBatch) {
+    async fn run_batch(&mut self, CheckBatch { mut commands, policies, priority }: CheckBatch) {
         if commands.len() > 1 {
             self.inner.metrics.count_coalesced(commands.len());
         }
@@ -223,13 +229,17 @@ impl CallSlot {
                 self.conclude(&policies, member, Err(StoreFailure::Timeout.into()));
             }
             let Some(command) = commands.next_command() else { break };
-            let answer = match self.acquire_permit(&command) {
+            let answer = match self.acquire_permit(&command, priority) {
                 Ok(()) => self.inner.call_with("check", &command, &mut self.permit).await.0,
                 Err(why) => Err(why),
             };
             match answer {
                 Ok(reply) => {
-                    for (member, reply) in commands.handle(&reply) {
+                    let is_admission = matches!(reply, StoreReply::Done { admitted: true, .. });
+                    for (mut member, reply) in commands.handle(&reply) {
+                        if is_admission {
+                            member.ticket.note_derived_reply();
+                        }
                         self.conclude(&policies, member, Ok(reply));
                     }
                 }
@@ -278,7 +288,7 @@ impl CallSlot {
             let (command, BatchedCheck { ticket, answer }) = *apart;
             let inner = Arc::clone(&self.inner);
             tokio::spawn(async move {
-                let _ = answer.send(inner.run_if_admitted("check", command, ticket).await);
+                let _ = answer.send(inner.run_if_admitted("check", command, ticket, None).await);
             });
         }
     }

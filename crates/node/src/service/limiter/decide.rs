@@ -29,6 +29,10 @@ use crate::{
 /// How long a client waits for a store's reply that is being evaluated when its deadline passes.
 const EVALUATION_MAX: Duration = Duration::from_millis(1);
 
+/// The permit that a check of a batch has waited for, or why it got none. Other checks have `Ok(None)`, and request
+/// their permits when they are planned.
+pub(super) type EarlyPermit = Result<Option<Permit>, StoreError>;
+
 /// A check to decide.
 #[derive(Clone, Copy)]
 pub(super) struct PendingCheck<'a> {
@@ -54,12 +58,13 @@ impl Limiter {
     pub(super) async fn decide(
         &self,
         check: &PendingCheck<'_>,
+        permit: EarlyPermit,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
         match &*self.0.store {
             Store::Memory(store) => self.decide_in_memory(store, check),
             // Boxed, since this future is large. Otherwise checks of the memory store would have to copy it too.
-            Store::Redis(_) => Box::pin(self.decide_within(check, deadline)).await,
+            Store::Redis(_) => Box::pin(self.decide_within(check, permit, deadline)).await,
         }
     }
 
@@ -98,10 +103,11 @@ impl Limiter {
     async fn decide_within(
         &self,
         check: &PendingCheck<'_>,
+        permit: EarlyPermit,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
         let early = EarlyAnswer::default();
-        let deciding = self.decide_by_redis(check, &early);
+        let deciding = self.decide_by_redis(check, permit, &early);
         let mut deciding = pin!(deciding);
         let mut deadline = Instant::now() + deadline;
         loop {
@@ -150,6 +156,7 @@ impl Limiter {
     async fn decide_by_redis(
         &self,
         check: &PendingCheck<'_>,
+        permit: EarlyPermit,
         early: &EarlyAnswer,
     ) -> Result<LimiterDecision, CheckError> {
         let (inner, purpose, op) = (&self.0, check.purpose, op_of(check.purpose));
@@ -162,9 +169,10 @@ impl Limiter {
         // Ends when the store has answered, or when the client is answered without it.
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         ticket.allow_early_answer(early.clone());
-        let on_one_server = match inner.store.access(&command) {
-            Ok(access) => access.is_some(),
-            Err(why) => return Ok(inner.without_store(ticket, why)),
+        // A check keeps a permit that its own call does not use until it is answered, so that batches stay bounded.
+        let (on_one_server, mut permit) = match (inner.store.access(&command), permit) {
+            (Ok(access), Ok(permit)) => (access.is_some(), permit),
+            (Err(why), _) | (_, Err(why)) => return Ok(inner.without_store(ticket, why)),
         };
         let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
         let role = if coalesces {
@@ -178,12 +186,13 @@ impl Limiter {
         let answered = match role {
             CoalesceRole::Follower(answer) => answer.await.ok(),
             CoalesceRole::Alone(command, ticket) => {
-                let inner = Arc::clone(inner);
-                let call = async move { inner.run_if_admitted(op, command, ticket).await };
+                let (inner, permit) = (Arc::clone(inner), permit.take_if(|_| on_one_server));
+                let call = async move { inner.run_if_admitted(op, command, ticket, permit).await };
                 Uncancellable::new(call).await
             }
             CoalesceRole::Leader(mut slot, command, ticket) => {
-                match slot.acquire_permit(&command) {
+                slot.permit = permit;
+                match slot.acquire_permit(&command, ticket.priority()) {
                     Err(why) => return Ok(inner.without_store(ticket, why)),
                     Ok(()) => Uncancellable::new(slot.run_one(op, command, ticket)).await,
                 }
@@ -204,8 +213,9 @@ impl LimiterInner {
         op: &'static str,
         command: StoreCommand,
         ticket: CheckTicket,
+        permit: Option<Permit>,
     ) -> Result<LimiterDecision, CheckError> {
-        match self.store.admit(&command, None) {
+        match self.store.admit(&command, ticket.priority(), permit) {
             Ok(mut permit) => self.run_check(op, command, ticket, &mut permit).await,
             Err(why) => Ok(self.without_store(ticket, why)),
         }

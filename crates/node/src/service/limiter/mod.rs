@@ -18,13 +18,14 @@ use tidegate_core::{
     ids::{Caller, Secret},
     policy::{Attributes, CheckBudget, PolicySet},
     store::{StoreCommand, StoreReply},
+    store_guard::{CallPriority, StoreFailure},
     time::{Micros, MonoTime},
 };
 use tokio::sync::Notify;
 
 use canary::CanaryComparison;
 use coalesce::CheckCoalescer;
-use decide::PendingCheck;
+use decide::{EarlyPermit, PendingCheck};
 
 use super::{
     BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
@@ -201,13 +202,60 @@ impl Limiter {
         true
     }
 
-    /// Runs a command that is no check, under the same guard as checks.
+    /// Runs a background command, under the same guard as checks.
     pub async fn run_upkeep(
         &self,
         op: &'static str,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
-        self.0.call(op, command).await
+        self.0.call(op, CallPriority::Background, command).await
+    }
+
+    /// Decides a check, and records the result. `waited` is the part of its deadline that it has waited for `permit`.
+    async fn check_with(
+        &self,
+        request: CheckRequest<'_>,
+        permit: EarlyPermit,
+        waited: Duration,
+    ) -> Result<Decision, CheckError> {
+        let inner = &self.0;
+        let span = request.begin_span();
+        let check = PendingCheck {
+            now: inner.clock.now(),
+            subjects: &request.subjects(),
+            purpose: Purpose::Charge,
+            options: &self.options_of(&request),
+            span: span.as_ref(),
+        };
+        let deadline = self.deadline_of(&request).saturating_sub(waited);
+        let result = self.decide(&check, permit, deadline).await;
+        self.observe(&request, &check, &result, inner.clock.now());
+        result.map(|(decision, _)| decision)
+    }
+
+    /// Decides a check of a batch when the store has room for it (backpressure). It waits before it is planned, since a
+    /// command expires. After one check of a batch has waited in vain, the others do not wait.
+    async fn check_in_turn(
+        &self,
+        request: CheckRequest<'_>,
+        caller: Option<Caller>,
+        has_waited_in_vain: &AtomicBool,
+    ) -> Result<Decision, CheckError> {
+        let (inner, began) = (&self.0, self.0.clock.now());
+        // The rest of the deadline is for the call.
+        let patience = self.deadline_of(&request) * 2 / 3;
+        let may_wait = !has_waited_in_vain.load(Ordering::Relaxed);
+        let within = if may_wait { patience } else { Duration::ZERO };
+        let permit = inner.store.admit_in_turn(caller, within).await;
+        if permit.as_ref().is_err_and(|why| why.kind == StoreFailure::Overload) {
+            has_waited_in_vain.store(true, Ordering::Relaxed);
+        }
+        let waited = clock::duration(inner.clock.now().since(began)).min(patience);
+        self.check_with(request, permit, waited).await
+    }
+
+    fn deadline_of(&self, request: &CheckRequest<'_>) -> Duration {
+        request.deadline.map_or(self.0.deadline, |own| own.min(self.0.deadline))
     }
 
     /// The options of a request, as the engine takes them.
@@ -260,9 +308,10 @@ impl LimiterInner {
     async fn call(
         &self,
         op: &'static str,
+        priority: CallPriority,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
-        let answer = match self.store.admit(command, None) {
+        let answer = match self.store.admit(command, priority, None) {
             Ok(mut permit) => self.call_with(op, command, &mut permit).await.0,
             Err(why) => Err(why),
         };
@@ -340,20 +389,11 @@ impl RateLimiter for Limiter {
         Self::policies(self)
     }
 
-    async fn check(&self, request: CheckRequest<'_>) -> Result<Decision, CheckError> {
-        let inner = &self.0;
-        let span = request.begin_span();
-        let check = PendingCheck {
-            now: inner.clock.now(),
-            subjects: &request.subjects(),
-            purpose: Purpose::Charge,
-            options: &self.options_of(&request),
-            span: span.as_ref(),
-        };
-        let deadline = request.deadline.map_or(inner.deadline, |own| own.min(inner.deadline));
-        let result = self.decide(&check, deadline).await;
-        self.observe(&request, &check, &result, inner.clock.now());
-        result.map(|(decision, _)| decision)
+    fn check(
+        &self,
+        request: CheckRequest<'_>,
+    ) -> impl Future<Output = Result<Decision, CheckError>> + Send {
+        self.check_with(request, Ok(None), Duration::ZERO)
     }
 
     async fn check_batch(
@@ -366,12 +406,14 @@ impl RateLimiter for Limiter {
             self.check_batch_in_memory(store, &secret, requests, limits).await
         } else {
             let callers = |index: usize| limits[index].keys().map(|key| key.caller).collect();
+            let has_waited_in_vain = &AtomicBool::new(false);
             let check = |index: usize| {
+                let caller = limits[index].keys().next().map(|key| key.caller);
                 let (request, steps) = (requests[index], steps[index]);
                 async move {
                     // The check is matched again.
                     batch::yield_for_steps(steps).await;
-                    self.check(request).await
+                    self.check_in_turn(request, caller, has_waited_in_vain).await
                 }
             };
             batch::run_in_order(requests.len(), callers, check).await
@@ -425,7 +467,7 @@ impl RateLimiter for Limiter {
             options: &options,
             span: None,
         };
-        let reading = self.decide(&check, self.0.deadline);
+        let reading = self.decide(&check, Ok(None), self.0.deadline);
         let (decision, failure) = reading.await.map_err(|error| match error {
             CheckError::Plan(error) => error,
             CheckError::IdempotencyMismatch | CheckError::IdempotencyKeyInBatch => {

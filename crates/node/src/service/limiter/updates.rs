@@ -4,7 +4,7 @@ use tidegate_core::{
     check::{CheckLimits, CheckOptions, CheckSubject, Reservation},
     engine::{CallerRefundResult, CallerRefundTicket, StoreResult, UpdateAnswer, UpdateStep},
     store::StoreCommand,
-    store_guard::StoreFailure,
+    store_guard::{CallPriority, StoreFailure},
 };
 
 use super::Limiter;
@@ -87,10 +87,10 @@ impl Limiter {
         if !self.has_started() {
             return Err(StoreFailure::Unreachable);
         }
-        let mut answer = self.run_upkeep(op, command).await;
+        let mut answer = self.0.call(op, CallPriority::FailsClosed, command).await;
         let may_be_done = |failure: &StoreError| !failure.kind.was_not_applied();
         if command.once.is_some() && answer.as_ref().is_err_and(may_be_done) {
-            answer = self.run_upkeep(op, command).await;
+            answer = self.0.call(op, CallPriority::FailsClosed, command).await;
         }
         answer.map_err(|failure| failure.kind)
     }
@@ -128,7 +128,11 @@ impl Limiter {
                     UpdateStep::Done(answer) => return Ok(*answer?),
                 };
                 let result = if limiter.has_started() {
-                    inner.call(op, &command).await.map_err(|failure| failure.kind)
+                    // An update that is shed is queued.
+                    inner
+                        .call(op, CallPriority::FailsOpen, &command)
+                        .await
+                        .map_err(|failure| failure.kind)
                 } else {
                     Err(StoreFailure::Unreachable)
                 };

@@ -34,42 +34,63 @@ pub(super) fn is_of_a_proxy(message: &str) -> bool {
     message.ends_with(" unknown") || OF_A_PROXY.iter().any(|words| message.contains(words))
 }
 
+/// Messages of Redis if the user, or the script, lacks a permission. Servers of version 6 have other words in scripts.
+const OF_PERMISSIONS: [&str; 3] =
+    ["NOPERM", "ACL failure in script", "The user executing the script can't"];
+
 /// Whether Redis refused since the user, or the script, lacks a permission.
 pub(super) fn is_permission_denied(error: &RedisError) -> bool {
-    let message = error.to_string();
-    // Messages about scripts, of servers of version 6 and of later ones.
-    let of_scripts = ["ACL failure in script", "The user executing the script can't"];
-    error.code() == Some("NOPERM") || of_scripts.iter().any(|words| message.contains(words))
+    error.code() == Some("NOPERM") || has_any(&error.to_string(), &OF_PERMISSIONS)
+}
+
+fn has_any(message: &str, list: &[&str]) -> bool {
+    list.iter().any(|words| message.contains(words))
 }
 
 impl StoreError {
     /// Converts an error, with the server's own text sanitized.
     pub(super) fn from_redis(error: &RedisError) -> Self {
         let message = error.to_string();
-        let clean = sanitize(&message);
-        let has = |list: &[&str]| list.iter().any(|words| message.contains(words));
         match error.kind() {
             _ if error.is_timeout() => StoreFailure::Timeout.into(),
             _ if error.is_connection_refusal() => StoreFailure::Unreachable.into(),
-            ErrorKind::Io => Self::new(StoreFailure::Broken, clean),
+            ErrorKind::Io => Self::new(StoreFailure::Broken, sanitize(&message)),
             // The answer is malformed; the command may have been carried out.
-            ErrorKind::Parse | ErrorKind::UnexpectedReturnType => Self::unreadable(clean),
-            _ if is_permission_denied(error) => Self::refused(format!(
-                "the user of `store.url` lacks a permission, see its ACL: {clean}"
-            )),
-            // The script reads everything before its first write, so an error means that nothing was written. The other
-            // errors are found before anything is sent.
-            _ if has(&OF_ONE_RECORD) => Self::new(StoreFailure::Record, clean),
-            _ if error.code() == Some("READONLY") || has(&["READONLY"]) => Self::of_replica(),
-            _ if error.code() == Some("OOM") || has(&["OOM "]) => {
-                Self::refused(format!("{FULL}: {clean}"))
+            ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
+                Self::unreadable(sanitize(&message))
             }
-            _ if is_of_a_proxy(&message) => Self::new(
-                StoreFailure::Broken,
-                format!("the proxy of `store.url` has no answer from its server: {clean}"),
-            ),
-            _ => Self::refused(login_mistake(error).map_or(clean, Into::into)),
+            _ if is_permission_denied(error) => Self::without_permission(&message),
+            _ if error.code() == Some("READONLY") => Self::of_replica(),
+            _ => match login_mistake(error) {
+                Some(mistake) => Self::refused(mistake.into()),
+                None => Self::of_message(&message),
+            },
         }
+    }
+
+    /// Converts the text of a server's error. A command reads everything before its first write, and Redis refuses
+    /// only a script's first write. So nothing was written, unless a permission was revoked while the node is connected.
+    pub(super) fn of_message(message: &str) -> Self {
+        let clean = sanitize(message);
+        if has_any(message, &OF_PERMISSIONS) {
+            Self::without_permission(message)
+        } else if has_any(message, &OF_ONE_RECORD) {
+            Self::new(StoreFailure::Record, clean)
+        } else if message.contains("READONLY") {
+            Self::of_replica()
+        } else if message.contains("OOM") {
+            Self::refused(format!("{FULL}: {clean}"))
+        } else if is_of_a_proxy(message) {
+            let reason = format!("the proxy of `store.url` has no answer from its server: {clean}");
+            Self::new(StoreFailure::Broken, reason)
+        } else {
+            Self::refused(clean)
+        }
+    }
+
+    fn without_permission(message: &str) -> Self {
+        let clean = sanitize(message);
+        Self::refused(format!("the user of `store.url` lacks a permission, see its ACL: {clean}"))
     }
 
     /// The server is a replica.

@@ -21,7 +21,7 @@ use crate::sanitize::sanitize;
 static INSPECT: StaticScript = StaticScript::new(|| LuaScript::new(include_str!("inspect.lua")));
 
 /// Each command that the scripts need, in a form that changes nothing.
-const NEEDED: [&str; 15] = [
+const NEEDED: [&str; 14] = [
     "GET KEY",
     "SET KEY - XX PXAT 1",
     "DEL KEY",
@@ -29,7 +29,6 @@ const NEEDED: [&str; 15] = [
     "EXPIRE KEY 1",
     "PTTL KEY",
     "HGET KEY -",
-    "HMGET KEY -",
     "HGETALL KEY",
     "HSCAN KEY 0",
     // Redis checks the permission before it finds the odd number of arguments.
@@ -231,7 +230,7 @@ fn lacks(permissions: &[String]) -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::redis::protocol::{STEP_SCRIPT, UPKEEP_SCRIPT};
+    use crate::store::redis::scripts::{STEP_SCRIPT, UPKEEP_SCRIPT};
 
     #[test]
     fn whatever_the_scripts_call_is_tried() {

@@ -10,7 +10,7 @@ use tidegate_core::{
     time::{Micros, MonoTime},
 };
 
-use super::protocol::CALLS_KEPT;
+use super::scripts::CALLS_KEPT;
 
 /// A node forgets its count well before the marker may.
 const REMEMBERED: Micros = Micros(CALLS_KEPT / 2);

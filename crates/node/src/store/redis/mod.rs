@@ -1,7 +1,7 @@
 //! The store on Redis. Only this module and the queue of webhooks use the Redis client.
 //!
 //! A single server, the primary of sentinels, a proxy and a Redis Cluster differ only in which server has a bucket of
-//! callers. One script per check, one shared connection per server, a deadline on every call. A broken connection is replaced, but no
+//! callers. One script for all checks, one shared connection per server, a deadline on every call. A broken connection is replaced, but no
 //! command is ever sent twice. A call that may have been carried out returns [`StoreFailure::Timeout`] or
 //! [`StoreFailure::Broken`], and its caller decides.
 
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
 use tidegate_core::{
-    ids::StoreEpoch,
+    ids::{Caller, StoreEpoch},
     store::{BUCKETS, CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
     store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
     time::{MonoTime, StoreTime},
@@ -36,6 +36,10 @@ use super::{
 };
 use crate::clock::{self, SystemClock};
 use address::{ClusterSeeds, ServerLocator};
+use batch::CommandQueue;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) use call::fuzz_reply;
+use call::{StepCall, StepResults};
 use cluster::ClusterRouter;
 use connection::RedisEndpoint;
 pub use inspect::ServerFindings;
@@ -46,11 +50,8 @@ pub use login::RedisLogin;
 use names::KeyNames;
 pub use names::hash_tag;
 use probe::PROBE_TIMEOUT;
-pub use protocol::STEP_SCRIPT;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(super) use protocol::fuzz_reply;
-use protocol::{STEP, UPKEEP};
 pub(crate) use script::{LuaScript, StaticScript};
+use scripts::{STEP, UPKEEP};
 use server::Server;
 pub(crate) use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
@@ -58,6 +59,8 @@ pub use url::RedisUrl;
 
 mod address;
 mod answer_limit;
+mod batch;
+mod call;
 mod cluster;
 mod connection;
 mod error;
@@ -76,12 +79,14 @@ mod renewal;
 mod role;
 mod roster;
 mod script;
+mod scripts;
 mod secret;
 mod server;
 mod side_connection;
 mod tls;
 mod two_phase;
 mod url;
+mod usual;
 
 /// Where Redis is, and how it is used.
 #[derive(Clone)]
@@ -142,12 +147,12 @@ impl Store {
             }
             RedisUrl::Cluster { seeds, login } => {
                 let seeds = ClusterSeeds::new(seeds, login, tls);
-                let topology = Topology::Cluster(ClusterRouter::new(seeds));
-                return Self::Redis(Box::new(RedisStore::new(settings, topology, clock)));
+                let topology = Topology::Cluster(Box::new(ClusterRouter::new(seeds)));
+                return Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)));
             }
         };
         let topology = Topology::at(server, &settings, clock);
-        Self::Redis(Box::new(RedisStore::new(settings, topology, clock)))
+        Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)))
     }
 }
 
@@ -169,8 +174,8 @@ pub struct RedisStore {
 /// Which server has which bucket.
 enum Topology {
     /// One address, and a connection to it for each bucket.
-    At(ServerLocator, Vec<Arc<Server>>),
-    Cluster(ClusterRouter),
+    At(Box<ServerLocator>, Vec<Arc<Server>>),
+    Cluster(Box<ClusterRouter>),
 }
 
 /// A part of the callers whose keys are on one server.
@@ -179,6 +184,7 @@ struct Bucket {
     /// Its slot in a Redis Cluster.
     slot: u16,
     ledger: CallLedger,
+    queue: CommandQueue,
 }
 
 /// A call of a script. It is built for the connection that it is sent over.
@@ -190,7 +196,7 @@ struct ScriptCall<'a> {
 impl Topology {
     fn at(locator: ServerLocator, settings: &RedisSettings, clock: SystemClock) -> Self {
         let server = |_| Arc::new(Server::new(settings.new_guard(clock)));
-        Self::At(locator, (0..settings.buckets()).map(server).collect())
+        Self::At(Box::new(locator), (0..settings.buckets()).map(server).collect())
     }
 }
 
@@ -222,7 +228,12 @@ impl RedisStore {
     fn new(settings: RedisSettings, topology: Topology, clock: SystemClock) -> Self {
         let bucket = |number| {
             let names = KeyNames::new(&settings.namespace, CallerBucket(number as u16));
-            Bucket { slot: cluster::slot_of(&names.marker), names, ledger: CallLedger::default() }
+            Bucket {
+                slot: cluster::slot_of(&names.marker),
+                names,
+                ledger: CallLedger::default(),
+                queue: CommandQueue::default(),
+            }
         };
         Self {
             buckets: (0..settings.buckets()).map(bucket).collect(),
@@ -255,9 +266,13 @@ impl RedisStore {
 
     /// Carries out one command. Callers must bound how many run at a time, by [`Store::admit`]. A command over several
     /// buckets passes the servers' guards by itself.
-    pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+    pub async fn apply(self: &Arc<Self>, command: &StoreCommand) -> Result<StoreReply, StoreError> {
         match self.bucket_of(command) {
-            Some(bucket) => self.step(bucket, command, self.settings.timeout()).await,
+            // Checks must not wait for merges, and a reading of the clock not for checks.
+            Some(bucket) if call::has_merges(command) || command.operations.is_empty() => {
+                Box::pin(self.step(bucket, command, self.settings.timeout())).await
+            }
+            Some(bucket) => self.step_in_batch(bucket, command, self.settings.timeout()).await,
             None => Box::pin(self.apply_two_phase(command)).await,
         }
     }
@@ -278,32 +293,48 @@ impl RedisStore {
         Ok(self.step(bucket, &StoreCommand::default(), self.settings.timeout()).await?.now())
     }
 
-    /// Carries out a command on the server that has a bucket.
+    /// Carries out a command in a call of its own.
     async fn step(
         &self,
         bucket: CallerBucket,
         command: &StoreCommand,
         within: Duration,
     ) -> Result<StoreReply, StoreError> {
-        let call =
-            ScriptCall { script: &STEP, build: &|link| self.step_call(bucket, command, link) };
-        self.read_step(bucket, command, &self.send(bucket, &call, within).await?)
+        self.steps(bucket, &[command], Instant::now() + within).await?.swap_remove(0)
     }
 
-    fn step_call(&self, bucket: CallerBucket, command: &StoreCommand, link: &RedisLink) -> Cmd {
-        let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
-        protocol::step_call(names, link, &self.node, ledger.claim(self.clock.now()), command)
-    }
-
-    fn read_step(
+    /// Carries out commands in one call, on the server that has their bucket.
+    async fn steps(
         &self,
         bucket: CallerBucket,
-        command: &StoreCommand,
+        commands: &[&StoreCommand],
+        until: Instant,
+    ) -> Result<StepResults, StoreError> {
+        let steps = StepCall::new(commands);
+        let call =
+            ScriptCall { script: &STEP, build: &|link| self.step_call(bucket, &steps, link) };
+        let results = self.read_steps(bucket, &steps, &self.send(bucket, &call, until).await?)?;
+        // A command's own error may show that the server has become a replica.
+        if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
+            self.server_of(bucket).iter().for_each(|server| server.handle_command_failure(error));
+        }
+        Ok(results)
+    }
+
+    fn step_call(&self, bucket: CallerBucket, steps: &StepCall<'_>, link: &RedisLink) -> Cmd {
+        let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
+        steps.build(names, link, &self.node, ledger.claim(self.clock.now()))
+    }
+
+    fn read_steps(
+        &self,
+        bucket: CallerBucket,
+        steps: &StepCall<'_>,
         answer: &Value,
-    ) -> Result<StoreReply, StoreError> {
-        let (calls, reply) = protocol::read_answer(command, answer)?;
-        self.buckets[bucket.index()].ledger.note(self.clock.now(), reply.epoch(), calls);
-        Ok(reply)
+    ) -> Result<StepResults, StoreError> {
+        let reply = steps.read(answer)?;
+        self.buckets[bucket.index()].ledger.note(self.clock.now(), reply.epoch, reply.calls);
+        Ok(reply.results)
     }
 
     /// Runs an operation of `upkeep.lua` on the server that has a bucket. `keys` follow the marker.
@@ -322,7 +353,7 @@ impl RedisStore {
         };
         let (call, within) =
             (ScriptCall { script: &UPKEEP, build: &build }, self.settings.timeout());
-        let answer = self.send(bucket, &call, PROBE_TIMEOUT.max(within)).await?;
+        let answer = self.send(bucket, &call, Instant::now() + PROBE_TIMEOUT.max(within)).await?;
         T::from_redis_value(answer).map_err(|error| StoreError::from_redis(&error.into()))
     }
 
@@ -331,9 +362,8 @@ impl RedisStore {
         &self,
         bucket: CallerBucket,
         call: &ScriptCall<'_>,
-        within: Duration,
+        until: Instant,
     ) -> Result<Value, StoreError> {
-        let until = Instant::now() + within;
         match &self.topology {
             Topology::At(_, servers) => {
                 let answer = call.send(&servers[bucket.index()], false, until).await?;
@@ -393,12 +423,17 @@ impl RedisStore {
         self.bucket_of(command).map(|bucket| Ok(self.server_of(bucket)?.access())).transpose()
     }
 
+    /// The guard of the server that has a caller's records.
+    pub(super) fn access_of(&self, caller: Caller) -> Result<StoreAccess, StoreError> {
+        Ok(self.server_of(CallerBucket::of(caller, self.buckets.len()))?.access())
+    }
+
     /// The state of all guards together: open if one is, and the sums of their counts.
     pub(super) fn guard_state(&self) -> CallAdmissionStatus {
         let each =
             self.servers().into_iter().map(|server| server.guard.state(server.is_reachable()));
         each.reduce(guard::combined)
-            .unwrap_or_else(|| self.settings.new_guard(self.clock).state(false))
+            .unwrap_or_else(|| Arc::new(self.settings.new_guard(self.clock)).state(false))
     }
 
     /// Whether any server has answered its last probe.

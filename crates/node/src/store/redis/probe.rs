@@ -18,9 +18,11 @@ use tracing::{info, warn};
 use super::{
     RedisStore, StoreError, Topology,
     address::ServerLocator,
+    call::StepCall,
     connection::RedisConnection,
     inspect::{self, ServerRole},
     link::{ConnectionManager, RedisLink},
+    scripts::STEP,
     server::{Server, ServerStatus},
 };
 use crate::store::{
@@ -164,11 +166,13 @@ impl RedisStore {
 
     /// Runs an empty step, which begins an epoch if the bucket has lost anything.
     async fn read_epoch(&self, bucket: CallerBucket, link: &RedisLink) -> Result<(), StoreError> {
-        let command = StoreCommand::default();
-        let call = self.step_call(bucket, &command, link);
-        let answer = super::protocol::STEP.send(&link.connection, &call, false).await;
-        let answer = answer.map_err(|error| StoreError::from_redis(&error))?;
-        self.read_step(bucket, &command, &answer).map(drop)
+        let (command, sent_at) = (StoreCommand::default(), time::Instant::now());
+        let steps = StepCall::new(&[&command]);
+        let answer =
+            STEP.send(&link.connection, &self.step_call(bucket, &steps, link), false).await;
+        self.read_steps(bucket, &steps, &answer.map_err(|error| StoreError::from_redis(&error))?)?;
+        self.buckets[bucket.index()].queue.note_round_trip(sent_at.elapsed());
+        Ok(())
     }
 
     fn log_state(&self, server: Option<&str>, error: Option<StoreError>) {

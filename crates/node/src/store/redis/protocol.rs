@@ -1,193 +1,50 @@
-//! What is sent to the Redis script, and how its replies are read.
-//!
-//! The numbers that both sides know are in one table, which also writes the first lines of the script.
+//! Any command as the script's general step takes it, and its reply. `step/general/step.lua` describes both.
 
-use redis::{Cmd, Value};
 use tidegate_core::{
-    algorithm::{self, Bucket, Level, LimitStatus, Renewal, Rule},
-    ids::{Key, RegionNumber, StoreEpoch},
+    algorithm::{Bucket, Level, LimitStatus, Renewal, Rule},
+    ids::{Key, StoreEpoch},
     store::{
-        self, Access, Basis, CommandAnswer, Counts, HoldStatus, HoldTerms, Idempotency,
+        Access, Basis, CommandAnswer, Counts, HoldStatus, HoldTerms, Idempotency,
         IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress, ProgressChange, Record,
         RenewalRequest, RightsRequest, RightsState, StoreCommand, StoreReply, Work,
     },
     time::{Micros, StoreTime, WindowId},
 };
 
-#[cfg(any(test, feature = "fuzzing"))]
-use super::answer_limit;
+#[allow(clippy::wildcard_imports, reason = "nearly all numbers of the script")]
+use super::scripts::*;
 use super::{
-    StoreError,
-    link::RedisLink,
-    names::{KeyNames, PartNumber},
     pack::{Packer, Unpacker},
     record::{entry_numbers, read_record},
-    script::{LuaScript, StaticScript},
 };
 
-/// Defines each number as a constant of this module, and as a local of the script.
-macro_rules! numbers_of_the_script {
-    ($($(#[$comment:meta])* $name:ident = $value:literal;)*) => {
-        $($(#[$comment])* pub(super) const $name: u64 = $value;)*
-
-        /// The script that carries out a command: the Lua translation of the core's `step`.
-        pub const STEP_SCRIPT: &str = concat!(
-            $("local ", stringify!($name), " = ", $value, "\n",)*
-            "\n", include_str!("clock.lua"),
-            "\n", include_str!("step/arguments.lua"),
-            "\n", include_str!("step/epoch.lua"),
-            "\n", include_str!("part.lua"),
-            "\n", include_str!("step/parts.lua"),
-            "\n", include_str!("step/records.lua"),
-            "\n", include_str!("step/entries.lua"),
-            "\n", include_str!("step/sliding_window.lua"),
-            "\n", include_str!("step/bucket.lua"),
-            "\n", include_str!("step/charges.lua"),
-            "\n", include_str!("step/sliding_log.lua"),
-            "\n", include_str!("step/meters.lua"),
-            "\n", include_str!("step/merge.lua"),
-            "\n", include_str!("step/counts.lua"),
-            "\n", include_str!("step/holds.lua"),
-            "\n", include_str!("step/rights.lua"),
-            "\n", include_str!("step/drafts.lua"),
-            "\n", include_str!("step/idempotency.lua"),
-            "\n", include_str!("step/step.lua"),
-        );
-
-        /// The script for rosters, pages of records, and the secret.
-        pub(super) const UPKEEP_SCRIPT: &str = concat!(
-            $("local ", stringify!($name), " = ", $value, "\n",)*
-            "\n", include_str!("clock.lua"),
-            "\n", include_str!("part.lua"),
-            "\n", include_str!("upkeep.lua"),
-        );
-    };
-}
-
-numbers_of_the_script! {
-    // An operation's work.
-    PEEK = 0;
-    CHARGE = 1;
-    LIFT = 2;
-    TRANSFER = 3;
-    REFUND = 4;
-    SETTLE = 5;
-    RESTORE = 6;
-    CONFIRM = 7;
-    REPORT = 8;
-    EXTEND = 9;
-    MERGE = 10;
-    REFRESH = 11;
-
-    // An operation's basis. A meter in a record begins with SLIDING_LOG, BUCKET or RENEWAL.
-    COUNT = 0;
-    SLIDING_WINDOW = 1;
-    SLIDING_LOG = 2;
-    BUCKET = 3;
-    PLACES = 4;
-    RIGHTS = 5;
-    RENEWAL = 6;
-
-    // How a hold ends that is not settled; also in records.
-    EXPIRY_REFUND = 0;
-    EXPIRY_ROLLBACK = 1;
-    EXPIRY_CHARGE = 2;
-
-    // The first number of a reply, unless it is 1 for an admitted command, or 0 for a refused one.
-    WRONG_WINDOW = 2;
-    REPEATED = 3;
-    IDEMPOTENCY_MISMATCH = 4;
-
-    // The detail of an operation's reply: none, a status, or whether the store lets a request under rights spend.
-    NO_DETAIL = 0;
-    STATUS = 1;
-    OPEN = 2;
-    CLOSED = 3;
-    NOT_ADMITTED = 4;
-
-    // The first number of a record.
-    RECORD_VERSION = 8;
-    /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
-    CALLS_KEPT = 7_200_000_000;
-
-    // Constants of the core.
-    OWN_REGION = 0;
-    ALL_EPOCHS = 0;
-    ENTRIES_MAX = 64;
-    HOLDS_MAX = 1_000;
-    COUNT_MAX = 9_007_199_254_740_991;
-    EPOCHS_APART = 1;
-    DRAINS_MAX = 345_600_000_000_000;
-    LOG_ENTRIES_MAX = 1_000;
-}
-
-const _: () = assert!(
-    OWN_REGION == RegionNumber::OWN.0 as u64
-        && ALL_EPOCHS == store::EpochTag::ALL.0 as u64
-        && ENTRIES_MAX == store::ENTRIES_MAX as u64
-        && HOLDS_MAX == store::HOLDS_MAX as u64
-        && COUNT_MAX == store::COUNT_MAX
-        && EPOCHS_APART == StoreEpoch::APART
-        && DRAINS_MAX == algorithm::DRAINS_MAX.0
-        && LOG_ENTRIES_MAX == algorithm::LOG_QUANTITY_MAX,
-    "the script has other constants than the core"
-);
-
-pub(super) static STEP: StaticScript = StaticScript::new(|| LuaScript::new(STEP_SCRIPT));
-pub(super) static UPKEEP: StaticScript = StaticScript::new(|| LuaScript::new(UPKEEP_SCRIPT));
-
-/// Room for an operation, or for what comes before the first, in bytes. Few need more.
-const USUAL_BYTES: usize = 112;
-/// The keys before those of records: the marker, and the list of hashes.
-const FIRST_KEYS: usize = 2;
-
-/// Builds a call of the step: a command whose records are in one bucket. `node` names this node in the marker, and
-/// `claim` is its [claim](super::ledger::CallLedger::claim).
-pub(super) fn step_call(
-    names: &KeyNames,
-    link: &RedisLink,
-    node: &[u8],
-    claim: [u64; 2],
-    command: &StoreCommand,
-) -> Cmd {
-    let operations = &command.operations;
-    let has_merges = operations.first().is_some_and(|first| first.work == Work::Merge);
-    let once = command.once.as_ref().filter(|_| !operations.is_empty() && !has_merges);
-    // `step/arguments.lua` describes this list.
-    let mut list = Packer::with_capacity((1 + operations.len()) * USUAL_BYTES);
-    list.list(5 + operations.len());
-    list.bytes(link.history.load().as_bytes());
-    list.bytes(node);
-    list.numbers(&claim);
-    match once {
-        Some(once) => pack_idempotency(&mut list, once, command),
-        None => list.numbers(&[0]),
-    }
-    let mut keys: Vec<Key> = Vec::with_capacity(operations.len());
-    let pack = if has_merges { pack_merge } else { pack_operation };
-    // The idempotency record comes before the hashes, and Lua counts from one.
-    let first = FIRST_KEYS + usize::from(once.is_some()) + 1;
-    for operation in operations {
+/// Writes a command without merges, and returns its distinct records. Their hashes must be the script's keys from `first`
+/// on, followed by the idempotency record.
+pub(super) fn pack_command(list: &mut Packer, first: u64, command: &StoreCommand) -> Vec<Key> {
+    let mut keys: Vec<Key> = Vec::with_capacity(command.operations.len());
+    let place_of = |operation: &Operation| {
         let known = keys.iter().position(|key| *key == operation.key);
         let place = known.unwrap_or_else(|| {
             keys.push(operation.key);
             keys.len() - 1
         });
-        pack(&mut list, (first + place) as u64, operation);
+        first + place as u64
+    };
+    let places: Vec<_> = command.operations.iter().map(place_of).collect();
+    list.list(1 + places.len());
+    match &command.once {
+        Some(once) => pack_idempotency(list, first + keys.len() as u64, once, command),
+        None => list.numbers(&[0]),
     }
-    let (list, count) = (list.into_bytes(), first - 1 + keys.len() + usize::from(!link.has_time));
-    let mut call = STEP.call(count, list.len() + count * (names.marker.len() + 8));
-    call.arg(&names.marker).arg(&names.parts);
-    call.arg(once.zip(keys.first()).map(|(once, key)| names.request(key, &once.id)));
-    for key in &keys {
-        call.arg(names.part(PartNumber::of(key)));
+    for (place, operation) in places.into_iter().zip(&command.operations) {
+        pack_operation(list, place, operation);
     }
-    call.arg((!link.has_time).then_some(&names.clock)).arg(list);
-    call
+    keys
 }
 
-fn pack_idempotency(list: &mut Packer, once: &Idempotency, command: &StoreCommand) {
-    list.list(6);
+fn pack_idempotency(list: &mut Packer, place: u64, once: &Idempotency, command: &StoreCommand) {
+    list.list(7);
+    list.numbers(&[place]);
     list.numbers(&[once.ttl.as_millis_ceil(), once.fingerprint, once.nonce, once.refusals.into()]);
     list.list_of(&command.answer.as_deref().map_or_else(Vec::new, answer_numbers));
     list.list_of(&command.progress.as_deref().map_or_else(Vec::new, progress_numbers));
@@ -240,10 +97,11 @@ fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
     }
 }
 
-fn pack_merge(list: &mut Packer, place: u64, operation: &Operation) {
+/// Writes a merge whose hash is at `place` in the script's keys.
+pub(super) fn pack_merge(list: &mut Packer, place: u64, operation: &Operation) {
     let merge = operation.merge.as_deref();
     let has_meter = matches!(operation.basis, Basis::Meter(Rule::Bucket(..) | Rule::SlidingLog(_)));
-    let level = merge.filter(|_| has_meter).and_then(|merge| Some((merge.level?, merge.is_recent)));
+    let level = level_numbers(operation).filter(|_| has_meter);
     let more = 1 + 2 * usize::from(has_meter) + usize::from(level.is_some());
     pack_head(list, place, MERGE, operation, more);
     let entries = merge.into_iter().flat_map(|merge| &merge.entries);
@@ -255,13 +113,28 @@ fn pack_merge(list: &mut Packer, place: u64, operation: &Operation) {
     if has_meter {
         pack_basis(list, operation);
     }
-    if let Some((Level { units, unit, debt }, is_recent)) = level {
-        list.list_of(&[is_recent.into(), unit, units, debt]);
+    if let Some(level) = level {
+        list.list_of(&level);
     }
+}
+
+/// The sender's level in a merge, as the numbers that the script reads.
+pub(super) fn level_numbers(operation: &Operation) -> Option<[u64; 4]> {
+    let merge = operation.merge.as_deref()?;
+    let Level { units, unit, debt } = merge.level?;
+    Some([merge.is_recent.into(), unit, units, debt])
 }
 
 /// Writes two values: the number of an operation's basis, and the list of its parameters.
 fn pack_basis(list: &mut Packer, operation: &Operation) {
+    basis_of(operation, |basis, parameters| {
+        list.numbers(&[basis]);
+        list.list_of(parameters);
+    });
+}
+
+/// Passes the number of an operation's basis and its parameters to `write`.
+pub(super) fn basis_of(operation: &Operation, write: impl FnOnce(u64, &[u64])) {
     let (basis, parameters): (u64, &[u64]) = match operation.basis {
         Basis::Count => (COUNT, &[]),
         Basis::Places => (PLACES, &[]),
@@ -272,8 +145,7 @@ fn pack_basis(list: &mut Packer, operation: &Operation) {
             (BUCKET, &[at.starts.0, at.length.0, capacity, unit, drain, tick, shapes.into()])
         }
     };
-    list.numbers(&[basis]);
-    list.list_of(parameters);
+    write(basis, parameters);
 }
 
 /// Encodes the answer that an idempotency record keeps, as the numbers that the script reads.
@@ -316,36 +188,21 @@ fn rights_numbers(request: &RightsRequest, floor: Counts) -> Vec<u64> {
     numbers
 }
 
-/// Parses the answer to a command. It also has the count of this node's writing calls, or 0 if this is none.
-pub(super) fn read_answer(
-    command: &StoreCommand,
-    answer: &Value,
-) -> Result<(u64, StoreReply), StoreError> {
-    let operations = &command.operations;
-    let reply = match answer {
-        Value::BulkString(bytes) => {
-            let mut values = Unpacker(bytes);
-            values.number().zip(read_reply(values.0, operations))
-        }
-        _ => None,
-    };
-    reply.ok_or_else(|| {
-        StoreError::unreadable(format!("no reply to {} operations", operations.len()))
-    })
-}
-
 /// Parses the two lists of a reply: its numbers, and the records of its operations.
-fn read_reply(bytes: &[u8], operations: &[Operation]) -> Option<StoreReply> {
-    let mut values = Unpacker(bytes);
+pub(super) fn read_reply(
+    values: &mut Unpacker<'_>,
+    operations: &[Operation],
+    now: StoreTime,
+    epoch: StoreEpoch,
+) -> Option<StoreReply> {
     let numbers = values.list_of_numbers()?;
-    let [kind, now, epoch, ref rest @ ..] = *numbers else { return None };
-    let (now, epoch, mut rest) = (StoreTime(now), StoreEpoch(epoch), rest);
+    let (&kind, mut rest) = numbers.split_first()?;
     let records = values.list()?;
     let mut next_record = || match values.bytes()? {
         [] => Some(None),
         bytes => Some(Some(read_record(bytes)?)),
     };
-    let reply = match kind {
+    Some(match kind {
         WRONG_WINDOW if rest.len() == operations.len() => {
             let newest = rest.iter().copied().map(WindowId).collect();
             StoreReply::WrongWindow { now, epoch, newest }
@@ -366,8 +223,7 @@ fn read_reply(bytes: &[u8], operations: &[Operation]) -> Option<StoreReply> {
             StoreReply::Done { admitted: kind == 1, now, epoch, operations }
         }
         _ => return None,
-    };
-    values.is_at_end().then_some(reply)
+    })
 }
 
 /// The present record of an operation whose command is repeated.
@@ -448,29 +304,11 @@ fn read_operation(
     Some(OperationReply { refund, rights, status, ..record.reply(label, passes > 0) })
 }
 
-/// Every answer of Redis is parsed or refused.
-#[cfg(any(test, feature = "fuzzing"))]
-pub(in crate::store) fn fuzz_reply(bytes: &[u8]) {
-    use tidegate_core::ids::{Caller, LimitId};
-
-    answer_limit::fuzz(bytes);
-    read_record(bytes);
-    let Ok(value) = redis::parse_redis_value(bytes) else { return };
-    let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };
-    for expected in 0..4 {
-        let peek = Operation::new(key, WindowId(1), Basis::Count, Work::Peek);
-        let reply = read_answer(&StoreCommand::new(vec![peek; expected]), &value);
-        if let Ok((_, StoreReply::Done { operations, .. })) = reply {
-            assert_eq!(operations.len(), expected);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
     use tidegate_core::{
-        ids::{Caller, LimitId},
+        ids::{Caller, LimitId, RegionNumber},
         store::{Entry, EpochTag},
     };
 
@@ -479,11 +317,12 @@ mod tests {
     /// Expiry 100, window 5, epoch 9, used 3 and before that 2, the quantity 10, and region 8 with 6 in window 4.
     const RECORD: &[u8] = b"\x08\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
 
-    fn read(numbers: &[u8], record: &[u8], after: &[u8]) -> Option<StoreReply> {
+    fn read(numbers: &[u8], record: &[u8]) -> Option<StoreReply> {
         let key = Key { caller: Caller([1, 2]), limit: LimitId(4) };
         let peek = Operation::new(key, WindowId(4), Basis::Count, Work::Peek);
         let heads = ([0x90 | numbers.len() as u8], [0x91, 0xd9, record.len() as u8]);
-        read_reply(&[&heads.0, numbers, &heads.1, record, after].concat(), &[peek])
+        let bytes = [&heads.0, numbers, &heads.1, record].concat();
+        read_reply(&mut Unpacker(&bytes), &[peek], StoreTime(20), StoreEpoch(30))
     }
 
     /// Nodes of two versions may share a Redis. Each sends its own script, but they must read the same records.
@@ -500,31 +339,34 @@ mod tests {
             ..Record::fresh(WindowId(5), StoreTime(100_000_000), EpochTag(9))
         };
         assert_eq!(record, expected);
+        let head = b"\x09\0\0\0\x64\0\0\0\0\x05\0\0\0\x09\0\0\x03\0\0\x02\0\0\0\x0a";
+        let plain = [&head[..], b"\0\0\0\0\x04\0\0\0\x08\0\0\0\x01\0\0\x06"].concat();
+        assert_eq!(read_record(&plain), Some(expected));
+        assert_eq!(read_record(&plain[..plain.len() - 1]), None);
     }
 
     #[test]
     fn a_reply_is_whole_or_refused() {
-        let numbers = [1, 20, 30, 1, NO_DETAIL as u8];
-        let reply = read(&numbers, RECORD, b"");
+        let numbers = [1, 1, NO_DETAIL as u8];
+        let reply = read(&numbers, RECORD);
         let Some(StoreReply::Done { operations, .. }) = reply else { panic!("{reply:?}") };
         assert_eq!((operations[0].counts.used, operations[0].total()), (2, 8));
-        for (mistake, numbers, record, after) in [
-            ("too few numbers", &numbers[..4], RECORD, &b""[..]),
-            ("too many numbers", &[1, 20, 30, 1, 0, 0], RECORD, b""),
-            ("a negative number", &[1, 20, 0xff, 1, 0], RECORD, b""),
-            ("more after its end", &numbers, RECORD, b"\x01"),
-            ("a record that is cut", &numbers, &RECORD[..12], b""),
-            ("another version", &numbers, b"\x06\x05", b""),
-            ("more refunded than used", &numbers, b"\x08\x64\x05\x09\x03\0\0\0\x04", b""),
+        for (mistake, numbers, record) in [
+            ("too few numbers", &numbers[..2], RECORD),
+            ("too many numbers", &[1, 1, 0, 0], RECORD),
+            ("a negative number", &[1, 0xff, 0], RECORD),
+            ("a record that is cut", &numbers, &RECORD[..12]),
+            ("another version", &numbers, b"\x06\x05"),
+            ("more refunded than used", &numbers, b"\x08\x64\x05\x09\x03\0\0\0\x04"),
         ] {
-            assert_eq!(read(numbers, record, after), None, "{mistake}");
+            assert_eq!(read(numbers, record), None, "{mistake}");
         }
     }
 
     proptest! {
         #[test]
         fn a_damaged_record_never_panics(at in 0..RECORD.len(), more in prop::collection::vec(any::<u8>(), 0..40)) {
-            read(&[1, 20, 30, 1, 0], &[&RECORD[..at], &more].concat(), b"");
+            read(&[1, 1, 0], &[&RECORD[..at], &more].concat());
         }
     }
 }

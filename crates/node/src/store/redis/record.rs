@@ -1,4 +1,6 @@
-//! Reads a record as the script writes it. `step/records.lua` describes its bytes.
+//! Reads a record as the script writes it. `step/plain.lua` and `step/general/records.lua` describe its bytes.
+//!
+//! The pages of holds and logs stay in Redis. A reply has neither, and a sweep gets what `upkeep.lua` shows of them.
 
 use tidegate_core::{
     algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
@@ -10,8 +12,9 @@ use tidegate_core::{
 
 use super::{
     pack::Unpacker,
-    protocol::{
-        BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK, RECORD_VERSION, RENEWAL, SLIDING_LOG,
+    scripts::{
+        BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK, PLAIN, PLAIN_BUCKET,
+        PLAIN_COUNT_MAX, PLAIN_LABEL_MAX, PLAIN_RIGHTS, RECORD_VERSION, RENEWAL, SLIDING_LOG,
     },
 };
 
@@ -27,11 +30,64 @@ pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
     (numbers, ENTRY_NUMBERS - zeros)
 }
 
+/// The sizes of the fields of a plain record's entry, in bytes: label, region, epoch tag and used.
+const PLAIN_ENTRY: [usize; PLAIN_FIELDS] = [5, 4, 4, 3];
+const PLAIN_FIELDS: usize = 4;
+
+/// The bytes of an entry in a plain record; `None` if it has more than a small count.
+pub(super) fn plain_entry(entry: &Entry) -> Option<[u8; 16]> {
+    let ([label, region, epoch, used, ..], PLAIN_FIELDS) = entry_numbers(entry) else {
+        return None;
+    };
+    let number =
+        u128::from(label) << 88 | u128::from(region) << 56 | u128::from(epoch << 24 | used);
+    (label <= PLAIN_LABEL_MAX && used <= PLAIN_COUNT_MAX).then(|| number.to_be_bytes())
+}
+
+/// Reads big-endian numbers of these sizes from the front of `bytes`.
+fn read_fields<const N: usize>(bytes: &mut &[u8], sizes: [usize; N]) -> Option<[u64; N]> {
+    let mut numbers = [0; N];
+    for (number, size) in numbers.iter_mut().zip(sizes) {
+        *number =
+            bytes.split_off(..size)?.iter().fold(0, |high, byte| high << 8 | u64::from(*byte));
+    }
+    Some(numbers)
+}
+
+fn read_plain(mut bytes: &[u8]) -> Option<Record> {
+    let bytes = &mut bytes;
+    let [kind, expiry, label, epoch, used, previous, quantity] =
+        read_fields(bytes, [1, 4, 5, 4, 3, 3, 4])?;
+    let mut record =
+        Record::fresh(WindowId(label), StoreTime(expiry * 1_000_000), EpochTag(epoch as u32));
+    (record.current.used, record.previous.used, record.quantity) = (used, previous, quantity);
+    match kind {
+        PLAIN => {}
+        PLAIN_BUCKET => {
+            let [at, unit, units] = read_fields(bytes, [7; 3])?;
+            record.meter = Some(Box::new(read_meter(&[BUCKET, at, unit, units])?));
+        }
+        PLAIN_RIGHTS => record.account = Some(Box::default()),
+        _ => return None,
+    }
+    while !bytes.is_empty() {
+        let [label, region, epoch, used] = read_fields(bytes, PLAIN_ENTRY)?;
+        let (region, epoch) = (RegionNumber(region as u32), EpochTag(epoch as u32));
+        record.entries.merge(Entry::new(
+            region,
+            epoch,
+            WindowId(label),
+            Counts { used, refunded: 0 },
+        ));
+    }
+    Some(record)
+}
+
 /// Parses a record.
 pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
     let values = &mut Unpacker(bytes);
     if values.number()? != RECORD_VERSION {
-        return None;
+        return read_plain(bytes);
     }
     let expires = StoreTime(field(values)?.saturating_mul(1_000_000));
     let label = WindowId(field(values)?);

@@ -8,7 +8,7 @@ use super::connection::RedisConnection;
 
 /// A script and its SHA-1.
 pub(crate) struct LuaScript {
-    text: &'static str,
+    text: String,
     hash: String,
 }
 
@@ -16,8 +16,9 @@ pub(crate) struct LuaScript {
 pub(crate) type StaticScript = LazyLock<LuaScript>;
 
 impl LuaScript {
-    pub(crate) fn new(text: &'static str) -> Self {
-        Self { text, hash: redis::Script::new(text).get_hash().to_owned() }
+    pub(crate) fn new(text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self { hash: redis::Script::new(&text).get_hash().to_owned(), text }
     }
 
     /// Begins a call with this many keys. They come next, and then the arguments, which take about `bytes` together.
@@ -52,7 +53,7 @@ impl LuaScript {
         asking: bool,
     ) -> RedisResult<Value> {
         let mut with_text = redis::cmd("EVAL");
-        with_text.arg(self.text);
+        with_text.arg(&self.text);
         for argument in call.args_iter().skip(2) {
             if let Arg::Simple(bytes) = argument {
                 with_text.arg(bytes);

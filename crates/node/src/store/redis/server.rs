@@ -78,6 +78,13 @@ impl Server {
         }
     }
 
+    /// Records that one command of a call has failed.
+    pub(super) fn handle_command_failure(&self, error: &StoreError) {
+        if let Some(link) = self.manager.load().as_ref().and_then(|manager| manager.usable()) {
+            self.handle_failure(&link, error);
+        }
+    }
+
     /// Records the result of a probe. A connection may be dead without an error, so a failure drops it.
     pub(super) fn handle_probe(&self, result: Result<Arc<ConnectionManager>, StoreError>) {
         self.last_error.store(result.as_ref().err().cloned().map(Arc::new));

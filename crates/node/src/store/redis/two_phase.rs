@@ -4,7 +4,7 @@
 //! The core decides the order of the steps ([`TwoPhaseCommit`]). Here each step passes its server's guard, within the
 //! remaining time.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tidegate_core::{
@@ -12,7 +12,7 @@ use tidegate_core::{
     store::{
         BUCKETS, CallerBucket, HoldId, StoreCommand, StoreReply, TwoPhaseCommit, TwoPhaseStep,
     },
-    store_guard::StoreFailure,
+    store_guard::{CallPriority, StoreFailure},
 };
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ use crate::{
 impl RedisStore {
     /// Carries out a command over several buckets.
     pub(super) async fn apply_two_phase(
-        &self,
+        self: &Arc<Self>,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
         let place = |key: &Key| u64::from(CallerBucket::of(key.caller, BUCKETS).0);
@@ -69,7 +69,7 @@ impl RedisStore {
 
     /// Sends each command to its bucket's server, concurrently. Returns the answers; `None` for a failed call.
     async fn apply_to_each(
-        &self,
+        self: &Arc<Self>,
         commands: &[(Key, StoreCommand)],
         within: Duration,
     ) -> Vec<Option<StoreReply>> {
@@ -78,15 +78,16 @@ impl RedisStore {
     }
 
     async fn at(
-        &self,
+        self: &Arc<Self>,
         key: &Key,
         command: &StoreCommand,
         within: Duration,
     ) -> Result<StoreReply, StoreError> {
         let bucket = CallerBucket::of(key.caller, BUCKETS);
-        let mut permit = self.server_of(bucket)?.access().admit(None)?;
+        // A part that is shed would waste the calls of the other parts.
+        let mut permit = self.server_of(bucket)?.access().admit(CallPriority::FailsClosed, None)?;
         let sent_at = clock::instant();
-        let answer = self.step(bucket, command, within).await;
+        let answer = self.step_in_batch(bucket, command, within).await;
         permit.note(clock::span(sent_at.elapsed()), &answer);
         answer
     }

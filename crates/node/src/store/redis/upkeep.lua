@@ -24,14 +24,29 @@ function operations.list_parts(first, count)
   return redis.call('ZRANGEBYSCORE', KEYS[2], first, '+inf', 'LIMIT', 0, count)
 end
 
--- Keeps the hold that ends first, and the latest use of a log. The rest could make a page longer than a node accepts.
-local function shortened(value)
-  local METER, HOLDS = 13, 14
+-- A record as the node reads it: in the place of pages, it has the numbers of the holds that end first, and the age and
+-- amount of a log's latest use. The rest could make a reply longer than a node accepts.
+local function shortened(hash, caller, value)
+  local METER, HOLDS, HOLDS_SHOWN = 13, 14, 16
+  local function bytes_of(letter, page)
+    local content = page[CONTENT]
+    return type(content) == 'string' and content or redis.call('HGET', hash, page_field(caller, letter, content))
+  end
   local fields = {cmsgpack.unpack(value)}
   local meter, holds = fields[METER], fields[HOLDS]
-  if type(holds) == 'table' then fields[HOLDS] = {unpack(holds, 1, 6)} end
-  if type(meter) == 'table' and meter[1] == SLIDING_LOG and meter[3] then
-    fields[METER] = {meter[1], meter[2], meter[#meter - 1], meter[#meter]}
+  local log = type(meter) == 'table' and meter[1] == SLIDING_LOG and meter[LOG_PAGES]
+  if not log and not holds then return value end
+  if type(holds) == 'table' then
+    local format = string.rep(HOLD_FIELDS, math.min(holds[1][LENGTH], HOLDS_SHOWN))
+    fields[HOLDS] = {struct.unpack(format, bytes_of(HOLDS_LETTER, holds[1]))}
+    -- The last value is where the reading has stopped.
+    table.remove(fields[HOLDS])
+  end
+  if log then fields[METER] = {SLIDING_LOG, meter[2]} end
+  if log and log[1] then
+    local bytes = bytes_of(LOG_LETTER, log[#log])
+    local time, amount = struct.unpack(USE_FIELDS, bytes, #bytes - USE_BYTES + 1)
+    fields[METER] = {SLIDING_LOG, meter[2], meter[2] + meter[LOG_SHIFT] - time, amount}
   end
   return cmsgpack.pack(unpack(fields))
 end
@@ -39,7 +54,6 @@ end
 -- Reads the hashes from KEYS[3] on, the first from `cursor` on, until it has seen `wanted` records. Returns {how many
 -- hashes it has finished, the cursor in the next one, and for each live record: its hash from 0 on, caller and bytes}.
 function operations.read_parts(count, cursor, wanted)
-  local LONG_BYTES = 1024
   local reply, finished, left = {0, 0}, 0, tonumber(wanted)
   while finished < tonumber(count) and left > 0 do
     local hash = KEYS[3 + finished]
@@ -50,8 +64,10 @@ function operations.read_parts(count, cursor, wanted)
     if not fields[1] and redis.call('EXISTS', hash) == 0 then redis.pcall('ZREM', KEYS[2], number_of_part(hash)) end
     for i = 1, #fields, 2 do
       local value = fields[i + 1]
-      local is_live = fields[i] ~= '' and (expiry_of(value) or 0) * 1000000 > now
-      if is_live and #value > LONG_BYTES then is_live, value = pcall(shortened, value) end
+      local is_live = #fields[i] == CALLER_BYTES and (expiry_of(value) or 0) * 1000000 > now
+      if is_live and string.byte(value) == RECORD_VERSION then
+        is_live, value = pcall(shortened, hash, fields[i], value)
+      end
       if is_live then
         local last = #reply
         reply[last + 1], reply[last + 2], reply[last + 3] = finished, fields[i], value

@@ -236,9 +236,15 @@ impl Rosters {
         };
         let has_read_all = self.standings.iter().all(|standing| standing.roster().is_some());
         let is_any_founded = self.standings.iter().any(is_founded);
-        self.founds |= is_new && has_read_all && !is_any_founded;
-        self.founds &= self.standings.iter().any(|standing| standing.member_in.is_none());
-        if !is_new || self.founds {
+        let epochs = self.standings.iter().filter_map(|standing| standing.roster.as_ref());
+        let epochs = epochs.fold(0_u64, |sum, (epoch, _)| sum.wrapping_add(epoch.0));
+        if is_new && has_read_all && !is_any_founded {
+            self.founds_in = Some(epochs);
+        }
+        // A bucket in another epoch may have lost what a sibling has spent meanwhile.
+        let is_unfinished = self.standings.iter().any(|standing| standing.member_in.is_none());
+        self.founds_in = self.founds_in.filter(|then| *then == epochs && is_unfinished);
+        if !is_new || self.founds_in.is_some() {
             by_peers
         } else if has_read_all || is_any_founded {
             Founding::Forgotten

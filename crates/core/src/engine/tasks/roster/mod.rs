@@ -140,8 +140,8 @@ pub(in crate::engine) struct Rosters {
     waits_for_regions: bool,
     /// Whether any limit is spent by rights.
     in_use: bool,
-    /// Whether the region is new, and this session begins in buckets that no session has used yet.
-    founds: bool,
+    /// The sum of the buckets' epochs when this session found all of them unused. It may found the region in these only.
+    founds_in: Option<u64>,
 }
 
 impl Rosters {
@@ -163,7 +163,7 @@ impl Rosters {
             to_open: BTreeSet::new(),
             waits_for_regions: false,
             in_use: false,
-            founds: false,
+            founds_in: None,
         }
     }
 

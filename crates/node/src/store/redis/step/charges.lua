@@ -1,71 +1,158 @@
--- The usual command: one charge of a fixed window, a sliding window or a bucket for each record, without holds or
--- rights. It needs no drafts. Returns the reply. For any other command it returns nil, and has written nothing.
-local function charge_each()
-  local count = #args - FIRST_OPERATION + 1
-  local charges, admitted, sliding, bucket = {}, true, nil, nil
-  for i = 1, count do
-    local key, work, label, expires, caller, quantity, cost, not_before, not_after, max_used, enforce, refused, basis,
-      parameters, terms = unpack(args[FIRST_OPERATION + i - 1])
-    -- A key that is out of order is that of an earlier operation.
-    if key ~= 2 + i then return nil end
-    if work ~= CHARGE or terms or basis and basis ~= SLIDING_WINDOW and basis ~= BUCKET then return nil end
-    if now < not_before or now >= not_after then return nil end
-    local r = read(key, caller, label)
-    local stored = r.meter_list
-    if r.account_list or r.hold_list or label < r.label then return nil end
-    -- After the clock was set back, even a refusal must write the meter.
-    if stored and (basis ~= BUCKET or stored[READ_AT] > now) then return nil end
-    enter_epoch(r, present_tag)
-    enter_window(r, label)
-    -- `has_place` refuses a charge that cannot be counted exactly.
-    if r.refunded > 0 and r.used + cost > COUNT_MAX then return nil end
-    r.expires, r.refused = max(r.expires, expires), min(r.refused + refused, COUNT_MAX)
-    if quantity > 0 then r.quantity = quantity end
+-- The usual command: one charge each of some fixed windows, sliding windows or buckets, without holds.
+--
+-- A charge is 11 values: how many more its command has, caller, label, expiry in seconds, quantity, cost, not_before,
+-- not_after, max_used, enforce and basis. The parameters of its basis follow; of rights, only the first nine.
+--
+-- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on
+-- these records for the rest of the reply. If any record is not plain, the general step decides instead.
+--
+-- Calls of functions cost more here than the arithmetic, so the code compares where it could call min and max.
+local function charge_all(stream, key)
+  local read = cmsgpack.unpack_limit
 
-    local needed, algorithm, rule, passes, wait = max(cost, 1), false, false, false, 0
-    if basis == BUCKET then
-      bucket = bucket or make_bucket()
-      algorithm, rule = bucket, bucket.rule(parameters)
-      r.meter = bucket.meter(stored, rule)
-      passes = bucket.has_room(r, rule, needed, max_used)
-      if passes and rule.shapes then wait = bucket.reset(r, rule) end
-    elseif basis then
-      sliding = sliding or make_sliding_window()
-      algorithm, rule = sliding, sliding.rule(parameters)
-      passes = sliding.used(r, rule) + needed <= max_used
-    else
-      passes = total(r, label) + needed <= max_used
-    end
-    if not passes and rule then wait = algorithm.wait(r, rule, needed, max_used) end
-    if not passes and enforce == 1 then admitted = false end
-    charges[i] = {key, r, passes, cost, algorithm, rule, wait, expires}
-  end
+  -- Decides the charge at an offset of the stream. With `is_refused`, its command charges nothing.
+  -- Returns the next offset, how many charges follow, whether it refuses its command, the record as it was found, and
+  -- the arguments of `write_record`. Returns nothing if it needs the general step.
+  local function decide(hash, offset, is_refused)
+    local next_offset, more, caller, label, needed_expiry, quantity, cost, not_before, not_after, max_used, enforce,
+      basis = read(stream, 11, offset)
+    if now < not_before or now >= not_after then return end
+    local found, first_entry, kind, stored_expiry, own_label, tag, used, previous, own_quantity =
+      read_plain(hash, caller, label)
+    if not found or label < own_label or kind == PLAIN_BUCKET and basis ~= BUCKET then return end
+    if basis ~= RIGHTS and (tag ~= present_tag or kind == PLAIN_RIGHTS) then return end
 
-  -- The two zeros are overwritten. They save the table from growing for the usual single charge.
-  local reply, records = {admitted and 1 or 0, now, epoch, 0, 0}, {}
-  local last = 3
-  for i = 1, count do
-    local key, r, passes, cost, algorithm, rule, wait, expires = unpack(charges[i])
-    if admitted and passes and cost > 0 then
-      r.used = min(r.used + cost, COUNT_MAX)
-      if r.meter then
-        bucket.charge(r.meter, rule, cost)
-        r.meter_list = bucket.list(r.meter)
+    if label > own_label then
+      used, previous = 0, label == own_label + 1 and used or 0
+      while first_entry < #found and unpack_bytes('>I5', found, first_entry) < label - 1 do
+        first_entry = first_entry + ENTRY_BYTES
       end
     end
-    local reset = rule and algorithm.reset(r, rule)
-    -- A level is stored until it has drained, as in `by_meter`.
-    if r.meter then r.expires = max(r.expires, now + reset) end
-    records[i] = packed(r)
-    write(key, r, records[i], expires)
-    reply[last + 1], reply[last + 2], last = passes and 1 or 0, rule and STATUS or NO_DETAIL, last + 2
-    if rule then
-      reply[last + 1], reply[last + 2] = min(algorithm.used(r, rule), COUNT_MAX), wait
-      reply[last + 3], last = reset, last + 3
+    local expiry = needed_expiry > stored_expiry and needed_expiry or stored_expiry
+    local needed, level, passes = cost > 0 and cost or 1, '', nil
+    if is_refused then cost = 0 end
+
+    if basis == BUCKET then
+      local _, capacity, unit, drain, tick
+      next_offset, _, _, capacity, unit, drain, tick = read(stream, 7, next_offset)
+      local units = units_of(found, kind, capacity * unit, unit, drain, tick)
+      if not units then return end
+      -- A ceiling below the capacity keeps the difference free.
+      if max_used < capacity then needed = needed + capacity - max_used end
+      passes = needed <= capacity and needed * unit <= capacity * unit - units
+      if passes and cost > 0 then
+        units = units + cost * unit
+        kind, level = PLAIN_BUCKET, pack(LEVEL_FIELDS, now, unit, units)
+      elseif kind == PLAIN_BUCKET then
+        level = sub(found, HEAD_BYTES + 1, HEAD_BYTES + LEVEL_BYTES)
+      end
+      -- A level is stored until it has drained.
+      local drained_at = now + (units / drain + 1) * tick
+      if drained_at > expiry * 1000000 then expiry = ceil(drained_at / 1000000) end
+    elseif basis == RIGHTS then
+      local _, session, made_for, config, base, starts, most, floor_used
+      next_offset, session, made_for, config, base, _, starts, _, most, floor_used = read(stream, 9, next_offset)
+      kind, tag, used = PLAIN_RIGHTS, ALL_EPOCHS, floor_used > used and floor_used or used
+      passes = used + needed <= base and used + needed <= most
+      -- Only the general step knows overdrafts, and tells the node why it cannot spend.
+      if not passes or access_of(session, made_for, config, starts, starts) ~= OPEN then return end
+    else
+      local total, total_before = used, previous
+      for at = first_entry, #found, ENTRY_BYTES do
+        local entry_label, entry_used = unpack_bytes('>I5xxxxxxxxI3', found, at)
+        if entry_label == label then
+          total = total + entry_used
+        elseif entry_label == label - 1 then
+          total_before = total_before + entry_used
+        end
+      end
+      if basis == SLIDING_WINDOW then
+        local starts, length
+        next_offset, starts, length = read(stream, 2, next_offset)
+        -- Far below the limit, the weight of the window before does not matter.
+        if total + total_before + needed > max_used then
+          total = total + weighted(total_before, min(max(starts + length - now, 0), length), length)
+        end
+      end
+      passes = total + needed <= max_used
+    end
+
+    if passes then used = used + cost end
+    if used > PLAIN_COUNT_MAX or expiry > PLAIN_NUMBER_MAX then return end
+    local value = found
+    -- A refusal moves a record to its window too, but makes none.
+    if found ~= '' or used > 0 and expiry * 1000000 > now then
+      value = pack(HEAD, kind, expiry, label, tag, used, previous, quantity > 0 and quantity or own_quantity)
+      if first_entry < #found then
+        value = value .. level .. sub(found, first_entry)
+      elseif level ~= '' then
+        value = value .. level
+      end
+    end
+    return next_offset, more, enforce == 1 and not passes, found, caller, value, stored_expiry, expiry, needed_expiry
+  end
+
+  -- Decides the charges of a command from `key` on, and carries them out unless one needs the general step. `admitted`
+  -- is the verdict of the earlier ones. Returns the next offset and key, and the command's verdict.
+  local function charge(key, offset, place, admitted)
+    local hash = KEYS[key]
+    local next_offset, more, refuses, found, caller, value, stored_expiry, expiry, needed_expiry =
+      decide(hash, offset, not admitted)
+    if not next_offset then return end
+    local next_key, verdict = key + 1, admitted and not refuses
+    if more > 0 then
+      next_offset, next_key, verdict = charge(next_key, next_offset, place + 1, verdict)
+      if not next_offset then return end
+      if admitted and not refuses and not verdict then
+        -- A later charge has refused the command, so this one is taken back before it is written.
+        local _
+        _, _, _, _, _, value, _, expiry = decide(hash, offset, true)
+      end
+    end
+    if value ~= found then write_record(hash, caller, value, stored_expiry, expiry, needed_expiry) end
+    results[place] = found
+    return next_offset, next_key, verdict
+  end
+
+  -- The command at an offset of the stream as the general step takes it, and the next offset.
+  local function as_general(key, offset)
+    local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [RIGHTS] = 9}
+    repeat
+      local next_offset, more, caller, label, expiry, quantity, cost, not_before, not_after, max_used, enforce, basis =
+        read(stream, 11, offset)
+      local parameters = basis == COUNT and {next_offset} or {read(stream, counts[basis], next_offset)}
+      offset = table.remove(parameters, 1)
+      -- The floor of refunds, and an account without transfers.
+      if basis == RIGHTS then parameters[10], parameters[11], parameters[12] = 0, 0, 0 end
+      command[#command + 1] = {
+        key + #command - 1, CHARGE, label, expiry * 1000000, caller, quantity, cost, not_before, not_after, max_used,
+        enforce, 0, basis, parameters,
+      }
+    until more == 0
+    return command, offset
+  end
+
+  local offset = 0
+  -- The offset is -1 after the last value.
+  while offset >= 0 do
+    local place = #results + 1
+    local next_offset, next_key, admitted
+    if has_written then
+      next_offset, next_key, admitted = charge(key, offset, place + 1, true)
+    else
+      -- A full server refuses a script's first write. The general step reports that for this command alone.
+      local is_done
+      is_done, next_offset, next_key, admitted = pcall(charge, key, offset, place + 1, true)
+      if not is_done and has_written then error(next_offset) elseif not is_done then next_offset = nil end
+    end
+    if next_offset then
+      results[place], key, offset = admitted and 1 or 0, next_key, next_offset
+    else
+      local command
+      command, offset = as_general(key, offset)
+      for later = place + 1, place + #command - 1 do results[later] = nil end
+      results[place], key = run_general(command), key + #command - 1
     end
   end
-  return finish(reply, records)
+  return key
 end
-
-local usual_reply = not once and args[FIRST_OPERATION] and charge_each()
-if usual_reply then return usual_reply end

@@ -3,13 +3,9 @@
 --
 -- A field is a caller's fingerprint, and its value a record with its own expiry. The field '' is the hash's header:
 -- {when the hash expires, when its expired records are next deleted, the cursor of that deletion}, in seconds.
+-- A hash lives at least to the end of the period in which a record expires. So a write that moves a record's expiry
+-- within its period need not look at the header.
 -- KEYS[2] is a sorted set of the numbers of all hashes. The sweep removes those that have expired.
-
--- A hash outlives its records, so that most writes need not extend its life. The spread keeps all hashes of a window
--- from expiring at once.
-local SPARE_SECONDS, SPREAD_SECONDS = 30, 60
--- The least time between two deletions of a hash's expired records.
-local PURGE_SECONDS = 10
 
 -- Deletes the expired ones among some records of a hash, and returns the next cursor.
 local function purge(hash, cursor, seconds)
@@ -17,15 +13,21 @@ local function purge(hash, cursor, seconds)
   local fields, expired = found[2], {}
   for i = 1, #fields, 2 do
     local expiry = fields[i] ~= '' and expiry_of(fields[i + 1])
+    if #fields[i] > CALLER_BYTES then
+      -- A page of holds or of a log lives as long as its record.
+      expiry = expiry_of(redis.call('HGET', hash, string.sub(fields[i], 1, CALLER_BYTES)) or '') or 0
+    end
     if expiry and expiry <= seconds then expired[#expired + 1] = fields[i] end
   end
   if expired[1] then redis.call('HDEL', hash, unpack(expired)) end
   return found[1]
 end
 
--- Keeps a hash for a record that now expires at `expiry`. A usual record of its limit would expire at `usual`.
+-- Keeps a hash until `expiry`. A usual record of its limit would expire at `usual`.
 local function keep_part(hash, expiry, usual)
-  local header, seconds = redis.call('HGET', hash, ''), math.floor(now / 1000000)
+  -- The spread keeps all hashes of a window from expiring at once. Two deletions are PURGE_SECONDS apart at least.
+  local SPREAD_SECONDS, PURGE_SECONDS = 60, 30
+  local header, seconds = redis.call('HGET', hash, ''), floor(now / 1000000)
   local is_parsed, lives_until, purge_at, cursor = pcall(cmsgpack.unpack, header)
   if not is_parsed or type(cursor) ~= 'string' then lives_until, purge_at, cursor = 0, nil, '0' end
   local is_due = purge_at and purge_at <= seconds
@@ -35,10 +37,19 @@ local function keep_part(hash, expiry, usual)
   if not purge_at or is_due and cursor == '0' then purge_at = max(usual, seconds + PURGE_SECONDS) end
   if expiry > lives_until then
     local number = number_of_part(hash)
-    lives_until = expiry + SPARE_SECONDS + number % SPREAD_SECONDS
+    lives_until = expiry + number % SPREAD_SECONDS
     redis.call('EXPIRE', hash, string.format('%d', lives_until - seconds))
     -- Records are written already, so this must not fail the command. The sweep reports a list that is none.
     redis.pcall('ZADD', KEYS[2], number, number)
   end
   redis.call('HSET', hash, '', cmsgpack.pack(lives_until, purge_at, cursor))
+end
+
+-- Writes a record whose expiry was `stored_expiry`, or 0 if it is new. Its operation alone needs it until `usual`.
+local function write_record(hash, caller, value, stored_expiry, expiry, usual)
+  redis.call('HSET', hash, caller, value)
+  has_written = true
+  if expiry == stored_expiry then return end
+  local period = ceil(expiry / PERIOD_SECONDS)
+  if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, period * PERIOD_SECONDS, usual) end
 end

@@ -1,50 +1,10 @@
--- The sliding window counter: crates/core/src/algorithm/sliding_window.rs. It needs no meter beside the counts.
--- Parameters: {start of the window, its length}. meters.lua describes the functions of an algorithm.
-local function make_sliding_window()
-  local floor, ceil = math.floor, math.ceil
-  -- A window is divided into at most this many ticks, so that products stay exact.
-  local TICKS_MAX = 1048576
+-- What a sliding window counts of the window before: crates/core/src/algorithm/sliding_window.rs.
 
-  -- The part of `previous` that counts while `left` of the window remains.
-  local function part(previous, left, length)
-    local tick = ceil(length / TICKS_MAX)
-    local all = floor(length / tick)
-    left = min(ceil(left / tick), all)
-    return floor(previous / all) * left + ceil((previous % all) * left / all)
-  end
-
-  -- The longest remaining time, up to `most`, at which `previous` counts no more than `room`.
-  local function until_left(previous, room, most, length)
-    if part(previous, most, length) <= room then return most end
-    local tick = ceil(length / TICKS_MAX)
-    local low, high = 0, ceil(most / tick)
-    while high - low > 1 do
-      local middle = low + floor((high - low) / 2)
-      if part(previous, middle * tick, length) <= room then low = middle else high = middle end
-    end
-    return low * tick
-  end
-
-  return {
-    part = part,
-    rule = function(parameters)
-      local starts, length = parameters[1], parameters[2]
-      return {starts = starts, length = length, left = min(max(starts + length - now, 0), length)}
-    end,
-    used = function(r, rule)
-      return total(r, r.label) + part(total(r, r.label - 1), rule.left, rule.length)
-    end,
-    wait = function(r, rule, cost, ceiling)
-      local current, left, length = total(r, r.label), rule.left, rule.length
-      if current + cost <= ceiling then
-        return left - until_left(total(r, r.label - 1), ceiling - current - cost, left, length)
-      end
-      -- In the next window this one is the previous one.
-      return left + length - until_left(current, max(ceiling - cost, 0), length, length)
-    end,
-    reset = function(r, rule)
-      if total(r, r.label) > 0 then return rule.left + rule.length end
-      return total(r, r.label - 1) > 0 and rule.left or 0
-    end,
-  }
+-- The part of `previous` that counts while `left` of the window remains.
+local function weighted(previous, left, length)
+  -- A window is divided into a bounded number of ticks, so that products stay exact.
+  local tick = ceil(length / TICKS_MAX)
+  local all = floor(length / tick)
+  left = min(ceil(left / tick), all)
+  return floor(previous / all) * left + ceil((previous % all) * left / all)
 end

@@ -1,5 +1,9 @@
 -- Entries, a PN-counter whose actors are the regions' stores, and a record's own counts: the translation of
 -- crates/core/src/store/entry.rs, and of what record.rs does with them.
+--
+-- An entry is a list with these places, also without zeros at its end. It needs no conversion but that of its label,
+-- which is stored as the difference to the entry before. The first one has the difference to the record's label.
+local LABEL, REGION, EPOCH, USED, REFUNDED, REFUSED, AT, GIVEN, RECEIVED, REST = 1, 2, 3, 4, 5, 6, 7, 8, 9, 10
 
 local function net_of(entry)
   return entry[USED] - (entry[REFUNDED] or 0)
@@ -11,20 +15,20 @@ local function has_counted(entry)
 end
 
 -- The own counts in a window: used and refunded.
-local function counts_in(r, label)
-  if label == r.label then return r.used, r.refunded end
-  if label + 1 == r.label then return r.previous_used, r.previous_refunded end
+local function counts_in(record, label)
+  if label == record.label then return record.used, record.refunded end
+  if label + 1 == record.label then return record.previous_used, record.previous_refunded end
   return 0, 0
 end
 
 -- The net use in a window by all entries, and by those alone that are not the own counts.
-local function total(r, label)
-  local entries, others = r.entries, 0
+local function total(record, label)
+  local entries, others = record.entries, 0
   for i = 1, #entries do
     local entry = entries[i]
     if entry[LABEL] == label then others = others + entry[USED] - (entry[REFUNDED] or 0) end
   end
-  local used, refunded = counts_in(r, label)
+  local used, refunded = counts_in(record, label)
   return min(max(used - refunded, 0) + others, COUNT_MAX), min(others, COUNT_MAX)
 end
 
@@ -73,25 +77,26 @@ end
 
 -- Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
 -- them, which other regions have. So it must not count on from there.
-local function enter_epoch(r, tag)
-  if r.tag == tag or r.tag == ALL_EPOCHS then return end
+local function enter_epoch(record, tag)
+  if record.tag == tag or record.tag == ALL_EPOCHS then return end
   if tag ~= ALL_EPOCHS then
-    local current = {r.label, OWN_REGION, r.tag, r.used, r.refunded, r.refused}
-    for _, entry in ipairs({current, {r.label - 1, OWN_REGION, r.tag, r.previous_used, r.previous_refunded}}) do
+    local current = {record.label, OWN_REGION, record.tag, record.used, record.refunded, record.refused}
+    local previous = {record.label - 1, OWN_REGION, record.tag, record.previous_used, record.previous_refunded}
+    for _, entry in ipairs({current, previous}) do
       while #entry > USED and entry[#entry] == 0 do entry[#entry] = nil end
-      merge_entry(r.entries, entry)
+      merge_entry(record.entries, entry)
     end
-    r.used, r.refunded, r.previous_used, r.previous_refunded, r.refused = 0, 0, 0, 0, 0
+    record.used, record.refunded, record.previous_used, record.previous_refunded, record.refused = 0, 0, 0, 0, 0
   end
-  r.tag = tag
+  record.tag = tag
 end
 
 -- Makes `label` the record's current or previous window; false if it is older than both.
-local function enter_window(r, label)
-  if label <= r.label then return label + 1 >= r.label end
-  local follows = label == r.label + 1
-  r.previous_used, r.previous_refunded = follows and r.used or 0, follows and r.refunded or 0
-  r.label, r.used, r.refunded, r.refused = label, 0, 0, 0
-  drop_before(r.entries, label - 1)
+local function enter_window(record, label)
+  if label <= record.label then return label + 1 >= record.label end
+  local follows = label == record.label + 1
+  record.previous_used, record.previous_refunded = follows and record.used or 0, follows and record.refunded or 0
+  record.label, record.used, record.refunded, record.refused = label, 0, 0, 0
+  drop_before(record.entries, label - 1)
   return true
 end

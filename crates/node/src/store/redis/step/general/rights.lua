@@ -26,18 +26,18 @@ local function make_rights()
   end
 
   -- Gives a record its `account`, and its `mark` if it has one.
-  function rights.unfold(r)
-    local meter = r.meter_list
-    r.account = account_at(r.account_list, 1)
+  function rights.unfold(record)
+    local meter = record.meter_list
+    record.account = account_at(record.account_list, 1)
     if not meter or meter[KIND] ~= RENEWAL then return end
     local _, at, rest, in_debt = unpack(meter)
-    r.mark = new_mark(at, rest, in_debt == 1)
+    record.mark = new_mark(at, rest, in_debt == 1)
   end
 
   -- Turns a record's account and mark into the lists that are stored.
-  function rights.fold(r)
-    local list, mark = {}, r.mark
-    for _, amounts in ipairs({r.account.given, r.account.received}) do
+  function rights.fold(record)
+    local list, mark = {}, record.mark
+    for _, amounts in ipairs({record.account.given, record.account.received}) do
       local regions = {}
       for region in pairs(amounts) do regions[#regions + 1] = region end
       table.sort(regions)
@@ -47,8 +47,8 @@ local function make_rights()
         list[#list + 1] = amounts[region]
       end
     end
-    r.account_list = list
-    if mark then r.meter_list = {RENEWAL, mark.at, mark.rest, mark.in_debt and 1 or 0} end
+    record.account_list = list
+    if mark then record.meter_list = {RENEWAL, mark.at, mark.rest, mark.in_debt and 1 or 0} end
   end
 
   local function sum(amounts)
@@ -77,21 +77,18 @@ local function make_rights()
     local account, at = account_at(parameters, 11)
     local request = {
       epoch = made_for, base = base, allowance = allowance, starts = starts, is_first_epoch = is_first == 1,
-      quantity = quantity, floor_used = used, floor_refunded = refunded, account = account, access = CLOSED,
+      quantity = quantity, floor_used = used, floor_refunded = refunded, account = account,
     }
     local counts_from = starts
     if parameters[at] then
       local basis, period, term, node_time, kept, in_debt = unpack(parameters, at, at + 5)
-      request.renewal = {basis = basis, period = period, term = term, at = node_time, kept = kept, in_debt = in_debt == 1}
+      request.renewal = {
+        basis = basis, period = period, term = term, at = node_time, kept = kept, in_debt = in_debt == 1,
+      }
       -- Early in a term, use of the term before still counts.
       if node_time < starts + period then counts_from = max(starts - term, 0) end
     end
-    -- `Roster::is_open` and `RegionShares::allows_spending`, by the fields of the marker.
-    if whole == '1' or (opens ~= '0' and counts_from >= tonumber(opens) - 1) then request.access = OPEN end
-    local newest = tonumber(config or 0)
-    local is_current = claimed >= newest or (starts < tonumber(from or 0) and claimed + 1 >= newest)
-    local is_member = string.find(members, string.format(' %.0f ', session), 1, true)
-    if made_for ~= epoch or not is_current or not is_member then request.access = NOT_ADMITTED end
+    request.access = access_of(session, made_for, claimed, starts, counts_from)
     return request
   end
 
@@ -105,12 +102,11 @@ local function make_rights()
 
   -- The use and the rest of a sliding window at a later time.
   local function slide(mark, net, length, to)
-    local part = algorithm_of(SLIDING_WINDOW).part
     local before, elapsed = math.fmod(mark.at, length), math.fmod(to, length)
-    local current, previous = max(net - part(mark.rest, length - before, length), 0), mark.rest
+    local current, previous = max(net - weighted(mark.rest, length - before, length), 0), mark.rest
     local passed = (to - elapsed) - (mark.at - before)
     if passed > 0 then current, previous = 0, passed == length and current or 0 end
-    return min(net, current + part(previous, length - elapsed, length)), previous
+    return min(net, current + weighted(previous, length - elapsed, length)), previous
   end
 
   -- The use and the rest at a later time, if the region holds `share` units meanwhile.
@@ -127,16 +123,16 @@ local function make_rights()
 
   -- What other regions use in the newest window, by their entries.
   -- The store does not know their shares. A share is at least the use, so that is the rate at which a bucket drains.
-  local function used_elsewhere(r, request)
+  local function used_elsewhere(record, request)
     local renewal, start = request.renewal, request.starts
-    if not renewal then return (select(2, total(r, r.label))) end
+    if not renewal then return (select(2, total(record, record.label))) end
     local used, is_current = 0, {}
-    for i = #r.entries, 1, -1 do
-      local entry = r.entries[i]
+    for i = #record.entries, 1, -1 do
+      local entry = record.entries[i]
       local net, at, rest, mark = net_of(entry), entry[AT] or 0, entry[REST] or 0, nil
-      if entry[LABEL] == r.label then
+      if entry[LABEL] == record.label then
         mark, is_current[entry[REGION]] = new_mark(max(at, start), rest), true
-      elseif entry[LABEL] == r.label - 1 and not is_current[entry[REGION]] then
+      elseif entry[LABEL] == record.label - 1 and not is_current[entry[REGION]] then
         -- A region without a request in this term still has the use that it will carry over.
         local left = advance(renewal, new_mark(max(at, start - renewal.term, 0), rest), net, net, start)
         net = max(left + (entry[GIVEN] or 0) - (entry[RECEIVED] or 0), 0)
@@ -151,133 +147,134 @@ local function make_rights()
   local function refundable(mark, renewal, net)
     if renewal.basis ~= SLIDING_WINDOW then return net end
     local left = renewal.period - math.fmod(mark.at, renewal.period)
-    return max(net - algorithm_of(SLIDING_WINDOW).part(mark.rest, left, renewal.period), 0)
+    return max(net - weighted(mark.rest, left, renewal.period), 0)
   end
 
-  -- Shrinks the reservations of a window to `most` units together. Those that end first shrink first.
-  local function shrink(holds, label, most)
-    for i = #holds, 1, -1 do
-      local hold = holds[i]
-      if hold.label == label and hold.on_expiry ~= EXPIRY_ROLLBACK then
-        if hold.amount > most then holds[i] = with_amount(hold, most) end
-        most = most - holds[i].amount
-      end
-    end
-    if most == 0 then table.sort(holds, is_before) end
-  end
-
-  local function set_mark(d, mark)
-    d.lifted.mark, d.charged.mark = mark, mark
+  local function set_mark(draft, mark)
+    for _, record in ipairs(draft.outcomes) do record.mark = mark end
   end
 
   -- Renews the used rights of a draft with a mark until `to`, in a term that has begun at `start`.
-  function rights.renew(d, request, start, to)
-    local r, renewal = d.lifted, request.renewal
-    local net = own_net(r)
+  function rights.renew(draft, request, start, to)
+    local record, renewal = draft.lifted, request.renewal
+    local net, pages = own_net(record), record.holds and record.holds.pages
     -- A charge that is renewed and then rolled back would be freed twice.
-    for _, hold in ipairs(r.holds) do
-      if hold.label == r.label and hold.on_expiry == EXPIRY_ROLLBACK then net = max(net - hold.amount, 0) end
-    end
-    local mark = r.mark
+    if pages then net = max(net - Holds.undecided(record.holds, record.label), 0) end
+    local mark = record.mark
     if mark.at < start then mark = carried_mark(renewal, net, start, mark.in_debt) end
-    local held = rights.most(request, r.account)
+    local held = rights.most(request, record.account)
     -- Without a debt, use beyond the share is from before the limit was lowered. It must not take days to drain.
     local share = mark.in_debt and held or max(held, net - request.allowance)
     local left, rest = advance(renewal, mark, net, share, to)
-    set_mark(d, new_mark(max(mark.at, to), rest, mark.in_debt and left > held))
-    for _, outcome in ipairs({d.lifted, d.charged}) do
+    set_mark(draft, new_mark(max(mark.at, to), rest, mark.in_debt and left > held))
+    for _, outcome in ipairs(draft.outcomes) do
       outcome.refunded = outcome.refunded + min(net - left, own_net(outcome))
-      -- A settlement must not free units again that time has freed.
-      shrink(outcome.holds, outcome.label, refundable(outcome.mark, renewal, left))
+      -- A settlement must not free units again that time has freed. Holds that the outcomes share shrink once.
+      if pages and outcome ~= record and outcome.holds.pages == pages then
+        outcome.holds.pages = record.holds.pages
+      elseif pages then
+        Holds.shrink(outcome.holds, outcome.label, refundable(outcome.mark, renewal, left))
+      end
     end
   end
 
   -- Moves a record with an account to a later window. The account ends, and use that renews is carried over.
-  function rights.enter_term(r, label)
-    local account = label == r.label + 1 and r.account
-    enter_window(r, label)
-    r.account, r.account_list = nil, nil
-    if not r.mark then return end
-    if account then r.used = carried(account, max(r.previous_used - r.previous_refunded, 0)) end
+  function rights.enter_term(record, label)
+    local account = label == record.label + 1 and record.account
+    enter_window(record, label)
+    record.account, record.account_list = nil, nil
+    if not record.mark then return end
+    if account then record.used = carried(account, max(record.previous_used - record.previous_refunded, 0)) end
     -- A mark before the term says that the use was carried over.
-    r.account, r.mark = {given = {}, received = {}}, new_mark(0, 0, r.mark.in_debt)
+    record.account, record.mark = {given = {}, received = {}}, new_mark(0, 0, record.mark.in_debt)
   end
 
   -- Raises the use of rights that renew to `least`, and takes all of it as used at `at`.
-  local function restart_renewal(d, least, at, in_debt)
-    local mark = d.lifted.mark or new_mark(0, 0, false)
-    set_mark(d, new_mark(max(mark.at, at), 0, mark.in_debt or in_debt))
-    for _, r in ipairs({d.lifted, d.charged}) do
-      r.used, r.account = max(r.used, least), r.account or {given = {}, received = {}}
+  local function restart_renewal(draft, least, at, in_debt)
+    local mark = draft.lifted.mark or new_mark(0, 0, false)
+    set_mark(draft, new_mark(max(mark.at, at), 0, mark.in_debt or in_debt))
+    for _, record in ipairs(draft.outcomes) do
+      record.used, record.account = max(record.used, least), record.account or {given = {}, received = {}}
     end
   end
 
   -- Brings rights that renew up to the time of an operation.
-  local function bring_up(d, op)
-    local request, renewal = op.request, op.request.renewal
-    if op.label ~= d.lifted.label then
-      if op.work ~= LIFT then return end
+  local function bring_up(draft, operation)
+    local request, renewal = operation.request, operation.request.renewal
+    if operation.label ~= draft.lifted.label then
+      if operation.work ~= LIFT then return end
       -- The record may have begun its term without the use that is carried over.
       local used = carried(request.account, max(request.floor_used - request.floor_refunded, 0))
-      restart_renewal(d, used, request.starts + renewal.term, renewal.in_debt)
-    elseif op.work == LIFT or not d.lifted.mark then
-      restart_renewal(d, 0, renewal.at, renewal.in_debt)
+      restart_renewal(draft, used, request.starts + renewal.term, renewal.in_debt)
+    elseif operation.work == LIFT or not draft.lifted.mark then
+      restart_renewal(draft, 0, renewal.at, renewal.in_debt)
     elseif request.access == OPEN then
-      rights.renew(d, request, request.starts, renewal.at)
+      rights.renew(draft, request, request.starts, renewal.at)
     end
   end
 
-  local function refund_rights(d, request, amount)
-    local r, mark = d.charged, request.renewal and d.charged.mark
-    local most = own_net(r)
+  local function refund_rights(draft, request, amount)
+    local record, mark = draft.charged, request.renewal and draft.charged.mark
+    local most = own_net(record)
     if mark and amount == COUNT_MAX then
       -- Without a rest, all use counts as recent: that is safe even if the command is refused.
-      set_mark(d, new_mark(mark.at, 0, mark.in_debt))
+      set_mark(draft, new_mark(mark.at, 0, mark.in_debt))
     elseif mark then
       most = refundable(mark, request.renewal, most)
     end
-    r.refunded = r.refunded + min(amount, most)
+    record.refunded = record.refunded + min(amount, most)
     return min(amount, most)
   end
 
-  -- Carries out an operation. Returns whether it passes, and how much it has refunded. `has_place` is a function.
-  function rights.spend(d, op, has_place)
-    local r, request, work, amount = d.charged, op.request, op.work, op.amount
-    if request.renewal then bring_up(d, op) end
-    if op.label ~= r.label then return work == PEEK or work == LIFT, 0 end
-    -- Transfers are recorded whether the command is admitted or not, so both outcomes share the account.
-    local account = r.account or {given = {}, received = {}}
-    r.account, d.lifted.account = account, account
+  -- The account of a draft, with the transfers that a request knows. They are recorded whether the command is admitted
+  -- or not, so both outcomes share the account.
+  local function account_with(draft, request)
+    local account = draft.charged.account or {given = {}, received = {}}
+    draft.charged.account, draft.lifted.account = account, account
     for row, amounts in pairs(request.account) do
       for region, known in pairs(amounts) do account[row][region] = max(account[row][region] or 0, known) end
     end
-    local net, most, is_open = own_net(r), rights.most(request, account), request.access == OPEN
+    return account
+  end
+
+  -- Whether a charge fits into the `most` that the region may use, or into an overdraft.
+  local function fits(record, operation, most)
+    local request = operation.request
+    local after, kept = own_net(record) + max(operation.amount, 1), request.renewal and request.renewal.kept or 0
+    if after <= most - kept then return true end
+    -- Only an overdraft depends on the other regions' use.
+    return kept == 0 and after <= most + request.allowance
+      and after + used_elsewhere(record, request) <= operation.max_used
+  end
+
+  -- Carries out an operation. Returns whether it passes, and how much it has refunded.
+  function rights.spend(draft, operation)
+    local record, request, work, amount = draft.charged, operation.request, operation.work, operation.amount
+    if request.renewal then bring_up(draft, operation) end
+    if operation.label ~= record.label then return work == PEEK or work == LIFT, 0 end
+    local account = account_with(draft, request)
+    local net, most, is_open = own_net(record), rights.most(request, account), request.access == OPEN
     if work == CHARGE then
-      local after, kept = net + max(amount, 1), request.renewal and request.renewal.kept or 0
-      local fits = after <= most - kept
-      if not fits and kept == 0 and after <= most + request.allowance then
-        -- Only an overdraft depends on the other regions' use.
-        fits = after + used_elsewhere(r, request) <= op.max_used
-      end
-      local passes = is_open and fits and has_place(r, op)
-      if passes then charge(r, op.label, amount) end
+      local passes = is_open and fits(record, operation, most) and has_place(record, operation)
+      if passes then charge(record, operation.label, amount) end
       return passes, 0
     elseif work == REPORT then
       -- Healing takes the maximum of counts, and would swallow a report into a closed store.
       if not is_open then return false, 0 end
-      if r.mark and amount > 0 and net + amount > most then set_mark(d, new_mark(r.mark.at, r.mark.rest, true)) end
-      charge(r, op.label, amount)
+      local mark = record.mark
+      if mark and amount > 0 and net + amount > most then set_mark(draft, new_mark(mark.at, mark.rest, true)) end
+      charge(record, operation.label, amount)
       return true, 0
     elseif work == TRANSFER then
-      local region = op.max_used
+      local region = operation.max_used
       local before = account.given[region] or 0
       local more = min(amount - before, held_by(account, request.base) - net)
       if is_open and more > 0 then account.given[region] = before + more end
       return is_open, 0
     elseif work == REFUND then
       -- A store that has lost an idempotency record may receive the same refund twice.
-      local may_be_repeated = not request.is_first_epoch and once and max(now - request.epoch, 0) < once.millis * 1000
-      return true, is_open and not may_be_repeated and refund_rights(d, request, amount) or 0
+      local may_be_repeated = not request.is_first_epoch and max(now - request.epoch, 0) < operation.repeats_for
+      return true, is_open and not may_be_repeated and refund_rights(draft, request, amount) or 0
     end
     return work == PEEK or work == LIFT, 0
   end

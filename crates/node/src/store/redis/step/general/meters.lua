@@ -1,9 +1,9 @@
 -- Algorithms whose counts do not decide alone: `MeterReading` in crates/core/src/algorithm/mod.rs.
 --
--- Each has a file that makes a table of functions. `r` is a record, and `r.meter` its meter as of now.
---   all           rule(parameters), used(r, rule), wait(r, rule, cost, ceiling), reset(r, rule)
---   if `used` does not decide: has_room(r, rule, cost, ceiling)
---   with a meter  meter(list or nil, rule) moves a stored meter to now, and list(meter) is what is stored
+-- Each has a file that makes a table of functions. `record.meter` is a record's meter as of now.
+--   all           rule(parameters), used(record, rule), wait(record, rule, cost, ceiling), reset(record, rule)
+--   if `used` does not decide: has_room(record, rule, cost, ceiling)
+--   with a meter  meter(list or nil, rule, record) moves a stored meter to now, and list(meter) is what is stored
 --                 charge, report, refund, refund_hold, merge: (meter, rule, amount, when it was used)
 local makers = {[SLIDING_WINDOW] = make_sliding_window, [SLIDING_LOG] = make_sliding_log, [BUCKET] = make_bucket}
 local algorithms = {}
@@ -23,15 +23,15 @@ local function rule_of(basis, parameters)
 end
 
 -- Moves a record's meter to now, and returns it; nil if the rule needs none. `keep_meter` makes that last.
-local function meter_of(r, rule)
-  if not r.meter and rule.algorithm.meter then
-    r.meter, r.algorithm = rule.algorithm.meter(r.meter_list, rule), rule.algorithm
+local function meter_of(record, rule)
+  if not record.meter and rule.algorithm.meter then
+    record.meter, record.algorithm = rule.algorithm.meter(record.meter_list, rule, record), rule.algorithm
   end
-  return r.meter
+  return record.meter
 end
 
-local function keep_meter(r)
-  if r.meter then r.meter_list, r.meter = r.algorithm.list(r.meter), nil end
+local function keep_meter(record)
+  if record.meter then record.meter_list, record.meter = record.algorithm.list(record.meter), nil end
 end
 
 -- When in its window something was used is unknown. The last possible instant counts.

@@ -1,0 +1,312 @@
+"""Measures what checks cost with Redis. `scripts/bench redis` builds everything and calls it.
+
+Each figure is the median of some rounds. With `--before`, another build is measured in turn.
+Nodes have one core. Redis and the load generator share the other.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from itertools import product
+from pathlib import Path
+
+from compare import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, SERVER_CORE, Load, Node, Server, cpu_seconds, free_port
+from many_callers import RedisCluster, metric, resident, send_callers
+
+TEXTBOOK = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
+HOURLY = 'quantity = 5000, window = "1h"'
+SLIDING = 'algorithm = "sliding-window"'
+TWO_WINDOWS = [f'quantity = 10, window = "1s", {SLIDING}', f"{HOURLY}, {SLIDING}"]
+LIMITS = {
+    "a fixed window": [HOURLY],
+    "a sliding window": [f"{HOURLY}, {SLIDING}"],
+    "a bucket": [f'{HOURLY}, algorithm = "token-bucket"'],
+    "two sliding windows": TWO_WINDOWS,
+    "a `strict` fixed window": [f'{HOURLY}, consistency = "strict"'],
+}
+CHECK = REQUESTS["check"]
+
+
+class Redis(Server):
+    """One server, with the methods of `RedisCluster`."""
+
+    def __init__(self, directory):
+        port = free_port()
+        super().__init__(GENERATOR_CORE, port, "redis-server", "--port", port, "--save", "", "--dir", directory)
+        self.servers = [self]
+
+    url = property(lambda self: f"redis://127.0.0.1:{self.port}")
+    query, memory = RedisCluster.query, RedisCluster.memory
+
+
+def cpu_of(*servers):
+    return sum(cpu_seconds(server.pid) for server in servers)
+
+
+def script_calls(redis):
+    answers = redis.query("info", "commandstats")
+    return sum(int(answer.split("cmdstat_evalsha:calls=")[1].split(",")[0]) for answer in answers)
+
+
+def policy(limits, key="api_key", scope="global"):
+    each = ", ".join(f'{{ name = "limit-{at}", scope = "{scope}", {limit} }}' for at, limit in enumerate(limits))
+    return f'[[policy]]\nname = "{key}"\nmatch = {{ {key} = "*" }}\nkey = ["{key}"]\nlimit = [{each}]\n'
+
+
+def post(connection, path, body):
+    connection.request("POST", path, json.dumps(body), JSON)
+    return json.loads(connection.getresponse().read())
+
+
+class Trial(ExitStack):
+    """The processes of one measurement. They end with it."""
+
+    def __init__(self, arguments, program):
+        super().__init__()
+        self.arguments, self.program = arguments, program
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="tidegate-bench-")))
+        self.load = Load(self.directory, arguments.connections)
+
+    def own(self, server):
+        self.callback(server.end)
+        return server
+
+    def node(self, policies, redis, timeout="1s", **more):
+        """With the long timeout, a pause of the machine does not count as a failed store."""
+        path = self.directory / "policies.toml"
+        path.write_text(policies)
+        store = f'[store]\nkind = "redis"\nurl = "{redis.url}"\n'
+        if timeout:
+            store += f'timeout = "{timeout}"\n[store.breaker]\np95 = "off"\n'
+        return self.own(Node(self.program, self.directory, path, store=store, **more))
+
+    def connect(self, node):
+        return self.enter_context(closing(HTTPConnection("127.0.0.1", node.port, timeout=30)))
+
+    def cost(self, node, groups, request=CHECK, callers=MANY):
+        """Loads a node. Returns its requests, and the microseconds of CPU that each group of servers took for one."""
+        before = [cpu_of(*group) for group in groups]
+        requests = self.load.run(node, request, callers, self.arguments.seconds)["requests"]
+        return requests, *((cpu_of(*group) - at) / requests * 1e6 for group, at in zip(groups, before))
+
+    def textbook(self):
+        """Microseconds of Redis' CPU for the textbook script."""
+        redis, calls = self.own(Redis(self.directory)), 200_000
+        command = ["taskset", "-c", str(SERVER_CORE), "redis-benchmark", "-p", str(redis.port), "-P", "16", "-r", str(MANY)]
+        script = redis.query("script", "load", TEXTBOOK)[0].strip()
+        run = lambda: subprocess.run([*command, "-n", str(calls), "evalsha", script, "1", "key:__rand_int__"], check=True, capture_output=True)
+        run()
+        before = cpu_of(redis)
+        run()
+        return (cpu_of(redis) - before) / calls * 1e6
+
+    def bare(self):
+        """Microseconds of CPU for a request to the bare handler."""
+        port = free_port()
+        server = self.own(Server(SERVER_CORE, port, self.arguments.bare, "--listen", f"127.0.0.1:{port}"))
+        return self.cost(server, [[server]], REQUESTS["bare"], 1)[1]
+
+
+def checks(trial, on_cluster=False):
+    """Redis' CPU for a check, in textbook scripts."""
+    redis = trial.own(RedisCluster(trial.directory, 10) if on_cluster else Redis(trial.directory))
+    for name, limits in LIMITS.items():
+        redis.query("flushall")
+        with Trial(trial.arguments, trial.program) as row:
+            node = row.node(policy(limits), redis)
+            send_callers(node.port, 0, MANY, name="key-{:06}")
+            # The node's limit on concurrent calls adapts meanwhile.
+            row.load.run(node, CHECK, MANY, 1)
+            failed = node.store_errors()
+            requests, of_redis, of_node = row.cost(node, [redis.servers, [node]])
+            textbook = row.textbook()
+            yield f"{name}: textbook scripts", of_redis / textbook
+            yield f"{name}: µs of Redis", of_redis
+            yield f"{name}: µs of the node", of_node
+            yield f"{name}: checks a second", requests / trial.arguments.seconds
+            yield "the textbook script: µs", textbook
+            yield f"{name}: % failed or shed", (node.store_errors() - failed) / requests * 100
+            if limits == [HOURLY]:
+                yield "CPU of the node for a fixed window, of the bare handler's", of_node / row.bare()
+
+
+def cluster(trial):
+    """Redis' CPU for a check on a Redis Cluster of three."""
+    return checks(trial, on_cluster=True)
+
+
+def regions(trial):
+    """Three regions with two sliding windows. Every caller is known in all of them, and one region has the load."""
+    names, home = ["eu", "us", "ap"], trial.directory
+    run = lambda *words: subprocess.run([trial.program, "certs", *words], check=True, capture_output=True, cwd=home)
+    run("ca", "--out", "ca")
+    (home / "secret").write_text("ab" * 16)
+    addresses, stores, nodes = [f"127.0.0.1:{free_port()}" for _ in names], [], []
+    for name, address in zip(names, addresses):
+        run("node", "--ca", "ca", "--region", name, "--node", name, "--out", name)
+        settings = (
+            f'region = "{name}"\nnode = "{name}"\n[cluster]\nlisten = "{address}"\nseeds = {json.dumps(addresses)}\n'
+            f'ca = "ca/ca.pem"\ncert = "{name}/node.pem"\nkey = "{name}/node.key"\nsecret_file = "secret"\n'
+            "regions = { eu = 1, us = 1, ap = 1 }\n"
+        )
+        stores.append(trial.own(Redis(home)))
+        nodes.append(trial.node(policy(TWO_WINDOWS), stores[-1], settings=settings))
+    empty = stores[0].memory()
+
+    def settle():
+        """Waits until the merges have ended."""
+        while True:
+            before = cpu_of(*stores, *nodes)
+            time.sleep(1)
+            if cpu_of(*stores, *nodes) - before < 0.15:
+                return
+
+    time.sleep(3)
+    # The two load generators name their callers differently.
+    for node, name in product(nodes, ("key-{:06}", "key-{}")):
+        send_callers(node.port, 0, MANY, name=name)
+        settle()
+    groups = [stores[:1], stores[1:], nodes[:1], nodes[1:]]
+    sent = lambda: sum(metric(node, "tidegate_peer_bytes_total", 'direction="sent"') for node in nodes)
+    merged = lambda: sum(metric(node, "tidegate_merges_total") for node in nodes[1:])
+    before = [*(cpu_of(*group) for group in groups), sent(), merged()]
+    # An open loop, since the merges must keep up on two cores.
+    command = [trial.program, "bench", "--url", nodes[0].url, "--json", "--rate", "5000", "--duration", "10s"]
+    count = json.loads(subprocess.check_output([*command, "--keys", str(MANY)], stderr=subprocess.DEVNULL))["sent"]
+    settle()
+    after = [*(cpu_of(*group) for group in groups), sent(), merged()]
+    own, others, node, other_nodes, crossed, merges = ((now - at) / count for now, at in zip(after, before))
+    textbook = trial.textbook()
+    yield "at 5,000 checks a second, the check: µs of Redis", own * 1e6
+    yield "its merges in one other region: µs of Redis", others / 2 * 1e6
+    yield "the check and its merges: textbook scripts", (own + others) * 1e6 / textbook
+    yield "the check: µs of its node", node * 1e6
+    yield "its merges in one other region: µs of the node", other_nodes / 2 * 1e6
+    yield "bytes to one other region", crossed / 2
+    yield "changes merged in one other region", merges / 2
+    before = [cpu_of(*group) for group in groups] + [merged()]
+    count, *_ = trial.cost(nodes[0], [])
+    settle()
+    own, others, node, other_nodes = ((cpu_of(*group) - at) * 1e6 for group, at in zip(groups, before))
+    yield "under full load, the check: µs of Redis", own / count
+    yield "under full load, its merges in one other region: µs of Redis", others / 2 / count
+    yield "under full load, the check and its merges: textbook scripts", (own + others) / count / textbook
+    yield "under full load, the check: µs of its node", node / count
+    yield "under full load, its merges in one other region: µs of the node", other_nodes / 2 / count
+    if merges := merged() - before[-1]:
+        yield "merging one change: textbook scripts", others / merges / textbook
+    yield "the textbook script: µs", textbook
+    yield "bytes of Redis for a caller", (stores[0].memory() - empty) / (2 * MANY)
+    yield "MiB of the busy node", resident(nodes[0]) / 2**20
+
+
+def memory(trial):
+    """Bytes of Redis for a caller and limit, at a million callers."""
+    for name in ("a fixed window", "a bucket"):
+        with Trial(trial.arguments, trial.program) as row:
+            redis = row.own(Redis(row.directory))
+            node = row.node(policy([LIMITS[name][0].replace("1h", "400d")]), redis)
+            empty = redis.memory()
+            _, admitted = send_callers(node.port, 0, 1_000_000)
+            yield name, (redis.memory() - empty) / admitted
+
+
+def latency(trial):
+    """Milliseconds of a check at 2,000 a second. That is a tenth of the highest rate of 0.1, or less."""
+    node = trial.node(policy([HOURLY]), trial.own(Redis(trial.directory)))
+    command = [trial.program, "bench", "--url", node.url, "--json", "--rate", "2000", "--duration", "5s", "--keys", str(MANY)]
+    found = json.loads(subprocess.check_output(command, stderr=subprocess.DEVNULL))["latency_us"]
+    return [(name, found[name] / 1000) for name in ("p50", "p99")]
+
+
+def refusals(trial):
+    """A hundred callers who are over their limit flood a node."""
+    redis = trial.own(Redis(trial.directory))
+    node = trial.node(policy(['quantity = 10, window = "400d"']), redis)
+    trial.cost(node, [], callers=100)
+    asked = lambda: metric(node, "rate_limit_store_seconds_count", 'op="check"')
+    before = asked()
+    requests, of_redis = trial.cost(node, [[redis]], callers=100)
+    yield "% of the requests that call Redis", (asked() - before) / requests * 100
+    yield "µs of Redis for a request", of_redis
+
+
+def holds(trial):
+    """Microseconds of Redis for a call of one caller, by what it has done before."""
+    redis = trial.own(Redis(trial.directory))
+    budget = policy([f'quantity = {PLENTY}, window = "400d", consistency = "strict"'])
+    log = policy(['quantity = 1000, window = "400d", algorithm = "sliding-log"'], "user", "region")
+    node = trial.node(budget + log, redis)
+    connection = trial.connect(node)
+
+    def each(path, bodies):
+        before, calls = cpu_of(redis), script_calls(redis)
+        for body in bodies:
+            post(connection, path, body)
+        return (cpu_of(redis) - before) / (script_calls(redis) - calls) * 1e6
+
+    for count in (1, 900):
+        reserve = {"attributes": {"api_key": f"with-{count}"}, "cost": 8000, "ttl_ms": 600_000}
+        tokens = [post(connection, "/v1/reserve", reserve)["reservation"] for _ in range(count)]
+        settlements = ({"reservation": tokens[at % count], "actual": at + 1, "final": False} for at in range(2000))
+        yield f"a settlement, {count} open", each("/v1/settle", settlements)
+    yield "a check, short logs", each("/v1/check", ({"attributes": {"user": f"{at % 500}"}} for at in range(2000)))
+    each("/v1/check", [{"attributes": {"user": "full"}}] * 900)
+    yield "a check, a log of 900", each("/v1/check", [{"attributes": {"user": "full"}}] * 100)
+
+
+def batches(trial):
+    """One service floods a node with batches, while another checks a `strict` limit. The timeouts are the defaults."""
+    budget = policy([f'quantity = {PLENTY}, window = "400d", consistency = "strict"'], "customer")
+    node = trial.node(policy([HOURLY]) + budget, trial.own(Redis(trial.directory)), timeout=None)
+    connection, refused = trial.connect(node), []
+    time.sleep(2)
+    with ThreadPoolExecutor() as threads:
+        floods = [threads.submit(send_callers, node.port, at * MANY, (at + 1) * MANY) for at in range(4)]
+        while not all(flood.done() for flood in floods):
+            refused.append(not post(connection, "/v1/check", {"attributes": {"customer": f"{len(refused)}"}})["allowed"])
+            time.sleep(0.005)
+    yield "% of the other's checks that are refused", statistics.mean(refused) * 100
+
+
+PARTS = {part.__name__: part for part in (checks, cluster, regions, memory, latency, refusals, holds, batches)}
+
+
+def main():
+    listed = "\n".join(f"  {name:10}{part.__doc__}" for name, part in PARTS.items())
+    parser = argparse.ArgumentParser(description=f"{__doc__}\nparts:\n{listed}", formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--tidegate", required=True, type=Path)
+    parser.add_argument("--bare", required=True, type=Path)
+    parser.add_argument("--before", type=Path, metavar="PROGRAM", help="the program `tidegate` of another build")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=int, default=3, help="of each full load")
+    parser.add_argument("--connections", type=int, default=64, help="of each full load")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="all, if none is named")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.parts) - set(PARTS):
+        parser.error(f"there is no part {unknown.pop()}; there are {', '.join(PARTS)}")
+    os.sched_setaffinity(0, {GENERATOR_CORE})
+    programs = {"before": arguments.before, "now": arguments.tidegate}
+    programs = {name: program.resolve() for name, program in programs.items() if program}
+    for name in arguments.parts or PARTS:
+        rows = {}
+        for _ in range(arguments.rounds):
+            for column, program in programs.items():
+                with Trial(arguments, program) as trial:
+                    for row, value in PARTS[name](trial):
+                        rows.setdefault(row, {}).setdefault(column, []).append(value)
+        print(f"\n{PARTS[name].__doc__}\n\n| | {' | '.join(programs)} |\n|---{'|--:' * len(programs)}|")
+        for row, columns in rows.items():
+            cells = (f"{statistics.median(columns[column]):,.2f}" if column in columns else "" for column in programs)
+            print(f"| {row} | {' | '.join(cells)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

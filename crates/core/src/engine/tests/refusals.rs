@@ -1,0 +1,149 @@
+//! Refusals from memory.
+use super::*;
+
+const HOURLY: &str = "window = '1h'";
+
+fn world(policies: &str, homes: &[usize]) -> World {
+    World::tuned(policies, homes, |settings| settings.refusals_max = 64)
+}
+
+/// A region with two nodes, in which `k` has used 9 of 10 units, and floods the first node with a cost of 2.
+fn flooded() -> World {
+    let mut world = world(&global(10, "plain", HOURLY), &[EU, EU]);
+    assert!(world.ask(0, "k", 9));
+    assert!(world.flood(2), "the third refusal is remembered");
+    world
+}
+
+impl World {
+    /// Sends three checks of `k` that the store must refuse. Returns whether the next is refused from memory.
+    fn flood(&mut self, cost: u64) -> bool {
+        for _ in 0..3 {
+            assert!(!self.remembers(cost, &CheckOptions::default()));
+            self.now += Micros(10);
+            assert!(!self.ask(0, "k", cost));
+        }
+        self.remembers(cost, &CheckOptions::default())
+    }
+
+    fn remembers(&self, cost: u64, options: &CheckOptions<'_>) -> bool {
+        matches!(self.try_plan(0, ("k", cost), Purpose::Charge, options), CheckPlan::Replayed(_))
+    }
+}
+
+fn reserving() -> CheckOptions<'static> {
+    let terms =
+        ReservationTerms { id: crate::store::HoldId(7), lasts: TTL, charge_on_expiry: false };
+    CheckOptions { reserve: Some(terms), ..CheckOptions::default() }
+}
+
+#[test]
+fn a_refusal_counts_down_and_lasts_a_second() {
+    let mut world = flooded();
+    let first = world.check(0, 2);
+    world.refund(1, 5);
+    world.run(990);
+    let mut later = world.check(0, 2);
+    let verdict = &mut later.limits[0];
+    verdict.reset_after = Micros(verdict.reset_after.0 + 990_000);
+    verdict.retry_after = verdict.retry_after.map(|wait| Micros(wait.0 + 990_000));
+    verdict.staleness = first.limits[0].staleness;
+    assert_eq!(later, first);
+    world.run(10);
+    assert!(world.ask(0, "k", 2), "the refund through the other node shows");
+}
+
+#[test]
+fn one_call_renews_a_refusal_until_the_flood_ends() {
+    let mut world = flooded();
+    world.run(1_000);
+    assert!(!world.ask(0, "k", 2) && world.remembers(2, &CheckOptions::default()));
+    world.run(2_000);
+    assert!(world.flood(2));
+}
+
+#[test]
+fn a_refusal_ends_with_its_wait() {
+    let bucket = policy("", "quantity = 10\nwindow = '1s'\nalgorithm = 'token-bucket'");
+    let mut world = world(&bucket, &[EU]);
+    assert!(world.ask(0, "k", 10) && world.flood(1));
+    let wait = world.check(0, 1).limits[0].retry_after.expect("a token will come");
+    world.now += wait;
+    assert!(world.ask(0, "k", 1));
+}
+
+#[test]
+fn other_checks_reach_the_store() {
+    let mut world = flooded();
+    assert!(!world.remembers(2, &named("order")) && !world.remembers(2, &reserving()));
+    assert!(world.ask(0, "other", 2) && world.ask(0, "k", 1));
+    world.policies = parse(&global(10, "plain", HOURLY));
+    assert!(world.remembers(2, &CheckOptions::default()), "the limit is the same");
+    world.policies = parse(&global(12, "plain", HOURLY));
+    assert!(world.ask(0, "k", 2));
+}
+
+#[test]
+fn a_refund_through_the_node_ends_a_refusal_also_one_that_is_on_its_way() {
+    let mut world = flooded();
+    world.refund(0, 1);
+    assert!(world.ask(0, "k", 2));
+    world.now += Micros(10);
+    let CheckPlan::Send(command, ticket) =
+        world.try_plan(0, ("k", 2), Purpose::Charge, &CheckOptions::default())
+    else {
+        panic!("the old refusal has ended")
+    };
+    let refusal = world.apply(0, &command);
+    world.refund(0, 2);
+    assert!(!world.complete(0, ticket, refusal).allowed);
+    assert!(world.ask(0, "k", 2));
+}
+
+#[test]
+fn none_is_remembered_while_units_may_return() {
+    let mut reserved = world(&global(10, "plain", HOURLY), &[EU]);
+    assert!(reserved.check_with(0, 10, &reserving()).allowed && !reserved.flood(1));
+
+    let places = policy("", "quantity = 1\nwindow = '1m'\nalgorithm = 'concurrency'");
+    let mut occupied = world(&places, &[EU]);
+    assert!(occupied.ask(0, "k", 1) && !occupied.flood(1));
+
+    for (regions, is_remembered) in [(1, true), (2, false)] {
+        let mut strict =
+            World::tuned(&global(10, "strict", HOURLY), &[EU, US][..regions], |settings| {
+                (settings.refusals_max, settings.regions) = (64, sharing(regions));
+            });
+        strict.run(5_000);
+        assert!(strict.ask(0, "k", 10 / regions as u64));
+        assert_eq!(strict.flood(1), is_remembered, "of {regions} regions");
+    }
+}
+
+#[test]
+fn refusals_from_memory_reach_the_store_as_demand() {
+    let mut world = world(&global(10_000, "eventual", HOURLY), &[EU, US]);
+    assert!(world.ask(1, "k", 1));
+    world.run(5_000);
+    assert!(world.ask(0, "k", 9_999));
+    world.run(500);
+    assert!(world.flood(1));
+    (0..50).for_each(|_| assert!(!world.ask(0, "k", 1)));
+    world.run(1_000);
+    let CheckPlan::Send(command, _) =
+        world.try_plan(0, ("k", 1), Purpose::Charge, &CheckOptions::default())
+    else {
+        panic!("the refusal has ended")
+    };
+    // With the store's last refusal, and the check by which `flood` ends.
+    assert_eq!(command.operations[0].refused, 52);
+}
+
+#[test]
+fn invented_keys_neither_grow_the_table_nor_evict_a_flood() {
+    let mut world = flooded();
+    names(1_000).iter().for_each(|key| assert!(!world.ask(0, key, 11)));
+    let tables = world.nodes[0].refusal_tables.iter();
+    assert_eq!(tables.map(|table| table.with(|table| table.len())).sum::<usize>(), 64);
+    assert!(world.remembers(2, &CheckOptions::default()));
+}

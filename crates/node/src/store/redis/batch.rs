@@ -1,0 +1,127 @@
+//! Sends the commands of concurrent checks in one call of the script, which decides each by itself.
+//!
+//! No command waits for a batch to fill. A batch has what arrived in one turn of the runtime, or while the bucket's
+//! earlier calls were under way. So batches grow when Redis is slow, which makes each check cheaper for it.
+
+use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+
+use futures_util::FutureExt as _;
+use parking_lot::Mutex;
+use tidegate_core::{
+    store::{CallerBucket, StoreCommand, StoreReply},
+    store_guard::StoreFailure,
+};
+use tokio::{sync::oneshot, task, time::Instant};
+
+use super::{RedisStore, StoreError};
+
+/// The most operations of a batch. Other clients wait for Redis meanwhile, for about half a millisecond.
+const OPERATIONS_MAX: usize = 64;
+/// Calls under way to a near server: while one answer is on its way back, Redis runs the next call.
+const CALLS_MIN: usize = 2;
+/// A distant server gets one more call for each such part of its round trip. A command waits about this long at most.
+const ROUND_TRIP_PER_CALL: Duration = Duration::from_micros(250);
+
+/// The commands that wait for a call to one bucket. The guard of its server bounds them.
+#[derive(Default)]
+pub(super) struct CommandQueue(Mutex<QueueState>);
+
+#[derive(Default)]
+struct QueueState {
+    waiting: VecDeque<WaitingCommand>,
+    /// The tasks that send batches.
+    senders: usize,
+    /// Whether one of them has not taken its first batch yet.
+    is_sender_starting: bool,
+    /// The time of a call to the server while it is idle; `None` before the first probe.
+    round_trip: Option<Duration>,
+}
+
+struct WaitingCommand {
+    command: StoreCommand,
+    until: Instant,
+    answer: oneshot::Sender<Result<StoreReply, StoreError>>,
+}
+
+impl CommandQueue {
+    /// Records how long a probe took. Load makes that longer, so the estimate rises only slowly.
+    pub(super) fn note_round_trip(&self, took: Duration) {
+        let round_trip = &mut self.0.lock().round_trip;
+        *round_trip = Some(round_trip.map_or(took, |known| took.min(known + known / 256)));
+    }
+
+    /// Adds a command. Returns whether it needs a new sender.
+    fn push(&self, waiting: WaitingCommand) -> bool {
+        let mut queue = self.0.lock();
+        queue.waiting.push_back(waiting);
+        let further = queue.round_trip.unwrap_or_default().div_duration_f32(ROUND_TRIP_PER_CALL);
+        let needs_sender =
+            !queue.is_sender_starting && queue.senders < CALLS_MIN + further as usize;
+        queue.senders += usize::from(needs_sender);
+        queue.is_sender_starting |= needs_sender;
+        needs_sender
+    }
+
+    /// Takes the next batch. An empty one ends its sender.
+    fn take(&self, is_first: bool) -> Vec<WaitingCommand> {
+        let mut queue = self.0.lock();
+        queue.is_sender_starting &= !is_first;
+        let mut operations = 0;
+        let fitting = queue.waiting.iter().take_while(|waiting| {
+            let has_room = operations < OPERATIONS_MAX;
+            operations += waiting.command.operations.len();
+            has_room
+        });
+        let count = fitting.count();
+        queue.senders -= usize::from(count == 0);
+        queue.waiting.drain(..count).collect()
+    }
+}
+
+impl RedisStore {
+    /// Carries out a command in the next batch of its bucket. If that is not sent within `within`, the command is not.
+    pub(super) async fn step_in_batch(
+        self: &Arc<Self>,
+        bucket: CallerBucket,
+        command: &StoreCommand,
+        within: Duration,
+    ) -> Result<StoreReply, StoreError> {
+        let (answer, answered) = oneshot::channel();
+        let waiting =
+            WaitingCommand { command: command.clone(), until: Instant::now() + within, answer };
+        if self.buckets[bucket.index()].queue.push(waiting) {
+            tokio::spawn(Arc::clone(self).send_batches(bucket));
+        }
+        // No answer comes after a panic, or when the runtime ends.
+        answered.await.unwrap_or(Err(StoreFailure::Broken.into()))
+    }
+
+    /// Sends batches until no command waits.
+    async fn send_batches(self: Arc<Self>, bucket: CallerBucket) {
+        for turn in 0_u64.. {
+            // The tasks that are ready run first, since they may add commands.
+            task::yield_now().await;
+            let batch = self.buckets[bucket.index()].queue.take(turn == 0);
+            if batch.is_empty() {
+                return;
+            }
+            // A panic fails its own batch. It must not end this sender uncounted, or the bucket would have none left.
+            let _ = AssertUnwindSafe(self.send_batch(bucket, batch)).catch_unwind().await;
+        }
+    }
+
+    async fn send_batch(&self, bucket: CallerBucket, mut batch: Vec<WaitingCommand>) {
+        let now = Instant::now();
+        for late in batch.extract_if(.., |waiting| waiting.until <= now) {
+            let _ = late.answer.send(Err(StoreFailure::Timeout.into()));
+        }
+        let Some(until) = batch.iter().map(|waiting| waiting.until).max() else { return };
+        let commands: Vec<_> = batch.iter().map(|waiting| &waiting.command).collect();
+        let results = self.steps(bucket, &commands, until).await;
+        let results = results.unwrap_or_else(|error| vec![Err(error); batch.len()]);
+        for (waiting, result) in batch.into_iter().zip(results) {
+            // Its check may have been cancelled.
+            let _ = waiting.answer.send(result);
+        }
+    }
+}

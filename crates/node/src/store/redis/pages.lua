@@ -1,0 +1,15 @@
+-- What both scripts know of the pages of holds and logs; see step/general/lists.lua.
+
+-- The first columns of a page's row, and the places in a log's meter behind its kind and its time.
+local CONTENT, LENGTH, SUM = 1, 2, 3
+local LOG_SHIFT, LOG_PAGES = 3, 4
+-- A hold: end, ID, when made, label, amount, on expiry. The lowest byte comes first, so a search for an ID begins with
+-- a byte that is rare.
+local HOLDS_LETTER, HOLD_FIELDS, HOLD_BYTES = 'h', '<I7I7I7I7I7B', 36
+-- A use in a log: time, amount.
+local LOG_LETTER, USE_FIELDS, USE_BYTES = 'l', '<I7I7', 14
+
+-- The field of a page, in the hash of its record.
+local function page_field(caller, letter, number)
+  return caller .. letter .. struct.pack('>I2', number)
+end

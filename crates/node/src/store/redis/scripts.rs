@@ -1,0 +1,171 @@
+//! The texts of the scripts. The numbers that both sides know are in one table.
+
+use tidegate_core::{
+    algorithm,
+    ids::{Caller, RegionNumber, StoreEpoch},
+    store,
+};
+
+use super::script::{LuaScript, StaticScript};
+
+pub(super) static STEP: StaticScript =
+    StaticScript::new(|| LuaScript::new(with_numbers(STEP_SCRIPT)));
+pub(super) static UPKEEP: StaticScript =
+    StaticScript::new(|| LuaScript::new(with_numbers(UPKEEP_SCRIPT)));
+
+/// The script that carries out commands: the Lua translation of the core's `step`.
+pub(super) const STEP_SCRIPT: &str = concat!(
+    include_str!("clock.lua"),
+    include_str!("step/arguments.lua"),
+    include_str!("step/epoch.lua"),
+    include_str!("part.lua"),
+    include_str!("step/parts.lua"),
+    include_str!("step/plain.lua"),
+    include_str!("step/sliding_window.lua"),
+    "local function make_general()\n",
+    include_str!("step/general/bucket.lua"),
+    include_str!("pages.lua"),
+    include_str!("step/general/entries.lua"),
+    include_str!("step/general/records.lua"),
+    include_str!("step/general/lists.lua"),
+    include_str!("step/general/sliding_window.lua"),
+    include_str!("step/general/sliding_log.lua"),
+    include_str!("step/general/meters.lua"),
+    include_str!("step/general/merge.lua"),
+    include_str!("step/general/counts.lua"),
+    include_str!("step/general/holds.lua"),
+    include_str!("step/general/reservations.lua"),
+    include_str!("step/general/rights.lua"),
+    include_str!("step/general/drafts.lua"),
+    include_str!("step/general/idempotency.lua"),
+    include_str!("step/general/operations.lua"),
+    include_str!("step/general/step.lua"),
+    "end\n",
+    include_str!("step/any.lua"),
+    include_str!("step/charges.lua"),
+    include_str!("step/merges.lua"),
+    include_str!("step/call.lua"),
+);
+
+/// The script for rosters, pages of records, and the secret.
+pub(super) const UPKEEP_SCRIPT: &str = concat!(
+    include_str!("clock.lua"),
+    include_str!("part.lua"),
+    include_str!("pages.lua"),
+    include_str!("upkeep.lua")
+);
+
+/// Replaces the names of [`NUMBERS`] by their values, unless they begin a string. As local variables, they would cost
+/// each call a quarter of its time: Lua allocates every outer variable that a function uses.
+fn with_numbers(script: &str) -> String {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+    let mut text = String::with_capacity(script.len());
+    for piece in script.split_inclusive(is_separator) {
+        let word = piece.trim_end_matches(is_separator);
+        match NUMBERS.iter().find(|(name, _)| *name == word).filter(|_| !text.ends_with('\'')) {
+            Some((_, value)) => text += &piece.replace(word, &value.to_string()),
+            None => text += piece,
+        }
+    }
+    text
+}
+
+/// Defines each number as a constant of this module, and lists it in [`NUMBERS`].
+macro_rules! numbers_of_the_script {
+    ($($(#[$comment:meta])* $name:ident = $value:literal;)*) => {
+        $($(#[$comment])* pub(super) const $name: u64 = $value;)*
+
+        /// The numbers that the scripts know by name.
+        const NUMBERS: &[(&str, u64)] = &[$((stringify!($name), $name)),*];
+    };
+}
+
+numbers_of_the_script! {
+    // An operation's work.
+    PEEK = 0;
+    CHARGE = 1;
+    LIFT = 2;
+    TRANSFER = 3;
+    REFUND = 4;
+    SETTLE = 5;
+    RESTORE = 6;
+    CONFIRM = 7;
+    REPORT = 8;
+    EXTEND = 9;
+    MERGE = 10;
+    REFRESH = 11;
+
+    // An operation's basis. A meter in a record begins with SLIDING_LOG, BUCKET or RENEWAL.
+    COUNT = 0;
+    SLIDING_WINDOW = 1;
+    SLIDING_LOG = 2;
+    BUCKET = 3;
+    PLACES = 4;
+    RIGHTS = 5;
+    RENEWAL = 6;
+
+    // How a hold ends that is not settled; also in records.
+    EXPIRY_REFUND = 0;
+    EXPIRY_ROLLBACK = 1;
+    EXPIRY_CHARGE = 2;
+
+    // The first number of a reply, unless it is 1 for an admitted command, or 0 for a refused one.
+    WRONG_WINDOW = 2;
+    REPEATED = 3;
+    IDEMPOTENCY_MISMATCH = 4;
+
+    // The detail of an operation's reply: none, a status, or whether the store lets a request under rights spend.
+    NO_DETAIL = 0;
+    STATUS = 1;
+    OPEN = 2;
+    CLOSED = 3;
+    NOT_ADMITTED = 4;
+
+    // The first byte of a record: of any record, and of the kinds of plain ones.
+    RECORD_VERSION = 8;
+    PLAIN = 9;
+    PLAIN_BUCKET = 10;
+    PLAIN_RIGHTS = 11;
+    // The largest count of a plain record, its largest quantity and expiry, and its largest label.
+    PLAIN_COUNT_MAX = 16_777_215;
+    PLAIN_NUMBER_MAX = 4_294_967_295;
+    PLAIN_LABEL_MAX = 1_099_511_627_775;
+    // The sizes of a plain record's head, level and entry, and of an entry's name.
+    HEAD_BYTES = 24;
+    LEVEL_BYTES = 21;
+    ENTRY_BYTES = 16;
+    NAME_BYTES = 13;
+    /// The periods by which the life of a hash is extended.
+    PERIOD_SECONDS = 30;
+
+    /// The length of a record's field. Longer fields have the pages of its holds and its log.
+    CALLER_BYTES = 16;
+    /// The place of the first hash in the step's keys.
+    FIRST_HASH = 3;
+    /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
+    CALLS_KEPT = 7_200_000_000;
+
+    // Constants of the core.
+    OWN_REGION = 0;
+    ALL_EPOCHS = 0;
+    ENTRIES_MAX = 64;
+    HOLDS_MAX = 1_000;
+    COUNT_MAX = 9_007_199_254_740_991;
+    TICKS_MAX = 1_048_576;
+    EPOCHS_APART = 1;
+    DRAINS_MAX = 345_600_000_000_000;
+    LOG_ENTRIES_MAX = 1_000;
+}
+
+const _: () = assert!(
+    CALLER_BYTES == size_of::<Caller>() as u64
+        && OWN_REGION == RegionNumber::OWN.0 as u64
+        && ALL_EPOCHS == store::EpochTag::ALL.0 as u64
+        && ENTRIES_MAX == store::ENTRIES_MAX as u64
+        && HOLDS_MAX == store::HOLDS_MAX as u64
+        && COUNT_MAX == store::COUNT_MAX
+        && EPOCHS_APART == StoreEpoch::APART
+        && DRAINS_MAX == algorithm::DRAINS_MAX.0
+        && LOG_ENTRIES_MAX == algorithm::LOG_QUANTITY_MAX,
+    "the script has other constants than the core"
+);

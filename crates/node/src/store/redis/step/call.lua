@@ -1,0 +1,22 @@
+-- The call itself.
+local key = FIRST_HASH
+if ARGV[2] ~= '' then key = charge_all(ARGV[2], key) end
+if ARGV[3] ~= '' then merge_all(ARGV[3], key) end
+for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
+
+-- The marker is written last of all.
+if history_before then
+  redis.call('DEL', KEYS[1])
+  redis.call('HSET', KEYS[1], 'marker', marker, 'before', history_before)
+end
+if has_written then redis.call('HSET', KEYS[1], node, pack('>dd', calls + 1, now)) end
+if has_written and calls == 0 then
+  -- A new node deletes the counts of those that have not written for a long time.
+  local fields = redis.call('HGETALL', KEYS[1])
+  for i = 1, #fields, 2 do
+    local is_node = fields[i] ~= 'marker' and fields[i] ~= 'before' and #fields[i + 1] == 16
+    if is_node and unpack_bytes('>d', fields[i + 1], 9) + CALLS_KEPT < now then redis.call('HDEL', KEYS[1], fields[i]) end
+  end
+end
+results[1], results[2], results[3] = has_written and calls + 1 or 0, now, epoch
+return cmsgpack.pack(results)

@@ -1,0 +1,103 @@
+-- Token bucket and leaky bucket (GCRA): crates/core/src/algorithm/bucket.rs.
+-- Parameters: {start of the window, its length, capacity, unit, drain, tick, whether it shapes}.
+-- Its meter in a record: {BUCKET, when it was last read, unit, level in units}, and a debt in tokens if there is one.
+-- Every meter begins with its kind, and with when it was last read.
+local KIND, READ_AT, UNIT, LEVEL, DEBT = 1, 2, 3, 4, 5
+
+local function make_bucket()
+  local function ticks_between(rule, earlier, later)
+    return max(floor(later / rule.tick) - floor(earlier / rule.tick), 0)
+  end
+
+  local function drained(units, rule, ticks)
+    if ticks >= ceil(units / rule.drain) then return 0 end
+    return units - ticks * rule.drain
+  end
+
+  -- Drains for some ticks, and moves as much of the debt into the level as fits.
+  local function repay(meter, rule, ticks)
+    local room = max(rule.full - meter.units, 0) + ticks * rule.drain
+    local repaid = min(floor(room / rule.unit), meter.debt)
+    meter.debt, meter.units = meter.debt - repaid, max(rule.full - max(room - repaid * rule.unit, 0), 0)
+  end
+
+  -- The time until the debt is repaid and the level has fallen to `units`.
+  local function time_until(meter, rule, units)
+    local ticks = ceil((max(meter.units - units, 0) + meter.debt * rule.unit) / rule.drain)
+    if meter.debt > 0 then ticks = min(ticks, floor(DRAINS_MAX / rule.tick)) end
+    return ticks == 0 and 0 or max(ticks * rule.tick - now % rule.tick, 0)
+  end
+
+  -- A ceiling below the capacity keeps the difference free, as a larger cost would.
+  local function with_ceiling(rule, cost, ceiling)
+    return cost + max(rule.capacity - ceiling, 0)
+  end
+
+  local function report(meter, rule, cost)
+    meter.debt = min(meter.debt + cost, COUNT_MAX)
+    repay(meter, rule, 0)
+  end
+
+  -- Refunds use from before some instant, but only what can still be in the bucket.
+  local function refund(meter, rule, amount, used_by)
+    local of_debt = min(amount, meter.debt)
+    local still_there = drained(rule.full, rule, ticks_between(rule, used_by, now))
+    meter.debt = meter.debt - of_debt
+    meter.units = max(meter.units - min(min(amount - of_debt, rule.capacity) * rule.unit, still_there), 0)
+  end
+
+  return {
+    report = report,
+    refund = refund,
+    refund_hold = refund,
+    rule = function(parameters)
+      local starts, length, capacity, unit, drain, tick, shapes = unpack(parameters)
+      return {
+        starts = starts, length = length, capacity = capacity, unit = unit, drain = drain, tick = tick,
+        full = capacity * unit, shapes = shapes == 1,
+      }
+    end,
+    meter = function(list, rule)
+      if not list then return {units = 0, unit = rule.unit, debt = 0} end
+      local at, meter = list[READ_AT], {units = list[LEVEL], unit = rule.unit, debt = list[DEBT] or 0}
+      -- The level may be of another quantity, or of a larger burst.
+      if list[UNIT] ~= rule.unit then meter.units = ceil(meter.units * rule.unit / list[UNIT]) end
+      meter.units = min(meter.units, rule.full)
+      local ticks = ticks_between(rule, min(at, now), max(at, now))
+      if meter.debt == 0 then meter.units = drained(meter.units, rule, ticks) else repay(meter, rule, ticks) end
+      return meter
+    end,
+    list = function(meter)
+      return {BUCKET, now, meter.unit, meter.units, meter.debt > 0 and meter.debt or nil}
+    end,
+    used = function(record, rule)
+      return ceil(record.meter.units / rule.unit) + record.meter.debt
+    end,
+    has_room = function(record, rule, cost, ceiling)
+      cost = with_ceiling(rule, cost, ceiling)
+      return cost <= rule.capacity and cost * rule.unit <= max(rule.full - record.meter.units, 0)
+    end,
+    wait = function(record, rule, cost, ceiling)
+      local needed = min(with_ceiling(rule, cost, ceiling), rule.capacity)
+      return time_until(record.meter, rule, rule.full - needed * rule.unit)
+    end,
+    reset = function(record, rule)
+      return time_until(record.meter, rule, 0)
+    end,
+    charge = function(meter, rule, cost)
+      meter.units = meter.units + cost * rule.unit
+    end,
+    -- `sent` is the sender's level: {whether the new use is recent, unit, units, debt}.
+    merge = function(meter, rule, growth, _, sent)
+      if not sent then return end
+      local is_recent, unit, units, debt = unpack(sent)
+      if is_recent == 1 then
+        -- A store that has lost the entry takes all of it for new. The sender's level has what is left.
+        report(meter, rule, min(growth, ceil(units / rule.unit) + debt))
+      elseif debt > meter.debt or debt == meter.debt and units > meter.units then
+        -- Counts cannot show how much of older use has drained, so the higher level holds.
+        meter.unit, meter.units, meter.debt = unit, units, debt
+      end
+    end,
+  }
+end

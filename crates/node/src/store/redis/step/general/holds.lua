@@ -1,0 +1,175 @@
+-- A record's holds: the translation of crates/core/src/store/hold.rs. They are a long list (lists.lua), the first to
+-- end at the front. A reservation is any hold that does not roll back.
+
+local function new_hold(ends, id, made, label, amount, on_expiry)
+  return {ends = ends, id = id, made = made, label = label, amount = amount, on_expiry = on_expiry}
+end
+
+local function make_holds()
+  local Holds = {}
+  -- Further sums in the row of a page: the number of reservations, their amount, the amount that stays charged on
+  -- expiry, and the amount reserved in the window NEWEST_LABEL. No hold is of a later window, or made after LAST_MADE.
+  local RESERVATIONS, RESERVED, KEPT, NEWEST_RESERVED, NEWEST_LABEL, LAST_MADE = 4, 5, 6, 7, 8, 9
+  local ID_FIELD, ID_OFFSET = '<I7', 7
+
+  local function reservations_of(hold)
+    return hold.on_expiry == EXPIRY_ROLLBACK and 0 or 1
+  end
+
+  local function reserved_of(hold)
+    return hold.on_expiry == EXPIRY_ROLLBACK and 0 or hold.amount
+  end
+
+  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0, 0, 0}}
+
+  function kind.read(bytes, at)
+    return new_hold(unpack_bytes(HOLD_FIELDS, bytes, at))
+  end
+
+  function kind.write(hold)
+    return pack(HOLD_FIELDS, hold.ends, hold.id, hold.made, hold.label, hold.amount, hold.on_expiry)
+  end
+
+  function kind.tally(page, hold, sign)
+    local amount = sign * hold.amount
+    page[SUM] = page[SUM] + amount
+    if hold.made > page[LAST_MADE] then page[LAST_MADE] = hold.made end
+    if hold.on_expiry == EXPIRY_ROLLBACK then return end
+    page[RESERVATIONS], page[RESERVED] = page[RESERVATIONS] + sign, page[RESERVED] + amount
+    if hold.on_expiry == EXPIRY_CHARGE then page[KEPT] = page[KEPT] + amount end
+    if hold.label > page[NEWEST_LABEL] then page[NEWEST_LABEL], page[NEWEST_RESERVED] = hold.label, 0 end
+    if hold.label == page[NEWEST_LABEL] then page[NEWEST_RESERVED] = page[NEWEST_RESERVED] + amount end
+  end
+
+  local function is_before(one, other)
+    if one.ends ~= other.ends then return one.ends < other.ends end
+    if one.id ~= other.id then return one.id < other.id end
+    if one.made ~= other.made then return one.made < other.made end
+    if one.label ~= other.label then return one.label < other.label end
+    if one.amount ~= other.amount then return one.amount < other.amount end
+    return one.on_expiry < other.on_expiry
+  end
+
+  function Holds.of(record, pages)
+    return new_list(kind, record, pages)
+  end
+
+  -- Inserts a hold in order. Returns whether there is room for it.
+  function Holds.add(holds, hold)
+    if holds:total(LENGTH) >= HOLDS_MAX then return false end
+    holds:replace(holds:count_while(function(known) return is_before(known, hold) end) + 1, 0, hold)
+    return true
+  end
+
+  -- The first hold with this ID, and its index. With `must_roll_back`, only one that rolls back.
+  function Holds.find(holds, id, must_roll_back)
+    return holds:find(pack(ID_FIELD, id), ID_OFFSET, function(hold)
+      return not must_roll_back or hold.on_expiry == EXPIRY_ROLLBACK
+    end)
+  end
+
+  -- The wait until enough holds have ended for a cost, and for one more hold.
+  function Holds.wait(holds, cost, ceiling)
+    -- There are never more than HOLDS_MAX, so the end of any hold makes room for another.
+    local hold = holds:reach(SUM, holds:total(SUM) - ceiling + cost, amount_of)
+    return hold and max(hold.ends - now, 0) or 0
+  end
+
+  -- The amount of the reservations, and the wait until `missing` units of them have ended, or all.
+  function Holds.status(holds, missing)
+    local amount = holds:total(RESERVED)
+    if amount == 0 then return 0 end
+    local hold = holds:reach(RESERVED, missing, reserved_of)
+      or holds:reach(RESERVATIONS, holds:total(RESERVATIONS), reservations_of)
+    return min(amount, COUNT_MAX), max(hold.ends - now, 0)
+  end
+
+  -- The amount held in a window by two-phase commits that are not decided.
+  function Holds.undecided(holds, label)
+    local amount = 0
+    holds:walk(function(page) return page[SUM] > page[RESERVED] end, function(hold)
+      if hold.label == label and hold.on_expiry == EXPIRY_ROLLBACK then amount = amount + hold.amount end
+    end)
+    return amount
+  end
+
+  -- Removes the expired holds, and passes those to `refund` that do not stay charged. Returns whether any has expired.
+  function Holds.take_expired(holds, refund)
+    local expired = holds:count_while(function(hold) return hold.ends <= now end)
+    if expired == 0 then return false end
+    holds:walk(function(page, index) return index <= expired and page[SUM] > page[KEPT] end, function(hold)
+      if hold.on_expiry ~= EXPIRY_CHARGE then refund(hold) end
+    end)
+    holds:drop_first(expired)
+    return true
+  end
+
+  -- If the clock was set back to before a hold was made, the hold's time starts again.
+  function Holds.follow_clock(holds)
+    local last_made, all = 0, {}
+    for _, page in ipairs(holds.pages) do last_made = max(last_made, page[LAST_MADE]) end
+    if last_made <= now then return end
+    holds:walk(function() return true end, function(hold, index)
+      if hold.made > now then hold.ends, hold.made = now + max(hold.ends - hold.made, 0), now end
+      all[index] = hold
+    end)
+    table.sort(all, is_before)
+    holds:fill(all)
+  end
+
+  -- Takes cut(hold) units from each reservation in the wanted pages. Returns whether any has lost some.
+  local function lower(holds, is_wanted, cut)
+    local has_lowered, twins = false, {}
+    holds:walk(is_wanted, function(hold, index)
+      local less = reserved_of(hold) > 0 and cut(hold) or 0
+      if less == 0 then return nil end
+      if index > 1 and holds:get(index - 1).id == hold.id then twins[#twins + 1] = index end
+      has_lowered = true
+      return new_hold(hold.ends, hold.id, hold.made, hold.label, hold.amount - less, hold.on_expiry)
+    end)
+    -- The amount decides the order only among holds with one ID.
+    for _, index in ipairs(twins) do
+      local hold = holds:get(index)
+      while index > 1 and is_before(hold, holds:get(index - 1)) do
+        holds:replace(index, 1, holds:get(index - 1))
+        index = index - 1
+        holds:replace(index, 1, hold)
+      end
+    end
+    return has_lowered
+  end
+
+  -- Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
+  function Holds.empty_through(holds, label)
+    return lower(holds, function(page) return page[RESERVED] > 0 end, function(hold)
+      return hold.label <= label and hold.amount
+    end)
+  end
+
+  -- Shrinks the reservations of the record's newest window to `most` units together. Those that end first shrink first.
+  function Holds.shrink(holds, label, most)
+    local excess = -most
+    for _, page in ipairs(holds.pages) do
+      if page[NEWEST_LABEL] == label then excess = excess + page[NEWEST_RESERVED] end
+    end
+    if excess <= 0 then return end
+    local function is_wanted(page)
+      return excess > 0 and page[NEWEST_LABEL] == label and page[NEWEST_RESERVED] > 0
+    end
+    lower(holds, is_wanted, function(hold)
+      local less = hold.label == label and min(hold.amount, excess) or 0
+      excess = excess - less
+      return less
+    end)
+  end
+
+  return Holds
+end
+
+-- Made with the first `holds` of a record. A record has these only if it has any hold, or its operation may make one.
+local Holds
+
+local function holds_of(record, pages)
+  Holds = Holds or make_holds()
+  return Holds.of(record, pages)
+end

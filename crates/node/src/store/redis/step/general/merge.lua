@@ -1,0 +1,66 @@
+-- Any merge: the translation of crates/core/src/store/merge.rs. A merge decides nothing, so it needs no
+-- drafts. It leaves a record's account and holds as it has read them.
+
+-- Merges one entry into a record: into its entries, or into its own counts.
+local function merge_into(record, entry)
+  local label, tag = entry[LABEL], entry[EPOCH]
+  if label + 1 < record.label then return end
+  if entry[REGION] ~= OWN_REGION then return merge_entry(record.entries, entry) end
+  if tag == ALL_EPOCHS then
+    -- Under rights, the region's own use returns as a floor does. It must not end the window of the account.
+    if entry[USED] == 0 or label > record.label and record.label ~= 0 then return end
+    enter_epoch(record, tag)
+  elseif tag ~= record.tag then
+    if record.tag ~= ALL_EPOCHS then merge_entry(record.entries, entry) end
+    return
+  end
+  -- An eviction begins no epoch, so the store's present entry may return too.
+  if not has_counted(entry) then return end
+  local used, refunded, refused = entry[USED], entry[REFUNDED] or 0, entry[REFUSED] or 0
+  enter_window(record, label)
+  if label == record.label then
+    record.used, record.refunded = max(record.used, used), max(record.refunded, refunded)
+    record.refused = max(record.refused, refused)
+  else
+    record.previous_used = max(record.previous_used, used)
+    record.previous_refunded = max(record.previous_refunded, refunded)
+  end
+end
+
+-- Whether the meter follows a merge that has changed the total by `growth`. A rule with an outdated quantity would cut
+-- the level, or drain it too fast. So another quantity must come with new use, and then becomes the record's.
+local function follows(record, quantity, growth, sent)
+  if quantity == 0 then return true end
+  -- Use of unknown age does not show which quantity is the newer. The larger one cuts nothing.
+  if growth > 0 and (sent and sent[1] == 1 or quantity > record.quantity) then record.quantity = quantity end
+  return growth < 0 or quantity == record.quantity
+end
+
+-- Carries out a merge, and returns its result.
+local function merge(operation)
+  local key, _, label, expires, caller, quantity, entries, basis, parameters, sent = unpack(operation)
+  local record, numbers = read(key, caller, 0), {1, 1, NO_DETAIL}
+  enter_epoch(record, present_tag)
+  local before = basis and total(record, label)
+  -- A record that only receives keeps three windows: the sender's clock may be ahead.
+  drop_before(record.entries, label - 2)
+  for _, entry in ipairs(entries) do merge_into(record, entry) end
+  record.expires = max(record.expires, expires)
+  if record.quantity == 0 then record.quantity = quantity end
+
+  local growth = basis and total(record, label) - before
+  if basis and follows(record, quantity, growth, sent) then
+    -- A bucket or a log follows the change of the total.
+    local rule = rule_of(basis, parameters)
+    local algorithm, meter, used_by = rule.algorithm, meter_of(record, rule), latest_use(rule)
+    if growth < 0 then algorithm.refund(meter, rule, -growth, used_by) end
+    algorithm.merge(meter, rule, max(growth, 0), used_by, sent)
+    local reset = algorithm.reset(record, rule)
+    numbers = {1, 1, STATUS, min(algorithm.used(record, rule), COUNT_MAX), 0, reset}
+    record.expires = max(record.expires, now + reset)
+    keep_meter(record)
+  end
+  local form = stored_form(record)
+  write(record, form, expires)
+  return {numbers, {form.reply}}
+end

@@ -1,0 +1,122 @@
+-- One operation, by its basis. Each function here carries it out on the outcome `charged`. It returns whether the
+-- operation passes, how much it has refunded, and how long to wait if only the record shows that.
+
+-- What counts as used, and how long until nothing does.
+local function weigh(record, operation)
+  local rule = operation.rule
+  if rule then
+    meter_of(record, rule)
+    return min(rule.algorithm.used(record, rule), COUNT_MAX), rule.algorithm.reset(record, rule)
+  elseif operation.basis == PLACES then
+    local last = record.holds:last()
+    return record.holds:total(SUM), last and max(last.ends - now, 0) or 0
+  end
+  -- The store does not know when the window ends.
+  return operation.request and own_net(record) or total(record, record.label), 0
+end
+
+-- Carries out an operation on a fixed window.
+local function by_counts(record, operation)
+  local work, label = operation.work, operation.label
+  if not has_place(record, operation) then return false, 0, place_wait(record, operation) end
+  if work == REFUND then return true, refund(record, label, operation.amount) end
+  if work == REPORT or work == CHARGE and total(record, label) + max(operation.amount, 1) <= operation.max_used then
+    charge(record, label, operation.amount)
+    return true, 0
+  end
+  return work == PEEK or work == LIFT, 0
+end
+
+local function charge_meter(draft, operation)
+  local record, rule, cost, ceiling = draft.charged, operation.rule, operation.amount, operation.max_used
+  local algorithm, needed, is_placed = rule.algorithm, max(cost, 1), has_place(record, operation)
+  local has_room
+  if algorithm.has_room then
+    has_room = algorithm.has_room(record, rule, needed, ceiling)
+  else
+    has_room = algorithm.used(record, rule) + needed <= ceiling
+  end
+  if not (is_placed and has_room) then
+    return false, max(algorithm.wait(record, rule, needed, ceiling), is_placed and 0 or place_wait(record, operation))
+  end
+  local delay = rule.shapes and algorithm.reset(record, rule) or 0
+  if record.meter then algorithm.charge(record.meter, rule, cost, now) end
+  charge(record, operation.label, cost)
+  draft.moved = draft.moved or cost > 0
+  return true, delay
+end
+
+-- Returns the wait for one more unit.
+local function report_to_meter(draft, operation)
+  local record, rule, algorithm = draft.charged, operation.rule, operation.rule.algorithm
+  local countable = COUNT_MAX - max(counts_of(record, operation.label), algorithm.used(record, rule))
+  local cost = max(min(operation.amount, countable), 0)
+  if record.meter then algorithm.report(record.meter, rule, cost, now) end
+  charge(record, operation.label, cost)
+  draft.moved = draft.moved or cost > 0
+  return algorithm.wait(record, rule, 1, operation.max_used)
+end
+
+-- Returns how much was refunded.
+local function refund_to_meter(draft, operation)
+  local record, rule, is_reset = draft.charged, operation.rule, operation.amount == COUNT_MAX
+  -- A caller that is reset starts anew, whatever was used in earlier windows.
+  if is_reset and record.meter then record.meter = rule.algorithm.meter(nil, rule, record) end
+  local refunded = refund(record, operation.label, operation.amount)
+  if refunded > 0 and record.meter then rule.algorithm.refund(record.meter, rule, refunded, latest_use(rule)) end
+  draft.moved = draft.moved or is_reset or refunded > 0
+  return refunded
+end
+
+-- Carries out an operation on a sliding window, a log or a bucket.
+local function by_meter(draft, operation)
+  local record, rule, work = draft.charged, operation.rule, operation.work
+  local passes, refunded, wait = work ~= TRANSFER, 0, 0
+  meter_of(record, rule)
+  if work == CHARGE then
+    passes, wait = charge_meter(draft, operation)
+  elseif work == REPORT then
+    wait = report_to_meter(draft, operation)
+  elseif work == REFUND then
+    refunded = refund_to_meter(draft, operation)
+  end
+  if operation.basis == BUCKET then
+    -- A level is stored until it has drained. If the refill was slowed, even a refusal must make the record live
+    -- longer: else the bucket is full too early.
+    record.expires = max(record.expires, now + rule.algorithm.reset(record, rule))
+  end
+  return passes, refunded, wait
+end
+
+-- Carries out an operation on a concurrency limit.
+local function by_places(record, operation)
+  local work, cost = operation.work, operation.amount
+  if work ~= CHARGE then return work == PEEK or work == LIFT or work == REFUND and cost == COUNT_MAX, 0, 0 end
+  local fits = record.holds:total(SUM) + max(cost, 1) <= operation.max_used
+  if fits and (operation.terms or cost == 0) and has_place(record, operation) then return true, 0, 0 end
+  return false, 0, Holds.wait(record.holds, max(cost, 1), operation.max_used)
+end
+
+local function carry_out(draft, operation)
+  if operation.work == REFRESH then return true, 0, operation.rule and 0 end
+  if operation.changes_hold or operation.work == RESTORE then
+    local passes = change_hold(draft.charged, operation)
+    draft.moved = draft.moved or passes
+    return passes, 0
+  end
+  if operation.rule then return by_meter(draft, operation) end
+  if operation.basis == PLACES then return by_places(draft.charged, operation) end
+  if not operation.request then return by_counts(draft.charged, operation) end
+  operation.access = operation.request.access
+  return rights().spend(draft, operation)
+end
+
+-- The amount of the reservations whose end could make room for a refused charge, and the wait for them.
+local function holds_in_the_way(record, operation)
+  local holds, request = record.holds, operation.request
+  if not holds or operation.basis == PLACES or request and not record.account then return 0 end
+  local ceiling = request and rights().most(request, record.account) or operation.max_used
+  local over_limit = weigh(record, operation) - ceiling + max(operation.amount, 1)
+  local over_cap = operation.terms and holds:total(SUM) - operation.terms.max_held + operation.amount or 0
+  return Holds.status(holds, max(over_limit, over_cap, 1))
+end

@@ -1,0 +1,200 @@
+-- Records: how the general step reads and writes them. ../../record.rs reads the same bytes.
+--
+-- A record that is not plain (../plain.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
+-- the end are left out:
+--   RECORD_VERSION, expiry in seconds, label, epoch tag, used, previous used, quantity, entries, refunded,
+--   previous refunded, refused, account, meter, the pages of its holds
+-- Later fields go to the end, where this script ignores them.
+-- Account, meter and holds stay lists here, since most commands do not look into them. Their files describe them.
+
+-- Ends the command, since a key holds something else than a record.
+local function fail_at(key, what)
+  error('TIDEGATE record ' .. KEYS[key] .. ' has ' .. what, 0)
+end
+
+-- With all its fields, a table need not grow.
+local function empty_record(key, caller, label)
+  return {
+    key = key, caller = caller, found = false, expires = 0, label = label, tag = present_tag, quantity = 0,
+    entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0,
+    account_list = false, account = false, meter_list = false, meter = false, hold_pages = false, holds = false,
+  }
+end
+
+-- An entry of a plain record.
+local ENTRY = '>I5I4I4I3'
+
+-- Fills a record from a plain one of this kind, and returns its expiry.
+local function parse_plain(record, value, kind)
+  local _, expiry, first_entry
+  _, expiry, record.label, record.tag, record.used, record.previous_used, record.quantity, first_entry =
+    unpack_bytes(HEAD, value)
+  if kind == PLAIN_BUCKET then
+    record.meter_list = {BUCKET, unpack_bytes(LEVEL_FIELDS, value, first_entry)}
+    first_entry = table.remove(record.meter_list)
+  end
+  for at = first_entry, #value, ENTRY_BYTES do
+    local label, region, tag, used = unpack_bytes(ENTRY, value, at)
+    merge_entry(record.entries, {label, region, tag, used})
+  end
+  record.account_list = kind == PLAIN_RIGHTS and {0, 0}
+  return expiry
+end
+
+-- A field that may be left out. The arithmetic raises an error at anything but a number.
+local function number_in(field)
+  return (field or 0) + 0
+end
+
+-- Fills a record from its bytes, and returns its expiry; nil if it has another version.
+local function parse(record, value)
+  local kind = string.byte(value)
+  if kind == PLAIN or kind == PLAIN_BUCKET or kind == PLAIN_RIGHTS then return parse_plain(record, value, kind) end
+  local version, expiry, label, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
+    account, meter, holds = cmsgpack.unpack(value)
+  if version ~= RECORD_VERSION then return nil end
+  record.label, record.tag, record.quantity = number_in(label), number_in(tag), number_in(quantity)
+  record.used, record.refunded, record.refused = number_in(used), number_in(refunded), number_in(refused)
+  record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
+  record.account_list, record.meter_list = account ~= 0 and account, meter ~= 0 and meter
+  record.hold_pages = holds ~= 0 and holds
+  if entries and entries ~= 0 then record.entries = entries end
+  for _, entry in ipairs(record.entries) do
+    label = label + entry[LABEL]
+    entry[LABEL], entry[USED] = label, entry[USED] + 0
+  end
+  return expiry + 0
+end
+
+local function log_pages_of(record)
+  local meter = record.meter_list
+  return meter and meter[KIND] == SLIDING_LOG and meter[LOG_PAGES]
+end
+
+-- Reads a caller's record, or makes an empty one in window `label`. `found` is what Redis has, if it is there.
+-- `expires` is the time that this command needs the record until.
+local function read(key, caller, label)
+  local value, record = redis.call('HGET', KEYS[key], caller), empty_record(key, caller, label)
+  if not value then return record end
+  local is_parsed, expiry = pcall(parse, record, value)
+  if not is_parsed then fail_at(key, 'other content') elseif not expiry then fail_at(key, 'another version') end
+  record.expires = expiry * 1000000
+  if record.expires <= now then return empty_record(key, caller, label) end
+  record.found = {value = value, expiry = expiry, hold_pages = record.hold_pages, log_pages = log_pages_of(record)}
+  return record
+end
+
+local function seconds_of(micros)
+  return ceil(micros / 1000000)
+end
+
+-- The bytes of a record as a plain one; nil if it does not fit that form.
+local function packed_plain(record)
+  local expiry, account, meter = seconds_of(record.expires), record.account_list, record.meter_list
+  if record.hold_pages or record.refunded + record.previous_refunded + record.refused > 0 then return nil end
+  if record.label > PLAIN_LABEL_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
+  if max(expiry, record.quantity) > PLAIN_NUMBER_MAX then return nil end
+  -- An account without transfers is two zeros.
+  if account and (meter or #account > 2) or meter and (meter[KIND] ~= BUCKET or meter[DEBT]) then return nil end
+  local kind = account and PLAIN_RIGHTS or meter and PLAIN_BUCKET or PLAIN
+  local head = pack(HEAD, kind, expiry, record.label, record.tag, record.used, record.previous_used, record.quantity)
+  local pieces = {head}
+  if meter then pieces[2] = pack(LEVEL_FIELDS, meter[READ_AT], meter[UNIT], meter[LEVEL]) end
+  for _, entry in ipairs(record.entries) do
+    local has_more = max(0, unpack(entry, REFUNDED)) > 0
+    if has_more or entry[USED] > PLAIN_COUNT_MAX or entry[LABEL] > PLAIN_LABEL_MAX then return nil end
+    pieces[#pieces + 1] = pack(ENTRY, entry[LABEL], entry[REGION], entry[EPOCH], entry[USED])
+  end
+  return table.concat(pieces)
+end
+
+-- The bytes of a record with this meter and these holds.
+local function packed(record, meter, holds)
+  local plain = packed_plain(record)
+  if plain then return plain end
+  local entries, last = record.entries, record.label
+  for i = 1, #entries do
+    local entry = entries[i]
+    entry[LABEL], last = entry[LABEL] - last, entry[LABEL]
+  end
+  local fields = {
+    RECORD_VERSION, seconds_of(record.expires), record.label, record.tag, record.used, record.previous_used,
+    record.quantity, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.refused,
+    record.account_list or 0, meter or 0, holds or 0,
+  }
+  local count = #fields
+  while count > 2 and fields[count] == 0 do count = count - 1 end
+  local value = cmsgpack.pack(unpack(fields, 1, count))
+  -- The step goes on with the entries, so they get their whole labels back.
+  last = record.label
+  for i = 1, #entries do
+    last = last + entries[i][LABEL]
+    entries[i][LABEL] = last
+  end
+  return value
+end
+
+-- The bytes of a record for the node, which needs neither a level, nor a log, nor holds.
+local function packed_for_reply(record)
+  local meter = record.meter_list
+  return packed(record, meter and meter[KIND] == RENEWAL and meter)
+end
+
+-- The rows of a long list (lists.lua) as they are stored. Changed pages get the lowest free numbers. `fields` gets
+-- their bytes, and false for each page that was `found` and is gone.
+local function stow(record, letter, pages, found, fields)
+  local had_fields = found and found[1] and type(found[1][CONTENT]) == 'number'
+  local needs_fields = pages and pages[2]
+  if pages == found or not had_fields and not needs_fields then return pages end
+  local stored, is_kept, number = {}, {}, 0
+  for _, page in ipairs(pages or {}) do is_kept[page[CONTENT]] = true end
+  for _, page in ipairs(had_fields and found or {}) do
+    if not is_kept[page[CONTENT]] then fields[page_field(record.caller, letter, page[CONTENT])] = false end
+  end
+  if not needs_fields then return pages end
+  for place, page in ipairs(pages) do
+    if type(page[CONTENT]) == 'string' then
+      repeat number = number + 1 until not is_kept[number]
+      fields[page_field(record.caller, letter, number)] = page[CONTENT]
+      page = {number, unpack(page, LENGTH)}
+    end
+    stored[place] = page
+  end
+  return stored
+end
+
+-- What a record becomes in Redis: its `value`, the `fields` of its changed pages, and its bytes for the `reply`.
+local function stored_form(record)
+  local found, fields, meter, log = record.found, {}, record.meter_list, log_pages_of(record)
+  local holds = stow(record, HOLDS_LETTER, record.hold_pages, found and found.hold_pages, fields)
+  if log then
+    meter = {unpack(meter)}
+    meter[LOG_PAGES] = stow(record, LOG_LETTER, log, found and found.log_pages, fields)
+  end
+  local value = packed(record, meter, holds)
+  return {value = value, fields = fields, reply = (holds or log) and packed_for_reply(record) or value}
+end
+
+-- Whether a record has nothing that is worth a key.
+local function is_empty(record)
+  local account, meter = record.account_list, record.meter_list
+  -- An account without transfers is two zeros.
+  return record.used == 0 and record.previous_used == 0 and not record.entries[1] and not record.hold_pages
+    and not (account and #account > 2) and not (meter and meter[KIND] == BUCKET and meter[LEVEL] > 0)
+end
+
+-- Writes a record if it has changed. `usual` is the time that its operation alone needs it until.
+local function write(record, form, usual)
+  local found, hash = record.found, KEYS[record.key]
+  if found and form.value == found.value and not next(form.fields) then return end
+  if not found and (is_empty(record) or record.expires <= now) then return end
+  -- In this order a record never names a missing page, even if Redis refuses the upkeep of its hash.
+  for field, bytes in pairs(form.fields) do
+    if bytes then redis.call('HSET', hash, field, bytes) end
+  end
+  local stored_expiry = found and found.expiry or 0
+  write_record(hash, record.caller, form.value, stored_expiry, seconds_of(record.expires), seconds_of(usual))
+  for field, bytes in pairs(form.fields) do
+    if not bytes then redis.call('HDEL', hash, field) end
+  end
+end

@@ -1,0 +1,73 @@
+-- What a record does with its holds: the translation of that part of crates/core/src/store/record.rs.
+-- Terms of an operation: {hold ID, how long it lasts, on expiry, max_held}.
+
+-- Adds a hold, if there is room for it. The record lives until the hold ends.
+local function add_hold(record, hold)
+  if not Holds.add(record.holds, hold) then return false end
+  record.expires = max(record.expires, hold.ends)
+  return true
+end
+
+-- The hold that an operation makes for its amount.
+local function hold_for(operation)
+  local terms = operation.terms
+  return new_hold(now + terms.lasts, terms.id, now, operation.label, operation.amount, terms.on_expiry)
+end
+
+-- Refunds a part of a hold, if the record still has its window. A rollback is a refund too: a sibling may have sent
+-- the charge to other regions already.
+local function refund_hold(record, rule, hold, amount)
+  if hold.label > record.label or hold.label + 1 < record.label then return end
+  if hold.made >= epoch or record.tag == ALL_EPOCHS then
+    amount = refund(record, hold.label, amount)
+  else
+    -- A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
+    amount = refund_earlier_epochs(record, hold.label, amount)
+  end
+  if amount > 0 and rule and meter_of(record, rule) then
+    rule.algorithm.refund_hold(record.meter, rule, amount, hold.made)
+  end
+end
+
+-- Ends expired holds. Returns whether there was any. Holds from before this epoch stay charged, since the store may
+-- have lost their settlement or confirmation.
+local function expire_holds(record, rule)
+  return record.holds and Holds.take_expired(record.holds, function(hold)
+    if hold.made >= epoch then refund_hold(record, rule, hold, hold.amount) end
+  end)
+end
+
+-- Carries out a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
+local function change_hold(record, operation)
+  local work, terms = operation.work, operation.terms
+  local ends, rolls_back = now + terms.lasts, terms.on_expiry == EXPIRY_ROLLBACK
+  local hold, index = Holds.find(record.holds, terms.id, work == CONFIRM or work == SETTLE and rolls_back)
+  if work == RESTORE then return hold ~= nil or add_hold(record, hold_for(operation)) end
+  if not hold then return false end
+  record.holds:replace(index, 1)
+  local rest = max(hold.amount - operation.amount, 0)
+  if work == SETTLE then
+    -- Under rights the store may have lost an earlier settlement of a hold from before this epoch.
+    if not record.account or hold.made >= epoch then refund_hold(record, operation.rule, hold, rest) end
+  elseif work == EXTEND then
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.label, rest, hold.on_expiry))
+  elseif not rolls_back then
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.label, hold.amount, terms.on_expiry))
+  end
+  return true
+end
+
+-- Whether the record can count a charge exactly, and has room for its hold if it needs one.
+local function has_place(record, operation)
+  if operation.work ~= CHARGE then return true end
+  local used, refunded = counts_of(record, operation.label)
+  -- Without refunds, the limit's own ceiling keeps the count exact.
+  if refunded > 0 and used + operation.amount > COUNT_MAX then return false end
+  local holds, terms = record.holds, operation.terms
+  return not terms or holds:total(LENGTH) < HOLDS_MAX and holds:total(SUM) + operation.amount <= terms.max_held
+end
+
+-- The time until there is room for the hold of a charge.
+local function place_wait(record, operation)
+  return operation.terms and Holds.wait(record.holds, operation.amount, operation.terms.max_held) or 0
+end

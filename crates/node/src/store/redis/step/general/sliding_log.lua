@@ -1,0 +1,105 @@
+-- The sliding window log: crates/core/src/algorithm/sliding_log.rs. Parameters: {start of the window, its length}.
+-- Its meter in a record: {SLIDING_LOG, when it was last read, shift, the pages of its uses (lists.lua), oldest first}.
+-- The times of all uses are stored too late by the shift. So a clock that is set back rewrites none of them.
+local function make_sliding_log()
+  local kind = {letter = LOG_LETTER, size = USE_BYTES, empty = {'', 0, 0}}
+
+  function kind.read(bytes, at)
+    local time, amount = unpack_bytes(USE_FIELDS, bytes, at)
+    return {time = time, amount = amount}
+  end
+
+  function kind.write(use)
+    return pack(USE_FIELDS, use.time, use.amount)
+  end
+
+  function kind.tally(page, use, sign)
+    page[SUM] = page[SUM] + sign * use.amount
+  end
+
+  -- The number of uses up to an instant.
+  local function count_until(log, instant)
+    local time = instant + log.shift
+    return log:count_while(function(use) return use.time <= time end)
+  end
+
+  local function forget_old(log, rule)
+    log:drop_first(count_until(log, now - rule.length))
+  end
+
+  -- The time until a use counts no more, if there is one.
+  local function time_left(log, rule, use)
+    return use and max(use.time - log.shift + rule.length - now, 0) or 0
+  end
+
+  local function set_amount(log, index, use, amount)
+    log:replace(index, 1, amount > 0 and {time = use.time, amount = min(amount, COUNT_MAX)})
+  end
+
+  local function add(log, _, cost, instant)
+    if cost == 0 then return end
+    local index, time = count_until(log, instant), instant + log.shift
+    local use = index > 0 and log:get(index)
+    if use and use.time == time then return set_amount(log, index, use, use.amount + cost) end
+    log:replace(index + 1, 0, {time = time, amount = cost})
+  end
+
+  -- Adds use beyond the limit. In a full log, the oldest use joins the next: the others fill any limit alone.
+  local function report(log, rule, cost, instant)
+    add(log, rule, cost, instant)
+    if cost > 0 and log:total(LENGTH) > LOG_ENTRIES_MAX then
+      local oldest, second = log:get(1), log:get(2)
+      log:drop_first(1)
+      set_amount(log, 1, second, oldest.amount + second.amount)
+    end
+  end
+
+  return {
+    charge = add,
+    report = report,
+    rule = function(parameters)
+      return {starts = parameters[1], length = parameters[2]}
+    end,
+    meter = function(list, rule, record)
+      local log = new_list(kind, record, list and list[LOG_PAGES])
+      -- A clock that was set back ages all use by the size of its step.
+      log.shift = log.pages[1] and list[LOG_SHIFT] + 2 * max(list[READ_AT] - now, 0) or 0
+      forget_old(log, rule)
+      return log
+    end,
+    list = function(log)
+      return {SLIDING_LOG, now, log.shift, log.pages}
+    end,
+    used = function(record)
+      return record.meter:total(SUM)
+    end,
+    wait = function(record, rule, cost, ceiling)
+      local log = record.meter
+      local over = log:total(SUM) + cost - ceiling
+      return time_left(log, rule, over > 0 and log:reach(SUM, over, amount_of))
+    end,
+    reset = function(record, rule)
+      return time_left(record.meter, rule, record.meter:last())
+    end,
+    -- The time of the use is unknown, so the oldest goes first.
+    refund = function(log, _, amount)
+      local use, index, rest = log:reach(SUM, amount, amount_of)
+      if not use then return log:fill({}) end
+      log:drop_first(index - 1)
+      set_amount(log, 1, use, rest)
+    end,
+    -- A hold's own use goes first, and then older ones. Later ones are of other requests.
+    refund_hold = function(log, _, amount, made)
+      for index = count_until(log, made), 1, -1 do
+        local use = log:get(index)
+        set_amount(log, index, use, use.amount - amount)
+        amount = amount - use.amount
+        if amount <= 0 then return end
+      end
+    end,
+    merge = function(log, rule, growth, used_by)
+      report(log, rule, growth, used_by)
+      forget_old(log, rule)
+    end,
+  }
+end

@@ -1,0 +1,134 @@
+-- The general step: any command. All enforced operations pass, or nothing is charged.
+--
+-- command    {once, operations …}, or {0, one merge}
+-- once       0, or {index into KEYS, ms to keep the answer, fingerprint, nonce, whether a refusal is kept, answer to
+--            keep, progress}
+-- progress   {} or {used, kept, whether final, writer}, and perhaps the used and kept that must be stored
+-- operation  {index into KEYS, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce,
+--            refused}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
+-- merge      {index into KEYS, MERGE, label, expires, caller, quantity, entries}, and of a bucket or a log: basis, its
+--            parameters, perhaps the sender's level
+--
+-- The amount is a cost, the part of a hold to keep, or a transfer's new total. A transfer has its region in the place of
+-- max_used. The file of each basis describes its parameters.
+--
+-- The result is two lists. The first has numbers:
+--   {WRONG_WINDOW, the newest label of each operation's record or 0}
+--   {IDEMPOTENCY_MISMATCH}
+--   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its answer}
+--   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each refused charge with
+--   reservations in its way: its place from 0 on, their amount, and the wait for them}
+-- A detail is NO_DETAIL, an access under rights, or STATUS with used, wait and reset.
+-- An answer is `admitted`, and for each operation: label, passes, used, refunded, use of other entries, and a detail.
+-- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
+
+-- Carries out an operation on its draft, and keeps the result in it. Returns whether it has changed anything.
+local function decide(draft, operation)
+  local record, work, amount = draft.charged, operation.work, operation.amount
+  local passes, refunded, wait = carry_out(draft, operation)
+  local may_do_nothing = work == REFUND or work == CHARGE and amount == 0 and not operation.terms
+  local has_changed = passes and (refunded > 0 or not may_do_nothing)
+  if work == CHARGE and passes and operation.terms then
+    add_hold(record, hold_for(operation))
+  elseif work == CHARGE and not passes then
+    operation.held, operation.held_for = holds_in_the_way(record, operation)
+  elseif work == REFUND and passes and amount == COUNT_MAX then
+    -- A reset has refunded what is held. The end of a hold must not refund later use.
+    local used, given_back = counts_of(record, operation.label)
+    local has_emptied = record.holds and used <= given_back and Holds.empty_through(record.holds, operation.label)
+    has_changed = has_changed or has_emptied
+  end
+  -- The next operation on this record may have another rule.
+  keep_meter(record)
+  operation.draft, operation.passes, operation.wait = draft, passes and 1 + refunded or 0, wait
+  return has_changed
+end
+
+-- Decides a command. Returns its drafts, whether it is admitted, and whether it has changed anything; or nil if a
+-- window does not fit.
+local function decide_all(operations)
+  local drafts, admitted, has_changed = {}, true, false
+  for _, operation in ipairs(operations) do
+    local draft, work = draft_for(drafts, operation), operation.work
+    if draft then
+      has_changed = decide(draft, operation) or has_changed
+      admitted = admitted and (operation.passes > 0 or not operation.enforce)
+    elseif work ~= LIFT and work ~= REFUND and work ~= RESTORE then
+      -- Those three are left out instead: a window that takes no more requests needs no healing.
+      return nil
+    end
+  end
+  return drafts, admitted, has_changed
+end
+
+-- The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough.
+local function wrong_window(operations)
+  local reply = {WRONG_WINDOW}
+  for _, operation in ipairs(operations) do reply[#reply + 1] = read(operation.key, operation.caller, 0).label end
+  return {reply, {}}
+end
+
+-- An operation's detail once its command is decided, unless that is an access.
+local function status_of(operation)
+  if not operation.wait then return {NO_DETAIL} end
+  local record = operation.draft.outcome
+  local used, reset = weigh(record, operation)
+  -- As in the core, a further operation on a bucket finds the level that this one's rule has left.
+  if operation.basis == BUCKET then keep_meter(record) end
+  return {STATUS, used, operation.wait, reset}
+end
+
+-- Adds an operation's part to the answer that an idempotency record keeps.
+local function add_to_answer(answer, operation, status)
+  local used, refunded, others = 0, 0, 0
+  if operation.draft then
+    used, refunded = counts_in(operation.draft.outcome, operation.label)
+    others = select(2, total(operation.draft.outcome, operation.label))
+  end
+  append(answer, {operation.label, operation.passes or 0, used, refunded, others, unpack(status)})
+end
+
+-- The result of a decided command. If there is an `answer`, each operation is added to it.
+local function result_of(operations, admitted, answer)
+  local numbers, records = {admitted and 1 or 0}, {}
+  for i, operation in ipairs(operations) do
+    local status = status_of(operation)
+    numbers[#numbers + 1] = operation.passes or 0
+    append(numbers, operation.access and {operation.access} or status)
+    records[i] = operation.draft and operation.draft.form.reply or ''
+    if answer then add_to_answer(answer, operation, status) end
+  end
+  for i, operation in ipairs(operations) do
+    if (operation.held or 0) > 0 then append(numbers, {i - 1, operation.held, operation.held_for}) end
+  end
+  return {numbers, records}
+end
+
+return function(command)
+  if command[2][2] == MERGE then return merge(command[2]) end
+  local once, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
+  for i = 1, #command - 1 do
+    operations[i] = operation_of(command[i + 1], once)
+    only_peeks = only_peeks and operations[i].work == PEEK
+  end
+  local repeated = once and recall(once, operations)
+  if repeated then return repeated end
+
+  local drafts, admitted, has_changed = decide_all(operations)
+  if not drafts then return wrong_window(operations) end
+  for _, draft in pairs(drafts) do
+    draft.outcome = outcome_of(draft, admitted)
+    draft.form = stored_form(draft.outcome)
+  end
+  local answer = once and {admitted and 1 or 0}
+  local result = result_of(operations, admitted, answer)
+
+  -- Nothing is read from here on.
+  for _, draft in pairs(drafts) do
+    -- A peek that has ended holds is written, or each further peek would end them again.
+    local is_written = not only_peeks or draft.moved and draft.outcome.tag ~= ALL_EPOCHS
+    if is_written then write(draft.outcome, draft.form, draft.usual) end
+  end
+  if once then remember(once, answer, has_changed) end
+  return result
+end

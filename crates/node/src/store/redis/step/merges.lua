@@ -1,0 +1,84 @@
+-- The usual merge: one entry of another region, with nothing but a small count.
+--
+-- A merge is 7 values: caller, label, expiry in seconds, quantity, the entry's name as a plain record has it, its count,
+-- and of a bucket {its parameters, perhaps the sender's level}. Any other merge has 0 for the name, and its operation in
+-- the last place. The result is the record as it was found, as for a usual charge.
+local function merge_all(stream, key)
+  local read, find = cmsgpack.unpack_limit, string.find
+
+  -- Raises a bucket as general/bucket.lua does. Returns its level's bytes and when that has drained, or nothing if it
+  -- would be in debt.
+  local function raise_level(found, kind, growth, parameters, sent)
+    local _, _, capacity, unit, drain, tick = unpack(parameters)
+    local units = units_of(found, kind, capacity * unit, unit, drain, tick)
+    if not units or not sent then return end
+    local is_recent, sent_unit, sent_units, sent_debt = unpack(sent)
+    if sent_unit ~= unit or sent_debt > 0 then return end
+    units = is_recent == 1 and units + min(growth, ceil(sent_units / unit)) * unit or max(units, sent_units)
+    if units <= capacity * unit then return pack(LEVEL_FIELDS, now, unit, units), now + (units / drain + 1) * tick end
+  end
+
+  -- Merges an entry. Returns the record as it was found, or nil if the merge needs the general step.
+  local function merge(hash, caller, label, needed_expiry, quantity, name, count, of_bucket)
+    local found, first_entry, kind, stored_expiry, own_label, tag, used, previous, own_quantity =
+      read_plain(hash, caller, 0)
+    if not found or tag ~= present_tag and tag ~= ALL_EPOCHS or label + 1 < own_label then return nil end
+    -- Only the general step makes room in a window that is full.
+    if #found >= ENTRIES_MAX * ENTRY_BYTES then return nil end
+
+    -- A record that only receives keeps three windows: the sender's clock may be ahead.
+    while first_entry < #found and unpack_bytes('>I5', found, first_entry) < label - 2 do
+      first_entry = first_entry + ENTRY_BYTES
+    end
+    -- The entry takes the place from `at` to just before `behind`.
+    local at, known, behind = find(found, name, first_entry, true), 0, nil
+    if not at then
+      at = #found + 1
+      while at > first_entry and unpack_bytes('>I5', found, at - ENTRY_BYTES) > label do at = at - ENTRY_BYTES end
+      behind = at
+    elseif (at - first_entry) % ENTRY_BYTES == 0 then
+      known, behind = unpack_bytes('>I3', found, at + NAME_BYTES)
+      if known > count then count = known end
+    else
+      -- The name was found across two entries.
+      return nil
+    end
+
+    local expiry, level = needed_expiry > stored_expiry and needed_expiry or stored_expiry, ''
+    if own_quantity == 0 then own_quantity = quantity end
+    if of_bucket ~= 0 then
+      if kind == PLAIN_RIGHTS or quantity ~= own_quantity then return nil end
+      local drained_at
+      level, drained_at = raise_level(found, kind, count - known, of_bucket[1], of_bucket[2])
+      if not level then return nil end
+      kind, expiry = PLAIN_BUCKET, max(expiry, ceil(drained_at / 1000000))
+    elseif kind == PLAIN_BUCKET then
+      level = sub(found, HEAD_BYTES + 1, HEAD_BYTES + LEVEL_BYTES)
+    end
+    if expiry > PLAIN_NUMBER_MAX then return nil end
+
+    local value = pack(HEAD, kind, expiry, own_label, tag, used, previous, own_quantity) .. level
+      .. (at > first_entry and sub(found, first_entry, at - 1) or '') .. name .. pack('>I3', count)
+      .. (behind < #found and sub(found, behind) or '')
+    if value ~= found and expiry * 1000000 > now then
+      write_record(hash, caller, value, stored_expiry, expiry, needed_expiry)
+    end
+    return found
+  end
+
+  local offset = 0
+  while offset >= 0 do
+    local next_offset, caller, label, expiry, quantity, name, count, rest = read(stream, 7, offset)
+    local result = name ~= 0 and merge(KEYS[key], caller, label, expiry, quantity, name, count, rest)
+    if not result then
+      local operation = rest
+      if name ~= 0 then
+        local _, region, tag = unpack_bytes('>I5I4I4', name)
+        operation = {key, MERGE, label, expiry * 1000000, caller, quantity, {{label, region, tag, count}}}
+        if rest ~= 0 then operation[8], operation[9], operation[10] = BUCKET, rest[1], rest[2] end
+      end
+      result = run_general({0, operation})
+    end
+    offset, key, results[#results + 1] = next_offset, key + 1, result
+  end
+end

@@ -1,0 +1,37 @@
+-- Plain records: those with nothing but small counts, and perhaps a bucket's level. Nearly all records are plain.
+-- Their fields have fixed sizes, so the usual commands read and write them without building tables.
+-- ../record.rs reads the same bytes, and general/records.lua has the form of all other records.
+--
+-- head     kind, expiry in seconds, label, epoch tag, used, previous used, quantity
+-- level    only of the kind PLAIN_BUCKET: when it was last read, unit, units
+-- entries  each with label, region, epoch tag and used, ordered by label. The first three are its name.
+-- The kind PLAIN_RIGHTS also has an account without transfers.
+local HEAD, LEVEL_FIELDS = '>BI4I5I4I3I3I4', '>I7I7I7'
+
+-- Reads a record. Returns its bytes or '', the place of its first entry, and its head. An expired record counts as an
+-- empty one in window `label`. Returns nothing if the record is not plain.
+local function read_plain(hash, caller, label)
+  local found = redis.pcall('HGET', hash, caller)
+  if not found then return '', 1, PLAIN, 0, label, present_tag, 0, 0, 0 end
+  -- An error is a table, whose length is 0.
+  if #found < HEAD_BYTES then return end
+  local kind, expiry, own_label, tag, used, previous, quantity, first_entry = unpack_bytes(HEAD, found)
+  if kind == PLAIN_BUCKET then
+    first_entry = first_entry + LEVEL_BYTES
+  elseif kind ~= PLAIN and kind ~= PLAIN_RIGHTS then
+    return
+  end
+  if first_entry > #found + 1 or (#found + 1 - first_entry) % ENTRY_BYTES ~= 0 then return end
+  if expiry * 1000000 <= now then return '', 1, PLAIN, expiry, label, present_tag, 0, 0, 0 end
+  return found, first_entry, kind, expiry, own_label, tag, used, previous, quantity
+end
+
+-- The units in a plain record's bucket now, as general/bucket.lua drains them. Returns nil if the quantity has changed,
+-- or the clock was set back.
+local function units_of(found, kind, full, unit, drain, tick)
+  if kind ~= PLAIN_BUCKET then return 0 end
+  local read_at, stored_unit, units = unpack_bytes(LEVEL_FIELDS, found, HEAD_BYTES + 1)
+  if stored_unit ~= unit or units > full or read_at > now then return nil end
+  local ticks = floor(now / tick) - floor(read_at / tick)
+  return ticks >= ceil(units / drain) and 0 or units - ticks * drain
+end

@@ -1,0 +1,165 @@
+//! Many commands in one call, and the script's short path for plain records.
+
+use futures_util::future::join_all;
+use tidegate_core::{
+    algorithm::{Bucket, Level, Rule, WindowBounds},
+    ids::{ConfigEpoch, SessionNumber},
+    rights::RightsAccount,
+    store::{RecordTable, RightsRequest, RosterCall},
+    time::{ClusterTime, Window},
+};
+
+use super::*;
+
+const CALLERS: u64 = 24;
+/// A bucket drains a token in a few rounds.
+const WINDOW: Micros = Micros::from_millis(200);
+const QUANTITY: u64 = 10;
+
+fn bucket() -> Bucket {
+    Bucket::new(QUANTITY, Window::new(WINDOW).expect("in range"), QUANTITY).expect("it fits")
+}
+
+/// A charge under the limit with this number: a fixed window, a sliding window, a bucket, or rights.
+fn charge(
+    s: &StoreFixture,
+    random: &mut Xoshiro256PlusPlus,
+    caller: u64,
+    limit: u32,
+    label: u64,
+) -> Operation {
+    let bounds = WindowBounds {
+        starts: s.clock.store_time() - Micros(random.random_range(0..WINDOW.0)),
+        length: WINDOW,
+    };
+    let basis = match limit {
+        0 => Basis::Count,
+        1 => Basis::Meter(Rule::SlidingWindow(bounds)),
+        2 => Basis::Meter(Rule::Bucket(bounds, bucket())),
+        _ => Basis::Rights(Box::new(RightsRequest {
+            session: SessionNumber(1 + u64::from(random.random_bool(0.02))),
+            epoch: s.seen_epoch().expect("it was probed"),
+            is_first_epoch: true,
+            config: ConfigEpoch(0),
+            quantity: QUANTITY,
+            base: random.random_range(5..15),
+            allowance: random.random_range(0..2),
+            window_start: ClusterTime(label),
+            account: RightsAccount::default(),
+            renewal: None,
+        })),
+    };
+    // Now and then a count outgrows a plain record.
+    let (cost, max_used) = if limit == 0 && random.random_bool(0.02) {
+        (10_000_000, 1 << 30)
+    } else {
+        (random.random_range(0..4), QUANTITY - random.random_range(0..3))
+    };
+    let charge = s.charge(caller, label, cost, max_used);
+    Operation {
+        key: Key { limit: LimitId(limit), ..charge.key },
+        basis,
+        quantity: QUANTITY,
+        enforce: random.random_bool(0.9),
+        floor: Counts { used: random.random_range(0..12_u64).saturating_sub(9), refunded: 0 },
+        ..charge
+    }
+}
+
+/// Turns a charge into the merge of one entry of another region, perhaps of a window beside its own.
+fn merging(random: &mut Xoshiro256PlusPlus, charge: Operation) -> Operation {
+    let label = WindowId(charge.label.0 + [2, 2, 2, 2, 1, 3, 0][random.random_range(0..7)] - 2);
+    let counts = Counts { used: random.random_range(1..4), refunded: 0 };
+    let entry = Entry::new(RegionNumber(random.random_range(1..4)), EpochTag(1), label, counts);
+    let Bucket { unit, .. } = bucket();
+    let level = Level { units: random.random_range(0..3 * unit), unit, debt: 0 };
+    let merge =
+        Merge { entries: vec![entry], level: Some(level), is_recent: random.random_bool(0.7) };
+    Operation { label, ..charge }.merging(merge)
+}
+
+async fn script_calls(redis: &RedisServer) -> u64 {
+    let stats: String = redis.command(&["INFO", "commandstats"]).await.expect("it answers");
+    let calls =
+        stats.split("cmdstat_evalsha:calls=").nth(1).and_then(|rest| rest.split(',').next());
+    calls.and_then(|calls| calls.parse().ok()).expect("a number")
+}
+
+/// A reply comes from the records as the script has found them. So the next round shows what it has written.
+#[tokio::test]
+async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
+    const ROUNDS: u64 = 300;
+    let s = StoreFixture::redis().await;
+    let (epoch, seed) = (s.epoch().await, rand::random());
+    let (mut table, mut random) =
+        (RecordTable::new(1_000, epoch), Xoshiro256PlusPlus::seed_from_u64(seed));
+    let begin = accounts::begin(Some(epoch), 0);
+    assert!(s.change_in(epoch, &begin).await.0);
+    table.answer_roster(&RosterCall::Change(epoch, begin));
+    let (mut admitted, mut refused) = (0, 0);
+    for round in 0..ROUNDS {
+        let (label, has_merges) = (100 + round / 12 + round / 100, random.random_bool(0.15));
+        let mut command_of = |caller| {
+            let limits = (0..4).filter(|_| random.random_bool(0.5)).collect::<Vec<_>>();
+            let operation = |limit| {
+                let charge = charge(&s, &mut random, caller, limit, label);
+                if has_merges { merging(&mut random, charge) } else { charge }
+            };
+            StoreCommand::new(limits.into_iter().map(operation).collect())
+        };
+        let commands: Vec<_> = (0..CALLERS).map(&mut command_of).collect();
+        let replies = join_all(commands.iter().map(|command| s.store.apply(command))).await;
+        for (command, reply) in commands.iter().zip(replies) {
+            let reply = reply.unwrap_or_else(|error| panic!("seed {seed}: {error}: {command:?}"));
+            assert_eq!(
+                Ok(&reply),
+                table.apply(command, reply.now()).as_ref(),
+                "seed {seed}: {command:?}"
+            );
+            let is_refused = matches!(reply, StoreReply::Done { admitted: false, .. });
+            *if is_refused { &mut refused } else { &mut admitted } += 1;
+        }
+    }
+    assert!(admitted.min(refused) > ROUNDS, "{admitted} admitted, {refused} refused");
+    let redis = s.redis.as_ref().expect("a server");
+    let calls = script_calls(redis).await;
+    assert!(calls < ROUNDS * CALLERS / 2, "{calls} calls");
+    let records = redis.records().await;
+    let plain = records.iter().filter(|record| record.value[0] > 8).count();
+    assert!(plain > records.len() / 2, "{plain} of {} records are plain", records.len());
+}
+
+#[tokio::test]
+async fn a_foreign_record_fails_no_other_command_of_its_call() {
+    let s = StoreFixture::redis().await;
+    assert!(admitted(&s.outcome(vec![s.charge(1, 5, 1, 10)]).await));
+    let redis = s.redis.as_ref().expect("a server");
+    let record = redis.records().await.remove(0);
+    let spoil = [&b"HSET"[..], record.hash.as_bytes(), &record.field, b"hello"];
+    redis.command::<()>(&spoil).await.expect("set");
+
+    let commands = [4, 1, 7].map(|caller| StoreCommand::new(vec![s.charge(caller, 5, 2, 10)]));
+    let replies = join_all(commands.iter().map(|command| s.store.apply(command))).await;
+    let failures: Vec<_> =
+        replies.into_iter().map(|reply| reply.err().map(|error| error.kind)).collect();
+    assert_eq!(failures, [None, Some(StoreFailure::Record), None]);
+    assert_eq!((s.used(4, 5).await, s.used(7, 5).await), (2, 2));
+}
+
+#[tokio::test]
+async fn a_full_server_still_refuses_in_a_call_that_it_cannot_write_for() {
+    let s = StoreFixture::redis().await;
+    assert!(admitted(&s.outcome(vec![s.charge(1, 5, 10, 10)]).await));
+    let spent = Operation { expires: StoreTime(0), ..s.charge(1, 5, 1, 10) };
+    let redis = s.redis.as_ref().expect("a server");
+    redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.expect("set");
+
+    let commands =
+        [vec![s.charge(2, 5, 1, 10), s.charge(3, 5, 0, 10)], vec![spent]].map(StoreCommand::new);
+    let replies = join_all(commands.iter().map(|command| s.store.apply(command))).await;
+    assert!(
+        replies[0].as_ref().is_err_and(|error| error.detail.contains("maxmemory")),
+        "{replies:?}"
+    );
+    assert!(matches!(replies[1], Ok(StoreReply::Done { admitted: false, .. })), "{replies:?}");
+}

@@ -1,0 +1,205 @@
+//! Many holds and long logs, which Redis keeps in pages.
+
+use tidegate_core::{
+    algorithm::{LOG_QUANTITY_MAX, Renewal, Rule, WindowBounds},
+    ids::{ConfigEpoch, SessionNumber},
+    rights::RightsAccount,
+    store::{COUNT_MAX, HOLDS_MAX, RenewalRequest, RightsRequest},
+    time::ClusterTime,
+};
+use tidegate_tests::skewed_redis::SkewedRedis;
+
+use super::{
+    model::{Twins, random_rounds},
+    *,
+};
+
+const WINDOW: Micros = Micros::from_secs(100);
+
+/// Random operations on one record of each basis. Their lists fill up, and then drain.
+struct Traffic {
+    random: Xoshiro256PlusPlus,
+    now: StoreTime,
+    epoch: StoreEpoch,
+    is_filling: bool,
+}
+
+impl Traffic {
+    fn pass(&mut self) {
+        let pause = Micros(self.random.random_range(0..200_000));
+        self.now = match self.random.random_range(0..100) {
+            0 => self.now - Micros(10 * pause.0),
+            1..4 if !self.is_filling => self.now + Micros(100 * pause.0),
+            _ => self.now + pause,
+        };
+    }
+
+    fn basis(&mut self, kind: u32, starts: StoreTime) -> Basis {
+        let at = ClusterTime(self.now.0.max(starts.0));
+        let renewing = |rule| RightsRequest {
+            session: SessionNumber(1),
+            epoch: self.epoch,
+            is_first_epoch: true,
+            config: ConfigEpoch(0),
+            quantity: 9_000,
+            base: 4_000,
+            allowance: 0,
+            window_start: ClusterTime(starts.0),
+            account: RightsAccount::default(),
+            renewal: Some(RenewalRequest { rule, term: WINDOW, at, kept: 0, in_debt: false }),
+        };
+        match kind {
+            0 => Basis::Count,
+            1 => Basis::Places,
+            2 => Basis::Meter(Rule::SlidingLog(WindowBounds { starts, length: WINDOW })),
+            _ => Basis::Rights(renewing(Renewal::Bucket(Micros::from_secs(200))).into()),
+        }
+    }
+
+    fn work(&mut self) -> Work {
+        let random = &mut self.random;
+        // Some holds have the same ID and the same end, so that their amounts decide their order.
+        let id = random.random_range(0..1_500_u64).saturating_sub(300) + 1;
+        let hold = HoldTerms {
+            id: HoldId(id),
+            lasts: Micros::from_secs(20 * if id == 1 { 3 } else { random.random_range(1..9) }),
+            on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
+                [random.random_range(0..3)],
+        };
+        let amount = random.random_range(0..8);
+        match random.random_range(0..if self.is_filling { 30 } else { 9 }) {
+            0 if random.random_bool(0.005) => Work::Refund { amount: COUNT_MAX },
+            0 if random.random_bool(0.02) => Work::Refund { amount: 40 * amount + 1 },
+            0 => Work::Confirm { hold },
+            1 => Work::Extend { hold, keep: amount },
+            2 => Work::Charge { cost: 600 * amount, hold: Some(hold) },
+            3 => Work::Report { cost: amount },
+            4..9 => Work::Settle { hold, keep: amount },
+            _ => Work::Charge { cost: amount, hold: Some(hold) },
+        }
+    }
+
+    fn operation(&mut self, kind: u32) -> Operation {
+        let label = self.now.0 / WINDOW.0;
+        let key = Key { caller: Caller([1, 0]), limit: LimitId(kind) };
+        let (basis, work) = (self.basis(kind, StoreTime(label * WINDOW.0)), self.work());
+        let is_large = matches!(work, Work::Charge { cost: 100.., .. });
+        Operation {
+            // A large charge is refused, and waits for some hold in the middle.
+            max_used: if is_large { 599 } else { 9_000 },
+            max_held: if is_large { 599 } else { 9_000 },
+            quantity: 1,
+            enforce: self.random.random_bool(0.005),
+            expires: self.now + Micros::from_secs(100_000_000),
+            ..Operation::new(key, WindowId(label), basis, work)
+        }
+    }
+}
+
+/// The fields of pages. They are longer than a caller's fingerprint.
+async fn pages(server: &RedisServer) -> Vec<StoredRecord> {
+    server.records().await.into_iter().filter(|record| record.field.len() > 16).collect()
+}
+
+#[tokio::test]
+async fn long_lists_are_as_in_memory() {
+    let server = SkewedRedis::start().await.expect("redis-server");
+    let redis = StoreFixture::at(&server.url());
+    redis.until_reachable().await;
+    let (mut twins, random) = Twins::new(&redis).await;
+    twins.change(accounts::begin(None, 0)).await;
+    twins.change(RosterChange::Open).await;
+    let (epoch, mut clock, mut most_pages) = (twins.epoch(), server.clock().await, [0; 2]);
+    let mut traffic = Traffic { random, now: StoreTime(epoch.0), epoch, is_filling: true };
+    for round in 0..random_rounds(1_000) {
+        traffic.is_filling = round % 1_000 < 600;
+        traffic.pass();
+        clock.set_at(traffic.now.0).await;
+        let count = traffic.random.random_range(1..24);
+        let mut operations: Vec<_> = (0..count).map(|n| traffic.operation(n % 4)).collect();
+        if traffic.random.random_bool(0.05) {
+            let operation = traffic.operation(2);
+            let (label, merge) = (operation.label, twins.merging(&mut traffic.random, operation));
+            // A later window would turn away all other operations for long.
+            operations = vec![Operation { label: merge.label.min(label), ..merge }];
+        }
+        twins.apply(&StoreCommand::new(operations)).await;
+        if round % 100 == 99 {
+            twins.compare_pages().await;
+            let pages = pages(server.server()).await;
+            for (most, letter) in most_pages.iter_mut().zip(*b"hl") {
+                *most = pages.iter().filter(|page| page.field[16] == letter).count().max(*most);
+            }
+        }
+    }
+    assert!(most_pages[0] > 20 && most_pages[1] > 2, "{most_pages:?}");
+
+    // Pages go with their last entry.
+    traffic.now += Micros::from_secs(1_000);
+    clock.set_at(traffic.now.0).await;
+    let report = |kind| Operation { work: Work::Report { cost: 1 }, ..traffic.operation(kind) };
+    let reports = (0..4).map(report).map(|operation| Operation { enforce: false, ..operation });
+    twins.apply(&StoreCommand::new(reports.collect())).await;
+    assert_eq!(pages(server.server()).await, []);
+}
+
+/// The script pays for each byte that it reads or writes. So few fields that are short make a cheap call.
+#[tokio::test]
+async fn a_call_touches_little_of_full_lists() {
+    let server = SkewedRedis::start().await.expect("redis-server");
+    let s = StoreFixture::at(&server.url());
+    s.until_reachable().await;
+    let (mut twins, _) = Twins::new(&s).await;
+    let (mut clock, start) = (server.clock().await, StoreTime(twins.epoch().0));
+    let log = Basis::Meter(Rule::SlidingLog(WindowBounds { starts: start, length: WINDOW }));
+    let hold = |id| HoldTerms { id: HoldId(id), lasts: WINDOW, on_expiry: OnExpiry::Refund };
+    let with = |work| Operation {
+        work,
+        basis: log.clone(),
+        expires: start + WINDOW,
+        ..s.charge(1, 5, 0, LOG_QUANTITY_MAX)
+    };
+    let reserve = |id, cost| with(Work::Charge { cost, hold: Some(hold(id)) });
+    for id in 1..=HOLDS_MAX as u64 {
+        clock.set_at(start.0 + id).await;
+        twins.apply(&StoreCommand::new(vec![reserve(id, 1)])).await;
+    }
+    let longest = server.server().records().await.iter().map(|record| record.value.len()).max();
+    assert!(longest < Some(2_500), "{longest:?}");
+
+    let calls = async |command: &str| -> u64 {
+        let info: String = server.server().command(&["INFO", "commandstats"]).await.expect("info");
+        let (_, rest) = info.split_once(&format!("cmdstat_{command}:calls=")).expect("called");
+        rest.split(',').next().and_then(|calls| calls.parse().ok()).expect("a number")
+    };
+    // Each list has 16 pages, and only the search for a hold reads all of one. The other reads are of the record, a few
+    // pages, and the marker, which a probe may read meanwhile.
+    let cases = [
+        (reserve(2_000, 500), false, 16),
+        (with(Work::Extend { hold: hold(1), keep: 0 }), true, 16),
+        (with(Work::Settle { hold: hold(990), keep: 0 }), true, 2 * 16),
+        (reserve(2_000, 1), true, 16),
+        (with(Work::Report { cost: 1 }), true, 16),
+        (with(Work::Refund { amount: 1 }), true, 16),
+    ];
+    for (micros, (operation, passes, most_reads)) in (2_000..).zip(cases) {
+        clock.set_at(start.0 + micros).await;
+        let (work, before) = (operation.work, (calls("hget").await, calls("hset").await));
+        let reply = twins.apply(&StoreCommand::new(vec![operation])).await;
+        assert_eq!(admitted(&CommandOutcome::of(reply)), passes, "{work:?}");
+        let (reads, writes) = (calls("hget").await - before.0, calls("hset").await - before.1);
+        assert!(reads <= most_reads && writes <= 6, "{work:?}: {reads} reads, {writes} writes");
+    }
+
+    // Another caller of the hash deletes the pages with their record, and not before.
+    let key = Key { caller: Caller([s.key(1).caller.0[0], s.key(1).caller.0[1] + 1]), ..s.key(1) };
+    let lives_long = HoldTerms { lasts: Micros::from_secs(500), ..hold(2_000) };
+    s.apply(vec![with(Work::Extend { hold: lives_long, keep: 0 })]).await;
+    let before = pages(server.server()).await.len();
+    for (seconds, are_kept) in [(200, true), (1_000, false)] {
+        let expires = start + Micros::from_secs(seconds + 100);
+        clock.set_at(start.0 + seconds * 1_000_000).await;
+        s.apply(vec![Operation { key, expires, ..s.charge(1, 5, 1, 9) }]).await;
+        assert_eq!(pages(server.server()).await.len(), if are_kept { before } else { 0 });
+    }
+}

@@ -1,0 +1,46 @@
+//! The hashes that hold the records: their life, the deletion of expired records, and their list.
+
+use tidegate_tests::skewed_redis::SkewedRedis;
+
+use super::*;
+
+/// Callers whose numbers are multiples of three are in one hash.
+fn charge_for(s: &StoreFixture, caller: u64, seconds: u64) -> Vec<Operation> {
+    let expires = s.clock.store_time() + Micros::from_secs(seconds);
+    vec![Operation { expires, quantity: 10, ..s.charge(3 * caller, 5, 1, 10) }]
+}
+
+#[tokio::test]
+async fn writes_delete_expired_records_although_one_record_lives_long() {
+    let server = SkewedRedis::start().await.expect("redis-server");
+    let (s, redis) = (StoreFixture::at(&server.url()), server.server());
+    s.until_reachable().await;
+    // More than Redis stores compactly, so that the deletion takes several steps.
+    for caller in 1..=600 {
+        s.apply(charge_for(&s, caller, 60)).await;
+    }
+    s.apply(charge_for(&s, 0, 3_000)).await;
+    let hash = redis.records().await.remove(0).hash;
+    let life: u64 = redis.command(&["TTL", &hash]).await.expect("it answers");
+    assert!((2_990..=3_091).contains(&life), "{life}");
+
+    server.set_ahead(100).await;
+    assert_eq!((s.used(3, 5).await, s.used(0, 5).await), (0, 1));
+    for caller in 1_000..1_020 {
+        s.apply(charge_for(&s, caller, 200)).await;
+    }
+    assert_eq!(redis.records().await.len(), 21);
+}
+
+#[tokio::test]
+async fn a_sweep_removes_hashes_that_are_gone_from_their_list() {
+    let s = StoreFixture::redis().await;
+    let redis = s.redis.as_ref().expect("a server");
+    let listed = async || redis.command::<u64>(&["ZCARD", "test:{0}parts"]).await.expect("a list");
+    s.apply(vec![s.charge(1, 5, 1, 10), s.charge(2, 5, 1, 10)]).await;
+    assert_eq!(listed().await, 2);
+    let hash = redis.records().await.remove(0).hash;
+    redis.command::<()>(&["DEL", &hash]).await.expect("deleted");
+    s.swept().await;
+    assert_eq!(listed().await, 1);
+}
