@@ -117,8 +117,12 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
         ensure(info.contains("master_link_status:up"), || info)
     })
     .await;
+    // The marker remembers one earlier ID. A node that has missed two changes would begin a further epoch.
+    eventually(SEEN, "a probe finds the replica", async || {
+        ensure(!other.store.is_reachable(), || "it is still used".into())
+    })
+    .await;
     run::<()>(&other, &["REPLICAOF", "NO", "ONE"]).await;
-    // At once, most likely before a probe: a stale caller does not begin an epoch of its own.
     let (port, mut epochs) = (other.redis.as_ref().expect("a server").port(), Vec::new());
     for _ in 0..3 {
         let node = StoreFixture::at(&format!("redis://127.0.0.1:{port}/0"));
