@@ -31,8 +31,8 @@ pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
 
 /// Buckets of a store that lies on several servers.
 ///
-/// A call has callers of one bucket only, and each bucket has an epoch to probe. So there are few, which still spreads
-/// a region over as many servers. The same bits choose bucket and shard, so healing a bucket reads few shards.
+/// A call has callers of one bucket only, and each bucket has an epoch to probe. So there are only 32, and a region
+/// can use at most 32 servers. A caller's bucket and shard come from the same bits, so healing reads few shards.
 pub const BUCKETS: usize = 32;
 
 /// One of the parts that the callers of a store are divided into; all of them are bucket 0 of a store that is one

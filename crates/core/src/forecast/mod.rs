@@ -31,7 +31,7 @@ pub(crate) use link::RegionLink;
 mod demand;
 mod link;
 
-/// The margin of fixed windows, in standard deviations of what is forecast. Their excess is never repaid.
+/// The margin of fixed windows, in standard deviations of the forecast use. Their excess is never repaid.
 const MARGIN: f64 = 2.0;
 /// The assumed age of a region's counts that have no time yet, since the key was not hot there.
 /// Were they taken as new, all later times would seem to be in the past.

@@ -140,7 +140,7 @@ pub(crate) struct Replication {
     /// Whether this node's report has changed, so that peers get it at once.
     is_report_due: bool,
     is_leaving: bool,
-    /// Whether peers were told that it has left.
+    /// Whether this node has announced its departure to its peers.
     has_said_goodbye: bool,
     gossip: Micros,
     random: Box<dyn Rng + Send>,

@@ -1,4 +1,4 @@
-//! The state of one peer's session: when it was heard, its round trip and clock, and what waits for its next frame.
+//! The state of one peer's session: the time of its last frame, its round trip, its clock, and unsent data.
 
 use alloc::{collections::VecDeque, vec::Vec};
 

@@ -163,8 +163,8 @@ pub struct Operation {
     pub key: Key,
     /// How its limit counts usage.
     pub basis: Basis,
-    /// The most that may count as used after a charge, in all entries together; of a bucket, the highest level in
-    /// tokens. Under rights, it bounds only an overdraft.
+    /// The most that may count as used after a charge, in all entries together. For a bucket, it is the highest
+    /// level in tokens. Under rights, it bounds only an overdraft.
     pub max_used: u64,
     /// The most that the record's holds may amount to after a charge with a hold.
     pub max_held: u64,

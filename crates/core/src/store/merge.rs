@@ -21,7 +21,7 @@ use crate::{
 pub struct Merge {
     /// Entries of the operation's window.
     pub entries: Vec<Entry>,
-    /// Of a bucket: its level where the entries come from, drained until now, in the units of the operation's rule.
+    /// The sender's bucket level, drained until now, in the units of the operation's rule. Only buckets have one.
     pub level: Option<Level>,
     /// Whether new use in the entries has just happened. A bucket's level then rises by it, at most by `level`.
     /// Otherwise the counts cannot show what has drained, and the higher of the two levels holds.

@@ -1,7 +1,7 @@
 //! The embedded store: the core's tables behind sharded locks.
 //!
-//! A full store takes no new key, and never evicts a live one. Merges leave an eighth of it free, so that the callers
-//! of other regions cannot crowd out those of this one. It has one epoch for as long as the process runs.
+//! A full store takes no new key, and never evicts a live one. Merges leave an eighth of it free, which keeps room
+//! for this region's own callers. It has one epoch for as long as the process runs.
 
 use std::{
     path::PathBuf,

@@ -137,8 +137,8 @@ impl RedisStore {
         Ok(manager)
     }
 
-    /// Reads the epochs of a cluster's primary: of all buckets if its replication ID has changed or is missing, and
-    /// always of one more, in turn. A wiped server keeps its ID and loses all markers, which that one bucket shows.
+    /// Reads the epochs of a primary's buckets. It reads all of them if the replication ID has changed or is missing.
+    /// Each probe also reads one bucket in turn, since a wiped server keeps its ID but loses all markers.
     ///
     /// A bucket that fails may be moving. That says nothing about the server, and the next probe tries again.
     async fn read_epochs(

@@ -121,7 +121,7 @@ numbers_of_the_script! {
     CLOSED = 3;
     NOT_ADMITTED = 4;
 
-    // The first byte of a record: of any record, and of the kinds of plain ones.
+    // A record's first byte. It is the version of a general record, or the kind of a plain one.
     RECORD_VERSION = 8;
     PLAIN = 9;
     PLAIN_BUCKET = 10;

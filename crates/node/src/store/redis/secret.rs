@@ -25,7 +25,7 @@ impl RedisStore {
             Some(secret) => *secret,
             None => {
                 found.iter().cloned().try_for_each(|answer| answer.map(drop))?;
-                // Of nodes that start together, the first to reach this bucket chooses.
+                // If several nodes start together, the first one that writes to this bucket sets the secret.
                 self.secret_of(CallerBucket::ALL, Some(ours)).await?.unwrap_or(ours)
             }
         };

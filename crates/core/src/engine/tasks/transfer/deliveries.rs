@@ -113,8 +113,8 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// A request for no units. Its operation writes this node's account into the store, and its reply is sent to all
-    /// regions, with what they were given.
+    /// A request for no units. Its operation writes this node's account into the store, and the node sends the reply
+    /// and its transfers to all regions.
     pub(in crate::engine) const fn empty_request(
         &self,
         key: Key,
