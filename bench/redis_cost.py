@@ -260,6 +260,12 @@ def holds(trial):
     yield "a check, short logs", each("/v1/check", ({"attributes": {"user": f"{at % 500}"}} for at in range(2000)))
     each("/v1/check", [{"attributes": {"user": "full"}}] * 900)
     yield "a check, a log of 900", each("/v1/check", [{"attributes": {"user": "full"}}] * 100)
+    for name, key in (("a fixed window", "api_key"), ("a log", "user")):
+        requests = [{"attributes": {key: f"expired-{at}"}} for at in range(5)]
+        for request in requests:
+            each("/v1/reserve", [{**request, "ttl_ms": 3000}] * 900)
+        time.sleep(4)
+        yield f"a check that finds 900 expired reservations, {name}", each("/v1/check", requests * 15)
 
 
 def batches(trial):

@@ -4,7 +4,7 @@ use tidegate_core::{
     algorithm::{LOG_QUANTITY_MAX, Renewal, Rule, WindowBounds},
     ids::{ConfigEpoch, SessionNumber},
     rights::RightsAccount,
-    store::{COUNT_MAX, HOLDS_MAX, RenewalRequest, RightsRequest},
+    store::{COUNT_MAX, ENDED_HOLDS_MAX, HOLDS_MAX, RenewalRequest, RightsRequest},
     time::ClusterTime,
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
@@ -70,6 +70,7 @@ impl Traffic {
         match random.random_range(0..if self.is_filling { 30 } else { 9 }) {
             0 if random.random_bool(0.005) => Work::Refund { amount: COUNT_MAX },
             0 if random.random_bool(0.02) => Work::Refund { amount: 40 * amount + 1 },
+            0 if random.random_bool(0.3) => Work::Refresh,
             0 => Work::Confirm { hold },
             1 => Work::Extend { hold, keep: amount },
             2 => Work::Charge { cost: 600 * amount, hold: Some(hold) },
@@ -139,7 +140,10 @@ async fn long_lists_are_as_in_memory() {
     clock.set_at(traffic.now.0).await;
     let report = |kind| Operation { work: Work::Report { cost: 1 }, ..traffic.operation(kind) };
     let reports = (0..4).map(report).map(|operation| Operation { enforce: false, ..operation });
-    twins.apply(&StoreCommand::new(reports.collect())).await;
+    let reports = StoreCommand::new(reports.collect());
+    for _ in 0..HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX) {
+        twins.apply(&reports).await;
+    }
     assert_eq!(pages(server.server()).await, []);
 }
 

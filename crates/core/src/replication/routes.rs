@@ -14,6 +14,8 @@ use crate::{
 
 /// How often routes are chosen anew, since links fall silent without an event.
 const REVIEW: Micros = Micros::from_millis(100);
+/// A node with this many changes at a time is busy: by default, with 1,280 a second.
+const BUSY_CHANGES: usize = 64;
 
 /// Another region.
 #[derive(Debug)]
@@ -96,7 +98,12 @@ impl Replication {
     }
 
     /// Queues changes of this node for all other regions. Without `is_whole`, some were lost before.
-    pub(crate) fn queue(&mut self, changes: Vec<Change>, is_whole: bool) {
+    pub(crate) fn queue(&mut self, mut changes: Vec<Change>, is_whole: bool) {
+        if changes.len() >= BUSY_CHANGES {
+            // Their merges would cost other stores more than the checks did. The caller's next change has the total.
+            let regions = self.destinations.len() as u64 + 1;
+            changes.retain(|change| !change.is_lone_unit(regions));
+        }
         self.has_queued |= !changes.is_empty();
         let changes: Vec<_> = changes.into_iter().map(Arc::new).collect();
         for destination in self.destinations.values_mut() {

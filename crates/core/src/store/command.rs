@@ -73,7 +73,7 @@ pub enum Work {
     Peek,
     /// Merge entries into the record: see [`Merge`]. A command has only merges, or none, and then no idempotency key.
     Merge,
-    /// End the record's expired holds, and read it. It passes whatever the operation's window and its bounds.
+    /// End the record's expired holds, and read it. It passes if none is left, whatever the operation's window and its bounds.
     Refresh,
     /// Under rights: raise the record to the floor only. If the window does not fit the store's clock, or the record has moved on, it
     /// is skipped and the rest of the command is carried out.

@@ -18,6 +18,10 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
+/// The most expired holds that one operation ends. A caller decides how many expire at once, and other callers wait
+/// while Redis ends them. The rest count as open until a later operation.
+pub const ENDED_HOLDS_MAX: usize = 48;
+
 /// What happens to the held amount when a hold expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OnExpiry {
@@ -173,10 +177,10 @@ impl Holds {
         (status.amount > 0).then_some(status)
     }
 
-    /// Removes the expired holds.
+    /// Removes the first expired holds, up to [`ENDED_HOLDS_MAX`].
     pub(super) fn take_expired(&mut self, now: StoreTime) -> Vec<Hold> {
         let over = self.0.partition_point(|hold| hold.ends <= now);
-        self.0.drain(..over).collect()
+        self.0.drain(..over.min(ENDED_HOLDS_MAX)).collect()
     }
 
     /// Time until enough holds have ended for `cost` to fit under `ceiling`, and for one more hold.

@@ -19,7 +19,7 @@ pub use crate::{
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{Basis, Operation, StoreCommand, Work};
 pub use entry::{ENTRIES_MAX, Entries, Entry, EpochTag};
-pub use hold::{Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
+pub use hold::{ENDED_HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
 pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord, Progress, ProgressChange};
 pub use merge::Merge;
 pub use record::{Record, RecordPage};

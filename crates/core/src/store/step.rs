@@ -367,8 +367,10 @@ pub fn step<R: Records>(
             (Work::Restore { hold, amount }, _) => {
                 Outcome::new(draft.restore(&hold, operation.label, amount, now))
             }
-            (Work::Refresh, Basis::Meter(_)) => Outcome::with_wait(true, Micros::ZERO),
-            (Work::Refresh, _) => Outcome::new(true),
+            (Work::Refresh, basis) => {
+                let is_done = draft.charged.holds().first().is_none_or(|hold| hold.ends > now);
+                Outcome { wait: basis.rule().map(|_| Micros::ZERO), ..Outcome::new(is_done) }
+            }
             (_, Basis::Count) => draft.charged.count(operation, now),
             (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
             (_, Basis::Places) => draft.charged.places(operation, now),

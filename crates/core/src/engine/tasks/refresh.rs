@@ -123,6 +123,10 @@ impl<G: GuardFamily> Engine<G> {
             match result {
                 Ok(StoreReply::Done { operations, .. }) => {
                     let Some(reply) = operations.get(at) else { continue };
+                    if !reply.passes {
+                        // More holds have expired than one operation ends.
+                        self.refresh_at(now, key, shape, label);
+                    }
                     if self.note_answer([(key, shape.window, label, reply)].into_iter()) {
                         let source = ReplySource::Change(Extent::Region);
                         self.observe(

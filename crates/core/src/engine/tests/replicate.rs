@@ -59,6 +59,24 @@ fn a_change_crosses_to_each_region_once_however_many_nodes_they_have() {
 }
 
 #[test]
+fn only_a_busy_node_keeps_lone_units_of_short_windows_to_itself() {
+    // The changes that cross to the other region, if so many callers have each used so many units.
+    let sent = |(quantity, window): (u64, &str), callers, units| {
+        let limit = global(quantity, "eventual", &format!("window = '{window}'"));
+        let mut world = World::of(&limit, &[EU, US]);
+        world.run(5_000);
+        names(callers).iter().for_each(|name| assert!(world.ask(0, name, units)));
+        world.run(500);
+        world.changes_sent(0)
+    };
+    assert_eq!(sent((10, "1s"), 100, 1), 0);
+    assert_eq!(sent((10, "1s"), 10, 1), 10);
+    assert_eq!(sent((10, "1s"), 100, 2), 100);
+    assert_eq!(sent((3, "1s"), 100, 1), 100);
+    assert_eq!(sent((10, "1m"), 100, 1), 100);
+}
+
+#[test]
 fn restarts_of_nodes_lose_no_count_and_add_no_entry() {
     let mut world = swept(&[EU, US], |_| {});
     for round in 1..=20 {

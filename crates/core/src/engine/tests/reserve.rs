@@ -275,3 +275,14 @@ fn a_place_that_shadow_refused_is_not_tracked() {
     assert!((0..3).all(|_| world.ask(0, "k", 1)));
     assert_eq!(world.nodes[0].reserve_stats().open, 1);
 }
+
+#[test]
+fn more_expired_reservations_than_one_step_ends_are_refunded_in_all_regions() {
+    let mut world = World::of(&global(1_000, "plain", "window = '1h'"), &[EU, US]);
+    let count = 3 * crate::store::ENDED_HOLDS_MAX as u64 + 1;
+    (0..count).for_each(|_| drop(world.reserve(0, 1)));
+    world.run(1_000);
+    assert_eq!(world.stored(US, "k"), count);
+    world.run(8_000);
+    assert_eq!(world.stored(US, "k"), 0);
+}

@@ -150,6 +150,7 @@ numbers_of_the_script! {
     ALL_EPOCHS = 0;
     ENTRIES_MAX = 64;
     HOLDS_MAX = 1_000;
+    ENDED_HOLDS_MAX = 48;
     COUNT_MAX = 9_007_199_254_740_991;
     TICKS_MAX = 1_048_576;
     EPOCHS_APART = 1;
@@ -163,6 +164,7 @@ const _: () = assert!(
         && ALL_EPOCHS == store::EpochTag::ALL.0 as u64
         && ENTRIES_MAX == store::ENTRIES_MAX as u64
         && HOLDS_MAX == store::HOLDS_MAX as u64
+        && ENDED_HOLDS_MAX == store::ENDED_HOLDS_MAX as u64
         && COUNT_MAX == store::COUNT_MAX
         && EPOCHS_APART == StoreEpoch::APART
         && DRAINS_MAX == algorithm::DRAINS_MAX.0

@@ -93,9 +93,9 @@ local function make_holds()
     return amount
   end
 
-  -- Removes the expired holds, and passes those to `refund` that do not stay charged. Returns whether any has expired.
+  -- Removes the first expired holds, and passes those to `refund` that do not stay charged. Returns whether there was any.
   function Holds.take_expired(holds, refund)
-    local expired = holds:count_while(function(hold) return hold.ends <= now end)
+    local expired = min(holds:count_while(function(hold) return hold.ends <= now end), ENDED_HOLDS_MAX)
     if expired == 0 then return false end
     holds:walk(function(page, index) return index <= expired and page[SUM] > page[KEPT] end, function(hold)
       if hold.on_expiry ~= EXPIRY_CHARGE then refund(hold) end

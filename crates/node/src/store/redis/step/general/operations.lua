@@ -98,7 +98,10 @@ local function by_places(record, operation)
 end
 
 local function carry_out(draft, operation)
-  if operation.work == REFRESH then return true, 0, operation.rule and 0 end
+  if operation.work == REFRESH then
+    local holds = draft.charged.holds
+    return not (holds and holds.pages[1]) or holds:get(1).ends > now, 0, operation.rule and 0
+  end
   if operation.changes_hold or operation.work == RESTORE then
     local passes = change_hold(draft.charged, operation)
     draft.moved = draft.moved or passes
