@@ -14,8 +14,12 @@ use std::{
 
 use clap::Parser;
 use serde_json::Value;
+use tidegate_core::time::Micros;
+use tidegate_sim::customers::{Customer, Outcome};
 use tidegate_tests::{
+    SOON,
     cluster::ClusterBuilder,
+    customers::{CustomerTrial, REGIONS, play},
     ensure,
     load::{CheckLoad, Flow, LoadResults, WindowAccuracy},
     replay::GlobalPolicy,
@@ -56,6 +60,12 @@ struct Arguments {
     /// Instead, measures every algorithm in every consistency, on both stores, and simulates the same requests.
     #[arg(long)]
     algorithms: bool,
+    /// Instead, plays the simulator's customers on Redis with default settings, and simulates them too.
+    #[arg(long)]
+    customers: bool,
+    /// The window of the customers who burst and spray. The run takes ten of these, and three minutes.
+    #[arg(long, default_value = "1m")]
+    window: String,
     /// Decides which faults happen when.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -78,6 +88,10 @@ async fn main() -> Result<ExitCode, Failed> {
 
     if arguments.algorithms {
         return Box::pin(all_algorithms(&arguments)).await;
+    }
+
+    if arguments.customers {
+        return Box::pin(all_customers(&arguments.window)).await;
     }
 
     let sim = match arguments.sim {
@@ -181,6 +195,76 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
     }
     writeln!(out, "Simulated figures are in brackets. The widest gap is {widest:.2} points.")?;
     Ok(if widest <= 1.0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints what each customer gets of each algorithm and consistency, on real nodes and in the simulator.
+async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
+    let algorithms = ["fixed-window", "sliding-window", "token-bucket"];
+    let modes = ["'eventual'", "'strict'", "'strict', wait = '500ms'"];
+    // Each with its own region, its limit, and its delay in 25ths of the window.
+    let customers = [
+        (Customer::Sprays, 0, 60, window, 0),
+        (Customer::Bursts, 2, 60, window, 9),
+        (Customer::LogsIn, 2, 5, "15m", 0),
+        (Customer::FailsOver, 0, 1_000_000, "30d", 0),
+        (Customer::MeetsOutage, 0, 600, "15m", 0),
+    ];
+    let (slot, mut trials) = (window.parse::<Micros>()?.divided_by(25), Vec::new());
+    for (customer, home, quantity, window, first_slot) in customers {
+        for (place, (algorithm, mode)) in
+            (first_slot..).zip(algorithms.iter().flat_map(|one| modes.map(|mode| (one, mode))))
+        {
+            let limit = format!(
+                "quantity = {quantity}, window = '{window}', algorithm = '{algorithm}', consistency = {mode}"
+            );
+            let is_at_once = matches!(customer, Customer::Sprays | Customer::Bursts);
+            let delay = if is_at_once { slot.times(place) } else { Micros::ZERO };
+            trials.push(CustomerTrial::new(trials.len(), (customer, home), &limit, delay));
+        }
+    }
+    let file: String = trials.iter().map(|trial| &*trial.policy).collect();
+    let cluster =
+        ClusterBuilder::new(&REGIONS, &file).redis(2).redis_settings("").far_apart().start().await;
+    for node in cluster.nodes() {
+        node.admits(&[("route", "/1"), ("api_key", &node.name)], SOON).await;
+    }
+    // Those without a fault play together, and then those of each fault.
+    let (each, mut outcomes) = (algorithms.len() * modes.len(), Vec::new());
+    let (calm, faulty) = trials.split_at(3 * each);
+    for together in [calm].into_iter().chain(faulty.chunks(each)) {
+        outcomes.extend(play(&cluster, together, "k").await);
+        cluster.wait_connected().await;
+    }
+    cluster.stop().await;
+
+    let mut out = std::io::stdout();
+    writeln!(
+        out,
+        "| customer | algorithm | `eventual` | `strict` | with `wait` |\n|---|---|--:|--:|--:|"
+    )?;
+    let rows = trials.chunks(modes.len()).zip(outcomes.chunks(modes.len()));
+    for ((trials, real), algorithm) in rows.zip(algorithms.iter().cycle()) {
+        write!(out, "| {} | {algorithm} |", real[0].customer.name().to_lowercase())?;
+        for (trial, real) in trials.iter().zip(real) {
+            write!(out, " {} ({}) |", in_words(real), in_words(&trial.simulated()))?;
+        }
+        writeln!(out)?;
+    }
+    writeln!(out, "Simulated figures are in brackets.")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn in_words(outcome: &Outcome) -> String {
+    let first = outcome.admitted[0];
+    match outcome.most_after(2) {
+        Some(later) => format!("{:.0} %, first {first}, later {later}", outcome.percent()),
+        None if outcome.customer == Customer::FailsOver => format!("{:.1} %", outcome.percent()),
+        None if outcome.retried > 0 => {
+            format!("{} + {} retried", first - outcome.retried, outcome.retried)
+        }
+        None if outcome.store_refusals > 0 => format!("{} name the store", outcome.store_refusals),
+        None => first.to_string(),
+    }
 }
 
 /// Each region's share of the requests.

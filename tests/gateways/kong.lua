@@ -23,9 +23,9 @@ return {
         set_header = function(name, value)
             ngx.header[name] = value
         end,
-        exit = function(status)
+        exit = function(status, body)
             ngx.status = status
-            ngx.say("")
+            ngx.say(body or "")
             return ngx.exit(status)
         end,
     },

@@ -21,7 +21,8 @@ use crate::{
     child::Process,
     node::accepts,
     programs,
-    site::{Site, TestNode, TestNodeSpec},
+    redis_server::RedisServer,
+    site::{Site, TestNode, TestNodeSpec, redis_store},
 };
 
 /// How long a gateway or a node may take to start, and a client waits at most.
@@ -285,6 +286,26 @@ impl GatewaySetup {
     /// Starts the node again.
     pub async fn restart_node(&mut self) {
         self.node = Some(self.site.serve_ready(&self.place, &self.config).await);
+    }
+
+    /// Replaces the node by one whose Redis has died, and whose policies have `on_store_failure = "closed"`.
+    ///
+    /// # Panics
+    ///
+    /// If Redis or the node does not start.
+    pub async fn break_store(&mut self) {
+        self.kill_node().await;
+        let policies = fs::read_to_string(self.site.home().join("policies.toml"));
+        let closed = "[[policy]]\non_store_failure = \"closed\"";
+        self.site.write(
+            "policies.toml",
+            &policies.expect("the site has it").replace("[[policy]]", closed),
+        );
+        // A node is ready only after its store has worked once.
+        let mut redis = RedisServer::start().await.expect("redis-server starts");
+        self.config = format!("{}[store]\n{}\n", self.config, redis_store(&redis.url(), ""));
+        self.restart_node().await;
+        redis.kill().expect("redis-server runs");
     }
 
     /// An address of a client that has sent nothing yet.

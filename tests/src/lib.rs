@@ -8,6 +8,7 @@ pub mod binary;
 pub mod callers;
 pub mod child;
 pub mod cluster;
+pub mod customers;
 pub mod forwarder;
 pub mod gateway;
 pub mod http;

@@ -62,6 +62,7 @@ async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
     }
     keeps_connections_to_the_node(&setup).await;
     answers_without_the_node(&mut setup).await;
+    answers_503_without_the_store(&mut setup).await;
 }
 
 async fn refuses_the_fourth_request(gateway: Gateway, setup: &GatewaySetup) {
@@ -150,6 +151,24 @@ async fn answers_without_the_node(setup: &mut GatewaySetup) {
     assert!(answer.text.ends_with("name=alice"), "the body arrives: {}", answer.text);
     setup.restart_node().await;
     limits_again(setup).await;
+}
+
+async fn answers_503_without_the_store(setup: &mut GatewaySetup) {
+    setup.break_store().await;
+    let client = setup.new_client();
+    // The gateway may not have noticed the new node yet.
+    eventually(SOON, "the client receives a 503", async || {
+        let answer = setup.request(client, "GET /login", &[], "").await;
+        ensure(answer.status == 503, || answer.text.clone())?;
+        assert!(answer.text.contains("The rate limiter failed"), "{}", answer.text);
+        assert_eq!(answer.header("Retry-After"), Some("1"), "{}", answer.text);
+        for name in ["RateLimit", "RateLimit-Policy", "X-RateLimit-Limit", "X-RateLimit-Remaining"]
+        {
+            assert_eq!(answer.header(name), None, "{}", answer.text);
+        }
+        Ok(())
+    })
+    .await;
 }
 
 async fn limits_again(setup: &GatewaySetup) {
@@ -312,9 +331,9 @@ async fn envoy_with_files_of_descriptors() {
 #[tokio::test]
 async fn envoy_with_authorization_over_grpc() {
     let files = files_of("envoy-grpc");
-    let (_, filters) = files["envoy.yaml"].split_once("http_filters:\n").unwrap();
-    let (rate_limit, _) =
-        filters.split_once("          - name: envoy.filters.http.router").unwrap();
+    let envoy = &files["envoy.yaml"];
+    let rate_limit = &envoy[envoy.find("          - name: envoy.filters.http.ratelimit").unwrap()
+        ..envoy.find("          - name: envoy.filters.http.router").unwrap()];
     for more in ["", "              encode_raw_headers: true\n"] {
         let filter = files["ext_authz"].clone() + more;
         keeps_its_promises(Gateway::EnvoyGrpc, &[(rate_limit, &filter)]).await;

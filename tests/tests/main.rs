@@ -13,6 +13,7 @@ mod certificates;
 mod clients;
 mod coalesce;
 mod counts;
+mod customers;
 mod deadlines;
 mod dev;
 mod drain;

@@ -22,6 +22,10 @@ export interface LimitState {
 /** The main fields of a node's answer to a check. */
 export interface Decision {
   allowed: boolean;
+  /**
+   * Why the request was refused, or decided without the store: `limit`, `quota_elsewhere`, `cost_exceeds_limit`,
+   * `reserve_max`, `blocked`, `store_unavailable`, `store_closed` or `overload`.
+   */
   reason: string | null;
   policy: string | null;
   limit: string | null;

@@ -14,6 +14,7 @@ const HEADERS = [
   "x-ratelimit-reset",
   "retry-after",
 ];
+const STORE_REASONS: unknown[] = ["store_unavailable", "store_closed", "overload"];
 
 export type OnFailure = "open" | "closed";
 
@@ -37,7 +38,7 @@ export interface CheckOptions {
 }
 
 export type CheckResult = {
-  /** Whether the request may proceed. For an `unavailable` check, `onFailure` decides. */
+  /** Whether the request may proceed. If no node answers, `onFailure` decides. */
   allowed: boolean;
   /** The headers for the customer. */
   headers: Record<string, string>;
@@ -79,7 +80,12 @@ export class Client {
         const value = answer.headers[name];
         if (typeof value === "string") headers[name] = value;
       }
-      const { allowed } = answer.body;
+      const { allowed, reason } = answer.body;
+      if (!allowed && STORE_REASONS.includes(reason)) {
+        // The node's policy has refused the request, so it never fails open.
+        const error = this.report(new TidegateError("store", `the node refused because of its store: ${reason}`));
+        return { outcome: "unavailable", allowed, headers: { "retry-after": headers["retry-after"] ?? "1" }, error };
+      }
       return { outcome: allowed ? "admitted" : "refused", allowed, headers, decision: answer.body };
     } catch (error) {
       if (!(error instanceof TidegateError)) throw error;

@@ -1,6 +1,6 @@
 /** The cause of a failed check. The README explains each code. */
 export type ErrorCode =
-  "timeout" | "connection" | "bad_answer" | "busy" | "breaker_open" | "too_long" | "rejected" | "policy";
+  "timeout" | "connection" | "bad_answer" | "busy" | "breaker_open" | "store" | "too_long" | "rejected" | "policy";
 
 const STATUS: Partial<Record<ErrorCode, number>> = { too_long: 400, rejected: 500, policy: 500 };
 const WARNING_INTERVAL_MS = 10_000;

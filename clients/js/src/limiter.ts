@@ -37,7 +37,7 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   statusCode?: number;
   /** The body of a refusal. An object is sent as JSON. */
   message?: Message | Callback<Req, Res, Message>;
-  /** The body of the 503 while the client fails closed. An object is sent as JSON. */
+  /** The body of the 503, if the node's store fails or the client fails closed. An object is sent as JSON. */
   unavailableMessage?: Message | Callback<Req, Res, Message>;
   /** Answers a refused request. */
   handler?: (request: Req, response: Res, next: Next, options: { statusCode: number; message: Message }) => unknown;
@@ -74,7 +74,7 @@ export function createLimiter<Req extends object, Res>(
     onFailure,
     statusCode = 429,
     message = "Too many requests, please try again later.",
-    unavailableMessage = "Service Unavailable",
+    unavailableMessage = "The rate limiter failed, please try again later.",
     handler,
     standardHeaders = true,
     legacyHeaders = true,

@@ -41,6 +41,7 @@ async function run(t, example, start, onFailure) {
     /^((x-)?ratelimit|retry-after|tidegate)/.test(name),
   );
   assert.deepEqual({ status: answer.status, headers: Object.fromEntries(headers) }, example[onFailure] ?? example.open);
+  if (answer.status === 503) assert.match(answer.body, /The rate limiter failed/);
   assert.equal(request.rateLimit.outcome, example.outcome);
   assert.equal(handledAt !== undefined, answer.status === 200);
   assert.equal(errors.length, ["unavailable", "invalid"].includes(example.outcome) ? 1 : 0);

@@ -78,7 +78,7 @@ for (const [name, start] of Object.entries(services)) {
 
     await t.test("`unavailableMessage` is the body of a 503, and of no other error", async (t) => {
       const answer = async (options) => get(await start(t, { onFailure: "closed", onError() {}, ...options }), PATH);
-      assert.equal((await answer({ url: DEAD })).body, "Service Unavailable");
+      assert.equal((await answer({ url: DEAD })).body, "The rate limiter failed, please try again later.");
       const { status, headers, body } = await answer({ url: DEAD, unavailableMessage: async () => ({ a: 1 }) });
       assert.deepEqual([status, headers["retry-after"], body], [503, "1", '{"a":1}']);
       assert.equal((await answer({ ...node, cost: -1, unavailableMessage: "a" })).body, "Internal Server Error");

@@ -55,6 +55,7 @@ def test_response(case, service, mode, fake):
 
     headers = {k.lower(): v for k, v in response.headers.items() if k.lower().startswith(PREFIXES)}
     assert {"status": response.status_code, "headers": headers} == case.get(mode, case["open"])
+    assert response.status_code != 503 or "The rate limiter failed" in response.text
     assert len(handled) == (response.status_code == 200)
     if "delay_ms" in case:
         assert handled[0] - answered[0] >= case["delay_ms"] / 1000

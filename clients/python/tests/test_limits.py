@@ -96,6 +96,21 @@ def test_a_dead_node(fake, url):
     assert limiter_for(f"{dead},{url.removeprefix('http://')}", on_failure="closed").hit(rate)
 
 
+def test_a_refusal_because_of_the_store(fake):
+    body = {"allowed": False, "limits": [], "reason": "store_closed"}
+    url = fake({"status": 429, "headers": {"retry-after": "7"}, "body": body}).url
+    with pytest.raises(tidegate.UnavailableError):
+        limiter_for(url).hit(parse("2/hour"))
+
+    app = flask.Flask(__name__)
+    limiter = flask_limiter.Limiter(lambda: "flask", app=app, **options_for(url))
+    app.get("/")(limiter.limit("2/hour")(lambda: "ok"))
+    response = app.test_client().get("/")
+    assert (response.status_code, response.headers["retry-after"]) == (503, "7")
+    assert "The rate limiter failed" in response.text
+    assert "x-ratelimit-limit" not in response.headers
+
+
 def test_what_cannot_work_is_refused(url):
     storage = limiter_for(url).storage
     for call in (

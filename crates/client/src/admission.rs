@@ -34,7 +34,8 @@ pub enum Outcome {
     Leased,
     /// A node has refused it.
     Refused,
-    /// No node has decided it, so [`OnFailure`] has.
+    /// The rate limiter has failed. If no node has decided the request, [`OnFailure`] has. If a node has refused it
+    /// because of its store, it never passes.
     Unavailable,
     /// The check has a mistake. It never passes, since its sender may have provoked that.
     Invalid,
@@ -80,6 +81,7 @@ impl Admission {
     pub fn outcome(&self) -> Outcome {
         match &self.0 {
             Grounds::Node(answer) if answer.allowed => Outcome::Admitted,
+            Grounds::Node(answer) if answer.is_store_failure() => Outcome::Unavailable,
             Grounds::Node(_) => Outcome::Refused,
             Grounds::Lease { .. } => Outcome::Leased,
             Grounds::Failure(error, _) if error.is_mistake() => Outcome::Invalid,
@@ -87,10 +89,11 @@ impl Admission {
         }
     }
 
-    /// The status for the request's sender: 200, 429, or 503 if the client fails closed. An invalid check has 400 if
-    /// it is too long, and otherwise 500.
+    /// The status for the request's sender: 200, 429, or 503 if the node's store fails or the client fails closed. An
+    /// invalid check has 400 if it is too long, and otherwise 500.
     pub fn status(&self) -> StatusCode {
         match &self.0 {
+            Grounds::Node(answer) if answer.is_store_failure() => StatusCode::SERVICE_UNAVAILABLE,
             Grounds::Node(answer) if !answer.allowed => StatusCode::TOO_MANY_REQUESTS,
             Grounds::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {
                 StatusCode::BAD_REQUEST
@@ -104,13 +107,15 @@ impl Admission {
     }
 
     /// The headers for the request's sender: `RateLimit`, `RateLimit-Policy`, `X-RateLimit-*` and `Retry-After`.
+    /// A 503 has only `Retry-After`.
     pub fn headers(&self) -> HeaderMap {
+        if self.status() == StatusCode::SERVICE_UNAVAILABLE {
+            let wait = self.answer().and_then(|answer| answer.headers.get(RETRY_AFTER)).cloned();
+            return HeaderMap::from_iter([(RETRY_AFTER, wait.unwrap_or_else(|| 1_u16.into()))]);
+        }
         match &self.0 {
             Grounds::Node(answer) => answer.headers.clone(),
             Grounds::Lease { answer, age, left } => lease_headers(answer, *age, *left),
-            Grounds::Failure(..) if self.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                HeaderMap::from_iter([(RETRY_AFTER, HeaderValue::from_static("1"))])
-            }
             Grounds::Failure(..) => HeaderMap::new(),
         }
     }

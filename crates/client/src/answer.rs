@@ -38,6 +38,14 @@ pub struct Answer {
     pub raw: Bytes,
 }
 
+impl Answer {
+    /// Whether the node has refused the request because of its store.
+    pub(crate) fn is_store_failure(&self) -> bool {
+        let reason = self.check.reason.as_deref();
+        !self.allowed && matches!(reason, Some("store_unavailable" | "store_closed" | "overload"))
+    }
+}
+
 /// The body of an answer to a check or a reservation.
 ///
 /// `policy`, `limit`, `quantity`, `remaining`, `reset_after_ms`, `retry_after_ms`, `consistency` and `staleness_ms`
@@ -65,8 +73,8 @@ pub struct Check {
     pub retry_after_ms: Option<u64>,
     /// Why the request was refused, or decided without the store. Otherwise `None`.
     ///
-    /// One of `limit`, `cost_exceeds_limit`, `reserve_max`, `blocked`, `store_closed`, `store_unavailable` and
-    /// `overload`.
+    /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `reserve_max`, `blocked`, `store_closed`,
+    /// `store_unavailable` and `overload`.
     pub reason: Option<String>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
     pub shadow: bool,

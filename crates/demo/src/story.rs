@@ -73,7 +73,7 @@ impl Story {
         say::line(
             "(round trips: eu-us 80 ms, us-ap 150 ms, eu-ap 180 ms). Every region decides alone:",
         );
-        say::line("no check ever waits for another region.");
+        say::line("none of these checks waits for another region.");
         for region in REGIONS {
             let node = cluster.node(region);
             say::line(&format!("  {region}  {}  store: {}", node.url(), node.store));

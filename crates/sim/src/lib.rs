@@ -14,6 +14,7 @@ pub mod advise;
 pub mod central;
 pub mod checker;
 pub mod compare;
+pub mod customers;
 pub mod explore;
 pub mod frames;
 pub mod guard;

@@ -1,7 +1,7 @@
 //! A node: an engine with a clock of its own, for each of its runs.
 
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject as Asked, Purpose},
+    check::{CheckOptions, CheckSubject as Asked, Purpose, WaitingRoom},
     engine::{CheckPlan, Engine, EngineSettings},
     ids::{Boot, NodeId, Session},
     policy::{ATTRIBUTES_MAX, PolicySet},
@@ -41,6 +41,8 @@ pub struct NodeLife {
     pub engine: Engine<OrderChecked>,
     /// The guard of its calls to the store.
     pub guard: SimStoreGuard,
+    /// Its checks that wait for units.
+    pub waiting: WaitingRoom,
     started: SimTime,
     /// By how many millionths its monotonic clock runs too fast.
     drift_ppm: i64,
@@ -125,6 +127,7 @@ impl SimNode {
             session: session.clone(),
             engine,
             guard: SimStoreGuard::new(store, RandomStream::new(seed, "breaker", number as u64)),
+            waiting: WaitingRoom::default(),
             started: now,
             drift_ppm: clocks.drift_ppm,
             wake_at: SimTime(u64::MAX),

@@ -7,6 +7,7 @@ use tidegate_core::breaker::TripReason;
 
 use crate::{
     checker::Violations,
+    customers::Answer,
     ledger::{Accuracy, AnswerLatency, Deviation},
     outcomes::{CallerGroup, honest_requests},
     scenario::Scenario,
@@ -192,6 +193,9 @@ pub struct RunReport {
     /// Names in the scenario's order.
     #[serde(skip)]
     pub order: Vec<String>,
+    /// Every answer, if the scenario asks for them.
+    #[serde(skip)]
+    pub answers: Vec<Answer>,
 }
 
 impl RunReport {
@@ -259,6 +263,7 @@ impl RunReport {
             gb_per_month: bytes / load_s * MONTH_S / 1e9,
             missed: missed.into_iter().flatten().collect(),
             timeline,
+            answers: std::mem::take(&mut finished.answers),
             fairness_points: finished.ledger.spread(),
             latency: finished.ledger.latency(),
             followed: Some(finished.panel.book().facts.followed)

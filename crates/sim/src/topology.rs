@@ -134,6 +134,18 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// Cuts a region off from all others, in both directions.
+    pub fn cut_off(&mut self, region: usize, start: SimTime, end: SimTime) {
+        for other in (0..self.regions.len()).filter(|other| *other != region) {
+            self.cuts.extend([(region, other), (other, region)].map(|(from, to)| LinkCut {
+                from: NodeSelector::Region(from),
+                to: NodeSelector::Region(to),
+                start,
+                end,
+            }));
+        }
+    }
+
     /// The weights of the regions for limits under rights.
     ///
     /// # Panics

@@ -280,6 +280,7 @@ impl RandomCommands {
             max_held: random.random_range(0..60),
             quantity: random.random_range(0..3),
             refused: random.random_range(0..9_u64).saturating_sub(6),
+            shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
             enforce: random.random_bool(0.9),
             // Longer than the test: the server forgets by its own clock.
             expires: now + Micros::from_secs(100_000_000 + u64::from(kind)),

@@ -101,8 +101,8 @@ class Client:
             if on_failure == "open":
                 return Decision("unavailable", 200, error=str(error))
             return Decision("unavailable", 503, {"retry-after": "1"}, error=str(error))
-        if decision.outcome == "invalid":
-            self._log.warn(f"a check is invalid: {decision.error}")
+        if decision.error:
+            self._log.warn(f"a check is {decision.outcome}: {decision.error}")
         return decision
 
     def _call(self, request: Request, read: Callable[[Response], T]) -> Steps[T]:

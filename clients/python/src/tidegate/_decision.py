@@ -16,6 +16,7 @@ HEADERS = (
     "x-ratelimit-reset",
     "retry-after",
 )
+STORE_REASONS = ("store_unavailable", "store_closed", "overload")
 
 
 @dataclass(frozen=True)
@@ -30,7 +31,7 @@ class Decision:
     delay: float = 0.0
     """The seconds that a shaper makes the request wait."""
     answer: Mapping[str, Any] = field(default_factory=dict)
-    """The node's JSON answer to an admitted or refused check."""
+    """The node's JSON answer, if it has decided the check."""
     error: str | None = None
     """Why the check is unavailable or invalid. It is not meant for the customer."""
 
@@ -42,6 +43,8 @@ class Decision:
     @property
     def message(self) -> str:
         """The text for the customer, such as "Too Many Requests"."""
+        if self.status == 503:
+            return "The rate limiter failed, please try again later."
         return HTTPStatus(self.status).phrase
 
     @property
@@ -64,6 +67,11 @@ def read_decision(response: Response) -> Decision:
             return Decision("admitted", 200, headers, max(0, delay) / 1000, answer)
         case 200, {"allowed": True, "limits": list()}:
             return Decision("admitted", 200, headers, answer=answer)
+        case 429, {"allowed": False, "limits": list(), "reason": reason} if reason in STORE_REASONS:
+            # The node's policy has refused the request, so it never fails open.
+            headers = {"retry-after": headers.get("retry-after", "1")}
+            error = f"the node refused because of its store: {reason}"
+            return Decision("unavailable", 503, headers, answer=answer, error=error)
         case 429, {"allowed": False, "limits": list()}:
             return Decision("refused", 429, headers, answer=answer)
         case 400, {"status": 400, "detail": str(detail)}:

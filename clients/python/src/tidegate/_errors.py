@@ -6,7 +6,7 @@ class TidegateError(Exception):
 
 
 class UnavailableError(TidegateError):
-    """No node has answered within the deadline."""
+    """No node has answered within the deadline, or a node has refused because of its store."""
 
 
 class InvalidCheckError(TidegateError):

@@ -1,5 +1,6 @@
 """The storage `tidegate://` for the package `limits`. Importing this module registers it."""
 
+import sys
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -47,6 +48,10 @@ class TidegateStorage(Storage):
         if decision.outcome == "unavailable":
             if decision.allowed:
                 return 0
+            # Flask-Limiter has no answer for a failed storage, so Flask would answer 500.
+            flask = sys.modules.get("flask")
+            if decision.answer and flask and flask.has_request_context():
+                flask.abort(503, decision.message, retry_after=decision.retry_after)
             raise UnavailableError(decision.error)
         limit = rate.require_limit(decision.answer["limits"])
         # `limits` compares the result with the quantity, and must reach the node's decision.

@@ -33,10 +33,14 @@ use route::normalized;
 mod key;
 mod route;
 
+/// The explanation of a 503, for the request's sender.
+const LIMITER_FAILED: &str = "The rate limiter failed, please try again later.";
+
 /// Limits the requests of an HTTP or gRPC service, by [`Client::admit`].
 ///
 /// A check has the attributes of the [key](Self::key), and `route` and `method`. The response has the rate-limit
 /// headers, and the [`Admission`] in its extensions. A refusal has no body; in gRPC it is `RESOURCE_EXHAUSTED`.
+/// A failure of the rate limiter is a 503, which has a body with the feature `axum`. In gRPC it is `UNAVAILABLE`.
 #[derive(Clone)]
 #[must_use]
 pub struct RateLimitLayer {
@@ -143,7 +147,7 @@ impl<S, In, Out> Service<Request<In>> for RateLimit<S>
 where
     S: Service<Request<In>, Response = Response<Out>, Future: Send> + Clone + Send + 'static,
     In: Send + 'static,
-    Out: Default,
+    Out: Default + 'static,
 {
     type Response = Response<Out>;
     type Error = S::Error;
@@ -202,13 +206,23 @@ fn route_of(request: &Parts) -> Result<Cow<'_, str>, KeyMissing> {
 }
 
 /// The response to a request that does not pass. gRPC has its status in headers ("Trailers-Only").
-fn refusal<Out: Default>(request: &Parts, status: StatusCode) -> Response<Out> {
+fn refusal<Out: Default + 'static>(request: &Parts, status: StatusCode) -> Response<Out> {
     let mut response = Response::new(Out::default());
+    let failure = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(LIMITER_FAILED);
     // gRPC refuses with the status 200. A cache might keep that answer to a `GET`.
     let content_type = request.headers.get(CONTENT_TYPE).filter(|_| request.method == "POST");
     let Some(grpc) = content_type.filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
     else {
         *response.status_mut() = status;
+        // Body types share no trait that makes one from a text, so only that of axum gets it.
+        #[cfg(feature = "axum")]
+        if let Some(text) = failure
+            && let Some(body) =
+                <dyn std::any::Any>::downcast_mut::<axum::body::Body>(response.body_mut())
+        {
+            *body = text.into();
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        }
         return response;
     };
     let code = match status {
@@ -224,7 +238,7 @@ fn refusal<Out: Default>(request: &Parts, status: StatusCode) -> Response<Out> {
     headers.insert("grpc-status", code.into());
     headers.insert(
         "grpc-message",
-        HeaderValue::from_static(status.canonical_reason().unwrap_or_default()),
+        HeaderValue::from_static(failure.or_else(|| status.canonical_reason()).unwrap_or_default()),
     );
     response
 }

@@ -37,7 +37,8 @@ async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
     let began = Instant::now();
     let response = service(layer).oneshot(Request::new(Body::empty())).await.unwrap();
 
-    let headers = response.headers().iter().filter(|(name, _)| *name != "content-length");
+    let headers =
+        response.headers().iter().filter(|(name, _)| !name.as_str().starts_with("content-"));
     let headers: Map<_, _> =
         headers.map(|(name, value)| (name.to_string(), value.to_str().unwrap().into())).collect();
     assert_eq!(
@@ -56,6 +57,9 @@ async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
         Vec::from_iter((failure != Some("dead")).then(|| request.clone())),
         "{name}"
     );
+    let has_text = cfg!(feature = "axum") && response.status() == 503;
+    let body = axum::body::to_bytes(response.into_body(), 1_024).await.unwrap();
+    assert_eq!(body.starts_with(b"The rate limiter failed"), has_text, "{name}");
 }
 
 #[tokio::test]
@@ -123,4 +127,9 @@ async fn a_grpc_client_receives_a_status_and_when_to_retry() {
     assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
     assert_eq!(refusal.metadata().get("retry-after").unwrap(), "42");
     assert_eq!(call("the node is dead").await.unwrap_err().code(), tonic::Code::Unavailable);
+    let failure = call("the store may have lost counts").await.unwrap_err();
+    assert_eq!(failure.code(), tonic::Code::Unavailable);
+    assert!(failure.message().starts_with("The rate limiter failed"));
+    assert_eq!(failure.metadata().get("retry-after").unwrap(), "42");
+    assert!(!failure.metadata().contains_key("ratelimit"));
 }

@@ -15,6 +15,8 @@ use crate::{
 pub enum Reason {
     /// A limit had no room.
     Limit,
+    /// Enough units are left, but other regions hold them. A retry after `retry_after` usually passes.
+    QuotaElsewhere,
     /// The cost alone is more than a limit's quantity, or than its `reserve_max`: waiting does not help.
     CostExceedsLimit,
     /// The caller's open reservations hold as much as the policy's `reserve_max` allows.
@@ -27,6 +29,15 @@ pub enum Reason {
     Overload,
     /// The store may have lost usage of a limit under rights, or has not admitted this node yet.
     StoreClosed,
+}
+
+/// What becomes of the units that a refused request needs, while other regions hold them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnitsElsewhere {
+    /// This region has requested them.
+    Requested,
+    /// They stay there for now: these regions may need them, or cannot be reached.
+    Withheld,
 }
 
 /// One region's usage of a key in one window, as known to this node.
@@ -84,13 +95,16 @@ pub struct LimitVerdict {
     pub allowed: bool,
     /// What counts as used after the check: in all regions for a global limit, in this one otherwise.
     pub used: u64,
-    /// What may be used at a time (the quantity, or the burst of a bucket) less `used`, not below zero.
+    /// What may be used at a time (the quantity, or the burst of a bucket) less `used`, not below zero. It is 0
+    /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere).
     pub remaining: u64,
     /// Time until the window ends; unless it is fixed, until nothing counts as used any more.
     pub reset_after: Micros,
     /// Time until the same request passes without other requests. `None` if it is allowed, if it never will pass, or if
     /// that depends on when the store returns.
     pub retry_after: Option<Micros>,
+    /// Set if the limit refuses only because other regions hold the units that are left.
+    pub elsewhere: Option<UnitsElsewhere>,
     /// The delay of a request that a shaping bucket has allowed.
     pub delay: Option<Micros>,
     /// Age of the oldest counts of another region; `None` for a regional limit, and while nothing was ever received
@@ -110,6 +124,11 @@ impl LimitVerdict {
     /// The limit of this verdict.
     pub fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
+    }
+
+    /// Whether the known use of all regions leaves room for the request.
+    pub(crate) fn has_room(&self) -> bool {
+        self.used.saturating_add(self.cost.max(1)) <= self.limit().capacity()
     }
 
     /// The length of the window that the request counts in; days, weeks and months differ.

@@ -1,6 +1,7 @@
 //! A check: planned with the known usage, carried out by the store, completed into a decision.
 
-pub use decision::{Decision, LimitVerdict, Reason, RegionUse, RightsUse};
+pub use crate::policy::WAIT_MAX;
+pub use decision::{Decision, LimitVerdict, Reason, RegionUse, RightsUse, UnitsElsewhere};
 pub use descriptors::{
     CallDescriptor, DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse,
     OverrideError, uncharged_limits,
@@ -11,6 +12,7 @@ pub use plan::{
     MatchedLimit, PlanError, Purpose, ReservationTerms,
 };
 pub use reservation::{LimitCharge, Reservation, TOKEN_CHARS_MAX};
+pub use wait::{Waiter, WaitingRoom};
 
 mod decision;
 mod descriptors;
@@ -20,3 +22,4 @@ pub(crate) mod refusal;
 mod reservation;
 #[cfg(test)]
 mod tests;
+mod wait;

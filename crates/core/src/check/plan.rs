@@ -264,6 +264,8 @@ pub(crate) struct PlannedLimit {
     pub(crate) ceiling: u64,
     /// Earlier refusals of a hot caller that the operation takes to the store.
     pub(crate) refused: u64,
+    /// As in [`Operation::shares_last`].
+    pub(crate) shares_last: Micros,
     /// The rights request to the store, for a limit under rights.
     pub(crate) rights: Option<Box<RightsRequest>>,
     /// The own region's level in the reply to a usage query, if its rights renew. It is for the answer only.
@@ -296,6 +298,7 @@ impl PlannedLimit {
             floor: Counts::default(),
             ceiling: 0,
             refused: 0,
+            shares_last: Micros::ZERO,
             rights: None,
             peeked: None,
             countable: true,
@@ -498,6 +501,7 @@ impl PlannedLimit {
             floor: self.floor,
             quantity: if limit.scope == Scope::Global { limit.quantity } else { 0 },
             refused: self.refused,
+            shares_last: self.shares_last,
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
             // A settlement without further use needs no open store.
@@ -543,6 +547,7 @@ impl PlannedLimit {
             remaining: limit.capacity().saturating_sub(used),
             reset_after,
             retry_after: (!allowed && may_pass_later).then_some(retry_after),
+            elsewhere: None,
             delay: weighed.filter(|_| allowed && limit.shapes()).map(|weighed| weighed.wait),
             staleness: None,
             regions: Vec::new(),
@@ -664,7 +669,7 @@ pub(crate) fn decide_without_store(
 /// Builds a decision from verdicts. `unanswered` is why the limits did not decide, if they did not.
 pub(crate) fn decision(
     admitted: bool,
-    limits: Vec<LimitVerdict>,
+    mut limits: Vec<LimitVerdict>,
     unanswered: Option<Reason>,
 ) -> Decision {
     let binding = binding(limits.iter().enumerate(), admitted);
@@ -675,9 +680,19 @@ pub(crate) fn decision(
         Some(match capacity {
             0 => Reason::Blocked,
             _ if verdict.cost > capacity => Reason::CostExceedsLimit,
+            _ if verdict.elsewhere.is_some() => Reason::QuotaElsewhere,
             _ => Reason::Limit,
         })
     });
+    for verdict in limits.iter_mut().filter(|verdict| !admitted && !verdict.allowed) {
+        if reason != Some(Reason::QuotaElsewhere) {
+            verdict.elsewhere = None;
+        }
+        // "Too many requests, 599 remaining" cannot be explained to a customer.
+        if verdict.elsewhere.is_none() && verdict.remaining >= verdict.cost.max(1) {
+            verdict.remaining = 0;
+        }
+    }
     Decision {
         allowed: admitted,
         reason,

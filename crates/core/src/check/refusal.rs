@@ -16,6 +16,9 @@ pub(crate) fn with_holds(
 ) -> Decision {
     for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(&mut limits) {
         let Some(usual) = verdict.retry_after else { continue };
+        if over_cap(plan, reply).is_some() {
+            verdict.elsewhere = None;
+        }
         let fits_without = |held: u64| {
             verdict.used.saturating_sub(held) + plan.needed() <= plan.limit().capacity()
         };

@@ -11,7 +11,7 @@ use crate::{
     algorithm::renewal::still_counts,
     check::{
         CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, LimitVerdict, PlanError,
-        Purpose, Reason,
+        Purpose, Reason, UnitsElsewhere,
         plan::{self, PlannedLimit},
         refusal,
     },
@@ -135,6 +135,8 @@ impl<G: GuardFamily> Engine<G> {
                 && shares.is_none()
                 && !plan.policy.shadow;
             plan.is_spent = false;
+            plan.shares_last =
+                if may_be_hot { self.shares_last(plan.limit()) } else { Micros::ZERO };
             let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
             if shares.is_none() && !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting
             {
@@ -388,6 +390,9 @@ impl<G: GuardFamily> Engine<G> {
                     }
                 }
                 let unanswered = self.update_rights(now, &ticket, &operations, &mut limits);
+                if !admitted {
+                    self.explain_estimates(&ticket, &mut limits);
+                }
                 let decision = match unanswered {
                     None if !admitted => refusal::with_holds(&ticket, &operations, limits),
                     _ => plan::decision(admitted, limits, unanswered.filter(|_| !admitted)),
@@ -490,10 +495,12 @@ impl<G: GuardFamily> Engine<G> {
             let access = reply.rights.as_ref().map(|state| state.access);
             match access {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
-                Some(Access::Open) if can_pass && fits(plan) => {
-                    let after = self.request_transfers(now, plan, reply, &snapshot);
-                    let after = after.or_else(|| self.wait_for_stranded(plan, verdict, &snapshot));
-                    verdict.retry_after = after.filter(|_| !reply.passes);
+                Some(Access::Open) if fits(plan) => {
+                    let requested = || self.request_transfers(now, plan, reply, &snapshot);
+                    let wait = can_pass.then(requested).flatten();
+                    if !reply.passes {
+                        self.explain_rights(plan, wait, &snapshot, verdict);
+                    }
                 }
                 Some(access @ (Access::Closed | Access::NotAdmitted)) => {
                     let bucket = self.bucket_of(plan.key.caller);
@@ -561,7 +568,7 @@ impl<G: GuardFamily> Engine<G> {
                 continue;
             }
             if !reply.passes && !plan.suspended {
-                self.note_refused_demand(now, plan);
+                self.note_refused_demand(now, plan, label);
             }
             // A sibling may have sent the charge that a two-phase commit now rolls back.
             if reply.passes && reply.total() > 0 && self.epochs.len() > 1 {
@@ -570,16 +577,19 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Counts a refused request as demand, if its key is hot.
-    pub(super) fn note_refused_demand(&self, now: MonoTime, plan: &PlannedLimit) {
-        // A request that can never pass is no demand: no region has to keep units free for it.
-        if plan.cost <= plan.limit().capacity() {
-            self.with_shard(plan.key, |shard| {
-                shard
-                    .hot_keys
-                    .touch(&plan.key, now)
-                    .map(|forecast| forecast.handle_refusal(plan.cost))
-            });
+    /// Explains the refusals of `eventual` limits that have room by all that is known.
+    fn explain_estimates(&self, ticket: &CheckTicket, limits: &mut [LimitVerdict]) {
+        for (plan, verdict) in ticket.planned.iter().zip(limits) {
+            let soon = self.shares_last(plan.limit());
+            if verdict.allowed || soon == Micros::ZERO || !verdict.has_room() {
+                continue;
+            }
+            if verdict.used + plan.needed() > plan.ceiling {
+                // A forecast has refused it, and the other regions' counts will soon show whether that was right.
+                verdict.retry_after = verdict.retry_after.map(|wait| wait.min(soon));
+            } else if verdict.retry_after.is_some_and(|wait| wait <= plan.shares_last) {
+                verdict.elsewhere = Some(UnitsElsewhere::Withheld);
+            }
         }
     }
 

@@ -304,8 +304,16 @@ impl StalestRegion {
     /// While a region has never sent any counts.
     const UNKNOWN: u64 = u64::MAX;
 
+    /// Without other regions.
+    const NONE: u64 = u64::MAX - 1;
+
+    /// Whether there are other regions, or may be.
+    fn has_regions(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != Self::NONE
+    }
+
     fn update(&self, views: &ReplicationView) {
-        let none = MonoTime(Self::UNKNOWN - 1);
+        let none = MonoTime(Self::NONE);
         let start = (views.complete && views.unmet == 0).then_some(none);
         let stalest = start.and_then(|start| {
             views.regions.iter().try_fold(start, |oldest, view| Some(oldest.min(view.as_of?)))

@@ -11,7 +11,7 @@ use crate::{
     forecast::ForecastQuery,
     guard::{Guard, GuardFamily},
     ids::Key,
-    policy::{Consistency, Counting, Limit, LimitShape},
+    policy::{Consistency, Counting, Limit, LimitShape, Scope},
     replication::Replication,
     store::{Basis, EpochTag, Operation, Work},
     time::{ClusterTime, Micros, MonoTime, WindowId},
@@ -21,6 +21,10 @@ use crate::{
 const HOT_USED_MIN: u64 = 8;
 /// The greatest age of another region's counts in normal operation.
 const STALENESS_MAX: Micros = Micros::from_millis(500);
+/// In such a window, a trickle of requests must not end the shares by demand. It could hide a spray.
+const LONG: Micros = Micros::from_secs(60);
+/// With two gossip periods, the time in which a change reaches the furthest region's store.
+const CROSSING: Micros = Micros::from_millis(400);
 
 impl<G: GuardFamily> Engine<G> {
     /// The shape of a limit in this cluster; `None` for a concurrency limit.
@@ -31,6 +35,35 @@ impl<G: GuardFamily> Engine<G> {
     /// Whether a peer was ever connected.
     pub(super) fn has_peers(&self) -> bool {
         self.has_peers.load(Ordering::Relaxed)
+    }
+
+    /// How long a limit's shares by demand last after their first refusal; zero if it has none.
+    pub(super) fn shares_last(&self, limit: &Limit) -> Micros {
+        let has_shares = (limit.scope, limit.consistency) == (Scope::Global, Consistency::Eventual)
+            && self.has_peers()
+            && self.stalest.has_regions();
+        if has_shares { CROSSING + self.settings.gossip.times(2) } else { Micros::ZERO }
+    }
+
+    /// Counts a refused request in the window `label` as demand, if other regions decide by that.
+    pub(super) fn note_refused_demand(&self, now: MonoTime, plan: &PlannedLimit, label: WindowId) {
+        // A request that can never pass is no demand: no region has to keep units free for it.
+        if plan.cost == 0 || plan.cost > plan.limit().capacity() {
+            return;
+        }
+        let is_steady = self.with_shard(plan.key, |shard| {
+            let forecast = shard.hot_keys.touch(&plan.key, now)?;
+            forecast.handle_refusal(now, plan.cost);
+            Some(forecast.is_steady())
+        });
+        // A steady caller's next check takes its refusals to the store. A burst has no next check in its window.
+        if is_steady != Some(true)
+            && self.shares_last(plan.limit()) > Micros::ZERO
+            && let Some(shape) = self.shape_of(plan.limit())
+        {
+            let is_hot = is_steady.is_some();
+            self.report_refusals(now, (plan.key, label), shape, if is_hot { 0 } else { plan.cost });
+        }
     }
 
     /// An operation on a record that needs no decision, and so no more of its limit than its shape.
@@ -136,7 +169,11 @@ impl<G: GuardFamily> Engine<G> {
         let limit = plan.limit();
         let (capacity, consistency) = (limit.capacity(), limit.consistency);
         if is_new && plan.cost <= capacity {
-            plan.refused = forecast.handle_request(shape, plan.cost);
+            plan.refused = forecast.handle_request(now, shape, plan.cost);
+        }
+        if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG {
+            // The forecast follows a demand that moves, which the last window's shares would hold back.
+            plan.shares_last = Micros::ZERO;
         }
         let is_forecast = consistency == Consistency::Eventual || consistency.overdraft() > 0;
         // Only a cost that can be refused competes with other regions' requests.

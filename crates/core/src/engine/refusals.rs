@@ -1,5 +1,5 @@
-//! Refusals from memory (negative caching): a caller who is over a limit and floods a node costs the store about one
-//! call a second.
+//! Refusals from memory (negative caching): a caller who is over a limit and floods a node costs the store one to
+//! five calls a second.
 //!
 //! The node repeats the store's refusal for the same check only: the same limits, callers and costs.
 
@@ -118,7 +118,7 @@ impl<G: GuardFamily> Engine<G> {
             verdict.retry_after = verdict.retry_after.map(count_down);
             verdict.staleness = verdict.staleness.map(|then| Micros(then.0 + age.0));
             if !verdict.allowed && self.has_peers() {
-                self.note_refused_demand(now, plan);
+                self.note_refused_demand(now, plan, verdict.label);
             }
         }
         Some(decision)
@@ -192,7 +192,7 @@ impl<G: GuardFamily> Engine<G> {
                 continue;
             }
             // Reservations hold units, or units are left and other regions hold them.
-            if reply.holds.is_some() || verdict.remaining >= plan.needed() {
+            if reply.holds.is_some() || verdict.has_room() {
                 return None;
             }
             let Some(wait) = verdict.retry_after else { continue };

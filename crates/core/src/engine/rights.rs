@@ -2,10 +2,10 @@
 
 use alloc::{collections::BTreeMap, sync::Arc};
 
-use super::{Engine, PeerSnapshot};
+use super::{Engine, PeerSnapshot, tasks::RightsWait};
 use crate::{
     algorithm::{RenewalMark, renewal::RenewingUse},
-    check::{CheckTicket, LimitVerdict, RightsUse, plan::PlannedLimit},
+    check::{CheckTicket, LimitVerdict, RightsUse, UnitsElsewhere, plan::PlannedLimit},
     counts::{RegionLevel, Shard},
     forecast::RegionLink,
     guard::{Guard, GuardFamily},
@@ -286,20 +286,41 @@ impl<G: GuardFamily> Engine<G> {
         uses
     }
 
-    /// A verdict's wait, which is short if the request fits into the limit and unreachable regions hold units.
-    pub(super) fn wait_for_stranded(
+    /// Completes the verdict of a limit that has refused a request: whether its units are elsewhere, and when to retry.
+    /// `wait` is what the region expects after requesting rights.
+    pub(super) fn explain_rights(
         &self,
         plan: &PlannedLimit,
-        verdict: &LimitVerdict,
+        wait: Option<RightsWait>,
         peers: &PeerSnapshot,
-    ) -> Option<Micros> {
-        let usual = verdict.retry_after?;
+        verdict: &mut LimitVerdict,
+    ) {
+        // The time until all regions together have room. Each region computes the same.
+        let Some(global) = verdict.retry_after else { return };
+        if !verdict.has_room() {
+            verdict.retry_after = Some(match wait {
+                Some(RightsWait::Renewal(own)) if own <= global + SOON => own,
+                Some(RightsWait::Transfer(arrival)) => global.max(arrival),
+                _ => global,
+            });
+            return;
+        }
+        if let Some(RightsWait::Transfer(arrival)) = wait {
+            (verdict.elsewhere, verdict.retry_after) =
+                (Some(UnitsElsewhere::Requested), Some(arrival));
+            return;
+        }
         let stranded =
             |shard: &mut Shard| self.stranded(shard, &plan.key, plan.limit(), plan.label, peers);
-        let is_shortened = usual > STRANDED_WAIT_MAX
-            && verdict.remaining >= plan.needed()
-            && self.with_shard(plan.key, stranded) > 0;
-        Some(if is_shortened { STRANDED_WAIT_MAX } else { usual })
+        // The next reports of reachable regions show whether they have used their units.
+        let soon = if self.with_shard(plan.key, stranded) > 0 { STRANDED_WAIT_MAX } else { SOON };
+        let own = match wait {
+            Some(RightsWait::Renewal(own)) => own,
+            _ if plan.limit().renews => soon,
+            _ => global,
+        };
+        (verdict.elsewhere, verdict.retry_after) =
+            (Some(UnitsElsewhere::Withheld), Some(own.min(soon)));
     }
 
     /// Unspent units of other regions that cannot be transferred, because the regions are unreachable, or closed until

@@ -31,7 +31,8 @@ pub(crate) use link::RegionLink;
 mod demand;
 mod link;
 
-/// The margin of fixed windows, in standard deviations of the forecast use. Their excess is never repaid.
+/// The margin in standard deviations of the forecast use. Fixed windows add it, since their excess is never repaid.
+/// Sliding windows subtract it.
 const MARGIN: f64 = 2.0;
 /// The assumed age of a region's counts that have no time yet, since the key was not hot there.
 /// Were they taken as new, all later times would seem to be in the past.
@@ -44,6 +45,16 @@ const HISTORY: Micros = Micros::from_millis(400);
 const FIRST_INTERVAL_MIN: Micros = Micros::from_millis(50);
 /// The most of a bucket that is kept for other regions. A full bucket always admits, or its rate would be lost.
 const BUCKET_KEPT_MAX: f64 = 0.5;
+/// A caller is steady after this many requests without a pause, each `STEADY_APART` after the one before. By then the
+/// forecast has every region's demand.
+const STEADY_REQUESTS: u8 = 4;
+const STEADY_APART: Micros = Micros::from_millis(100);
+/// The longest time between a steady caller's requests. In short windows it is three quarters of a window.
+const PAUSE_MAX: Micros = Micros::from_secs(1);
+/// The least rate of a busy caller's limit, in units per second.
+const BUSY_PER_SECOND: f64 = 100.0;
+/// Refusals for lack of rights count as one burst for this long.
+const BURST_LASTS: Micros = Micros::from_secs(1);
 /// Entries that a full table examines for idle keys.
 const ROOM_SWEEP_PLACES: u32 = 64;
 
@@ -82,6 +93,15 @@ struct RegionSample {
     demand: Demand,
 }
 
+/// The requests that a node has just refused for lack of rights.
+#[derive(Debug, Clone, Copy, Default)]
+struct RefusedBurst {
+    began: MonoTime,
+    units: u64,
+    /// `units` when the node last requested rights.
+    requested: u64,
+}
+
 /// The state of a hot key.
 #[derive(Debug)]
 pub(crate) struct Forecast {
@@ -99,8 +119,11 @@ pub(crate) struct Forecast {
     refused: u64,
     /// When this node last requested rights.
     requested_at: Option<MonoTime>,
+    lacking: RefusedBurst,
     /// When it was last requested, or merged.
     touched: MonoTime,
+    /// Its requests since its last pause that count towards [`STEADY_REQUESTS`], and the time of the last one.
+    streak: (u8, MonoTime),
 }
 
 impl Forecast {
@@ -110,20 +133,60 @@ impl Forecast {
     }
 
     /// Notes a request. Returns the refusals that its operation takes to the store.
-    pub(crate) fn handle_request(&mut self, shape: LimitShape, cost: u64) -> u64 {
+    pub(crate) fn handle_request(&mut self, now: MonoTime, shape: LimitShape, cost: u64) -> u64 {
+        self.extend_streak(now);
         self.shape = shape;
         self.unit = (0.9 * self.unit).max(cost as f64).max(1.0);
         mem::take(&mut self.refused)
     }
 
-    pub(crate) fn handle_refusal(&mut self, cost: u64) {
+    pub(crate) fn handle_refusal(&mut self, now: MonoTime, cost: u64) {
+        // A refusal from memory has not been noted as a request.
+        self.extend_streak(now);
         self.refused = self.refused.saturating_add(cost);
     }
 
-    /// Whether rights may be requested from another region: not again within `apart`. If so, this counts as a request.
-    pub(crate) fn may_request_transfer(&mut self, now: MonoTime, apart: Micros) -> bool {
-        let may = self.requested_at.is_none_or(|at| now.since(at) >= apart);
-        self.requested_at = if may { Some(now) } else { self.requested_at };
+    /// Whether the caller has been sending without a pause, up to its last request.
+    pub(crate) fn is_steady(&self) -> bool {
+        self.streak.0 >= STEADY_REQUESTS
+    }
+
+    /// Whether the caller is steady, under a limit whose rate is high enough to be measured within a round trip.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_steady() && self.shape.quantity as f64 >= BUSY_PER_SECOND * seconds(self.length)
+    }
+
+    fn extend_streak(&mut self, now: MonoTime) {
+        let (requests, last) = self.streak;
+        if now.since(last) > PAUSE_MAX.min(self.length.times(3).divided_by(4)) {
+            self.streak = (1, now);
+        } else if now.since(last) >= STEADY_APART {
+            self.streak = (requests.saturating_add(1), now);
+        }
+    }
+
+    /// Notes a refusal for lack of rights. Returns the units of all such refusals within the last second.
+    pub(crate) fn handle_lack(&mut self, now: MonoTime, cost: u64) -> u64 {
+        if self.lacking.units == 0 || now.since(self.lacking.began) >= BURST_LASTS {
+            self.lacking = RefusedBurst { began: now, ..RefusedBurst::default() };
+        }
+        self.lacking.units = self.lacking.units.saturating_add(cost);
+        self.lacking.units
+    }
+
+    /// Whether rights may be requested from another region: not again within `apart`, unless the request is for a
+    /// burst that has doubled since. If so, this counts as a request.
+    pub(crate) fn may_request_transfer(
+        &mut self,
+        now: MonoTime,
+        apart: Micros,
+        is_for_burst: bool,
+    ) -> bool {
+        let has_doubled = is_for_burst && self.lacking.units / 2 >= self.lacking.requested;
+        let may = has_doubled || self.requested_at.is_none_or(|at| now.since(at) >= apart);
+        if may {
+            (self.requested_at, self.lacking.requested) = (Some(now), self.lacking.units);
+        }
         may
     }
 
@@ -265,7 +328,9 @@ impl Forecast {
                 expected + MARGIN * deviation * correctable.min(1.0)
             }
             // While nearly all requests pass, a forecast that is too high by chance refuses, and a low one gains nothing.
-            Counting::SlidingWindow => (expected - deviation * expected / possible).max(0.0),
+            Counting::SlidingWindow => {
+                (expected - MARGIN * deviation * expected / possible).max(0.0)
+            }
             Counting::Bucket { burst } => {
                 // Late counts fill a bucket as much as timely ones. So room is kept only for a demand above its rate.
                 let load = all_rates * seconds(self.length) / self.shape.quantity as f64;
@@ -355,6 +420,11 @@ impl HotKeys {
         Some(forecast)
     }
 
+    /// Takes the refusals of a key that no operation has taken to the store yet.
+    pub(crate) fn take_refused(&mut self, key: &Key) -> u64 {
+        self.table.get_mut(key).map_or(0, |forecast| mem::take(&mut forecast.refused))
+    }
+
     /// Makes a key hot, if there is room. `length` is that of its limit's window.
     pub(crate) fn watch(&mut self, key: &Key, shape: LimitShape, length: Micros, now: MonoTime) {
         if self.table.is_full() {
@@ -369,7 +439,9 @@ impl HotKeys {
             unit: 1.0,
             refused: 0,
             requested_at: None,
+            lacking: RefusedBurst::default(),
             touched: now,
+            streak: (1, now),
         };
         self.refused += u64::from(self.table.entry(key, new).is_none());
     }

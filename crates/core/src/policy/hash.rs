@@ -88,11 +88,15 @@ fn quantities(hash: CallerHasher, policy: &Policy, quantities: &Adjustments) -> 
 
 fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
     // The mechanism and the number follow from the other fields.
-    let Limit { name, quantity, window, algorithm, scope, consistency, renews: _, id: _ } = limit;
+    let Limit { name, quantity, window, algorithm, scope, consistency, wait, renews: _, id: _ } =
+        limit;
     let mut hash = hash.part(name).number(*quantity).part(&window.shape());
     if let Some((_, zone)) = window.unit() {
         // Releases may have different rules for the same zone name.
         hash = hash.number(zone.fingerprint());
+    }
+    if wait.0 > 0 {
+        hash = hash.part("wait").number(wait.0);
     }
     hash.part(algorithm.as_str())
         .number(limit.capacity())

@@ -6,7 +6,7 @@ use crate::{
     algorithm::{Bucket, Rule, WindowBounds},
     amount::COUNT_MAX,
     ids::LimitId,
-    time::{StoreTime, Window},
+    time::{Micros, StoreTime, Window},
 };
 
 pub use budget::{CheckBudget, MatchBudget};
@@ -23,7 +23,7 @@ pub use explain::{ExplainedLimit, PolicyExplanation, QuantitySource};
 pub use glob::{GLOB_BYTES_MAX, Glob, GlobError};
 pub use load::{
     ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, FILE_BYTES_MAX, LIMITS_MAX, NAME_CHARS_MAX, POLICIES_MAX,
-    parse_percent,
+    WAIT_MAX, parse_percent,
 };
 pub use nesting::{DEPTH_MAX, too_deep};
 pub use network::{IpNetwork, IpNetworkError, counted_address, parse_address};
@@ -226,6 +226,8 @@ pub struct Limit {
     pub scope: Scope,
     /// What a global limit promises; `Plain` (and without meaning) for a regional one.
     pub consistency: Consistency,
+    /// How long a check may wait for units that another region holds, up to [`WAIT_MAX`].
+    pub wait: Micros,
     /// Whether its rights renew: it is a `strict` or `bounded` bucket or sliding window, and there is a cluster.
     pub renews: bool,
     /// Number of its name and shape; see [`LimitId`].

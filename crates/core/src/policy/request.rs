@@ -200,6 +200,7 @@ impl RequestLimit {
             algorithm,
             scope: Scope::Region,
             consistency: Consistency::Plain,
+            wait: Micros::ZERO,
             renews: false,
             id: LimitId::of(&[policy, &self.name, word, &window.shape(), Scope::Region.as_str()]),
         })

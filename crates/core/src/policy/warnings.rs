@@ -7,17 +7,16 @@ use alloc::{
 };
 
 use super::{
-    Algorithm, Condition, Limit, Policy, PolicySet, Scope, ValuePattern, error::QuotedText,
-    suggest::nearest,
+    Condition, Limit, Policy, PolicySet, Scope, ValuePattern, error::QuotedText, suggest::nearest,
 };
 use crate::time::Micros;
 
 /// Number of warnings that are reported; a generated file may repeat one for each of its overrides.
 const WARNINGS_MAX: usize = 100;
-/// Below this quantity, limits under rights refuse many requests that would fit.
-const RIGHTS_QUANTITY: u64 = 100;
-/// Global buckets and sliding windows that refill faster do so too.
-const REFILL_MIN: Micros = Micros::from_millis(200);
+/// A caller may well send this many units at once.
+const BURST_MAX: u64 = 1_000;
+/// A limit of at most this many units in at least this time probably guards something, such as logins.
+const GUARD: (u64, Micros) = (10, Micros::from_secs(60));
 
 /// The attributes that gateways send. Other names are allowed, since services may send any.
 const USUAL_ATTRIBUTES: [&str; 7] = ["api_key", "ip", "method", "route", "tenant", "tier", "user"];
@@ -34,19 +33,17 @@ const OTHER_NAMES: [(&str, &str); 8] = [
 ];
 
 impl PolicySet {
-    /// Warnings, one line each: limits that work poorly if clocks may be off by `clock_error`, and conditions that
-    /// probably never fit.
-    pub fn warnings(&self, clock_error: Micros) -> Vec<String> {
+    /// Warnings, one line each: conditions that probably never fit, and with `has_regions` also limits that serve a
+    /// usual caller badly.
+    pub fn warnings(&self, has_regions: bool) -> Vec<String> {
         let mut warnings = Vec::new();
         for policy in &self.policies {
             let place = format!("policy \"{}\"", policy.name);
             warnings
                 .extend(attribute_warnings(policy).map(|warning| format!("{place}, {warning}")));
-            for limit in &policy.limits {
+            for limit in policy.limits.iter().filter(|_| has_regions) {
                 let place = format!("{place}, limit \"{}\"", limit.name);
-                warnings.extend(
-                    global_warnings(limit, clock_error).map(|text| format!("{place}: {text}")),
-                );
+                warnings.extend(global_warning(limit).map(|text| format!("{place}: {text}")));
             }
         }
         let more = warnings.len().saturating_sub(WARNINGS_MAX);
@@ -56,25 +53,18 @@ impl PolicySet {
     }
 }
 
-fn global_warnings(limit: &Limit, clock_error: Micros) -> impl Iterator<Item = String> {
-    let consistency = limit.consistency.as_str();
-    let size = if limit.bucket().is_some() { "burst" } else { "quantity" };
-    let is_small = limit.has_rights() && limit.capacity() < RIGHTS_QUANTITY;
-    let is_short = limit.has_rights() && limit.term().usual_length() < clock_error.times(10);
-    let small = is_small.then(|| format!(
-        "{consistency} with a {size} below {RIGHTS_QUANTITY}: each region has so few units that requests may wait for a transfer; eventual refuses less, but may exceed the limit"
-    ));
-    let short = is_short.then(|| format!(
-        "{consistency} with a window below ten times cluster.clock_error: regions may count the same moment in different windows"
-    ));
-    let is_shallow = limit.scope == Scope::Global
-        && limit.algorithm != Algorithm::FixedWindow
-        && limit.refill_time() < REFILL_MIN;
-    let shallow = is_shallow.then(|| format!(
-        "it refills within {} ms, about as fast as counts travel between regions, so it refuses requests that would fit: write a larger burst or a longer window",
-        limit.refill_time().as_millis_ceil()
-    ));
-    small.into_iter().chain(short).chain(shallow)
+/// What a caller who bursts or sprays gets of a global limit, if that is probably not meant.
+fn global_warning(limit: &Limit) -> Option<String> {
+    let (consistency, capacity) = (limit.consistency.as_str(), limit.capacity());
+    if limit.has_rights() {
+        return (limit.wait == Micros::ZERO && capacity <= BURST_MAX).then(|| format!(
+            "under {consistency}, a caller who sends {capacity} at once gets only its region's part, until it retries: write wait = \"500ms\""
+        ));
+    }
+    let is_guard = capacity <= GUARD.0 && limit.refill_time() >= GUARD.1;
+    (limit.scope == Scope::Global && is_guard).then(|| format!(
+        "under {consistency}, an attacker who sends to all regions at once gets {capacity} in each: write consistency = \"strict\" and wait = \"500ms\""
+    ))
 }
 
 /// Warnings about names of attributes and their patterns.

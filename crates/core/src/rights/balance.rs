@@ -87,6 +87,9 @@ impl ShareBalance {
 
     /// Units that `giver` can spare for `asker`, which has refused a request or will run short.
     pub(crate) fn spare(&self, giver: &ShareStock, asker: &ShareStock, is_refused: bool) -> f64 {
+        if !giver.is_active {
+            return libm::floor(giver.left);
+        }
         let beyond_owed = giver.left.min(giver.held - giver.owed());
         let spare = if !is_refused {
             // It keeps enough for one request, until another region has refused one.

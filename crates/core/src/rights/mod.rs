@@ -4,7 +4,7 @@
 //! with them. A [`RightsAccount`] holds what a region has given to others and received from them. Only the store's
 //! atomic step changes it. The store's [`Roster`] lists the sessions that may spend. A store that has lost its data
 //! waits for these. Demand decides how much regions request from each other (`transfer.rs`,
-//! and `balance.rs` where rights renew). Any amounts are safe.
+//! and `balance.rs` where rights renew), and `follow.rs` corrects that for callers without a steady rate. Any amounts are safe.
 //!
 //! What must hold, checked by the tests beside the types and by model checkers (and where one node can, for every reply
 //! of the store, see [`invariants`](crate::invariants)):
@@ -18,6 +18,7 @@
 
 pub use account::RightsAccount;
 pub(crate) use balance::{ShareBalance, ShareStock};
+pub(crate) use follow::{CallerNeed, Giver, HORIZON};
 pub(crate) use regions::WindowSplit;
 pub use regions::{ConfigFingerprints, Regions};
 pub use roster::{MemberList, RegionFacts, Roster, RosterChange, SessionSet};
@@ -28,6 +29,7 @@ pub(crate) use transfer::{RightsNeed, RightsStock, is_low, units_to_request, uni
 
 mod account;
 mod balance;
+mod follow;
 mod regions;
 mod roster;
 #[cfg(test)]

@@ -10,7 +10,10 @@ use super::{
     Access, Basis, COUNT_MAX, Counts, Operation, OperationReply, RightsRequest, StoreCommand,
     StoreReply, Work,
 };
-use crate::algorithm::{Bucket, Rule};
+use crate::{
+    algorithm::{Bucket, Rule},
+    time::Micros,
+};
 
 /// The largest cost of a command that is coalesced, so that the total is exact.
 const COST_MAX: u64 = COUNT_MAX / CoalescedCommands::<()>::COMMANDS_MAX as u64;
@@ -25,6 +28,8 @@ pub struct CoalescedCommands<T> {
     calls: usize,
     /// Whether the last call was refused.
     refused: bool,
+    /// Whether the region's share has refused a call. Replies do not show how large that share is.
+    has_met_share: bool,
 }
 
 impl<T> CoalescedCommands<T> {
@@ -38,7 +43,13 @@ impl<T> CoalescedCommands<T> {
     /// that there is hardly room for many.
     pub fn new(command: StoreCommand, tag: T, cautious: bool) -> Self {
         let size = if cautious { 1 } else { usize::MAX };
-        Self { waiting: [(command, tag)].into(), size, calls: 0, refused: cautious }
+        Self {
+            waiting: [(command, tag)].into(),
+            size,
+            calls: 0,
+            refused: cautious,
+            has_met_share: false,
+        }
     }
 
     /// Adds a command that [may be](can_coalesce) coalesced, unless it has other records or rules, or there are
@@ -51,7 +62,12 @@ impl<T> CoalescedCommands<T> {
         let like = |(first, _): &(StoreCommand, T)| {
             let pairs = || first.operations.iter().zip(&command.operations);
             first.operations.len() == command.operations.len()
-                && pairs().all(|(a, b)| a.key == b.key && a.label == b.label && is_like(a, b))
+                && pairs().all(|(a, b)| {
+                    a.key == b.key
+                        && a.label == b.label
+                        && a.shares_last == b.shares_last
+                        && is_like(a, b)
+                })
         };
         if self.waiting.len() < Self::COMMANDS_MAX && self.waiting.front().is_some_and(like) {
             self.waiting.push_back((command, tag));
@@ -116,6 +132,8 @@ impl<T> CoalescedCommands<T> {
             return self.waiting.drain(..).map(|(_, tag)| (tag, reply.clone())).collect();
         };
         self.refused = !admitted;
+        let is_over_share = self.is_over_share(operations);
+        self.has_met_share |= is_over_share;
         let mut answers = Vec::new();
         if *admitted {
             let asked = self.size.min(self.waiting.len());
@@ -123,8 +141,15 @@ impl<T> CoalescedCommands<T> {
             answers.extend(tags.into_iter().zip(split_reply(&commands, reply)));
         }
         let refusal: &dyn Fn(&StoreCommand) -> Option<StoreReply>;
-        let (by_counts, as_first);
-        if self.waiting.iter().all(|(command, _)| is_by_counts(command)) {
+        let (by_share, by_counts, as_first);
+        if is_over_share && self.size == 1 {
+            let first = self.waiting.front().map(|(command, _)| command.operations.clone());
+            by_share = move |command: &StoreCommand| {
+                let mut pairs = first.as_ref()?.iter().zip(&command.operations);
+                pairs.all(|(a, b)| cost_of(a) == cost_of(b)).then(|| reply.clone())
+            };
+            refusal = &by_share;
+        } else if self.waiting.iter().all(|(command, _)| is_by_counts(command)) {
             by_counts = |command: &StoreCommand| refused_by_counts(command, reply);
             refusal = &by_counts;
         } else if !admitted && self.size == 1 {
@@ -145,8 +170,20 @@ impl<T> CoalescedCommands<T> {
         }
         self.waiting = left;
         let fitting = self.put_first_what_fits(operations);
-        self.size = if *admitted { fitting } else { fitting.min(self.size / 2) };
+        // Halving finds the size of a share (binary search).
+        let may_grow = *admitted && !self.has_met_share;
+        self.size = if may_grow { fitting } else { fitting.min(self.size / 2) };
         answers
+    }
+
+    /// Whether the replies to the last call refuse a charge that had room, because of the region's share.
+    fn is_over_share(&self, replies: &[OperationReply]) -> bool {
+        replies.iter().enumerate().filter(|(_, reply)| !reply.passes).any(|(at, reply)| {
+            let sent = self.waiting.iter().take(self.size);
+            let mut sent = sent.filter_map(|(command, _)| command.operations.get(at));
+            let after = sent.clone().map(cost_of).fold(used(reply), u64::saturating_add);
+            sent.all(|one| one.shares_last > Micros::ZERO && after <= one.max_used)
+        })
     }
 
     /// Removes the waiting commands whose tags meet a condition, and returns these tags.

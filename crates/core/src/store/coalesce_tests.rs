@@ -230,3 +230,24 @@ fn calls_for_one_group_have_a_bound() {
     );
     assert_eq!(joint.rest().count(), 100 - answered);
 }
+
+#[test]
+fn a_share_is_found_in_a_few_calls() {
+    for (kind, share) in [0, 1].into_iter().flat_map(|kind| (1..60).map(move |share| (kind, share)))
+    {
+        // In the window before, this region had `share` sixtieths of the demand.
+        let mut table = RecordTable::new(10, StoreEpoch(1));
+        let before = Operation { label: WindowId(4), refused: 3 * share, ..charge(kind, 0, 60) };
+        let other =
+            Entry::new(crate::ids::RegionNumber(1), EpochTag(1), WindowId(4), Counts::default());
+        let entries = vec![Entry { refused: 3 * (60 - share), ..other }];
+        for operation in [before.clone().merging(Merge { entries, ..Merge::default() }), before] {
+            table.apply(&StoreCommand::new(vec![operation]), NOW).expect("room");
+        }
+        let sprayed = Operation { quantity: 60, shares_last: LENGTH, ..charge(kind, 1, 60) };
+        let (replies, calls) = ask(&mut table, &vec![StoreCommand::new(vec![sprayed]); 60], false);
+        let admitted = told(&replies).iter().filter(|(admitted, _)| *admitted).count();
+        assert_eq!(admitted as u64, share);
+        assert!(calls <= 12, "{calls} calls for a share of {share}");
+    }
+}

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     algorithm::Rule,
     ids::{Key, RegionNumber},
-    time::{StoreTime, WindowId},
+    time::{Micros, StoreTime, WindowId},
 };
 
 /// How a limit counts usage.
@@ -73,7 +73,8 @@ pub enum Work {
     Peek,
     /// Merge entries into the record: see [`Merge`]. A command has only merges, or none, and then no idempotency key.
     Merge,
-    /// End the record's expired holds, and read it. It passes if none is left, whatever the operation's window and its bounds.
+    /// End the record's expired holds, and read it. It passes if no expired hold is left, whatever the operation's
+    /// window and its bounds.
     Refresh,
     /// Under rights: raise the record to the floor only. If the window does not fit the store's clock, or the record has moved on, it
     /// is skipped and the rest of the command is carried out.
@@ -181,9 +182,12 @@ pub struct Operation {
     pub floor: Counts,
     /// The caller's quantity under a global limit, which the record keeps for the sweep; 0 leaves it as it is.
     pub quantity: u64,
-    /// Units that the node has refused a hot caller since its last operation. The record adds them to its newest
+    /// Units that the node has refused the caller since its last operation. The record adds them to its newest
     /// window, whether the command is admitted or not.
     pub refused: u64,
+    /// Unless zero, a charge keeps to the region's share of the demand in the window before, if that was more than
+    /// `quantity`. The shares end this long after their first refusal.
+    pub shares_last: Micros,
     /// What a [`Work::Merge`] brings.
     pub merge: Option<Box<Merge>>,
     /// Whether a refusal of this limit refuses the command (false: shadow).
@@ -208,6 +212,7 @@ impl Operation {
             floor: Counts::default(),
             quantity: 0,
             refused: 0,
+            shares_last: Micros::ZERO,
             merge: None,
             enforce: true,
             expires: StoreTime(0),

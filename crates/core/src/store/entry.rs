@@ -44,7 +44,7 @@ pub struct Entry {
     pub label: WindowId,
     /// Units that were charged and refunded.
     pub counts: Counts,
-    /// Units that were refused while the caller was hot. With `used`, they are the region's demand.
+    /// Units that were refused, under `eventual` or while the caller was hot. With `used`, they are the region's demand.
     pub refused: u64,
     /// When the region had these counts; 0 unless the caller is hot. Where rights renew, the time of the record's mark.
     pub at: ClusterTime,

@@ -148,9 +148,9 @@ impl Record {
         if !entry.is_empty() && self.enter_window(entry.label) {
             let counts = self.counts_of(entry.label);
             *counts = counts.max(entry.counts);
-            if entry.label == self.label {
-                self.refused = self.refused.max(entry.refused);
-            }
+            let is_newest = entry.label == self.label;
+            let refused = if is_newest { &mut self.refused } else { &mut self.previous_refused };
+            *refused = entry.refused.max(*refused);
         }
     }
 }

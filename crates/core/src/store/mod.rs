@@ -32,6 +32,7 @@ mod coalesce;
 #[cfg(test)]
 mod coalesce_tests;
 mod command;
+mod demand_shares;
 mod entry;
 mod hold;
 #[cfg(test)]

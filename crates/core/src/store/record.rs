@@ -25,8 +25,12 @@ pub struct Record {
     pub previous: Counts,
     /// The epoch that these counts are of.
     pub epoch: EpochTag,
-    /// Units that were refused in `label` while the caller was hot.
+    /// Units that nodes have reported as refused in `label`.
     pub refused: u64,
+    /// Those of the window before it.
+    pub previous_refused: u64,
+    /// When the region stops keeping to its [share](Operation::shares_last) in `label`; 0 until that refuses a charge.
+    pub shares_end: StoreTime,
     /// The entries of other regions, and of earlier epochs of this one.
     pub entries: Entries,
     /// The caller's quantity, if the limit is global; else 0.
@@ -65,6 +69,8 @@ impl Record {
             previous: none,
             epoch,
             refused: 0,
+            previous_refused: 0,
+            shares_end: StoreTime(0),
             entries: Entries::new(),
             quantity: 0,
             expires,
@@ -99,9 +105,14 @@ impl Record {
 
     /// The own counts as entries, of the newest window and of the one before.
     pub fn own_entries(&self) -> [Entry; 2] {
-        let own = |label, counts| Entry::new(RegionNumber::OWN, self.epoch, label, counts);
-        let current = Entry { refused: self.refused, ..own(self.label, self.current) };
-        [current, own(self.label.previous(), self.previous)]
+        let own = |label, counts, refused| Entry {
+            refused,
+            ..Entry::new(RegionNumber::OWN, self.epoch, label, counts)
+        };
+        [
+            own(self.label, self.current, self.refused),
+            own(self.label.previous(), self.previous, self.previous_refused),
+        ]
     }
 
     /// Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
@@ -112,7 +123,7 @@ impl Record {
         }
         if epoch != EpochTag::ALL {
             self.own_entries().into_iter().for_each(|entry| self.entries.merge(entry));
-            (self.current, self.previous, self.refused) = Default::default();
+            (self.current, self.previous, self.refused, self.previous_refused) = Default::default();
         }
         self.epoch = epoch;
     }
@@ -168,7 +179,8 @@ impl Record {
             let follows = label == self.label.next();
             let ended = mem::take(&mut self.current);
             self.previous = if follows { ended } else { Counts::default() };
-            self.refused = 0;
+            self.previous_refused = if follows { self.refused } else { 0 };
+            (self.refused, self.shares_end) = (0, StoreTime(0));
             self.entries.drop_before(label.previous());
             if let Some(mark) = self.mark() {
                 let account = self.account.take().filter(|_| follows).unwrap_or_default();

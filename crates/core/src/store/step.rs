@@ -132,17 +132,20 @@ impl Record {
             return Outcome::with_wait(false, self.place_wait(operation, now));
         }
         let total = self.total(operation.label);
-        let counts = self.counts_of(operation.label);
         let passes = match operation.work {
             Work::Charge { cost, .. } => {
                 let fits = total.saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
+                    if let Some(wait) = self.share_wait(operation, cost, total, now) {
+                        return Outcome::with_wait(false, wait);
+                    }
+                    let counts = self.counts_of(operation.label);
                     counts.used = counts.used.saturating_add(cost);
                 }
                 fits
             }
             Work::Report { cost } => {
-                counts.charge(cost);
+                self.counts_of(operation.label).charge(cost);
                 true
             }
             Work::Refund { amount } => {
@@ -163,8 +166,18 @@ impl Record {
         let has_place = self.has_place(operation);
         let mut is_cleared = false;
         let countable = COUNT_MAX.saturating_sub(self.counts_of(operation.label).used);
+        let mut share_wait = None;
+        if let Work::Charge { cost, .. } = operation.work
+            && operation.shares_last > Micros::ZERO
+        {
+            let reading = self.reading(rule, now);
+            let used =
+                (has_place && reading.has_room(cost.max(1), max_used)).then(|| reading.used());
+            share_wait = used.and_then(|used| self.share_wait(operation, cost, used, now));
+        }
         let mut reading = self.reading(rule, now);
         let (passes, taken, given, mut wait) = match operation.work {
+            _ if share_wait.is_some() => (false, 0, 0, share_wait.unwrap_or_default()),
             Work::Charge { cost, .. } if has_place && reading.has_room(cost.max(1), max_used) => {
                 let delay = reading.delay();
                 reading.charge(cost);
@@ -388,6 +401,7 @@ pub fn step<R: Records>(
         let Outcome { passes, moved, wait, access, refund } = outcome;
         draft.moved |= moved;
         draft.lifted.expires = draft.charged.expires;
+        draft.lifted.shares_end = draft.charged.shares_end;
         let mut reply = OperationReply::new(passes, Counts::default());
         match operation.work {
             Work::Charge { cost, hold: Some(terms) } if passes => {

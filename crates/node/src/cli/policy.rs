@@ -8,7 +8,7 @@ use tidegate_core::policy::{
 };
 
 use tidegate_node::{
-    config::{CLOCK_ERROR, EnvoyConfig},
+    config::EnvoyConfig,
     policies::{
         PolicyTexts, read_path,
         words::{patterns_text, window_text},
@@ -32,7 +32,7 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
     }
     match texts.map_err(CliError::usage)?.validate() {
         Ok(policies) => {
-            for warning in policies.warnings(CLOCK_ERROR) {
+            for warning in policies.warnings(true) {
                 print_error(&format_args!("warning: {}: {warning}", file.display()));
             }
             let (count, hash) = (policies.policies.len(), &policies.hash);

@@ -24,7 +24,6 @@ pub use policies::{
     CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
 };
 pub use problem::{ConfigError, ConfigProblem};
-pub use resolve::CLOCK_ERROR;
 pub use secret::BearerToken;
 pub use timeouts::{DefaultTimeouts, ROUND_TRIP_MAX, Timeouts};
 use variables::Variables;

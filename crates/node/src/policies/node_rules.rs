@@ -5,14 +5,10 @@ use std::fmt::Display;
 use tidegate_core::{
     ids::ConfigEpoch,
     policy::{Limit, Policy, PolicySet, ValuePattern},
-    time::Micros,
 };
 use tracing::warn;
 
-use crate::{
-    clock,
-    config::{IdentityConfig, NodeConfig, StoreBackend},
-};
+use crate::config::{IdentityConfig, NodeConfig, StoreBackend};
 
 /// How many routes are named in warnings: a generated file may have thousands.
 const ROUTE_WARNINGS_MAX: usize = 100;
@@ -56,9 +52,8 @@ pub(crate) fn adapt(
     if !refusals.is_empty() {
         return Err(refusals.join("\n"));
     }
-    let clock_error = config.cluster.as_ref().map_or(Micros::ZERO, |c| clock::span(c.clock_error));
     for warning in policies
-        .warnings(clock_error)
+        .warnings(config.cluster.is_some())
         .into_iter()
         .chain(unreachable_routes(&policies, &config.identity))
     {

@@ -245,6 +245,7 @@ mod tests {
             regions: Vec::new(),
             worst_over_admission: None,
             rights: None,
+            elsewhere: None,
         };
         let reason = (!allowed).then_some(Reason::Limit);
         Decision {

@@ -101,16 +101,19 @@ impl LimitAlone {
         format!("{}/{}", self.policy_name, self.limit.name)
     }
 
-    /// The policies with another consistency, or why the limit cannot have it.
+    /// The policies with another consistency and `wait`, or why the limit cannot have it.
     pub(super) fn with(
         &self,
         consistency: &str,
         overdraft_pct: Option<f64>,
+        wait: Option<&str>,
     ) -> Result<PolicySet, String> {
         let mut policy = self.policy.clone();
         let limit = policy["limit"][0].as_table_mut().expect("`new` has written this table");
         limit.insert("consistency".into(), consistency.into());
         limit.remove("overdraft");
+        limit.remove("wait");
+        limit.extend(wait.map(|wait| ("wait".into(), wait.into())));
         limit.extend(
             overdraft_pct.map(|percent| ("overdraft".into(), format!("{percent}%").into())),
         );

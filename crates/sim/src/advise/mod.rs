@@ -2,14 +2,15 @@
 //!
 //! Each limit is simulated alone, in every consistency and every [`Situation`], twice. The user's traffic shows what
 //! honest customers lose, and what is sent between regions. A greedy customer shows how far the limit can be exceeded.
-//! One more run shows what the cut costs a customer who calls only one region.
+//! Further runs show what each of the [customers](crate::customers) gets, with and without `wait`.
 
 use serde::Serialize;
 use tidegate_core::policy::{Consistency, Scope};
 
-pub use runs::{CUT, MEASURED, ONE_REGION_PCT, OUTAGE, Situation};
+pub use runs::{CUT, MEASURED, OUTAGE, Situation};
 
 use crate::{
+    customers::{Customer, Outcome},
     ledger::{Deviation, TooManyWindowsError},
     parallel::run_all,
     report::RunReport,
@@ -37,6 +38,8 @@ pub struct SituationFigures {
     pub over: Deviation,
     /// The greedy customer's worst window, in units above the limit; null if the user's traffic was further over.
     pub over_units: Option<u64>,
+    /// What the greedy customer got, in percent of what one central limiter admits.
+    pub greedy_admitted_pct: f64,
     /// The part of honest customers' requests that was refused, in percent; null if none is honest.
     pub honest_refused_pct: Option<f64>,
     /// The 99th percentile of the time until a request's last answer.
@@ -64,11 +67,12 @@ pub struct Candidate {
     pub keeps_honest: bool,
     /// In the order of [`Situation::ALL`].
     pub situations: Vec<SituationFigures>,
-    /// What the cut refuses to a customer who calls only the region that is cut off, in percent of its requests.
-    /// It is null for a quota that runs out only once.
-    pub one_region_refused_pct: Option<f64>,
-    /// The checkers' descriptions of violations in that customer's run.
-    pub one_region_violations: Vec<String>,
+    /// What each customer gets without `wait`.
+    pub customers: Vec<Outcome>,
+    /// What each gets with it; empty unless the consistency can have a `wait`.
+    pub customers_with_wait: Vec<Outcome>,
+    /// The checkers' descriptions of violations in the customers' runs.
+    pub customer_violations: Vec<String>,
 }
 
 /// The advice for one limit.
@@ -84,6 +88,10 @@ pub struct LimitAdvice {
     pub has_fixed_windows: bool,
     /// The consistency to take.
     pub take: &'static str,
+    /// The `wait` to take with it, if that gets a customer more.
+    pub take_wait: Option<String>,
+    /// The requests of the usual cost that the quantity has room for.
+    pub requests: u64,
     /// Requests per second of the greedy customer, from all regions together.
     pub greedy_per_second: f64,
     /// Its demand as a multiple of the limit's rate.
@@ -188,13 +196,25 @@ fn judge(
         let mut next = || reports.next().expect("every scenario has a report");
         let situations = Situation::ALL
             .map(|situation| SituationFigures::new(situation, plan.capacity, next(), next()));
-        let one_region = choice.one_region.is_some().then(next);
+        let runs: Vec<_> = choice.customers.iter().map(|_| next()).collect();
+        let played = plan.scripts.iter().cycle().zip(&runs);
+        let mut customers: Vec<_> =
+            played.map(|(script, run)| script.outcome(&run.answers)).collect();
+        let customers_with_wait = customers.split_off(plan.scripts.len());
+        let spray = customers.iter().find(|outcome| outcome.customer == Customer::Sprays);
+        let sprayed_over =
+            spray.map_or(0.0, |got| 100.0 * got.admitted[0] as f64 / got.due as f64 - 100.0);
         let calm = &situations[0];
         let keeps_over = match expect.over_worst {
+            // In short windows, a spray pays only once in many. A long window is all that an attacker needs.
+            None if plan.is_long => calm.over.mean_pct.max(sprayed_over) <= CALM_OVER_MAX,
             None => calm.over.mean_pct <= CALM_OVER_MAX,
             // Others may have been lucky. Only `strict` promises it.
             Some(0.0) => choice.consistency == "strict",
-            Some(most) => situations.iter().all(|figures| figures.over.worst_pct <= most),
+            Some(most) => {
+                sprayed_over <= most
+                    && situations.iter().all(|figures| figures.over.worst_pct <= most)
+            }
         };
         let keeps_honest = match expect.honest_refused {
             None => calm.honest_refused_pct.is_none_or(|part| part <= CALM_REFUSED_MAX),
@@ -208,15 +228,19 @@ fn judge(
             keeps_over,
             keeps_honest,
             situations: situations.into(),
-            one_region_refused_pct: one_region.as_ref().and_then(|run| run.honest_refused_pct),
-            one_region_violations: one_region.iter().flat_map(violations).collect(),
+            customers,
+            customers_with_wait,
+            customer_violations: runs.iter().flat_map(violations).collect(),
         });
     }
     // If none keeps both thresholds, one that the user has set counts more than a default.
     let honest_comes_first = expect.honest_refused.is_some() && expect.over_worst.is_none();
     let misses = |candidate: &&Candidate| {
         let (over, honest) = (!candidate.keeps_over, !candidate.keeps_honest);
-        if honest_comes_first { (honest, over) } else { (over, honest) }
+        // An overdraft of less than one unit is none.
+        let is_strict =
+            candidate.overdraft_pct.is_some_and(|pct| pct * plan.cut_share as f64 + 1e-9 < 100.0);
+        if honest_comes_first { (honest, over, is_strict) } else { (over, honest, is_strict) }
     };
     let best = candidates.iter().min_by_key(misses).expect("a limit can have its own consistency");
     LimitAdvice {
@@ -225,6 +249,8 @@ fn judge(
         window: plan.window.clone(),
         has_fixed_windows: plan.has_fixed_windows,
         take: best.consistency,
+        take_wait: best.gains_by_wait().then(|| plan.wait.clone()),
+        requests: plan.requests,
         greedy_per_second: plan.greedy.per_second,
         greedy_multiple: plan.greedy.multiple,
         runs_out_once: plan.greedy.runs_out_once,
@@ -252,6 +278,7 @@ impl SituationFigures {
                 worst_pct: greedy.over.worst_pct.max(traffic.over.worst_pct),
             },
             over_units: (greedy.over.worst_pct >= traffic.over.worst_pct).then_some(over_units),
+            greedy_admitted_pct: 100.0 + greedy.over.mean_pct - greedy.under.mean_pct,
             honest_refused_pct: traffic.honest_refused_pct,
             p99_ms: traffic.latency.p99_ms,
             gb_per_month: traffic.gb_per_month,
@@ -269,6 +296,15 @@ impl Candidate {
             Some(overdraft) => format!("{}, {overdraft} %", self.consistency),
             None => self.consistency.to_owned(),
         }
+    }
+
+    /// Whether `wait` gets a customer more of its requests at the first try.
+    fn gains_by_wait(&self) -> bool {
+        let at_once = |outcome: &Outcome| outcome.admitted[0] - outcome.retried;
+        self.customers.iter().zip(&self.customers_with_wait).any(|(without, with)| {
+            matches!(without.customer, Customer::Bursts | Customer::LogsIn)
+                && at_once(with) > at_once(without)
+        })
     }
 
     /// Its figures in a situation.
@@ -296,7 +332,7 @@ impl Advice {
         for limit in &self.limits {
             for candidate in &limit.candidates {
                 let found = candidate.situations.iter().flat_map(|figures| &figures.violations);
-                let found = found.chain(&candidate.one_region_violations);
+                let found = found.chain(&candidate.customer_violations);
                 all.extend(
                     found.map(|text| format!("{}, {}, {text}", limit.limit, candidate.consistency)),
                 );

@@ -4,18 +4,20 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use serde::Serialize;
 use tidegate_core::{
+    check::WAIT_MAX,
     policy::{Algorithm, Limit, PolicySet},
     time::Micros,
 };
 
 use super::alone::LimitAlone;
 use crate::{
+    customers::{Customer, Script, Setting},
     queue::SimTime,
     scenario::{
         Expectations, LEAD_IN, LoadCallers, RandomTraffic, RequestSource, RunSchedule, Scenario,
         ScenarioLoad, StoreFault, StoreLoss,
     },
-    topology::{LinkCut, NodeSelector, Topology},
+    topology::Topology,
     workload::{COST_MAX, Cost, RecordedRequest, Recording, TrafficShape},
 };
 
@@ -25,8 +27,6 @@ pub const MEASURED: u64 = 180;
 pub const CUT: Range<u64> = 60..150;
 /// The seconds in which a store does not answer. Then it is back, and empty.
 pub const OUTAGE: Range<u64> = 100..110;
-/// The part of the limit that the one-region customer requests, in percent.
-pub const ONE_REGION_PCT: f64 = 60.0;
 /// The region whose store is lost.
 pub(super) const STORE_REGION: usize = 0;
 /// The second in which the greedy customer's quota of a long window runs out: in the middle of both faults.
@@ -37,6 +37,9 @@ const PEAK: Micros = Micros::from_secs(60);
 const WARM_UP: Micros = Micros::from_secs(30);
 /// The time of a store call, unless the scenario has one.
 const STORE_DELAY: Micros = Micros::new(500);
+/// The least `wait` that is recommended, and the round trips that it must cover.
+const WAIT_MIN: Micros = Micros::from_millis(500);
+const WAIT_ROUND_TRIPS: u64 = 2;
 /// The consistencies, the preferred ones first.
 const CONSISTENCIES: [&str; 4] = ["eventual", "bounded", "strict", "plain"];
 /// The greedy customer asks for this multiple of a limit.
@@ -74,8 +77,8 @@ pub(super) struct ConsistencyRuns {
     pub(super) overdraft_pct: Option<f64>,
     /// For each situation, the user's traffic and then the greedy customer.
     scenarios: Vec<Scenario>,
-    /// The one-region customer in the cut. A quota that runs out only once has no such run.
-    pub(super) one_region: Option<Scenario>,
+    /// One run for each script without `wait`, and under rights then one with it.
+    pub(super) customers: Vec<Scenario>,
 }
 
 /// The runs of one limit.
@@ -91,16 +94,28 @@ pub(super) struct LimitRuns {
     pub(super) choices: Vec<ConsistencyRuns>,
     pub(super) impossible: Vec<String>,
     pub(super) cut_share: u64,
+    pub(super) scripts: Vec<Script>,
+    /// The limit's own `wait`, or else the one to try.
+    pub(super) wait: String,
+    /// The requests of the usual cost that the quantity has room for.
+    pub(super) requests: u64,
+    pub(super) is_long: bool,
 }
 
 impl LimitRuns {
     /// Plans the runs; `None` if no load meets the limit.
     pub(super) fn new(base: &Scenario, alone: &LimitAlone, overdraft_pct: f64) -> Option<Self> {
         let (mut possible, mut impossible) = (Vec::new(), Vec::new());
+        let own_wait = Some(alone.limit.wait).filter(|wait| *wait > Micros::ZERO);
+        let wait =
+            format!("{}ms", own_wait.unwrap_or_else(|| wait_for(&base.topology)).as_millis_ceil());
         for consistency in CONSISTENCIES {
             let overdraft_pct = (consistency == "bounded").then_some(overdraft_pct);
-            match alone.with(consistency, overdraft_pct) {
-                Ok(policies) => possible.push((consistency, overdraft_pct, policies)),
+            match alone.with(consistency, overdraft_pct, None) {
+                Ok(policies) => {
+                    let waiting = alone.with(consistency, overdraft_pct, Some(&wait)).ok();
+                    possible.push((consistency, overdraft_pct, policies, waiting));
+                }
                 Err(why) => impossible.push(format!("`{consistency}`: {why}")),
             }
         }
@@ -117,8 +132,15 @@ impl LimitRuns {
             schedule.measured_from.since(schedule.load_start) + Micros::from_secs(RUNS_OUT_AT);
         let traffic: Vec<_> = loads.map(|load| throughout(load, length, peak_at)).collect();
         let greedy = GreedyCustomer::new(example, &base.topology, &schedule);
-        let one_region =
-            (!greedy.runs_out_once).then(|| one_region_customer(example, &base.topology, length));
+        let cost = (libm::ceil(example.cost().mean()) as u64).max(1);
+        let (regions, home) =
+            (base.topology.regions.len() as u32, farthest_region(&base.topology) as u32);
+        let setting = Setting { limit, cost, regions, home };
+        let scripts: Vec<_> = Customer::ALL
+            .into_iter()
+            .filter_map(|customer| Script::new(customer, setting))
+            .collect();
+        let customer = example.load_of("customer", RequestSource::Recorded(Arc::default()));
 
         let mut calm = Scenario {
             loads: Vec::new(),
@@ -129,9 +151,15 @@ impl LimitRuns {
         if calm.store.delay == Micros::ZERO {
             calm.store.delay = STORE_DELAY;
         }
-        let choice = |(consistency, overdraft_pct, policies): &(_, _, PolicySet)| {
+        let choice = |(consistency, overdraft_pct, policies, waiting): &(
+            _,
+            _,
+            PolicySet,
+            Option<PolicySet>,
+        )| {
+            let as_written = waiting.as_ref().filter(|_| own_wait.is_some()).unwrap_or(policies);
             let scenarios = Situation::ALL.into_iter().flat_map(|situation| {
-                let mut scenario = Scenario { policies: policies.clone(), ..calm.clone() };
+                let mut scenario = Scenario { policies: as_written.clone(), ..calm.clone() };
                 add_faults(&mut scenario, situation);
                 scenario.has_timeline = situation == Situation::Cut;
                 let own = Scenario { loads: traffic.clone(), ..scenario.clone() };
@@ -140,18 +168,20 @@ impl LimitRuns {
                     Scenario { loads: greedy.loads.clone(), refunds: None, retries: 0, ..scenario },
                 ]
             });
-            let one_region = one_region.clone().map(|load| {
-                let (policies, loads) = (policies.clone(), vec![load]);
-                let mut scenario = Scenario { policies, loads, refunds: None, ..calm.clone() };
-                add_faults(&mut scenario, Situation::Cut);
-                scenario
+            let customers = [policies].into_iter().chain(waiting).flat_map(|policies| {
+                let base = Scenario { policies: policies.clone(), ..calm.clone() };
+                let limit = policies.policies[0].limit(0);
+                scripts
+                    .iter()
+                    .map(|script| script.scenario(&base, limit, &customer))
+                    .collect::<Vec<_>>()
             });
             let (consistency, overdraft_pct) = (*consistency, *overdraft_pct);
             ConsistencyRuns {
                 consistency,
                 overdraft_pct,
                 scenarios: scenarios.collect(),
-                one_region,
+                customers: customers.collect(),
             }
         };
         let choices = possible.iter().map(choice).collect();
@@ -166,12 +196,23 @@ impl LimitRuns {
             impossible,
             cut_share: share(limit.capacity(), &base.topology, farthest_region(&base.topology)),
             greedy,
+            scripts,
+            wait,
+            requests: (limit.quantity / cost).max(1),
+            is_long: is_long(limit),
         })
     }
 
     pub(super) fn scenarios(&self) -> impl Iterator<Item = &Scenario> {
-        self.choices.iter().flat_map(|choice| choice.scenarios.iter().chain(&choice.one_region))
+        self.choices.iter().flat_map(|choice| choice.scenarios.iter().chain(&choice.customers))
     }
+}
+
+/// A `wait` that is long enough between these regions, in whole tenths of a second.
+fn wait_for(topology: &Topology) -> Micros {
+    let longest = topology.round_trips.iter().flatten().copied().max().unwrap_or_default();
+    let tenths = longest.times(WAIT_ROUND_TRIPS).as_millis_ceil().div_ceil(100);
+    Micros::from_millis(100 * tenths).clamp(WAIT_MIN, WAIT_MAX)
 }
 
 /// A region's part of these units, by its weight, rounded down.
@@ -316,15 +357,8 @@ fn add_faults(scenario: &mut Scenario, situation: Situation) {
         Situation::Calm => {}
         Situation::Cut => {
             let far = farthest_region(&scenario.topology);
-            for other in (0..scenario.topology.regions.len()).filter(|other| *other != far) {
-                let cuts = [(far, other), (other, far)].map(|(from, to)| LinkCut {
-                    from: NodeSelector::Region(from),
-                    to: NodeSelector::Region(to),
-                    start: at(CUT.start),
-                    end: at(CUT.end),
-                });
-                scenario.topology.cuts.extend(cuts);
-            }
+            let (start, end) = (at(CUT.start), at(CUT.end));
+            scenario.topology.cut_off(far, start, end);
         }
         Situation::StoreLost => {
             let (region, start, end) = (STORE_REGION, at(OUTAGE.start), at(OUTAGE.end));
@@ -344,25 +378,6 @@ fn add_faults(scenario: &mut Scenario, situation: Situation) {
             });
         }
     }
-}
-
-/// A customer who requests [`ONE_REGION_PCT`] of the limit, all in the region that is cut off.
-///
-/// Its requests are small and evenly spaced, so that a central limiter admits all of them.
-fn one_region_customer(
-    like: LimitedCaller<'_>,
-    topology: &Topology,
-    length: Micros,
-) -> ScenarioLoad {
-    let demand = like.allowed_rate() * ONE_REGION_PCT / 100.0;
-    let small = like.cost().mean().min(like.limit.capacity() as f64 / 10.0);
-    let cost = (libm::ceil(small.max(demand / GREEDY_RATE_MAX)) as u64).clamp(1, COST_MAX);
-    let per_second = (demand / cost as f64).min(GREEDY_RATE_MAX);
-    let region = farthest_region(topology) as u32;
-    let times = (0..length.0).step_by((1e6 / per_second) as usize);
-    let requests = times.map(|at| RecordedRequest { at, region, caller: 0, cost }).collect();
-    let recording = Recording { requests, ..Recording::default() };
-    like.load_of("one region", RequestSource::Recorded(Arc::new(recording)))
 }
 
 /// One customer who asks for more than the limit, from all regions alike.

@@ -2,12 +2,12 @@
 
 use super::{
     Caution, ChartFigure, Page, PageCell, PageColumn, PagePart, PageRow, PageTable, charts,
+    customers,
     words::{self, count, number, percent},
 };
 use crate::{
     advise::{
-        Advice, CALM_OVER_MAX, CALM_REFUSED_MAX, CUT, Candidate, LimitAdvice, MEASURED,
-        ONE_REGION_PCT, OUTAGE,
+        Advice, CALM_OVER_MAX, CALM_REFUSED_MAX, CUT, Candidate, LimitAdvice, MEASURED, OUTAGE,
         Situation::{self, Calm, Cut, StoreLost},
         SituationFigures,
     },
@@ -149,24 +149,32 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         charts::refusals(&timelines(|run| &run.timeline)),
     ];
     let verdict = if chosen.keeps_over && chosen.keeps_honest { "Take" } else { "Closest is" };
+    let choice = chosen.name() + if limit.take_wait.is_some() { " with wait" } else { "" };
+    let spray = customers::spray(chosen).map(|text| format!("But the limit {text}. "));
+    let spray = spray.unwrap_or_default();
     PagePart {
         subject: format!("{}, {} per {}", limit.limit, number(limit.quantity as f64), limit.window),
-        headline: format!("{verdict} {}", chosen.name()),
-        emphasis: chosen.name(),
-        summary: format!("{greedy} {over}. {}", words::honest_loss(calm.honest_refused_pct)),
+        headline: format!("{verdict} {choice}"),
+        emphasis: choice,
+        summary: format!("{greedy} {over}. {spray}{}", words::honest_loss(calm.honest_refused_pct)),
         cautions: [
             misses(advice, limit),
             impossible(limit),
             window_edge(advice, limit),
             reason(advice, limit),
+            customers::wait(limit),
             trade_off(advice, limit),
-            one_region(advice, limit),
+            small_share(advice, limit),
             bounded_or_strict(limit),
         ]
         .into_iter()
         .flatten()
         .collect(),
-        tables: vec![over_table(advice, limit), price_table(advice, limit)],
+        tables: vec![
+            customers::table(advice, limit),
+            over_table(advice, limit),
+            price_table(advice, limit),
+        ],
         figures: figures.into_iter().flatten().collect(),
     }
 }
@@ -178,14 +186,15 @@ fn worst(candidate: &Candidate, measure: fn(&SituationFigures) -> f64) -> f64 {
 /// How a candidate misses the thresholds, as the end of a sentence; `None` if it keeps them.
 fn shortcomings(advice: &Advice, candidate: &Candidate) -> Option<String> {
     let calm = candidate.when(Calm);
-    let over = match advice.expect.over_worst {
-        None => {
+    let most_over = worst(candidate, |run| run.over.worst_pct);
+    let over = match (advice.expect.over_worst, customers::spray(candidate)) {
+        (Some(0.0), _) => "cannot promise that the limit is never exceeded".into(),
+        (None, Some(spray)) if calm.over.mean_pct <= CALM_OVER_MAX => spray,
+        (Some(most), Some(spray)) if most_over <= most => spray,
+        (None, _) => {
             format!("is over by {} on average while nothing fails", percent(calm.over.mean_pct))
         }
-        Some(0.0) => "cannot promise that the limit is never exceeded".into(),
-        Some(_) => {
-            format!("is over by up to {}", percent(worst(candidate, |run| run.over.worst_pct)))
-        }
+        (Some(_), _) => format!("is over by up to {}", percent(most_over)),
     };
     let refused = match advice.expect.honest_refused {
         None => calm.honest_refused_pct.unwrap_or(0.0),
@@ -211,7 +220,7 @@ fn misses(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
         if limit.chosen().keeps_over { "honest_refused" } else { "over_worst" }
     );
     if !limit.chosen().keeps_honest && matches!(limit.take, "bounded" | "strict") {
-        text += " A request that is refused while its share is transferred passes soon after: if your clients retry, set `retries = 1`.";
+        text += " A request that is refused while its share is transferred passes soon after: give the limit a `wait`, or set `retries = 1` if your clients retry.";
     }
     Some(Caution { title: "No consistency keeps both thresholds".into(), text, is_failure: true })
 }
@@ -275,26 +284,14 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     Some(Caution { title: "Unless a long cut must not cost you".into(), text, is_failure: false })
 }
 
-/// What the cut costs a customer of one region. The mean over all customers hides that.
-fn one_region(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
+/// A region without a whole unit of its own may admit nothing during a cut.
+fn small_share(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let region = &advice.cut_region;
-    let has_shares = matches!(limit.take, "bounded" | "strict");
-    let text = match limit.chosen().one_region_refused_pct {
-        Some(part) if part > CALM_REFUSED_MAX => format!(
-            "A customer who uses {ONE_REGION_PCT} % of the limit, all in {region}, loses {} of its requests in {MEASURED} s, of which {} s are cut. During the cut, it loses more. `advise` adds this customer, and the choice does not depend on it.",
-            percent(part),
-            CUT.end - CUT.start
-        ),
-        None if has_shares && limit.cut_share == 0 => format!(
-            "The share of {region} is less than one unit. So during the cut, a customer who calls only {region} may get nothing at all. To prevent that, give the regions more equal weights."
-        ),
-        None if has_shares => format!(
-            "During the cut, a customer who calls only {region} can use only the share that this region holds: at first {}. It may be refused although its quota is not used up.",
-            count(limit.cut_share, "unit")
-        ),
-        _ => return None,
-    };
-    Some(Caution { title: "Customers of one region".into(), text, is_failure: false })
+    let text = format!(
+        "The share of {region} is less than one unit. So during a cut, a customer who calls only {region} may get nothing at all. To prevent that, give the regions more equal weights."
+    );
+    let matters = matches!(limit.take, "bounded" | "strict") && limit.cut_share == 0;
+    matters.then_some(Caution { title: "Customers of one region".into(), text, is_failure: false })
 }
 
 /// The difference between the two consistencies with shares, if one of them is the choice.
@@ -360,27 +357,16 @@ fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
             "% of requests",
         )
     };
-    let has_one_region = limit.candidates.iter().any(|each| each.one_region_refused_pct.is_some());
-    let one_region =
-        has_one_region.then(|| PageColumn::new("Refused: one-region customer", "% of requests"));
-    let one_region_note = if has_one_region {
-        format!(
-            " The one-region customer uses {ONE_REGION_PCT} % of the limit, all in {}, in the run with the cut.",
-            advice.cut_region
-        )
-    } else {
-        String::new()
-    };
     let others =
         [PageColumn::new("A check, p99", "ms"), PageColumn::new("Between regions, a month", "GB")];
     PageTable {
         title: "What it costs".into(),
         caption: format!(
-            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s.{one_region_note} A check waits for its own region's store, never for another region. Its time includes your clients' retries, if any.",
+            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. The time of a check includes the limit's own `wait` and your clients' retries, if any.",
             number(limit.per_second)
         ),
         first: "Consistency",
-        columns: Situation::ALL.map(refused).into_iter().chain(one_region).chain(others).collect(),
+        columns: Situation::ALL.map(refused).into_iter().chain(others).collect(),
         rows: rows(limit, |candidate| {
             let calm = candidate.when(Calm);
             let refused =
@@ -391,12 +377,7 @@ fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
             } else {
                 PageCell::part(None)
             };
-            let one_region =
-                has_one_region.then(|| PageCell::part(candidate.one_region_refused_pct));
-            refused
-                .chain(one_region)
-                .chain([p99, PageCell::amount(calm.gb_per_month, "GB")])
-                .collect()
+            refused.chain([p99, PageCell::amount(calm.gb_per_month, "GB")]).collect()
         }),
     }
 }

@@ -13,6 +13,7 @@ use crate::{
 
 mod advice;
 mod charts;
+mod customers;
 mod runs;
 mod words;
 

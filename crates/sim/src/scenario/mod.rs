@@ -211,6 +211,8 @@ pub struct Scenario {
     pub expect: Expectations,
     /// Whether a run records its timeline, which takes time and memory.
     pub has_timeline: bool,
+    /// Whether a run records every answer.
+    pub has_answers: bool,
 }
 
 impl Scenario {

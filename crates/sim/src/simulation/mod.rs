@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidegate_core::{
     breaker::TripReason,
-    check::CheckTicket,
+    check::{CheckTicket, Waiter},
     engine::StoreResult,
     ids::{Boot, HoldId, NodeId, RegionNumber, Session},
     policy::PolicySet,
@@ -15,6 +15,7 @@ use tidegate_core::{
 use crate::{
     central::CentralLimiter,
     checker::{Book, Charge, Checkers, Observation, RunFacts, StepOperation, StoredEntry},
+    customers::Answer,
     guard::SimCallPermit,
     ledger::{AdmissionLedger, TooManyWindowsError},
     network::SimNetwork,
@@ -47,6 +48,7 @@ mod requests;
 mod reservations;
 mod store_tasks;
 mod streams;
+mod waits;
 
 mod sampling;
 
@@ -133,6 +135,8 @@ struct RequestSpec {
     reserve: Option<ReservationPlan>,
     /// Its sender, if that is a client with leases.
     client: Option<ClientCall>,
+    /// Its place among the waiters, if it waits for units.
+    waiter: Option<u32>,
 }
 
 /// A request at its node.
@@ -157,6 +161,8 @@ struct Request {
     reserve: Option<ReservationPlan>,
     /// Its sender, if that is a client with leases.
     client: Option<ClientCall>,
+    /// Its place among the waiters, if it waits for units.
+    waiter: Option<u32>,
 }
 
 /// A scheduled refund.
@@ -241,6 +247,8 @@ pub struct Simulation<'a> {
     settlements: EntryPool<ClientSettlement>,
     /// Reservations in stores.
     holds: BTreeMap<HoldId, OpenHold>,
+    waiters: EntryPool<Waiter>,
+    answers: Vec<Answer>,
     clients: SimClients,
     streams: SimStreams,
     sessions: BTreeMap<Session, usize>,
@@ -287,6 +295,8 @@ pub struct RunResult {
     pub outcomes: CallerOutcomes,
     /// The run over time, if the scenario asks for it.
     pub timeline: Option<TimelineRecorder>,
+    /// Every answer, if the scenario asks for them.
+    pub answers: Vec<Answer>,
     /// The story, if one was [asked for](Simulation::follow).
     pub story: Vec<String>,
     /// Callers and counted keys.
@@ -360,6 +370,8 @@ impl<'a> Simulation<'a> {
             reserving: RandomStream::new(seed, "reservations", 0),
             settlements: EntryPool::default(),
             holds: BTreeMap::new(),
+            waiters: EntryPool::default(),
+            answers: Vec::new(),
             clients: SimClients::new(seed),
             streams: SimStreams::default(),
             sessions: BTreeMap::new(),
@@ -460,6 +472,7 @@ impl<'a> Simulation<'a> {
             ledger: self.ledger,
             outcomes: self.outcomes,
             timeline: self.timeline,
+            answers: self.answers,
             story: self.story.map(StoryRecorder::finish).unwrap_or_default(),
             subjects: self.subjects,
             panel: self.panel,

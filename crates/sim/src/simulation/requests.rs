@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     checker::{Charge, Observation},
+    customers::Answer,
     node::SimNode,
     queue::SimTime,
     scenario::RetryTiming,
@@ -105,6 +106,7 @@ impl Simulation<'_> {
             idempotency_key,
             reserve,
             client: client.map(|client| ClientCall::check(client, now)),
+            waiter: None,
         };
         self.handle(now, SimEvent::Check { node, life, asked });
         if idempotency_key > 0 {
@@ -190,6 +192,7 @@ impl Simulation<'_> {
             idempotency_key: what.idempotency_key,
             reserve: what.reserve,
             client: what.client,
+            waiter: what.waiter,
         };
         let key = (what.idempotency_key > 0).then(|| format!("request-{}", what.idempotency_key));
         let options = CheckOptions {
@@ -221,7 +224,11 @@ impl Simulation<'_> {
                 self.answer_without_store(now, request, ticket, StoreFailure::Full);
             }
             // The node has answered the key before, without its store.
-            CheckPlan::Replayed(decision) => self.count_answer(&request, decision.allowed),
+            CheckPlan::Replayed(decision) => {
+                if !self.wait_for_units(now, &request, &decision) {
+                    self.count_answer(&request, decision.allowed);
+                }
+            }
             CheckPlan::IdempotencyMismatch => unreachable!("a key is used for one request"),
         }
     }
@@ -277,8 +284,9 @@ impl Simulation<'_> {
         charges.extend(charged);
         let first = charges.first().map_or(0, |charge| charge.window_id.0);
         self.trace_event(3, (node as u64) << 1 | u64::from(decision.allowed), first);
+        let waits = self.wait_for_units(now, &request, decision);
         // A lease admits no request yet.
-        if !request.client.is_some_and(ClientCall::is_lease) {
+        if !waits && !request.client.is_some_and(ClientCall::is_lease) {
             let true_time = self.scenario.schedule.cluster_time(now);
             let held = request.reserve.map(ReservationPlan::lasts);
             for charge in &charges {
@@ -290,11 +298,13 @@ impl Simulation<'_> {
                 self.audit_refusal(now, &request, decision);
             }
             match self.retry_at(now, &request, decision) {
-                Some(at) => self.retry(at, &request),
+                Some(at) => self
+                    .send_again(at, &Request { again: request.again + 1, waiter: None, ..request }),
                 None if request.measured => self.ledger.record_latency(now.since(request.arrived)),
                 None => {}
             }
             self.count_answer(&request, decision.allowed);
+            self.record_answer(&request, decision);
             self.counts[region].without_store += u64::from(store.is_none());
         }
         charges.retain(|charge| self.subjects.keys[charge.key].has_counts());
@@ -323,7 +333,7 @@ impl Simulation<'_> {
         {
             self.settle_later(now, (node, life), plan, reservation.clone());
         }
-        if let Some(call) = request.client {
+        if let Some(call) = request.client.filter(|_| !waits) {
             self.answer_client(now, call, (node, life), decision);
         }
         self.schedule_wake(now, node);
@@ -336,6 +346,18 @@ impl Simulation<'_> {
         if allowed && request.measured {
             self.ledger.record_passed(request.region);
             self.outcomes.record_admission(request.subject, request.arrived);
+        }
+    }
+
+    fn record_answer(&mut self, request: &Request, decision: &Decision) {
+        if self.scenario.has_answers {
+            self.answers.push(Answer {
+                sent: request.arrived.since(self.scenario.schedule.load_start),
+                cost: request.cost,
+                is_retry: request.again > 0,
+                allowed: decision.allowed,
+                blames_store: decision.degraded || decision.reason == Some(Reason::StoreClosed),
+            });
         }
     }
 
@@ -355,7 +377,7 @@ impl Simulation<'_> {
     }
 
     /// Sends a refused request again, to the same node.
-    fn retry(&mut self, at: SimTime, request: &Request) {
+    pub(super) fn send_again(&mut self, at: SimTime, request: &Request) {
         let Request { node, life, measured, refunded, idempotency_key, reserve, .. } = *request;
         let asked = RequestSpec {
             subject: request.subject as u32,
@@ -363,8 +385,9 @@ impl Simulation<'_> {
             arrived: request.arrived,
             measured,
             refunded,
-            again: request.again + 1,
+            again: request.again,
             client: request.client,
+            waiter: request.waiter,
             idempotency_key,
             reserve,
         };

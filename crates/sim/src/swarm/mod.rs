@@ -302,7 +302,8 @@ mod tests {
         let text = |settings: &str, seed| swarm(settings).draw(seed).text;
         let without = |text: &str| {
             let kept = |line: &&str| {
-                let of_mode = ["consistency", "overdraft", "on_store_failure", "fence", "window"];
+                let of_mode =
+                    ["consistency", "overdraft", "wait", "on_store_failure", "fence", "window"];
                 !of_mode.iter().any(|key| line.starts_with(key))
             };
             text.lines().filter(kept).map(str::to_owned).collect::<Vec<_>>()

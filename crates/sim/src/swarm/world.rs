@@ -78,6 +78,7 @@ impl RandomWorld {
         let mut overrides = RandomStream::new(seed, "swarm-overrides", 0);
         let percent = [20, 50, 150, 300][overrides.below(4) as usize];
         let special = (overrides.below(2) == 1).then_some(percent);
+        let mut waits = RandomStream::new(seed, "swarm-waits", 0);
         let mut meters = RandomStream::new(seed, "swarm-meters", 0);
         let mut policy = |name: &str, key: &str, shadow: bool, limits: &[(u64, &RandomLimit)]| {
             let mut mode = |limit: &RandomLimit| match limit.scope {
@@ -99,7 +100,7 @@ impl RandomWorld {
                 let long =
                     mode.is_some_and(Mode::has_rights) && (30..LONG_SECONDS).contains(seconds);
                 let seconds = if long && modes.below(2) == 0 { LONG_SECONDS } else { *seconds };
-                let consistency = match mode {
+                let mut consistency = match mode {
                     None => String::new(),
                     Some(Mode::Bounded) => {
                         let percent = 1 + modes.below(20);
@@ -107,6 +108,12 @@ impl RandomWorld {
                     }
                     Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
                 };
+                // Half of the limits under rights let checks wait.
+                if let Some(ms) = [100, 500, 2_000].get(waits.below(6) as usize)
+                    && mode.is_some_and(Mode::has_rights)
+                {
+                    writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
+                }
                 let size = if swarm.meters {
                     draw_meter(&mut meters, *quantity, seconds, mode.is_some() || swarm.streams)
                 } else {

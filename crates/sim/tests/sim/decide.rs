@@ -131,20 +131,19 @@ fn a_few_attempts_are_used_up_quickly_and_a_small_region_has_no_share_of_them() 
 }
 
 #[test]
-fn the_loss_of_a_customer_of_one_region_is_shown_beside_the_mean() {
-    let text = format!("expect = {{ over_worst = '0%' }}{SECOND}")
-        .replace("quantity = 10\nwindow = \"1s\"", "quantity = 20\nwindow = \"10s\"")
-        .replace("warm_up = 2", "gossip = '500ms'")
+fn a_login_limit_is_advised_against_a_spray_and_waits() {
+    let text = SECOND
+        .replace("quantity = 10\nwindow = \"1s\"", "quantity = 5\nwindow = \"15m\"")
+        .replace("duration = \"20s\"\nwarm_up = 2", "")
         .replace(r#"["eu", "us"]"#, r#"["eu", "us", "ap"]"#);
     let (input, advice) = advice(&text);
     assert!(advice.holds(), "{:?}", advice.violations());
-    let lost = |name| advice.limits[0].candidate(name).unwrap().one_region_refused_pct.unwrap();
-    // In half of the run, the region holds 7 of the 12 units that the customer requests.
-    assert!((15.0..30.0).contains(&lost("strict")), "{}", lost("strict"));
-    assert_eq!(lost("eventual"), 0.0);
     let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
-    for part in ["**Customers of one region.** A customer who uses 60 %", "**Bounded or strict.**"]
-    {
+    for part in [
+        "Take strict with wait",
+        "`eventual` gives 15 of 5 to a customer who sends to all regions at once",
+        "sends 5 requests at once gets 5 with `wait = \"500ms\"`",
+    ] {
         assert!(page.contains(part), "{page}");
     }
 }

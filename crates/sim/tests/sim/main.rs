@@ -5,6 +5,7 @@ mod budgets;
 mod command_line;
 mod compare;
 mod counts;
+mod customers;
 mod decide;
 mod documents;
 mod faults;

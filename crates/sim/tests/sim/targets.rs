@@ -202,7 +202,8 @@ fn the_projects_targets_are_all_there_in_short_too() {
     let load = |short| targets::load(&folder, &[], short).unwrap_or_else(|error| panic!("{error}"));
     let (whole, short) = (load(false), load(true));
     let ids: Vec<_> = whole.iter().map(|target| target.id.as_str()).collect();
-    let expected = "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19 T20 T21";
+    let expected =
+        "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19 T20 T21 T22";
     assert_eq!(ids.join(" "), expected);
     for (whole, short) in whole.iter().zip(&short) {
         assert_eq!((&whole.id, whole.grids.len()), (&short.id, short.grids.len()));

@@ -28,7 +28,7 @@ pub use reset::{CallerReset, RESET_KEPT};
 pub use roster::RosterStatus;
 pub(super) use roster::Rosters;
 pub(super) use sums::SumWriter;
-pub(super) use transfer::{Debts, Deliveries, PendingTransfers};
+pub(super) use transfer::{Debts, Deliveries, PendingTransfers, RightsWait};
 
 mod heal;
 mod merge;

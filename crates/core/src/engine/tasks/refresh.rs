@@ -2,6 +2,8 @@
 //!
 //! That happens when a hold expires, a two-phase commit rolls back, or a reply is lost. Without room here, or if this
 //! node ends, the sweep finds the change.
+//!
+//! A refresh also takes a caller's refusals to the store, since the next window's shares follow the demand.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -13,7 +15,7 @@ use crate::{
     ids::Key,
     memory,
     policy::LimitShape,
-    store::{CallerBucket, StoreCommand, StoreReply, Work},
+    store::{COUNT_MAX, CallerBucket, Operation, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, WindowId},
 };
@@ -25,15 +27,27 @@ const OPERATIONS_MAX: usize = 32;
 const CALLS_MAX: usize = 8;
 /// Times are rounded up to this, so that a busy key is refreshed once for many holds.
 const TICK: Micros = Micros::from_millis(250);
+/// Refusals are collected for this part of their window, from [`TICK`] up to [`REFUSALS_TICK_MAX`].
+const REFUSALS_TICKS: u64 = 60;
+const REFUSALS_TICK_MAX: Micros = Micros::from_secs(5);
 
 /// The records of a command.
 #[derive(Debug)]
-pub(super) struct RefreshTicket(Vec<(Key, WindowId, LimitShape)>);
+pub(super) struct RefreshTicket(Vec<(Key, WindowId, Refresh)>);
+
+/// The refresh of one record.
+#[derive(Debug, Clone, Copy)]
+struct Refresh {
+    shape: LimitShape,
+    /// Whether counts may have changed. Otherwise it has only refusals, whose loss needs no sweep.
+    has_counts: bool,
+    refused: u64,
+}
 
 /// The records to refresh, by time and by bucket of the store.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct RefreshQueue {
-    due: BTreeMap<(MonoTime, CallerBucket, Key, WindowId), LimitShape>,
+    due: BTreeMap<(MonoTime, CallerBucket, Key, WindowId), Refresh>,
     calls: usize,
 }
 
@@ -60,8 +74,37 @@ impl<G: GuardFamily> Engine<G> {
         if shape.is_global() && self.has_peers() {
             let place = (at.next_tick(TICK), self.bucket_of(key.caller), key, label);
             self.refreshes.with(|queue| {
-                (queue.due.len() < WAITING_MAX).then(|| queue.due.insert(place, shape))
+                if queue.due.len() < WAITING_MAX {
+                    let new = Refresh { shape, has_counts: true, refused: 0 };
+                    queue.due.entry(place).or_insert(new).has_counts = true;
+                }
             });
+        }
+    }
+
+    /// Takes `refused` units to a record soon, together with the refusals that the key's forecast then has.
+    pub(in crate::engine) fn report_refusals(
+        &self,
+        now: MonoTime,
+        (key, label): (Key, WindowId),
+        shape: LimitShape,
+        refused: u64,
+    ) {
+        let ticks = shape.window.usual_length().divided_by(REFUSALS_TICKS).0 / TICK.0;
+        let due = now.next_tick(TICK.times(ticks).clamp(TICK, REFUSALS_TICK_MAX));
+        let is_next = self.refreshes.with(|queue| {
+            let is_next = queue.due.first_key_value().is_none_or(|((first, ..), _)| due < *first);
+            // Callers decide how many refusals there are. They must leave room for expired holds.
+            if queue.due.len() < WAITING_MAX / 2 {
+                let new = Refresh { shape, has_counts: false, refused: 0 };
+                let known =
+                    queue.due.entry((due, self.bucket_of(key.caller), key, label)).or_insert(new);
+                known.refused = known.refused.saturating_add(refused);
+            }
+            is_next
+        });
+        if is_next {
+            self.pace.want_store();
         }
     }
 
@@ -79,7 +122,10 @@ impl<G: GuardFamily> Engine<G> {
                 shard.cache.get(&key).is_some_and(|record| record.shape.is_global())
             })
         };
-        if self.refreshes.with(|queue| queue.calls > 0 || !queue.due.is_empty())
+        let has_counts = |queue: &mut RefreshQueue| {
+            queue.calls > 0 || queue.due.values().any(|refresh| refresh.has_counts)
+        };
+        if self.refreshes.with(has_counts)
             || self.reserved.with(|reserved| reserved.refunding_keys()).into_iter().any(is_global)
         {
             self.exchange.with(|exchange| exchange.handle_lost_changes());
@@ -98,15 +144,17 @@ impl<G: GuardFamily> Engine<G> {
                     .first_entry()
                     .filter(|first| (first.key().0, first.key().1) == (due, bucket))
             {
-                let ((.., key, label), shape) = first.remove_entry();
-                records.push((key, label, shape));
+                let ((.., key, label), refresh) = first.remove_entry();
+                records.push((key, label, refresh));
             }
             queue.calls += 1;
             Some(records)
         })?;
-        let operations = records
-            .iter()
-            .map(|(key, label, shape)| self.operation_on(*key, shape, *label, Work::Refresh, now));
+        let operations = records.iter().map(|&(key, label, Refresh { shape, refused, .. })| {
+            let of_forecast = self.with_shard(key, |shard| shard.hot_keys.take_refused(&key));
+            let refused = refused.saturating_add(of_forecast).min(COUNT_MAX);
+            Operation { refused, ..self.operation_on(key, &shape, label, Work::Refresh, now) }
+        });
         Some((StoreCommand::new(operations.collect()), RefreshTicket(records)))
     }
 
@@ -119,7 +167,9 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         self.refreshes.with(|queue| queue.calls -= 1);
         let cluster = self.cluster_time(now);
-        for (at, (key, label, shape)) in ticket.0.into_iter().enumerate() {
+        for (at, (key, label, Refresh { shape, has_counts, .. })) in
+            ticket.0.into_iter().enumerate()
+        {
             match result {
                 Ok(StoreReply::Done { operations, .. }) => {
                     let Some(reply) = operations.get(at) else { continue };
@@ -137,7 +187,7 @@ impl<G: GuardFamily> Engine<G> {
                     }
                 }
                 Err(StoreFailure::Record | StoreFailure::Full) | Ok(_) => {}
-                Err(_) if label.next() < shape.window.id_at(cluster) => {}
+                Err(_) if !has_counts || label.next() < shape.window.id_at(cluster) => {}
                 Err(_) => self.refresh_at(now + TICK, key, shape, label),
             }
         }

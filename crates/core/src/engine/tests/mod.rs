@@ -20,6 +20,7 @@ mod audit;
 mod buckets;
 mod calendar;
 mod checks;
+mod customers;
 mod early_answer;
 mod global_buckets;
 mod heal;

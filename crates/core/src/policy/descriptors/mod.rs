@@ -7,7 +7,10 @@
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
 use super::{Algorithm, Consistency, Limit, OnStoreFailure, Policy, Scope, load::limit_id};
-use crate::ids::{Caller, CallerHasher, Secret};
+use crate::{
+    ids::{Caller, CallerHasher, Secret},
+    time::Micros,
+};
 
 pub use rate::{Rate, TimeUnit};
 use tree::{DescriptorLevel, DescriptorNode};
@@ -261,6 +264,7 @@ impl DomainSettings {
             algorithm,
             scope,
             consistency,
+            wait: Micros::ZERO,
             renews: false,
             id,
         };

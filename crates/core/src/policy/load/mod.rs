@@ -8,7 +8,11 @@ use super::{
     error::{ErrorCollector, PolicyError, QuotedText},
     fields::{Field, Fields},
 };
-use crate::{algorithm::Bucket, ids::LimitId, time::Window};
+use crate::{
+    algorithm::Bucket,
+    ids::LimitId,
+    time::{Micros, Window},
+};
 
 use self::{adjustments::adjustments, conditions::conditions};
 
@@ -26,6 +30,8 @@ pub const LIMITS_MAX: usize = 16;
 pub const ATTRIBUTES_MAX: usize = 32;
 /// The longest name of an attribute, in bytes.
 pub const ATTRIBUTE_BYTES_MAX: usize = 64;
+/// The longest `wait` of a limit.
+pub const WAIT_MAX: Micros = Micros::from_secs(5);
 /// The longest name of a policy or a limit.
 pub const NAME_CHARS_MAX: usize = 64;
 
@@ -248,6 +254,7 @@ fn limit<'a>(
         "scope",
         "consistency",
         "overdraft",
+        "wait",
     ]);
     let name = name(fields, "\"hourly\"", names);
     let quantity = fields
@@ -260,6 +267,7 @@ fn limit<'a>(
         algorithm.and_then(why_not_global).is_some() && fields.get("consistency").is_none();
     let scope = scope(fields, if is_regional { Scope::Region } else { Scope::Global });
     let consistency = consistency(fields, scope);
+    let wait = wait(fields, consistency);
     let (name, window, algorithm, scope) = (name?, window?, algorithm?, scope?);
     if scope == Scope::Global {
         check_global(fields, algorithm)?;
@@ -271,11 +279,20 @@ fn limit<'a>(
         let message = format_args!("has by chance the same number as {other}: rename one of them");
         fields.notes.add(fields.at, &fields.place, message);
     }
-    let (quantity, consistency) = (quantity?, consistency?);
+    let (quantity, consistency, wait) = (quantity?, consistency?, wait?);
     let renews =
         consistency.has_rights() && scope == Scope::Global && algorithm != Algorithm::FixedWindow;
-    let limit =
-        Limit { name: name.into(), quantity, window, algorithm, scope, consistency, renews, id };
+    let limit = Limit {
+        name: name.into(),
+        quantity,
+        window,
+        algorithm,
+        scope,
+        consistency,
+        wait,
+        renews,
+        id,
+    };
     match limit.check_term() {
         Ok(()) => Some(limit),
         Err(wrong) => fields.get("burst").or_else(|| fields.get("quantity"))?.refuse(wrong),
@@ -411,6 +428,26 @@ pub(super) fn consistency(fields: &Fields<'_>, scope: Option<Scope>) -> Option<C
             }
             _ => Consistency::Eventual,
         }),
+    }
+}
+
+/// How long a check may wait for units of other regions; by default not at all.
+fn wait(fields: &Fields<'_>, consistency: Option<Consistency>) -> Option<Micros> {
+    let Some(field) = fields.get("wait") else { return Some(Micros::ZERO) };
+    if !consistency?.has_rights() {
+        return field.refuse_key(
+            "is for strict and bounded limits, whose units another region may hold: leave it out, or write consistency = \"strict\"",
+        );
+    }
+    let text = field.text()?;
+    let shown = QuotedText(text);
+    match text.parse::<Micros>() {
+        Ok(wait) if wait <= WAIT_MAX => Some(wait),
+        Ok(_) => field.refuse(format_args!(
+            "{shown} is longer than \"{}s\": write about two round trips between your regions, such as \"500ms\"",
+            WAIT_MAX.as_secs_ceil()
+        )),
+        Err(error) => field.refuse(format_args!("{shown} is {error}")),
     }
 }
 

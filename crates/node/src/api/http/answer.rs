@@ -227,6 +227,7 @@ pub(crate) fn consistency(limit: &Limit) -> Option<&'static str> {
 pub(crate) fn reason(reason: Reason) -> &'static str {
     match reason {
         Reason::Limit => "limit",
+        Reason::QuotaElsewhere => "quota_elsewhere",
         Reason::CostExceedsLimit => "cost_exceeds_limit",
         Reason::ReserveMax => "reserve_max",
         Reason::Blocked => "blocked",

@@ -249,6 +249,7 @@ pub(super) enum Consistency {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Reason {
     Limit,
+    QuotaElsewhere,
     CostExceedsLimit,
     ReserveMax,
     Blocked,

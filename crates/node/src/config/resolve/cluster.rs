@@ -24,7 +24,7 @@ use crate::config::{
 const GOSSIP: Micros = Micros::from_millis(50);
 const GOSSIP_RANGE: RangeInclusive<Micros> = Micros::from_millis(10)..=Micros::from_secs(10);
 /// The default of `cluster.clock_error`: how far a store's clock may be off.
-pub const CLOCK_ERROR: Micros = Micros::from_millis(500);
+const CLOCK_ERROR: Micros = Micros::from_millis(500);
 /// The default of `cluster.reclaim_after`: how long an unreachable region or node keeps its share of a limit.
 const RECLAIM_AFTER: Micros = Micros::from_secs(30);
 const RECLAIM_AFTER_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(3_600);

@@ -9,10 +9,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tidegate_core::{
     check::{
         CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorAnswer, OverrideError,
-        Purpose, Reservation, ReservationTerms,
+        Purpose, Reservation, ReservationTerms, WaitingRoom,
     },
     engine::{Engine, UpdateAnswer},
     ids::{Caller, Secret},
@@ -51,6 +52,7 @@ mod span;
 mod tests;
 mod uncancellable;
 mod updates;
+mod wait;
 mod webhook;
 
 /// Settings of a limiter.
@@ -87,6 +89,7 @@ struct LimiterInner {
     canary: CanaryComparison,
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
+    waiting: Mutex<WaitingRoom>,
     /// Until the start is over, checks are answered by `on_store_failure`.
     started: AtomicBool,
     /// Wakes the task that sends frames, when peers should receive a check's result at once.
@@ -119,6 +122,7 @@ impl Limiter {
             deadline: settings.deadline,
             recent: RecentChecks::default(),
             coalescer: CheckCoalescer::default(),
+            waiting: Mutex::default(),
             started: AtomicBool::new(false),
             frames_requested: Notify::new(),
             store_calls_requested: Notify::new(),
@@ -211,16 +215,18 @@ impl Limiter {
         self.0.call(op, CallPriority::Background, command).await
     }
 
-    /// Decides a check, and records the result. `waited` is the part of its deadline that it has waited for `permit`.
+    /// Decides a check, and records the result. A check of a batch has a `turn`: its permit, and the part of its
+    /// deadline that it has waited for that.
     async fn check_with(
         &self,
         request: CheckRequest<'_>,
-        permit: EarlyPermit,
-        waited: Duration,
+        turn: Option<(EarlyPermit, Duration)>,
     ) -> Result<Decision, CheckError> {
         let inner = &self.0;
         let span = request.begin_span();
-        let check = PendingCheck {
+        let is_in_batch = turn.is_some();
+        let (permit, waited) = turn.unwrap_or((Ok(None), Duration::ZERO));
+        let mut check = PendingCheck {
             now: inner.clock.now(),
             subjects: &request.subjects(),
             purpose: Purpose::Charge,
@@ -228,7 +234,13 @@ impl Limiter {
             span: span.as_ref(),
         };
         let deadline = self.deadline_of(&request).saturating_sub(waited);
-        let result = self.decide(&check, permit, deadline).await;
+        let result = match self.decide(&check, permit, deadline).await {
+            // A batch has one answer, so one check's wait would hold up all others.
+            Ok(refusal) if refusal.0.may_wait() && !is_in_batch => {
+                Box::pin(self.wait_for_units(&mut check, refusal, request.deadline)).await
+            }
+            result => result,
+        };
         self.observe(&request, &check, &result, inner.clock.now());
         result.map(|(decision, _)| decision)
     }
@@ -251,7 +263,7 @@ impl Limiter {
             has_waited_in_vain.store(true, Ordering::Relaxed);
         }
         let waited = clock::duration(inner.clock.now().since(began)).min(patience);
-        self.check_with(request, permit, waited).await
+        self.check_with(request, Some((permit, waited))).await
     }
 
     fn deadline_of(&self, request: &CheckRequest<'_>) -> Duration {
@@ -393,7 +405,7 @@ impl RateLimiter for Limiter {
         &self,
         request: CheckRequest<'_>,
     ) -> impl Future<Output = Result<Decision, CheckError>> + Send {
-        self.check_with(request, Ok(None), Duration::ZERO)
+        self.check_with(request, None)
     }
 
     async fn check_batch(

@@ -77,8 +77,9 @@ fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
         Work::Transfer { to, .. } => u64::from(to.0),
         _ => operation.max_used,
     };
-    let Operation { not_before, not_after, enforce, refused, .. } = *operation;
-    let tail = [amount, not_before.0, not_after.0, max_used, enforce.into(), refused];
+    let Operation { not_before, not_after, enforce, refused, shares_last, .. } = *operation;
+    let tail =
+        [amount, not_before.0, not_after.0, max_used, enforce.into(), refused, shares_last.0];
     let hold = operation.work.hold();
     let has_basis = hold.is_some() || operation.basis != Basis::Count;
     let more = tail.len() + 2 * usize::from(has_basis) + usize::from(hold.is_some());

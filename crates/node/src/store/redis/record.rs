@@ -109,6 +109,7 @@ pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
     if has_list(values)? {
         record.holds = Some(Box::new(read_holds(&values.list_of_numbers()?)?));
     }
+    (record.previous_refused, record.shares_end) = (field(values)?, StoreTime(field(values)?));
     record.own_entries().iter().all(Entry::is_sound).then_some(record)
 }
 

@@ -33,6 +33,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/general/meters.lua"),
     include_str!("step/general/merge.lua"),
     include_str!("step/general/counts.lua"),
+    include_str!("step/general/demand_shares.lua"),
     include_str!("step/general/holds.lua"),
     include_str!("step/general/reservations.lua"),
     include_str!("step/general/rights.lua"),

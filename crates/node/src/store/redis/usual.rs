@@ -75,7 +75,7 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
         ]);
         basis_of(operation, |basis, parameters| {
             // Lua takes long to build a list, so the parameters are in none.
-            stream.numbers(&[operation.enforce.into(), basis]);
+            stream.numbers(&[operation.enforce.into(), operation.shares_last.0, basis]);
             stream.numbers(&parameters[..parameters.len().min(PARAMETERS_MAX)]);
         });
     }

@@ -118,6 +118,9 @@ impl<W: Write> SnapshotWriter<W> {
             previous,
             epoch,
             refused,
+            // Shares by demand are an estimate, and the next window has them again.
+            previous_refused: _,
+            shares_end: _,
             entries,
             quantity,
             expires,
@@ -316,6 +319,8 @@ impl<R: Read> SnapshotReader<R> {
             previous: counts(3)?,
             epoch,
             refused: number(6).min(COUNT_MAX),
+            previous_refused: 0,
+            shares_end: StoreTime(0),
             entries: self.entries()?,
             quantity: number(7).min(COUNT_MAX),
             expires: StoreTime(number(5)),

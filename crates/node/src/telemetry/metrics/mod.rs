@@ -64,6 +64,7 @@ pub struct Metrics {
     tokens: Family<TokenLabels, Counter>,
     spans: Family<SpanLabels, Counter>,
     coalesced: Counter,
+    waited: Family<WaitLabels, Counter>,
     store_errors: Family<KindLabels, Counter>,
     reloads: Family<ReloadLabels, Counter>,
     certificate_reloads: Family<ReloadLabels, Counter>,
@@ -118,6 +119,11 @@ impl EncodeLabelValue for HeaderMeaning {
         };
         EncodeLabelValue::encode(&word, encoder)
     }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct WaitLabels {
+    result: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -334,6 +340,12 @@ impl Metrics {
                 "Checks that shared one store call with other checks of the same records",
                 Counter::default(),
             ),
+            waited: declare(
+                all,
+                "tidegate_waited_checks",
+                "Checks that waited for units from another region, by their answer",
+                Family::default(),
+            ),
             store_errors: declare(
                 all,
                 "tidegate_store_errors",
@@ -450,6 +462,12 @@ impl Metrics {
     /// Counts checks that shared one call to the store (request coalescing).
     pub fn count_coalesced(&self, checks: usize) {
         self.coalesced.inc_by(checks as u64);
+    }
+
+    /// Counts a check that has waited for units from another region.
+    pub fn count_waited(&self, is_allowed: bool) {
+        let result = if is_allowed { "allowed" } else { "refused" };
+        self.waited.get_or_create(&WaitLabels { result }).inc();
     }
 
     /// Records how long the store took for `op`.

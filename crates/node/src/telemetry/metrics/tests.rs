@@ -17,6 +17,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             algorithm: Algorithm::FixedWindow,
             scope: Scope::Global,
             consistency: Consistency::Plain,
+            wait: Micros::ZERO,
             renews: false,
             id: LimitId::of(&[name, "hourly"]),
         };
@@ -54,6 +55,7 @@ fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision 
         regions: Vec::new(),
         worst_over_admission: None,
         rights: None,
+        elsewhere: None,
     };
     let limits: Vec<_> = set.policies.iter().map(verdict).collect();
     let binding = (!limits.is_empty()).then_some(0);

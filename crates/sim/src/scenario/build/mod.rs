@@ -131,6 +131,7 @@ pub(super) fn build(
         schedule,
         expect: file.expect,
         has_timeline: false,
+        has_answers: false,
     })
 }
 

@@ -8,7 +8,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{LimitWindow, Reach, WantedTransfers};
+use super::{LimitWindow, Reach, RightsWait, WantedTransfers};
 use crate::{
     check::plan::PlannedLimit,
     counts::Shard,
@@ -60,7 +60,7 @@ impl Debts {
 pub(super) struct DebtRequest {
     was_sent: bool,
     /// When the region will have room again, if others have enough.
-    pub(super) room_after: Option<Micros>,
+    pub(super) room_after: Option<RightsWait>,
 }
 
 impl<G: GuardFamily> Engine<G> {
@@ -154,10 +154,11 @@ impl<G: GuardFamily> Engine<G> {
             // Any amount helps. Of rights that renew, others give all that is free only for a large request.
             unit: if plan.limit().renews { plan.limit().capacity() } else { 1 },
             furthest: others.iter().map(|other| other.delay).max().unwrap_or_default(),
+            is_for_burst: false,
         };
         let was_sent = !wanted.amounts.is_empty();
         let room_after = (was_sent && free + untraced >= debt + plan.needed() as f64)
-            .then(|| wanted.arrive_after());
+            .then(|| wanted.retry_after());
         if was_sent {
             self.send_requests(peers.now, plan, &account, wanted, true);
         }

@@ -16,7 +16,9 @@ use crate::{
     ids::{Key, RegionNumber},
     policy::{Limit, PolicySet},
     replication::TransferRequest,
-    rights::{self, RegionShares, RightsAccount, RightsNeed, RightsStock},
+    rights::{
+        self, CallerNeed, Giver, HORIZON, RegionShares, RightsAccount, RightsNeed, RightsStock,
+    },
     store::{
         Basis, COUNT_MAX, CallerBucket, Operation, OperationReply, RightsRequest, StoreCommand,
         StoreReply, Work,
@@ -41,6 +43,19 @@ const SELDOM_PER_SECOND: f64 = 4.0;
 const HANDLING: Micros = Micros::from_millis(10);
 /// Fewer large requests than this in the last seconds are too few to measure a region's rate.
 const SELDOM: f64 = 8.0;
+/// A region is active if its recent demand is this many units: one request, some seconds ago.
+const ACTIVE_MIN: f64 = 0.2;
+/// The most refusals that are assumed for a key whose demand is not tracked.
+const UNTRACKED_BURST: u64 = 32;
+
+/// When a request that was refused for lack of rights is expected to pass.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::engine) enum RightsWait {
+    /// When the units arrive that the region has requested.
+    Transfer(Micros),
+    /// When time has freed enough of the region's own share.
+    Renewal(Micros),
+}
 
 /// One caller's limit in one window.
 struct LimitWindow<'a> {
@@ -82,11 +97,30 @@ struct WantedTransfers {
     unit: u64,
     /// The delay of the furthest region.
     furthest: Micros,
+    /// Whether the amounts grow with the refusals of a burst.
+    is_for_burst: bool,
 }
 
 impl WantedTransfers {
+    /// The amounts that the regions' rates have given, corrected for the caller's need.
+    fn new(
+        mut amounts: Vec<(RegionNumber, u64)>,
+        unit: u64,
+        need: &CallerNeed,
+        givers: &[Giver],
+    ) -> Self {
+        let is_for_burst = need.correct(&mut amounts, givers) && need.refused > 0;
+        let furthest = givers.iter().map(|giver| giver.delay).max().unwrap_or_default();
+        Self { amounts, unit, furthest, is_for_burst }
+    }
+
     fn arrive_after(&self) -> Micros {
         self.furthest.times(2) + HANDLING
+    }
+
+    /// The wait of a refused client. It has a margin for jitter and busy stores, so that one retry is enough.
+    fn retry_after(&self) -> RightsWait {
+        RightsWait::Transfer(self.arrive_after() + self.furthest.divided_by(2) + HANDLING.times(3))
     }
 }
 
@@ -195,15 +229,42 @@ impl<G: GuardFamily> Engine<G> {
         sum.min(0).unsigned_abs()
     }
 
-    /// Requests rights from others after an answer, if those that are left do not last. Returns how long they take to
-    /// arrive, if a check was refused for lack of them and others have some.
+    /// What a caller needs after a request, if the region has `left` unused units. This counts a refusal.
+    fn caller_need(
+        &self,
+        shard: &mut Shard,
+        (plan, reply): (&PlannedLimit, &OperationReply),
+        (left, nodes): (u64, u64),
+        peers: &PeerSnapshot,
+    ) -> CallerNeed {
+        let (cost, limit) = (plan.needed(), plan.limit());
+        let refused = match shard.hot_keys.touch(&plan.key, peers.now) {
+            _ if reply.passes => 0,
+            Some(forecast) => forecast.handle_lack(peers.now, cost),
+            // A burst has used the region's own units first.
+            None => cost.max(reply.counts.net().min(UNTRACKED_BURST)),
+        };
+        let recent = self.own_demand(shard, &plan.key, peers).unwrap_or_default().recent;
+        let (capacity, is_long) = (limit.capacity(), limit.refill_time() > HORIZON);
+        let unit = shard.hot_keys.get(&plan.key).map_or(cost, |forecast| forecast.unit());
+        let is_fast = capacity >= 100 && limit.refill_time() <= Micros::from_secs(1);
+        CallerNeed { left, cost, unit, refused, nodes, recent, capacity, is_long, is_fast }
+    }
+
+    /// The region's nodes, if a refusal makes them matter. Most checks are spared the lock.
+    fn nodes_for(&self, reply: &OperationReply) -> u64 {
+        if reply.passes { 1 } else { self.live_nodes() }
+    }
+
+    /// Requests rights from others after an answer, if those that are left do not last. Returns when a check that was
+    /// refused for lack of them may pass, if that is known.
     pub(in crate::engine) fn request_transfers(
         &self,
         now: MonoTime,
         plan: &PlannedLimit,
         reply: &OperationReply,
         snapshot: &PeerSnapshot,
-    ) -> Option<Micros> {
+    ) -> Option<RightsWait> {
         // An admitted check shows that there is no debt.
         let may_owe = !reply.passes || plan.cost == 0;
         if may_owe && let Some(request) = self.collect_debt(plan, snapshot) {
@@ -226,9 +287,10 @@ impl<G: GuardFamily> Engine<G> {
         let left = known
             .unwrap_or_else(|| state.account.held(request.base).saturating_sub(reply.counts.net()));
         if refused > 0 && refused <= left {
-            return Some(HANDLING);
+            return Some(RightsWait::Transfer(HANDLING));
         }
         let time_left = limit.term().end(label).since(snapshot.cluster);
+        let nodes = self.nodes_for(reply);
         let wanted = self.with_shard(key, |shard| {
             let of = LimitWindow { key, limit, label };
             let own = self.own_stock(shard, &of, left, snapshot);
@@ -236,17 +298,23 @@ impl<G: GuardFamily> Engine<G> {
             let unit =
                 forecast.map_or(plan.needed(), |forecast| forecast.unit().max(refused).max(1));
             let need = RightsNeed { refused, unit, base: request.base, time_left };
-            if !rights::is_low(own, &need) {
+            let caller = self.caller_need(shard, (plan, reply), (left, nodes), snapshot);
+            if !rights::is_low(own, &need) && !caller.is_short() {
                 return None;
             }
             let stocks = |reach| self.other_stocks(shard, &of, snapshot, reach, refused > 1);
-            let mut others = stocks(Reach::Certain);
-            let mut wanted = rights::units_to_request(own, &others, &need);
-            if wanted.is_empty() {
-                others = stocks(Reach::Likely);
-                wanted = rights::units_to_request(own, &others, &need);
+            let others = stocks(Reach::Likely);
+            let mut amounts = rights::units_to_request(own, &stocks(Reach::Certain), &need);
+            if amounts.is_empty() {
+                amounts = rights::units_to_request(own, &others, &need);
             }
-            if wanted.is_empty() && refused > left {
+            let giver = |&RightsStock { region, left, rate, delay }: &RightsStock| {
+                let is_idle = rate == 0.0 && delay.times(2) < time_left;
+                Giver { region, left: left as u64, is_idle, delay }
+            };
+            let givers: Vec<_> = others.iter().map(giver).collect();
+            let mut wanted = WantedTransfers::new(amounts, unit, &caller, &givers);
+            if wanted.amounts.is_empty() && refused > left {
                 let lacks = refused - left;
                 let known: f64 = others.iter().map(|other| other.left).sum();
                 let missing = self.untraced_units(shard, &of, &state.account) as f64;
@@ -254,13 +322,12 @@ impl<G: GuardFamily> Engine<G> {
                 let is_worth_it = unit > 1 || own.rate < SELDOM_PER_SECOND;
                 if is_worth_it && known + missing >= lacks as f64 {
                     // A region that has fewer reports how many, and the next request finds them.
-                    wanted = others.iter().map(|other| (other.region, lacks)).collect();
+                    wanted.amounts = others.iter().map(|other| (other.region, lacks)).collect();
                 }
             }
-            let furthest = others.iter().map(|other| other.delay).max().unwrap_or_default();
-            (!wanted.is_empty()).then_some(WantedTransfers { amounts: wanted, unit, furthest })
+            (!wanted.amounts.is_empty()).then_some(wanted)
         })?;
-        let after = wanted.arrive_after();
+        let after = wanted.retry_after();
         self.send_requests(now, plan, &state.account, wanted, refused > 0);
         (refused > 0).then_some(after)
     }
@@ -279,7 +346,9 @@ impl<G: GuardFamily> Engine<G> {
         let may_ask = self.with_shard(key, |shard| {
             let apart = if refused { APART } else { wanted.arrive_after() };
             let forecast = shard.hot_keys.touch(&key, now);
-            forecast.is_none_or(|forecast| forecast.may_request_transfer(now, apart))
+            forecast.is_none_or(|forecast| {
+                forecast.may_request_transfer(now, apart, wanted.is_for_burst)
+            })
         });
         if !may_ask {
             return;
@@ -507,6 +576,10 @@ fn rate(
     snapshot: &PeerSnapshot,
 ) -> f64 {
     let Some((demand, forecast)) = demand.zip(shard.hot_keys.get(&of.key)) else { return 0.0 };
+    if demand.recent < ACTIVE_MIN {
+        // However small its rate, the region would keep its last unit for it.
+        return 0.0;
+    }
     if demand.recent >= SELDOM * forecast.unit() as f64 {
         return demand.per_second;
     }

@@ -2,7 +2,9 @@
 
 use alloc::vec::Vec;
 
-use super::{HANDLING, LimitWindow, Reach, RegionContact, SELDOM, WantedTransfers};
+use super::{
+    ACTIVE_MIN, HANDLING, LimitWindow, Reach, RegionContact, RightsWait, SELDOM, WantedTransfers,
+};
 use crate::{
     algorithm::Renewal,
     check::plan::PlannedLimit,
@@ -14,13 +16,10 @@ use crate::{
     forecast::RegionDemand,
     guard::GuardFamily,
     replication::TransferRequest,
-    rights::{ShareBalance, ShareStock},
+    rights::{Giver, ShareBalance, ShareStock},
     store::OperationReply,
     time::Micros,
 };
-
-/// A region is active if its recent demand is this many units: one request, some seconds ago.
-const ACTIVE_MIN: f64 = 0.2;
 
 impl<G: GuardFamily> Engine<G> {
     /// The own region's stock. Its base is `base`.
@@ -80,7 +79,7 @@ impl<G: GuardFamily> Engine<G> {
         plan: &PlannedLimit,
         reply: &OperationReply,
         peers: &PeerSnapshot,
-    ) -> Option<Micros> {
+    ) -> Option<RightsWait> {
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
         let of = LimitWindow::of(plan);
         let rule = of.limit.renewal()?;
@@ -89,13 +88,18 @@ impl<G: GuardFamily> Engine<G> {
             return None;
         }
         let refused = if reply.passes { 0 } else { plan.needed() };
-        let (balance, shares) = self.with_shard(of.key, |shard| {
+        let nodes = self.nodes_for(reply);
+        let (balance, shares, caller) = self.with_shard(of.key, |shard| {
             let own = self.own_share(shard, &of, (request.base, reply.counts.net()), peers);
             let unit = shard
                 .hot_keys
                 .get(&of.key)
                 .map_or(plan.needed(), |forecast| forecast.unit().max(refused));
-            let found = (refused > 0 || own.runs_short(of.limit.refill_time(), unit)).then(|| {
+            let caller = self.caller_need(shard, (plan, reply), (own.left as u64, nodes), peers);
+            let found = (refused > 0
+                || caller.is_short()
+                || own.runs_short(of.limit.refill_time(), unit))
+            .then(|| {
                 let shares = self.estimate_shares(shard, &of.key, of.limit, peers.cluster);
                 let own =
                     ShareStock { need: own.need.max(plan.needed() as f64), is_active: true, ..own };
@@ -107,19 +111,28 @@ impl<G: GuardFamily> Engine<G> {
                         rule,
                     },
                     shares,
+                    caller,
                 )
             });
             if let Some(known) = shard.levels.get_mut(&of.key) {
                 known.quantity = Some(of.limit.quantity);
-                known.kept = found.as_ref().map_or(0, |(balance, _)| balance.kept());
+                known.kept = found.as_ref().map_or(0, |(balance, ..)| balance.kept());
             }
             found
         })?;
         let usable = (balance.own.left as u64).saturating_sub(balance.kept());
         if (1..=usable).contains(&refused) {
-            return Some(HANDLING);
+            return Some(RightsWait::Transfer(HANDLING));
         }
-        let mut amounts = balance.requests(refused);
+        let giver = |&ShareStock { region, left, is_active, delay, .. }: &ShareStock| Giver {
+            region,
+            left: left as u64,
+            is_idle: !is_active,
+            delay,
+        };
+        let givers: Vec<_> = balance.others.iter().map(giver).collect();
+        let mut wanted =
+            WantedTransfers::new(balance.requests(refused), balance.unit, &caller, &givers);
         let missing = refused.saturating_sub(usable);
         let spare: f64 =
             balance.others.iter().map(|other| balance.spare(other, &balance.own, true)).sum();
@@ -130,15 +143,13 @@ impl<G: GuardFamily> Engine<G> {
             of.limit.capacity().saturating_sub(traced.sum::<u64>() + balance.own.held as u64);
         if missing > spare as u64 && spare as u64 + untraced >= missing {
             let idle = balance.others.iter().filter(|other| !other.is_active);
-            amounts.extend(idle.map(|other| (other.region, missing.max(untraced / 2))));
+            wanted.amounts.extend(idle.map(|other| (other.region, missing.max(untraced / 2))));
         }
-        let furthest = balance.others.iter().map(|other| other.delay).max().unwrap_or_default();
-        let wanted = WantedTransfers { amounts, unit: balance.unit, furthest };
-        let round_trip = wanted.arrive_after();
+        let (round_trip, arrival) = (wanted.arrive_after(), wanted.retry_after());
         if !wanted.amounts.is_empty() {
             self.send_requests(peers.now, plan, &state.account, wanted, refused > 0);
             if spare as u64 + untraced >= missing {
-                return Some(round_trip);
+                return Some(arrival);
             }
         }
         // The own share alone has room when the rest of the capacity is free besides.
@@ -151,7 +162,7 @@ impl<G: GuardFamily> Engine<G> {
         } else {
             status_of_shares(&shares, of.limit, peers.cluster, refused).wait.max(round_trip)
         };
-        Some(wait.max(Micros(1)))
+        Some(RightsWait::Renewal(wait.max(Micros(1))))
     }
 
     /// Units to give to a region that requests `amount` more; `None` if they would not reach it.

@@ -51,7 +51,7 @@ fn the_example_says_what_it_shows() {
     let set = PolicySet::parse(EXAMPLE).expect("the example is right");
     let [policy, companion] = &set.policies[..] else { panic!("two policies") };
     assert_eq!((&*companion.name, &companion.key), ("per-address", &vec![vec![Box::from("ip")]]));
-    assert_eq!(set.warnings(Micros::from_millis(500)), [""; 0]);
+    assert_eq!(set.warnings(true), [""; 0]);
     assert_eq!(&*policy.name, "public-api");
     assert_eq!(policy.matches.len(), 1);
     assert!(policy.applies_to(&[("route", "/api/x")]) && !policy.applies_to(&[("route", "/x")]));
@@ -68,6 +68,7 @@ fn the_example_says_what_it_shows() {
         algorithm: Algorithm::FixedWindow,
         scope: Scope::Global,
         consistency: Consistency::Plain,
+        wait: Micros::ZERO,
         renews: false,
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"]),
     };
@@ -145,7 +146,7 @@ window = "1d"
             r#"5: policy "public-api", field "on_store_failure": unknown value "opened"; did you mean "open"? known are "degrade", "open", "closed""#,
             r#"9: policy "public-api", limit "burst", field "quantity": must be a whole number from 1 to 9007199254740991"#,
             r#"12: policy "public-api", limit "hourly", field "window": is missing: write window = "1h""#,
-            r#"15: policy "public-api", limit "hourly", field "windw": unknown; did you mean "window"? known are "name", "quantity", "window", "time_zone", "algorithm", "burst", "shaper", "scope", "consistency", "overdraft""#,
+            r#"15: policy "public-api", limit "hourly", field "windw": unknown; did you mean "window"? known are "name", "quantity", "window", "time_zone", "algorithm", "burst", "shaper", "scope", "consistency", "overdraft", "wait""#,
             r#"20: policy "public-api", field "name": line 3 has this name already: names are unique"#,
             r#"21: policy "public-api", field "key": is a string, must be a list of attribute names, or of lists of them, such as ["api_key", ["tenant", "route"]]"#,
         ]

@@ -162,7 +162,7 @@ fn what_probably_never_fits_is_warned_about() {
         "{ route = \"/api/**\", method = { not = \"OPTIONS\" } }",
         "{ rout = \"/x\", route = \"/api/\", method = \"get\" }",
     );
-    let warnings = PolicySet::parse(&text).expect("right").warnings(Micros::from_millis(500));
+    let warnings = PolicySet::parse(&text).expect("right").warnings(true);
     let expected = [
         "field \"key\": gateways send no attribute \"apikey\": did you mean \"api_key\"?",
         "field \"match\": no method fits \"get\": write \"GET\"",
@@ -171,5 +171,43 @@ fn what_probably_never_fits_is_warned_about() {
     ];
     let expected = expected.map(|warning| format!("policy \"api\", {warning}"));
     assert_eq!(warnings, expected);
-    assert_eq!(PolicySet::parse(PLANS).expect("right").warnings(Micros::from_millis(500)), [""; 0]);
+    assert_eq!(PolicySet::parse(PLANS).expect("right").warnings(true), [""; 0]);
+}
+
+fn with_limit(lines: &str) -> Result<PolicySet, Vec<PolicyError>> {
+    PolicySet::parse(&format!(
+        "[[policy]]\nname = 'p'\nkey = []\nlimit = [{{ name = 'l', {lines} }}]"
+    ))
+}
+
+#[test]
+fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
+    for (lines, expected) in [
+        ("quantity = 5, window = '15m'", Some("gets 5 in each")),
+        ("quantity = 60, window = '1m', consistency = 'strict'", Some("write wait")),
+        ("quantity = 5, window = '15m', scope = 'region'", None),
+        ("quantity = 5, window = '15m', consistency = 'strict', wait = '500ms'", None),
+        ("quantity = 60, window = '1m'", None),
+        ("quantity = 10, window = '1s'", None),
+        ("quantity = 1_000_000, window = 'month', consistency = 'strict'", None),
+    ] {
+        let set = with_limit(lines).expect("right");
+        let warning = set.warnings(true).pop();
+        assert_eq!(warning.is_some(), expected.is_some(), "{lines}");
+        assert!(warning.unwrap_or_default().contains(expected.unwrap_or_default()), "{lines}");
+        assert_eq!(set.warnings(false), [""; 0]);
+    }
+}
+
+#[test]
+fn wait_is_short_and_only_for_limits_under_rights() {
+    for (lines, expected) in [
+        ("wait = '500ms'", "is for strict and bounded limits"),
+        ("consistency = 'strict', wait = '6s'", "is longer than \"5s\""),
+        ("consistency = 'strict', wait = 'soon'", "\"soon\" is "),
+    ] {
+        let mistakes =
+            with_limit(&format!("quantity = 5, window = '1m', {lines}")).expect_err("wrong");
+        assert!(mistakes[0].message.contains(expected), "{mistakes:?}");
+    }
 }

@@ -190,6 +190,7 @@ fn limit(name: &str, quantity: u64, window: Micros, scope: Scope) -> Limit {
         algorithm: Algorithm::FixedWindow,
         scope,
         consistency: Consistency::Plain,
+        wait: Micros::ZERO,
         renews: false,
         id: LimitId::of(&[name]),
     }
@@ -228,6 +229,7 @@ fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -
         regions: Vec::new(),
         worst_over_admission: None,
         rights: None,
+        elsewhere: None,
     }
 }
 

@@ -1,7 +1,7 @@
 -- The usual command: one charge each of some fixed windows, sliding windows or buckets, without holds.
 --
--- A charge is 11 values: how many more its command has, caller, label, expiry in seconds, quantity, cost, not_before,
--- not_after, max_used, enforce and basis. The parameters of its basis follow; of rights, only the first nine.
+-- A charge is 12 values: how many more its command has, caller, label, expiry in seconds, quantity, cost, not_before,
+-- not_after, max_used, enforce, shares_last and basis. The parameters of its basis follow; of rights, the first nine.
 --
 -- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on
 -- these records for the rest of the reply. If any record is not plain, the general step decides instead.
@@ -15,7 +15,7 @@ local function charge_all(stream, key)
   -- the arguments of `write_record`. Returns nothing if it needs the general step.
   local function decide(hash, offset, is_refused)
     local next_offset, more, caller, label, needed_expiry, quantity, cost, not_before, not_after, max_used, enforce,
-      basis = read(stream, 11, offset)
+      shares_last, basis = read(stream, 12, offset)
     if now < not_before or now >= not_after then return end
     local found, first_entry, kind, stored_expiry, own_label, tag, used, previous, own_quantity =
       read_plain(hash, caller, label)
@@ -66,6 +66,8 @@ local function charge_all(stream, key)
           total_before = total_before + entry_used
         end
       end
+      -- Only the general step knows shares by demand. A plain record has no refusals, so a bucket has no shares.
+      if total_before > quantity and shares_last > 0 then return end
       if basis == SLIDING_WINDOW then
         local starts, length
         next_offset, starts, length = read(stream, 2, next_offset)
@@ -118,15 +120,15 @@ local function charge_all(stream, key)
   local function as_general(key, offset)
     local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [RIGHTS] = 9}
     repeat
-      local next_offset, more, caller, label, expiry, quantity, cost, not_before, not_after, max_used, enforce, basis =
-        read(stream, 11, offset)
+      local next_offset, more, caller, label, expiry, quantity, cost, not_before, not_after, max_used, enforce,
+        shares_last, basis = read(stream, 12, offset)
       local parameters = basis == COUNT and {next_offset} or {read(stream, counts[basis], next_offset)}
       offset = table.remove(parameters, 1)
       -- The floor of refunds, and an account without transfers.
       if basis == RIGHTS then parameters[10], parameters[11], parameters[12] = 0, 0, 0 end
       command[#command + 1] = {
         key + #command - 1, CHARGE, label, expiry * 1000000, caller, quantity, cost, not_before, not_after, max_used,
-        enforce, 0, basis, parameters,
+        enforce, 0, shares_last, basis, parameters,
       }
     until more == 0
     return command, offset

@@ -29,6 +29,7 @@ const UNMATCHED_ROWS_MAX = 8;
 
 const REASONS = {
   limit: "had no room",
+  quota_elsewhere: "had units left, but other regions held them",
   cost_exceeds_limit: "is smaller than the cost",
   reserve_max: "was held by open reservations",
   blocked: "blocks this caller",

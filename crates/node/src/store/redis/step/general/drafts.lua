@@ -5,12 +5,12 @@
 -- has moved the meter.
 
 local function operation_of(list, once)
-  local key, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce, refused, basis,
-    parameters, terms = unpack(list)
+  local key, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce, refused,
+    shares_last, basis, parameters, terms = unpack(list)
   return {
     key = key, work = work, label = label, expires = expires, caller = caller, quantity = quantity, amount = amount,
     is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = enforce == 1, refused = refused,
-    basis = basis or COUNT, rule = basis and rule_of(basis, parameters),
+    shares_last = shares_last, basis = basis or COUNT, rule = basis and rule_of(basis, parameters),
     request = basis == RIGHTS and rights().request(parameters),
     terms = terms and {id = terms[1], lasts = terms[2], on_expiry = terms[3], max_held = terms[4]},
     changes_hold = work == SETTLE or work == EXTEND or work == CONFIRM or work == REFRESH,
@@ -46,6 +46,7 @@ local function copy_of(record)
     key = record.key, caller = record.caller, found = record.found, expires = record.expires, label = record.label,
     tag = record.tag, quantity = record.quantity, entries = entries, used = record.used, refunded = record.refunded,
     refused = record.refused, previous_used = record.previous_used, previous_refunded = record.previous_refunded,
+    previous_refused = record.previous_refused, shares_end = record.shares_end,
     account_list = record.account_list, account = record.account, mark = record.mark, meter_list = record.meter_list,
     holds = record.holds and holds_of(record, record.holds.pages),
   }
@@ -114,7 +115,7 @@ local function outcome_of(draft, admitted)
   local record = admitted and draft.charged or draft.lifted
   -- Time alone is not worth a write.
   if not draft.moved then record.meter_list = draft.lifted.meter_list end
-  record.expires = draft.charged.expires
+  record.expires, record.shares_end = draft.charged.expires, draft.charged.shares_end
   record.hold_pages = record.holds and record.holds.pages[1] and record.holds.pages
   if record.account then rights().fold(record) end
   return record

@@ -81,12 +81,15 @@ local function enter_epoch(record, tag)
   if record.tag == tag or record.tag == ALL_EPOCHS then return end
   if tag ~= ALL_EPOCHS then
     local current = {record.label, OWN_REGION, record.tag, record.used, record.refunded, record.refused}
-    local previous = {record.label - 1, OWN_REGION, record.tag, record.previous_used, record.previous_refunded}
+    local previous = {
+      record.label - 1, OWN_REGION, record.tag, record.previous_used, record.previous_refunded, record.previous_refused,
+    }
     for _, entry in ipairs({current, previous}) do
       while #entry > USED and entry[#entry] == 0 do entry[#entry] = nil end
       merge_entry(record.entries, entry)
     end
-    record.used, record.refunded, record.previous_used, record.previous_refunded, record.refused = 0, 0, 0, 0, 0
+    record.used, record.refunded, record.refused = 0, 0, 0
+    record.previous_used, record.previous_refunded, record.previous_refused = 0, 0, 0
   end
   record.tag = tag
 end
@@ -96,7 +99,8 @@ local function enter_window(record, label)
   if label <= record.label then return label + 1 >= record.label end
   local follows = label == record.label + 1
   record.previous_used, record.previous_refunded = follows and record.used or 0, follows and record.refunded or 0
-  record.label, record.used, record.refunded, record.refused = label, 0, 0, 0
+  record.previous_refused = follows and record.refused or 0
+  record.label, record.used, record.refunded, record.refused, record.shares_end = label, 0, 0, 0, 0
   drop_before(record.entries, label - 1)
   return true
 end

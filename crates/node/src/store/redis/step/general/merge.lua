@@ -24,6 +24,7 @@ local function merge_into(record, entry)
   else
     record.previous_used = max(record.previous_used, used)
     record.previous_refunded = max(record.previous_refunded, refunded)
+    record.previous_refused = max(record.previous_refused, refused)
   end
 end
 

@@ -20,7 +20,10 @@ local function by_counts(record, operation)
   local work, label = operation.work, operation.label
   if not has_place(record, operation) then return false, 0, place_wait(record, operation) end
   if work == REFUND then return true, refund(record, label, operation.amount) end
-  if work == REPORT or work == CHARGE and total(record, label) + max(operation.amount, 1) <= operation.max_used then
+  local used = total(record, label)
+  if work == REPORT or work == CHARGE and used + max(operation.amount, 1) <= operation.max_used then
+    local wait = work == CHARGE and share_wait(record, operation, used)
+    if wait then return false, 0, wait end
     charge(record, label, operation.amount)
     return true, 0
   end
@@ -39,6 +42,8 @@ local function charge_meter(draft, operation)
   if not (is_placed and has_room) then
     return false, max(algorithm.wait(record, rule, needed, ceiling), is_placed and 0 or place_wait(record, operation))
   end
+  local wait = operation.shares_last > 0 and share_wait(record, operation, algorithm.used(record, rule))
+  if wait then return false, wait end
   local delay = rule.shapes and algorithm.reset(record, rule) or 0
   if record.meter then algorithm.charge(record.meter, rule, cost, now) end
   charge(record, operation.label, cost)

@@ -3,7 +3,7 @@
 -- A record that is not plain (../plain.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
 -- the end are left out:
 --   RECORD_VERSION, expiry in seconds, label, epoch tag, used, previous used, quantity, entries, refunded,
---   previous refunded, refused, account, meter, the pages of its holds
+--   previous refunded, refused, account, meter, the pages of its holds, previous refused, the end of shares
 -- Later fields go to the end, where this script ignores them.
 -- Account, meter and holds stay lists here, since most commands do not look into them. Their files describe them.
 
@@ -16,8 +16,9 @@ end
 local function empty_record(key, caller, label)
   return {
     key = key, caller = caller, found = false, expires = 0, label = label, tag = present_tag, quantity = 0,
-    entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0,
-    account_list = false, account = false, meter_list = false, meter = false, hold_pages = false, holds = false,
+    entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0, previous_refused = 0,
+    shares_end = 0, account_list = false, account = false, meter_list = false, meter = false, hold_pages = false,
+    holds = false,
   }
 end
 
@@ -51,11 +52,12 @@ local function parse(record, value)
   local kind = string.byte(value)
   if kind == PLAIN or kind == PLAIN_BUCKET or kind == PLAIN_RIGHTS then return parse_plain(record, value, kind) end
   local version, expiry, label, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
-    account, meter, holds = cmsgpack.unpack(value)
+    account, meter, holds, previous_refused, shares_end = cmsgpack.unpack(value)
   if version ~= RECORD_VERSION then return nil end
   record.label, record.tag, record.quantity = number_in(label), number_in(tag), number_in(quantity)
   record.used, record.refunded, record.refused = number_in(used), number_in(refunded), number_in(refused)
   record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
+  record.previous_refused, record.shares_end = number_in(previous_refused), number_in(shares_end)
   record.account_list, record.meter_list = account ~= 0 and account, meter ~= 0 and meter
   record.hold_pages = holds ~= 0 and holds
   if entries and entries ~= 0 then record.entries = entries end
@@ -91,7 +93,8 @@ end
 -- The bytes of a record as a plain one; nil if it does not fit that form.
 local function packed_plain(record)
   local expiry, account, meter = seconds_of(record.expires), record.account_list, record.meter_list
-  if record.hold_pages or record.refunded + record.previous_refunded + record.refused > 0 then return nil end
+  if record.hold_pages or record.refunded + record.previous_refunded > 0 then return nil end
+  if record.refused + record.previous_refused + record.shares_end > 0 then return nil end
   if record.label > PLAIN_LABEL_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
   if max(expiry, record.quantity) > PLAIN_NUMBER_MAX then return nil end
   -- An account without transfers is two zeros.
@@ -120,7 +123,7 @@ local function packed(record, meter, holds)
   local fields = {
     RECORD_VERSION, seconds_of(record.expires), record.label, record.tag, record.used, record.previous_used,
     record.quantity, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.refused,
-    record.account_list or 0, meter or 0, holds or 0,
+    record.account_list or 0, meter or 0, holds or 0, record.previous_refused, record.shares_end,
   }
   local count = #fields
   while count > 2 and fields[count] == 0 do count = count - 1 end

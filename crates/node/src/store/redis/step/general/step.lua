@@ -5,7 +5,7 @@
 --            keep, progress}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps the used and kept that must be stored
 -- operation  {index into KEYS, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce,
---            refused}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
+--            refused, shares_last}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
 -- merge      {index into KEYS, MERGE, label, expires, caller, quantity, entries}, and of a bucket or a log: basis, its
 --            parameters, perhaps the sender's level
 --

@@ -1,0 +1,133 @@
+//! What refusals say, which checks may wait, and who pays for a spray.
+
+use super::*;
+use crate::check::{LimitVerdict, UnitsElsewhere, WAIT_MAX, WaitingRoom};
+
+/// Two regions that share 60 units.
+fn sharing_sixty(lines: &str) -> World {
+    let lines = format!("window = '1h'\nwait = '500ms'\n{lines}");
+    let mut world = World::tuned(&global(60, "strict", &lines), &[EU, US], |settings| {
+        settings.regions = sharing(2);
+    });
+    world.run(6_000);
+    world
+}
+
+#[test]
+fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let mut world = sharing_sixty(&format!("algorithm = '{algorithm}'"));
+        let refusal = world.check(0, 40);
+        assert!(refusal.may_wait() && refusal.limits[0].remaining == 60, "{refusal:?}");
+        world.run(200);
+        assert!(world.ask(0, "k", 40));
+        world.run(200);
+
+        let [eu, us] = [0, 1].map(|at| world.check(at, 21));
+        assert_eq!([eu.reason, us.reason], [Some(Reason::Limit); 2], "{algorithm}");
+        let [eu, us] = [eu, us].map(|used_up| used_up.limits[0].retry_after.expect("a time").0);
+        assert!(eu.abs_diff(us) <= 1_000_000, "{algorithm}: {eu} and {us}");
+
+        world.run_cut(5_000, |_, _| false);
+        let stranded = world.check(0, 15);
+        let LimitVerdict { elsewhere, retry_after, .. } = stranded.limits[0];
+        assert_eq!(
+            (stranded.reason, elsewhere),
+            (Some(Reason::QuotaElsewhere), Some(UnitsElsewhere::Withheld))
+        );
+        assert!(!stranded.may_wait() && retry_after <= Some(Micros::from_secs(10)), "{stranded:?}");
+
+        world.down = Some(EU);
+        let outage = world.check(0, 1);
+        assert_eq!(
+            (outage.reason, outage.limits[0].remaining),
+            (Some(Reason::StoreUnavailable), 0)
+        );
+    }
+}
+
+#[test]
+fn a_limit_that_is_used_up_explains_a_refusal_and_nothing_waits() {
+    let second =
+        "[[policy.limit]]\nname = 'second'\nquantity = 50\nwindow = '1h'\nscope = 'region'";
+    let mut world = sharing_sixty(second);
+    assert!(world.ask(0, "k", 25));
+    let refusal = world.check(0, 30);
+    assert_eq!(
+        (refusal.reason, refusal.binding, refusal.may_wait()),
+        (Some(Reason::Limit), Some(1), false)
+    );
+    assert_eq!(refusal.limits[0].remaining, 0, "only `quota_elsewhere` refuses with enough left");
+}
+
+#[test]
+fn waiting_is_bounded_in_time_in_units_and_in_places() {
+    let mut world = sharing_sixty("");
+    let (now, mut room) = (world.now, WaitingRoom::default());
+    let mut refusal = world.check(0, 31);
+    assert!(room.enter(&refusal, now, Micros::from_millis(1)).is_none(), "too short to be of use");
+    let (waiter, pause) = room.enter(&refusal, now, WAIT_MAX).expect("a place");
+    assert_eq!(Some(pause), refusal.limits[0].retry_after);
+    assert!(room.enter(&refusal, now, WAIT_MAX).is_none(), "only one of them can pass");
+    assert_eq!(
+        waiter.pause(&refusal, now + Micros::from_millis(499)),
+        Some(Micros::from_millis(1))
+    );
+    assert_eq!(waiter.pause(&refusal, now + Micros::from_millis(500)), None);
+    room.leave(waiter);
+
+    refusal.limits[0].remaining = u64::MAX;
+    let mut flood = |caller| {
+        refusal.limits[0].caller.0[0] = caller;
+        core::iter::from_fn(|| room.enter(&refusal, now, WAIT_MAX)).count()
+    };
+    let places: Vec<_> = (0..100).map(&mut flood).collect();
+    assert_eq!((places[0], places.iter().sum::<usize>()), (1_639, 8_192));
+    assert!(places[20] > 0, "twenty floods leave places for others");
+}
+
+/// What each region admits of 60 requests at once, in the window after these requests to each.
+fn sprayed_after(before: [u64; 3]) -> [usize; 3] {
+    let mut world = World::of(&global(60, "eventual", "window = '1m'"), &[EU, US, AP]);
+    world.run(5_000);
+    let send = |world: &mut World, at, count| (0..count).filter(|_| world.ask(at, "k", 1)).count();
+    (0..3).for_each(|at| _ = send(&mut world, at, before[at]));
+    world.run(60_000);
+    [0, 1, 2].map(|at| send(&mut world, at, 60))
+}
+
+#[test]
+fn only_a_caller_who_requested_too_much_keeps_to_shares() {
+    assert_eq!(sprayed_after([60, 60, 60]), [20, 20, 20]);
+    assert_eq!(sprayed_after([90, 30, 0]), [45, 15, 0]);
+    assert_eq!(sprayed_after([61, 0, 0]), [60, 0, 0]);
+    assert_eq!(sprayed_after([20, 20, 20]), [60, 60, 60]);
+}
+
+#[test]
+fn a_trickle_before_a_spray_does_not_end_the_shares() {
+    let mut world = World::of(&global(60, "eventual", "window = '1m'"), &[EU, US, AP]);
+    let spray = |world: &mut World| (0..180).filter(|at| world.ask(at % 3, "k", 1)).count();
+    world.run(5_000);
+    spray(&mut world);
+    world.run(60_000);
+    for at in 0..18 {
+        assert!(world.ask(at % 3, "k", 1));
+        world.run(50);
+    }
+    let admitted = 18 + spray(&mut world);
+    assert!(admitted <= 66, "{admitted}");
+}
+
+#[test]
+fn shares_end_soon_after_their_first_refusal() {
+    let mut world = World::of(&global(60, "eventual", "window = '1m'"), &[EU, US]);
+    world.run(5_000);
+    assert!(world.ask(0, "k", 60) && !world.ask(0, "k", 1));
+    world.run(60_000);
+    let refusal = world.check(1, 60);
+    assert_eq!(refusal.reason, Some(Reason::QuotaElsewhere));
+    assert_eq!(refusal.limits[0].retry_after, Some(Micros::from_millis(500)));
+    world.run(500);
+    assert!(world.ask(1, "k", 60));
+}

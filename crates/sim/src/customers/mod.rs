@@ -1,0 +1,188 @@
+//! Customers who are not steady: they burst, log in, spray, fail over, or meet an outage.
+//!
+//! A [`Script`] has the requests and the fault of one customer under one limit. `advise` simulates it, and the cluster
+//! tests send the same requests to real nodes.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use tidegate_core::{policy::Limit, time::Micros};
+
+pub use scripts::Script;
+
+use crate::{
+    queue::SimTime,
+    scenario::{
+        Expectations, RequestSource, RetryTiming, RunSchedule, Scenario, ScenarioLoad, StoreFault,
+    },
+    workload::Recording,
+};
+
+mod scripts;
+
+/// The time before a script's first window, in which regions meet and open their limits.
+const LEAD_IN: Micros = Micros::from_secs(10);
+/// The time after its last request, for retries.
+const LAST_RETRY: Micros = Micros::from_secs(2);
+
+/// What a customer does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Customer {
+    /// Sends the whole limit at once to one region, and retries once.
+    Bursts,
+    /// Sends one request every 2 s to one region, and never retries.
+    LogsIn,
+    /// Sends three times the limit to all regions at once, in every window.
+    Sprays,
+    /// Uses a third of the limit in one region. That is cut off, and the customer requests the rest in the next one.
+    FailsOver,
+    /// Sends requests to a region whose store is frozen.
+    MeetsOutage,
+}
+
+impl Customer {
+    /// All of them. The sixth customer is busy, and is an ordinary load.
+    pub const ALL: [Self; 5] =
+        [Self::Bursts, Self::LogsIn, Self::Sprays, Self::FailsOver, Self::MeetsOutage];
+
+    /// What it does, in a few words.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Bursts => "Bursts",
+            Self::LogsIn => "Logs in",
+            Self::Sprays => "Sprays",
+            Self::FailsOver => "Fails over",
+            Self::MeetsOutage => "Meets an outage",
+        }
+    }
+}
+
+/// Where a customer is, and under which limit.
+#[derive(Debug, Clone, Copy)]
+pub struct Setting<'a> {
+    /// The limit, with the customer's quantity.
+    pub limit: &'a Limit,
+    /// The cost of its usual request, 1 or more.
+    pub cost: u64,
+    /// The number of regions, 2 or more.
+    pub regions: u32,
+    /// The place of its own region.
+    pub home: u32,
+}
+
+/// What fails in the customer's own region, until its script ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HomeFault {
+    /// It reaches no other region.
+    Cut,
+    /// Its store does not answer.
+    FrozenStore,
+}
+
+/// The answer to one request of a script, or to its retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Answer {
+    /// The request's time in its script.
+    pub sent: Micros,
+    /// Its cost.
+    pub cost: u64,
+    /// Whether it was refused before.
+    pub is_retry: bool,
+    /// Whether it is admitted.
+    pub allowed: bool,
+    /// Whether the answer names the store as its reason.
+    pub blames_store: bool,
+}
+
+/// What a customer got, in requests of its usual cost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Outcome {
+    /// Which customer.
+    pub customer: Customer,
+    /// The requests that are due to it in each window: all that it sends, or the limit if it sends more.
+    pub due: u64,
+    /// The admitted requests of each window.
+    pub admitted: Vec<u64>,
+    /// Of all these, the ones that needed a retry.
+    pub retried: u64,
+    /// The refusals that name the store as their reason.
+    pub store_refusals: u64,
+}
+
+impl Outcome {
+    /// The most that was admitted in one window, without the first `skipped` ones.
+    pub fn most_after(&self, skipped: usize) -> Option<u64> {
+        self.admitted.iter().skip(skipped).copied().max()
+    }
+
+    /// All admitted requests, in percent of those that are due.
+    pub fn percent(&self) -> f64 {
+        100.0 * self.admitted.iter().sum::<u64>() as f64
+            / (self.due * self.admitted.len() as u64) as f64
+    }
+}
+
+impl Script {
+    /// Sums up the answers to its requests.
+    pub fn outcome(&self, answers: &[Answer]) -> Outcome {
+        let judged = || answers.iter().filter(|answer| answer.sent >= self.judged_from);
+        let requests = |is_wanted: &dyn Fn(&Answer) -> bool| {
+            let admitted = judged().filter(|answer| answer.allowed && is_wanted(answer));
+            admitted.map(|answer| answer.cost).sum::<u64>() / self.cost
+        };
+        let window_of = |answer: &Answer| (answer.sent.0 / self.window.0).min(self.windows - 1);
+        Outcome {
+            customer: self.customer,
+            due: self.due,
+            admitted: (0..self.windows)
+                .map(|n| requests(&|answer| window_of(answer) == n))
+                .collect(),
+            retried: requests(&|answer| answer.is_retry),
+            store_refusals: judged().filter(|one| !one.allowed && one.blames_store).count() as u64,
+        }
+    }
+
+    /// The script as a scenario with the policies, regions and stores of `base`. `like` has the caller's attributes.
+    pub fn scenario(&self, base: &Scenario, limit: &Limit, like: &ScenarioLoad) -> Scenario {
+        let (term, load_start) = (limit.term(), SimTime(0) + LEAD_IN);
+        let first = term.id_at(base.schedule.cluster_time(base.schedule.load_start)).next();
+        let healed = load_start + self.length() + LAST_RETRY;
+        let load_end = healed + base.recover_within;
+        let schedule = RunSchedule {
+            window: limit.window,
+            load_start,
+            measured_from: load_start,
+            measured_to: load_end,
+            load_end,
+            end: load_end + base.schedule.converge_within(),
+            epoch: term.start(first) - LEAD_IN,
+        };
+        let recording = Recording { requests: self.requests.clone(), ..Recording::default() };
+        let load =
+            ScenarioLoad { requests: RequestSource::Recorded(Arc::new(recording)), ..like.clone() };
+        let mut scenario = Scenario {
+            loads: vec![load],
+            schedule,
+            refunds: None,
+            retries: self.retries.into(),
+            retry: RetryTiming::IfSoon,
+            expect: Expectations::default(),
+            has_answers: true,
+            ..base.clone()
+        };
+        let region = self.home as usize;
+        match self.fault {
+            Some((HomeFault::Cut, at)) => {
+                scenario.topology.cut_off(region, load_start + at, healed);
+            }
+            Some((HomeFault::FrozenStore, at)) => {
+                let (start, end) = (load_start + at, healed);
+                let frozen = StoreFault { region, start, end, never: 1.0, ..StoreFault::default() };
+                scenario.faults.store_faults.push(frozen);
+            }
+            None => {}
+        }
+        scenario
+    }
+}

@@ -1,0 +1,159 @@
+//! The requests of each customer, scaled to a limit.
+
+use tidegate_core::time::Micros;
+
+use super::{Customer, HomeFault, Setting};
+use crate::workload::RecordedRequest;
+
+/// The most requests that a customer sends to a region at once, and the time between them.
+const BURST_MAX: u64 = 1_000;
+const IN_BURST: Micros = Micros::new(50);
+/// The most attempts of a login, and the time between them.
+const ATTEMPTS_MAX: u64 = 20;
+const BETWEEN_ATTEMPTS: Micros = Micros::from_secs(2);
+/// A spray has this multiple of the limit.
+const SPRAY_MULTIPLE: u64 = 3;
+/// It is repeated in this many windows, unless they are longer than a minute.
+const SPRAYS: u64 = 10;
+const SPRAYED_WINDOW_MAX: Micros = Micros::from_secs(60);
+/// The time between the requests of a steady customer: five a second.
+const STEADY: Micros = Micros::from_millis(200);
+/// The time in which a customer's traffic moves to another region.
+const FAILOVER: Micros = Micros::from_secs(3);
+/// The most requests by which it then uses the rest. They are larger than usual if that takes more.
+const REST_REQUESTS_MAX: u64 = 200;
+/// The time after which regions have forgotten the rate of a customer's earlier use.
+const FORGOTTEN_AFTER: Micros = Micros::from_secs(40);
+/// The most requests during an outage.
+const OUTAGE_REQUESTS: u64 = 10;
+
+/// The requests and the fault of one customer. Times count from the start of a window.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Script {
+    /// Which customer.
+    pub customer: Customer,
+    /// In the order of their times.
+    pub requests: Vec<RecordedRequest>,
+    /// Whether a refused request is sent once more, if its `retry_after_ms` is 2 s at most.
+    pub retries: bool,
+    /// What fails in the region `home`, and from when.
+    pub fault: Option<(HomeFault, Micros)>,
+    /// The place of the customer's own region.
+    pub home: u32,
+    /// Earlier requests only prepare the customer's situation.
+    pub(super) judged_from: Micros,
+    pub(super) due: u64,
+    pub(super) cost: u64,
+    pub(super) window: Micros,
+    pub(super) windows: u64,
+}
+
+impl Script {
+    /// The script of a customer. `None` if the limit has no room for its usual request, or more than can be simulated.
+    pub fn new(customer: Customer, setting: Setting<'_>) -> Option<Self> {
+        let Setting { limit, cost, regions, home } = setting;
+        let (window, fitting) = (limit.window.usual_length(), limit.capacity() / cost);
+        let mut script = Self {
+            customer,
+            requests: Vec::new(),
+            retries: matches!(customer, Customer::Bursts | Customer::FailsOver),
+            fault: None,
+            home,
+            judged_from: Micros::ZERO,
+            due: fitting,
+            cost,
+            window,
+            windows: 1,
+        };
+        // Early in the window, and late enough for every node's clock.
+        let start = window.divided_by(10).min(Micros::from_secs(2));
+        match customer {
+            _ if fitting == 0 => return None,
+            Customer::Bursts => {
+                script.due = fitting.min(BURST_MAX);
+                script.send(home, start, IN_BURST, (0..script.due).map(|_| cost));
+            }
+            Customer::LogsIn => {
+                script.due = fitting.min(ATTEMPTS_MAX);
+                script.send(home, start, BETWEEN_ATTEMPTS, (0..script.due).map(|_| cost));
+            }
+            Customer::Sprays => {
+                let each = (SPRAY_MULTIPLE * fitting).div_ceil(regions.into()).min(BURST_MAX);
+                script.due = fitting.min(each * u64::from(regions));
+                script.windows = if window <= SPRAYED_WINDOW_MAX { SPRAYS } else { 1 };
+                for n in 0..script.windows {
+                    for region in 0..regions {
+                        script.send(
+                            region,
+                            start + window.times(n),
+                            IN_BURST,
+                            (0..each).map(|_| cost),
+                        );
+                    }
+                }
+            }
+            Customer::FailsOver => script.fail_over(start, limit.capacity(), (home + 1) % regions),
+            Customer::MeetsOutage => {
+                script.due = fitting.div_ceil(10).min(OUTAGE_REQUESTS);
+                script.fault = Some((HomeFault::FrozenStore, start));
+                script.send(home, start + STEADY, STEADY, (0..script.due).map(|_| cost));
+            }
+        }
+        script.requests.sort_by_key(|request| request.at);
+        // The cost of a simulated request has 32 bits.
+        script.requests.iter().all(|request| request.cost <= u32::MAX.into()).then_some(script)
+    }
+
+    /// The time of its last request.
+    pub fn length(&self) -> Micros {
+        Micros(self.requests.last().map_or(0, |last| last.at))
+    }
+
+    /// Adds requests with these costs. Returns the time after the last.
+    fn send(
+        &mut self,
+        region: u32,
+        mut at: Micros,
+        apart: Micros,
+        costs: impl Iterator<Item = u64>,
+    ) -> Micros {
+        for cost in costs {
+            self.requests.push(RecordedRequest { at: at.0, region, caller: 0, cost });
+            at = at + apart;
+        }
+        at
+    }
+
+    fn fail_over(&mut self, start: Micros, capacity: u64, other: u32) {
+        let (cost, window, used) = (self.cost, self.window, capacity.div_ceil(3));
+        // A third of a month's quota takes many hours. So only the last requests come at the customer's own pace.
+        let paced = (used / cost).min(window.divided_by(5).min(Micros::from_secs(30)).0 / STEADY.0);
+        let earlier = shrinking(used - paced * cost, cost);
+        let mut at = self.send(self.home, start, Micros::from_millis(20), earlier);
+        if window > FORGOTTEN_AFTER.times(10) {
+            at = at + FORGOTTEN_AFTER;
+        }
+        at = self.send(self.home, at, STEADY, (0..paced).map(|_| cost));
+        self.fault = Some((HomeFault::Cut, at));
+        at = at + FAILOVER;
+        let mut rest = capacity - used;
+        if at.times(2) > window {
+            // A short window is over by then, so the customer requests the whole of a later one.
+            (at, rest) = (window.times(at.0 / window.0 + 2) + start, capacity);
+        }
+        (self.judged_from, self.due) = (at, (rest / cost).max(1));
+        let (due, size) = (self.due, self.due.div_ceil(REST_REQUESTS_MAX));
+        let costs = (0..due).step_by(size as usize).map(|sent| size.min(due - sent) * cost);
+        let lasts = window.divided_by(3).min(Micros::from_secs(20));
+        self.send(other, at, lasts.divided_by(due.div_ceil(size)), costs);
+    }
+}
+
+/// Costs that add up to `units`, each a third of the rest. Like small requests, they leave enough for the next one.
+fn shrinking(mut units: u64, least: u64) -> impl Iterator<Item = u64> {
+    std::iter::from_fn(move || {
+        let cost = (units / 3).max(least).min(units);
+        units -= cost;
+        (cost > 0).then_some(cost)
+    })
+}

@@ -1,0 +1,45 @@
+//! Checks that wait for units from another region.
+
+use tidegate_core::{
+    check::{Decision, WAIT_MAX},
+    time::Micros,
+};
+
+use super::{Request, Simulation};
+use crate::queue::SimTime;
+
+impl Simulation<'_> {
+    /// Has a node decide a check again later, if it may wait. Returns whether it does.
+    pub(super) fn wait_for_units(
+        &mut self,
+        now: SimTime,
+        request: &Request,
+        decision: &Decision,
+    ) -> bool {
+        if request.waiter.is_none() && !decision.may_wait() {
+            return false;
+        }
+        let Some(life) = &mut self.nodes[request.node].life else { return false };
+        let mono = life.mono(now);
+        let next = match request.waiter.and_then(|place| self.waiters.remove(place as usize)) {
+            None => life.waiting.enter(decision, mono, WAIT_MAX),
+            Some(waiter) => {
+                let Some(pause) = waiter.pause(decision, mono) else {
+                    life.waiting.leave(waiter);
+                    return false;
+                };
+                Some((waiter, pause))
+            }
+        };
+        let Some((waiter, pause)) = next else { return false };
+        // Counts cannot converge while requests go on.
+        let at = now + pause.max(Micros(1));
+        if at >= self.scenario.schedule.load_end {
+            life.waiting.leave(waiter);
+            return false;
+        }
+        let waiter = Some(self.waiters.insert(waiter) as u32);
+        self.send_again(at, &Request { waiter, ..*request });
+        true
+    }
+}

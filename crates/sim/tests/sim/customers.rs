@@ -1,0 +1,90 @@
+//! What each customer gets, under every global algorithm.
+
+use std::path::Path;
+
+use tidegate_sim::{
+    customers::{Customer, Outcome, Script, Setting},
+    run,
+    scenario::Scenario,
+};
+
+const EVENTUAL: &str = "consistency = 'eventual'";
+const STRICT: &str = "consistency = 'strict'";
+const WAITING: &str = "consistency = 'strict', wait = '500ms'";
+
+/// Plays a customer under each algorithm, in each region, with one to three nodes there.
+fn play(
+    customer: Customer,
+    (quantity, window): (u64, &str),
+    mode: &str,
+    holds: impl Fn(&Outcome) -> bool,
+) {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        for home in 0..3 {
+            let text = format!(
+                "name = 'n'\nduration = '1s'\nstore.delay = '1ms'\n\
+                 topology = {{ regions = ['eu', 'us', 'ap'], nodes_per_region = {} }}\n\
+                 load = [{{ per_second = 1.0 }}]\n\
+                 policies = '''\n[[policy]]\nname = 'p'\nkey = []\nlimit = [{{ name = 'l', \
+                 quantity = {quantity}, window = '{window}', algorithm = '{algorithm}', {mode} }}]\n'''",
+                home + 1
+            );
+            let base = Scenario::parse(&text, "n", Path::new(".")).expect("a scenario");
+            let limit = base.policies.policies[0].limit(0);
+            let script = Script::new(customer, Setting { limit, cost: 1, regions: 3, home });
+            let script = script.expect("a script");
+            let report = run(&script.scenario(&base, limit, &base.loads[0]), home.into());
+            let report = report.expect("few windows");
+            assert!(report.holds(), "{algorithm}, {mode}, region {home}: {report}");
+            let outcome = script.outcome(&report.answers);
+            assert!(holds(&outcome), "{algorithm}, {mode}, region {home}: {outcome:?}");
+        }
+    }
+}
+
+fn all_at_once(outcome: &Outcome) -> bool {
+    outcome.admitted == [outcome.due] && outcome.retried == 0
+}
+
+#[test]
+fn a_burst_passes_under_strict_by_waiting_or_by_one_retry() {
+    for limit in [(60, "1m"), (100, "1h")] {
+        play(Customer::Bursts, limit, EVENTUAL, all_at_once);
+        play(Customer::Bursts, limit, WAITING, all_at_once);
+        play(Customer::Bursts, limit, STRICT, |got| got.admitted == [limit.0] && got.retried > 0);
+    }
+}
+
+#[test]
+fn every_attempt_of_a_login_passes() {
+    play(Customer::LogsIn, (5, "15m"), EVENTUAL, all_at_once);
+    play(Customer::LogsIn, (5, "15m"), STRICT, all_at_once);
+    play(Customer::LogsIn, (1, "15m"), WAITING, all_at_once);
+}
+
+#[test]
+fn a_spray_pays_only_once() {
+    for (quantity, window) in [(60, "10s"), (300, "1s")] {
+        play(Customer::Sprays, (quantity, window), EVENTUAL, |got| {
+            // Even an exact sliding window admits only about the quantity of two such sprays.
+            let is_served =
+                got.admitted[2..].windows(2).all(|two| two[0] + two[1] >= quantity * 9 / 10);
+            is_served && got.percent() <= 130.0 && got.most_after(2) <= Some(quantity * 11 / 10)
+        });
+    }
+    play(Customer::Sprays, (60, "10s"), WAITING, |got| got.most_after(0) == Some(60));
+    // A bucket refills while checks wait: here half a window more in ten. The checker proves its bound.
+    play(Customer::Sprays, (300, "1s"), WAITING, |got| got.percent() <= 105.0);
+}
+
+#[test]
+fn a_customer_who_fails_over_gets_what_is_left() {
+    play(Customer::FailsOver, (1_000_000, "30d"), EVENTUAL, all_at_once);
+    play(Customer::FailsOver, (1_000_000, "30d"), STRICT, |got| got.percent() >= 90.0);
+}
+
+#[test]
+fn a_refusal_in_an_outage_names_the_store() {
+    play(Customer::MeetsOutage, (600, "1m"), EVENTUAL, all_at_once);
+    play(Customer::MeetsOutage, (600, "1m"), WAITING, |got| got.store_refusals == got.due);
+}

@@ -1,0 +1,156 @@
+//! Plays the simulator's [customers](tidegate_sim::customers) against a real cluster.
+
+use std::{path::Path, time::Duration};
+
+use tidegate_core::{
+    policy::{Limit, PolicySet},
+    time::{ClusterTime, Micros},
+};
+use tidegate_node::clock::{self, unix_time};
+use tidegate_sim::{
+    customers::{Answer, Customer, HomeFault, Outcome, Script, Setting},
+    scenario::Scenario,
+    workload::RecordedRequest,
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{cluster::Cluster, node::NodeClient};
+
+/// The regions of the cluster.
+pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+/// The longest wait after which a customer retries.
+const RETRY_MAX: Duration = Duration::from_secs(2);
+
+/// A customer under a limit of its own.
+#[derive(Debug, Clone)]
+pub struct CustomerTrial {
+    /// The policy with its limit, as in a file.
+    pub policy: String,
+    route: String,
+    limit: Limit,
+    script: Script,
+}
+
+impl CustomerTrial {
+    /// A customer whose own region has the place `home`. `limit` has the limit's fields, separated by commas. `number`
+    /// is unique in a cluster. The requests come `delay` later than in the script, so that bursts need not collide.
+    ///
+    /// # Panics
+    ///
+    /// If the limit has a mistake.
+    pub fn new(
+        number: usize,
+        (customer, home): (Customer, u32),
+        limit: &str,
+        delay: Micros,
+    ) -> Self {
+        let route = format!("/{number}");
+        let policy = format!(
+            "[[policy]]\nname = 'p{number}'\nmatch = {{ route = '{route}' }}\nkey = ['api_key']\n\
+             limit = [{{ name = 'l', {limit} }}]\n"
+        );
+        let limit = PolicySet::parse(&policy).expect("a policy").policies[0].limit(0).clone();
+        let setting = Setting { limit: &limit, cost: 1, regions: REGIONS.len() as u32, home };
+        let mut script = Script::new(customer, setting).expect("a script");
+        script.requests.iter_mut().for_each(|request| request.at += delay.0);
+        Self { policy, route, limit, script }
+    }
+
+    /// What the customer gets in the simulator, with two nodes in each region at the distances of `--wan typical`.
+    ///
+    /// # Panics
+    ///
+    /// If a checker finds a violation.
+    pub fn simulated(&self) -> Outcome {
+        let Self { policy, route, limit, script } = self;
+        let text = format!(
+            "name = 'customer'\nduration = '1s'\nstore.delay = '1ms'\npolicies = '''\n{policy}'''\n\
+             topology = {{ regions = {REGIONS:?}, nodes_per_region = 2 }}\n\
+             load = [{{ attributes = {{ route = '{route}' }}, per_second = 1.0 }}]"
+        );
+        let base = Scenario::parse(&text, "customer", Path::new(".")).expect("a scenario");
+        let report = tidegate_sim::run(&script.scenario(&base, limit, &base.loads[0]), 1);
+        let report = report.expect("few windows");
+        assert!(report.holds(), "{report}");
+        script.outcome(&report.answers)
+    }
+
+    /// When its script can begin: at the start of a short window, and anywhere in a long one that has time left.
+    fn origin(&self) -> Instant {
+        let (window, now) = (self.limit.window, ClusterTime(clock::span(unix_time()).0));
+        let left = window.end(window.id_at(now)).since(now);
+        let is_long = window.usual_length() > Micros::from_secs(60);
+        let fits = is_long && left > self.script.length() + Micros::from_secs(10);
+        Instant::now() + if fits { Duration::ZERO } else { clock::duration(left) }
+    }
+}
+
+/// Plays customers at the same time, each under this API key. Faults last until all have finished.
+///
+/// # Panics
+///
+/// If a node answers with an error, or a store cannot be frozen.
+pub async fn play(cluster: &Cluster, trials: &[CustomerTrial], api_key: &str) -> Vec<Outcome> {
+    let (mut requests, mut fault) = (JoinSet::new(), None);
+    for (number, trial) in trials.iter().enumerate() {
+        let (script, origin) = (&trial.script, trial.origin());
+        let home = REGIONS[script.home as usize];
+        fault = fault.or(script.fault.map(|(kind, at)| (kind, home, origin + clock::duration(at))));
+        for (turn, request) in script.requests.iter().copied().enumerate() {
+            let nodes = cluster.nodes_in(REGIONS[request.region as usize]);
+            let node = nodes[turn % nodes.len()].clone();
+            let (caller, retries) = ([trial.route.clone(), api_key.into()], script.retries);
+            requests.spawn(async move {
+                sleep_until(origin + clock::duration(Micros(request.at))).await;
+                (number, send(&node, &caller, request, retries).await)
+            });
+        }
+    }
+    if let Some((kind, region, at)) = fault {
+        sleep_until(at).await;
+        match kind {
+            HomeFault::Cut => cluster.cut_off(region).await,
+            HomeFault::FrozenStore => cluster.redis(region).pause().expect("a signal"),
+        }
+    }
+    let mut answers = vec![Vec::new(); trials.len()];
+    for (number, of_request) in requests.join_all().await {
+        answers[number].extend(of_request);
+    }
+    match fault {
+        Some((HomeFault::Cut, ..)) => cluster.heal().await,
+        Some((HomeFault::FrozenStore, region, _)) => {
+            cluster.redis(region).resume().expect("a signal");
+        }
+        None => {}
+    }
+    trials.iter().zip(answers).map(|(trial, answers)| trial.script.outcome(&answers)).collect()
+}
+
+/// Sends a request, and perhaps its retry.
+async fn send(
+    node: &NodeClient,
+    [route, api_key]: &[String; 2],
+    request: RecordedRequest,
+    retries: bool,
+) -> Vec<Answer> {
+    let (sent, cost, mut answers) = (Micros(request.at), request.cost, Vec::new());
+    for is_retry in [false, true] {
+        let check = node.check(&[("route", route), ("api_key", api_key)], cost).await;
+        let (allowed, reason) = (check.allowed, check.reason.as_deref());
+        let is_explained =
+            allowed || check.remaining < Some(cost) || reason == Some("quota_elsewhere");
+        assert!(is_explained, "{check:?}");
+        let blames_store = check.degraded || reason == Some("store_closed");
+        answers.push(Answer { sent, cost, is_retry, allowed, blames_store });
+        let wait = check.retry_after_ms.map(Duration::from_millis);
+        match wait.filter(|wait| retries && !is_retry && *wait <= RETRY_MAX) {
+            Some(wait) => sleep(wait).await,
+            None => break,
+        }
+    }
+    answers
+}
