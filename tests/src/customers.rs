@@ -6,12 +6,12 @@ use tidegate_core::{
     policy::{Limit, PolicySet},
     time::{ClusterTime, Micros},
 };
-use tidegate_node::clock::{self, unix_time};
 use tidegate_sim::{
     customers::{Answer, Customer, HomeFault, Outcome, Script, Setting},
     scenario::Scenario,
     workload::RecordedRequest,
 };
+use tidegate_system::clock::{self, unix_time};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until},

@@ -11,7 +11,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use tidegate_core::ids::{CallerHasher, Secret};
-use tidegate_node::certs::SERVER_NAME;
+use tidegate_system::certs::SERVER_NAME;
 use tokio::{net::UdpSocket, time};
 
 use crate::site::SECRET;
@@ -39,7 +39,7 @@ impl RawClient {
         let pem = |path: &Path| CertificateDer::from_pem_slice(&read(path)).expect("it is PEM");
         let mut roots = RootCertStore::empty();
         roots.add(pem(ca)).expect("an authority");
-        let provider = tidegate_node::certs::crypto_provider();
+        let provider = tidegate_system::certs::crypto_provider();
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3 is there")

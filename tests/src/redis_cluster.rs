@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use redis::FromRedisValue;
 use tidegate_core::store::CallerBucket;
-use tidegate_node::store::hash_tag;
+use tidegate_store::hash_tag;
 
 use crate::{SOON, ensure, eventually, ports::BUS_BEHIND, redis_server::RedisServer};
 

@@ -11,7 +11,7 @@ use std::{
 
 use rcgen::{CertificateParams, Issuer, KeyPair, SanType};
 use tempfile::TempDir;
-use tidegate_node::certs;
+use tidegate_system::certs;
 use time::OffsetDateTime;
 
 use crate::{SOON, binary, child::Process, node::NodeClient, ports::Ports};

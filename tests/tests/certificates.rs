@@ -3,7 +3,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use tidegate_core::ids::NodeId;
-use tidegate_node::certs;
+use tidegate_system::certs;
 use tidegate_tests::{
     SOON, cluster, ensure, eventually,
     node::NodeClient,

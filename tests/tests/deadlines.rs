@@ -13,12 +13,11 @@ use tidegate_core::{
     store_guard::CallAdmissionSettings,
     time::Micros,
 };
-use tidegate_node::{
-    clock::SystemClock,
-    service::{CheckRequest, Limiter, LimiterSettings, RateLimiter as _},
-    store::{RedisSettings, RedisUrl, Store},
-    telemetry::Metrics,
+use tidegate_limiter::{
+    CheckRequest, Limiter, LimiterSettings, RateLimiter as _, telemetry::Metrics,
 };
+use tidegate_store::{RedisSettings, RedisUrl, Store};
+use tidegate_system::clock::SystemClock;
 use tidegate_tests::{SOON, ensure, eventually, redis_server::RedisServer};
 use tokio::time::{self, Instant};
 

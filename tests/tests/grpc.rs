@@ -314,7 +314,7 @@ async fn with_an_authority_only_its_clients_are_served() {
         serve(&site, "cert = 'both.pem'\nkey = 'both.key'\nclient_ca = 'both.pem'", MEMORY).await;
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
-    let builder = ClientConfig::builder_with_provider(tidegate_node::certs::crypto_provider());
+    let builder = ClientConfig::builder_with_provider(tidegate_system::certs::crypto_provider());
     let builder =
         builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());

@@ -17,6 +17,7 @@ mod customers;
 mod deadlines;
 mod dev;
 mod drain;
+mod embedded;
 mod gateways;
 mod global_algorithms;
 mod grpc;

@@ -140,7 +140,7 @@ impl World {
         within: Duration,
     ) -> Result<RateLimitResponse, Status> {
         let (chain, key) = self.key_pair(client);
-        let config = ClientConfig::builder_with_provider(tidegate_node::certs::crypto_provider());
+        let config = ClientConfig::builder_with_provider(tidegate_system::certs::crypto_provider());
         let config = config
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -168,7 +168,7 @@ impl World {
 
     /// Accepts the next xDS client, which must have a certificate, and reads its subscription.
     async fn subscriber(&self) -> Subscriber {
-        let provider = tidegate_node::certs::crypto_provider();
+        let provider = tidegate_system::certs::crypto_provider();
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone()).build();
         let config =

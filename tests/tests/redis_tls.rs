@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
-use tidegate_node::certs;
+use tidegate_system::certs;
 use tidegate_tests::{
     SOON, ensure, eventually,
     ports::RedisPort,

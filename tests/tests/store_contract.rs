@@ -14,10 +14,10 @@ use tidegate_core::{
     store_guard::{CallAdmissionSettings, StoreFailure},
     time::{Micros, StoreTime, WindowId},
 };
-use tidegate_node::{
-    clock::SystemClock,
-    store::{MemoryStore, RedisSettings, RedisUrl, Store, StoreError, UnsafeForRights, hash_tag},
+use tidegate_store::{
+    MemoryStore, RedisSettings, RedisUrl, Store, StoreError, UnsafeForRights, hash_tag,
 };
+use tidegate_system::clock::SystemClock;
 use tidegate_tests::{
     ensure, eventually,
     forwarder::Forwarder,

@@ -19,7 +19,7 @@ use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
 use ring::hmac;
 use serde_json::Value;
-use tidegate_node::clock::unix_time;
+use tidegate_system::clock::unix_time;
 use tidegate_tests::{
     SOON, ensure, eventually,
     http::HttpClient,

@@ -26,7 +26,8 @@ use tidegate_core::{
     ids::{Boot, NodeId, Secret, Session},
     policy::PolicySet,
 };
-use tidegate_node::{clock::SystemClock, guard::Mutexes, store::MemoryStore};
+use tidegate_store::MemoryStore;
+use tidegate_system::{clock::SystemClock, guard::Mutexes};
 
 type Failed = Box<dyn Error + Send + Sync>;
 

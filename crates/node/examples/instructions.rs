@@ -20,17 +20,16 @@ use tidegate_core::{
     policy::PolicySet,
     time::Micros,
 };
+use tidegate_limiter::{Limiter, LimiterSettings, telemetry::Metrics};
+use tidegate_listener::Connections;
 use tidegate_node::{
-    api::{
-        http::{self, Api, Gateway},
-        listener::Connections,
-    },
-    clock::{self, SystemClock},
+    api::http::{self, Api, Gateway},
     config::IdentityConfig,
+};
+use tidegate_store::{MemoryStore, Store};
+use tidegate_system::{
+    clock::{self, SystemClock},
     guard::Mutexes,
-    service::{Limiter, LimiterSettings},
-    store::{MemoryStore, Store},
-    telemetry::Metrics,
 };
 use tokio::{net::TcpListener, runtime, sync::oneshot};
 

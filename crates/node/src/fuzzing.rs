@@ -6,6 +6,7 @@
 use std::sync::LazyLock;
 
 use rand::{SeedableRng, rngs::StdRng};
+use tidegate_cluster::{membership, transport};
 use tidegate_core::{
     Hello,
     engine::{Engine, EngineSettings, StoreAnswer, StoreCall, StoreRequest},
@@ -16,18 +17,20 @@ use tidegate_core::{
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
+use tidegate_system::certs;
 
-use crate::{api, certs, config::NodeConfig, membership, store, transport};
+use crate::{api, config::NodeConfig};
 
 /// A name, which is also that of its corpus, and the function to run.
 pub type FuzzTarget = (&'static str, fn(&[u8]));
 
 /// All of them.
-pub const TARGETS: [FuzzTarget; 10] = [
+pub const TARGETS: [FuzzTarget; 11] = [
     ("frame", frame),
     ("hello", hello),
     ("gossip", gossip),
     ("certificate", certificate),
+    ("request", request),
     ("check_body", check_body),
     ("batch_body", batch_body),
     ("query", query),
@@ -118,6 +121,11 @@ pub fn certificate(bytes: &[u8]) {
     }
 }
 
+/// A request in HTTP/1, for the parser of the fast path.
+pub fn request(bytes: &[u8]) {
+    tidegate_listener::request::fuzz(bytes);
+}
+
 /// The body of `POST /v1/check`.
 pub fn check_body(bytes: &[u8]) {
     api::http::fuzz_check(bytes);
@@ -173,7 +181,7 @@ pub fn config(bytes: &[u8]) {
 
 /// The answer of Redis to a step.
 pub fn store_reply(bytes: &[u8]) {
-    store::fuzz_reply(bytes);
+    tidegate_store::fuzz_reply(bytes);
 }
 
 #[cfg(test)]

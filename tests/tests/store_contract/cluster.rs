@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidegate_core::store::{Idempotency, RequestId};
-use tidegate_node::store::StoreAccess;
+use tidegate_store::StoreAccess;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;

@@ -1,11 +1,10 @@
 //! The protocols that a node speaks to callers and operators.
 //!
-//! [`http`] and [`grpc`] translate between their protocol and the [`service`](crate::service) that decides.
-//! [`admin`] has the endpoints for operators. All are served by a [`listener`].
+//! [`http`] and [`grpc`] translate between their protocol and the [limiter](tidegate_limiter) that decides.
+//! [`admin`] has the endpoints for operators. All are served by [`tidegate_listener`].
 
 pub mod admin;
 pub mod grpc;
 pub mod http;
-pub mod listener;
 pub(crate) mod ratelimit;
 pub mod webhook;

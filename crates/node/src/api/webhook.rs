@@ -10,12 +10,11 @@ use axum::{
     routing::{get, post},
 };
 use serde_json::json;
-
-use super::listener::{
+use tidegate_listener::{
     Connections, HttpService, Listener, body, connections, method_not_allowed, not_found,
     problem::HttpProblem, response,
 };
-use crate::webhook::{Admission, Sender, WebhookError, Webhooks};
+use tidegate_webhook::{Admission, Sender, WebhookError, Webhooks};
 
 /// Seconds after which a sender should repeat a delivery that was not taken.
 const REPEAT_AFTER: &str = "60";

@@ -128,7 +128,7 @@ pub(crate) struct Check {
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     pub(crate) url: String,
     /// The cost of the request.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_node::service::bounds::COST_MAX))]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_limiter::bounds::COST_MAX))]
     pub(crate) cost: u64,
     #[command(flatten)]
     pub(crate) tls: TlsFiles,

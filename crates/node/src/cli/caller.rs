@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use tidegate_node::clock;
+use tidegate_system::clock;
 
 use super::{
     arguments::{Reset, Usage},

@@ -1,10 +1,8 @@
 //! `tidegate policy canary`: shows or steers the release of new policies.
 
 use hyper::Method;
-use tidegate_node::{
-    api::admin::{CanaryState, PolicyStatus, VersionView},
-    clock,
-};
+use tidegate_node::api::admin::{CanaryState, PolicyStatus, VersionView};
+use tidegate_system::clock;
 
 use super::{
     arguments::{CanaryAction, CanaryArguments},

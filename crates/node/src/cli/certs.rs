@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tidegate_core::{ids::NodeId, time::Micros};
-use tidegate_node::certs;
+use tidegate_system::certs;
 
 use super::{exit::CliError, print_error};
 

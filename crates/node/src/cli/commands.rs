@@ -6,8 +6,8 @@ use std::{
 };
 
 use hyper::Method;
+use tidegate_listener::runtime_builder;
 use tidegate_node::{
-    api::listener::runtime_builder,
     config::NodeConfig,
     server::{Options, Server, ServerError, WanLinks, check_files},
     telemetry::{self, TraceSettings},
@@ -124,7 +124,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
 
 pub(super) fn stopped_by(error: ServerError) -> CliError {
     match error {
-        ServerError::Broken(_) => CliError::broken(error),
+        _ if error.is_broken() => CliError::broken(error),
         // An operator must change the configuration.
         _ => CliError::usage(error),
     }

@@ -3,70 +3,39 @@
 
 use std::{
     env::{self, VarError},
-    fmt, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use axum::http::StatusCode;
 use jsonwebtoken::Algorithm;
-use rustls::pki_types::ServerName;
-use tidegate_core::{
-    breaker,
-    ids::{NodeId, RegionName, Secret},
-    policy::{DescriptorSettings, IpNetwork},
-    rights::Regions,
-};
+use tidegate_core::policy::{DescriptorSettings, IpNetwork};
+use tidegate_limiter::config::{ConfigError, LimiterConfig, Variables, load_file, raw::parse};
+use tidegate_listener::{ListenAddress, ListenTls};
+use tidegate_system::secret::BearerToken;
+use tidegate_webhook::WebhookConfig;
 
-use crate::store::RedisUrl;
 pub use policies::{
     CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
 };
-pub use problem::{ConfigError, ConfigProblem};
-pub use secret::BearerToken;
-pub use timeouts::{DefaultTimeouts, ROUND_TRIP_MAX, Timeouts};
-use variables::Variables;
-pub use webhook::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
 
 mod policies;
-mod problem;
 pub mod ratelimit;
 mod raw;
 mod resolve;
-mod secret;
 #[cfg(test)]
 mod tests;
-mod timeouts;
-mod variables;
-mod webhook;
-
-/// The address that requests over a Unix socket seem to come from.
-pub const UNIX_PEER: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-
-/// The longest configuration file, in bytes.
-pub const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The settings that a node runs with. Paths are absolute, or relative to the working directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// The node's region and name.
-    pub id: NodeId,
+    /// Its name, its store and its cluster.
+    pub limiter: LimiterConfig,
     /// The source of policies; without one every request passes, unmatched.
     pub policies: Option<PolicyConfig>,
-    /// The most accounts of `strict` and `bounded` limits in memory: one for each caller, limit and live window. 1,000
-    /// to 100,000,000.
-    pub counts_max: usize,
     /// The addresses that it listens on.
     pub listen: ListenConfig,
-    /// Its region's store.
-    pub store: StoreBackend,
-    /// The timeouts that follow the round trip to Redis.
-    pub default_timeouts: DefaultTimeouts,
-    /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
-    pub remember: Duration,
-    /// How it connects to other nodes; `None` for a single region without peers.
-    pub cluster: Option<ClusterConfig>,
     /// How it reads requests that gateways pass on.
     pub identity: IdentityConfig,
     /// How it answers Envoy's rate-limit service by descriptors.
@@ -115,8 +84,6 @@ pub struct ListenConfig {
     pub admin: SocketAddr,
     /// Client connections that may be open at a time: 1 to 1,000,000.
     pub connections_max: usize,
-    /// How long a check may wait for the store: 1 ms to 10 s.
-    pub deadline: Duration,
     /// Whether `/healthz` and `/readyz` are also on `http`.
     pub health: bool,
     /// How long a node still answers checks after SIGTERM, so that clients can connect to others: 0 to 10 m.
@@ -129,183 +96,11 @@ pub struct ListenConfig {
     pub token: Option<BearerToken>,
 }
 
-/// Where clients send checks.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ListenAddress {
-    /// An IP address. With port 0 the system chooses one.
-    Tcp(SocketAddr),
-    /// The path of a Unix socket, for clients on the same machine.
-    Unix(PathBuf),
-}
-
-impl From<SocketAddr> for ListenAddress {
-    fn from(address: SocketAddr) -> Self {
-        Self::Tcp(address)
-    }
-}
-
-/// As in the configuration: `127.0.0.1:8080` or `unix:/run/tidegate/http.sock`.
-impl fmt::Display for ListenAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(address) => address.fmt(f),
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-        }
-    }
-}
-
-/// Files (PEM) for TLS with clients and operators.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListenTls {
-    /// The certificate, followed by those between it and an authority that clients trust.
-    pub cert: PathBuf,
-    /// Its key.
-    pub key: PathBuf,
-    /// The authorities of the clients' certificates; `None`: clients need none.
-    pub client_ca: Option<PathBuf>,
-    /// The name that a client's certificate must have; `None`: any.
-    pub client_name: Option<ServerName<'static>>,
-    /// Whether the addresses for HTTP stay without TLS.
-    pub grpc_only: bool,
-}
-
-impl ListenTls {
-    /// TLS on all addresses, for all clients of `client_ca`.
-    pub const fn new(cert: PathBuf, key: PathBuf, client_ca: Option<PathBuf>) -> Self {
-        Self { cert, key, client_ca, client_name: None, grpc_only: false }
-    }
-}
-
-/// The regional store.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoreBackend {
-    /// In the process, for a region of one node.
-    Memory(MemoryStoreConfig),
-    /// In Redis, shared by the nodes of a region.
-    Redis(Box<RedisConfig>),
-}
-
-/// Settings of the store in the process' own memory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemoryStoreConfig {
-    /// Records in the store, at most: 64 to 100,000,000.
-    pub records_max: usize,
-    /// Where the records are saved for restarts; `None`: nowhere.
-    pub snapshot: Option<SnapshotConfig>,
-}
-
-/// The snapshots of the memory store.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotConfig {
-    /// The file.
-    pub path: PathBuf,
-    /// How often it is written: 1 s to 1 h.
-    pub every: Duration,
-}
-
-/// A Redis server as regional store.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RedisConfig {
-    /// Where it is.
-    pub url: RedisUrl,
-    /// TLS settings; `None`: plain text.
-    pub tls: Option<RedisTls>,
-    /// The timeout of a call: 1 ms to 5 s.
-    pub timeout: Duration,
-    /// The prefix of all its keys: 1 to 32 of `A-Z`, `a-z`, `0-9`, `_`, `-`.
-    pub namespace: String,
-    /// Calls that may wait for it at a time, at most: 1 to 65,536.
-    pub calls_max: u32,
-    /// The fence: how long a server that another has replaced can go on without noticing. 0 to 1 h.
-    pub fence: Duration,
-    /// When the circuit breaker opens, since the store fails or is slow.
-    pub breaker: breaker::BreakerSettings,
-    /// Whether `strict` and `bounded` limits need settings of the server that a node can verify.
-    pub trust: StoreTrust,
-}
-
-/// `store.trust`: what `strict` and `bounded` limits need of a Redis server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreTrust {
-    /// The server must show that it evicts nothing, and writes nothing without its replicas.
-    Verified,
-    /// The operator accepts that an eviction or a failover can make these limits go over.
-    Assumed,
-}
-
-impl StoreBackend {
-    /// Whether `store.trust` is `assumed`.
-    pub fn is_trust_assumed(&self) -> bool {
-        matches!(self, Self::Redis(redis) if redis.trust == StoreTrust::Assumed)
-    }
-}
-
-/// Certificate files (PEM) for TLS with a Redis server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RedisTls {
-    /// The certificate authorities of the server, or its own certificate; `None`: the system's.
-    pub ca: Option<PathBuf>,
-    /// The node's certificate and its key, if the server requires one.
-    pub client: Option<(PathBuf, PathBuf)>,
-    /// The name that the certificates of servers must have; `None`: their host.
-    pub name: Option<ServerName<'static>>,
-}
-
 /// Removes user and password from a URL, to show it.
 pub fn without_credentials(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("redis", url));
     let server = rest.rsplit_once('@').map_or(rest, |(_, server)| server);
     format!("{scheme}://{server}")
-}
-
-/// How nodes find and authenticate each other.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterConfig {
-    /// Where it listens (UDP).
-    pub listen: SocketAddr,
-    /// The address that peers dial. A name is looked up at the start.
-    pub advertise: NodeAddress,
-    /// Peers to begin with; its own address among them is harmless.
-    pub seeds: Vec<NodeAddress>,
-    /// The certificate of the authority that signs all nodes, PEM.
-    pub ca: PathBuf,
-    /// The node's certificate, PEM.
-    pub cert: PathBuf,
-    /// The key of that certificate, PEM.
-    pub key: PathBuf,
-    /// The secret that hashes callers; the same on all nodes of all regions.
-    pub secret: Secret,
-    /// The gossip interval, at which changes are replicated: 10 ms to 10 s.
-    pub gossip: Duration,
-    /// How far the store's clock may be from those of other regions before the node warns: 10 ms to 1 h.
-    pub clock_error: Duration,
-    /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
-    pub reclaim_after: Duration,
-    /// All regions that share limits under rights, with their weights; without them there are no such limits.
-    pub regions: Option<Regions>,
-    /// The names of these regions, and of those that they have replaced.
-    pub region_names: Vec<RegionName>,
-    /// Whether running windows are opened after a region has lost its store together with all nodes that had spent
-    /// rights.
-    pub opens_unproven: bool,
-}
-
-/// Where a node can be dialled.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeAddress {
-    /// An IP address and port.
-    Address(SocketAddr),
-    /// `name:port`; a name may have several addresses, and others later.
-    Name(String),
-}
-
-impl fmt::Display for NodeAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => address.fmt(f),
-            Self::Name(name) => f.write_str(name),
-        }
-    }
 }
 
 /// How a node reads requests that gateways pass on: who sent them, and for what.
@@ -407,11 +202,10 @@ impl NodeConfig {
     /// Reads a configuration file. Without one: one region, memory store, and addresses of this
     /// machine only.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
-        let Some(file) = file else { return Self::parse("", Path::new("")) };
-        read(file)
-            .map_err(|error| ConfigError::whole(format!("cannot be read: {error}")))
-            .and_then(|text| Self::parse(&text, file.parent().unwrap_or(Path::new(""))))
-            .map_err(|error| error.in_file(file))
+        match file {
+            Some(file) => load_file(file, Self::parse),
+            None => Self::parse("", Path::new("")),
+        }
     }
 
     /// Reads the text of a configuration file whose paths are relative to `directory`.
@@ -426,19 +220,8 @@ impl NodeConfig {
         look_up: &dyn Fn(&str) -> Result<String, VarError>,
     ) -> Result<Self, ConfigError> {
         let mut variables = Variables::new(look_up);
-        let raw = raw::parse(text, &mut variables);
+        let raw = parse(text, &mut variables);
         let config = raw.and_then(|raw| resolve::config(&raw, text, directory));
         config.map_err(|error| variables.hide(error))
     }
-}
-
-/// Reads a file, unless it is too long.
-fn read(file: &Path) -> io::Result<String> {
-    use io::Read;
-    let mut text = String::new();
-    std::fs::File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
-    }
-    Ok(text)
 }

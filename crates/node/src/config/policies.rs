@@ -3,9 +3,8 @@
 use std::{fmt, path::PathBuf, time::Duration};
 
 use axum::http::uri::Authority;
+use tidegate_system::client_tls::ClientTls;
 use tokio_postgres::config::Host;
-
-use crate::client_tls::ClientTls;
 
 /// The settings in `[policies]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,13 +5,8 @@
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, de};
-use tidegate_core::policy::too_deep;
-use toml::{Deserializer, Spanned, de::DeTable};
-
-use super::{ConfigError, ConfigProblem, variables::Variables};
-
-/// Text with its position.
-pub(super) type SpannedText = Spanned<String>;
+use tidegate_limiter::config::raw::{ClusterTable, LimiterTables, SpannedText, StoreTable};
+use toml::Spanned;
 
 // Neither this nor the store may have `Debug`: the URL may hold a password.
 #[derive(Default, Deserialize)]
@@ -31,6 +26,13 @@ pub(super) struct ConfigFile {
     #[serde(default)]
     pub(super) envoy: EnvoyTable,
     pub(super) webhook: Option<Spanned<WebhookTable>>,
+}
+
+impl ConfigFile {
+    pub(super) fn limiter(&self) -> LimiterTables<'_> {
+        let Self { region, node, counts_max, listen, store, cluster, .. } = self;
+        LimiterTables { region, node, counts_max, deadline: &listen.deadline, store, cluster }
+    }
 }
 
 #[derive(Deserialize)]
@@ -155,67 +157,6 @@ pub(super) struct ListenTable {
     pub(super) token_file: Option<SpannedText>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct StoreTable {
-    pub(super) kind: Option<SpannedText>,
-    pub(super) url: Option<SpannedText>,
-    pub(super) url_file: Option<SpannedText>,
-    pub(super) password_file: Option<SpannedText>,
-    pub(super) sentinel_password_file: Option<SpannedText>,
-    pub(super) tls_name: Option<SpannedText>,
-    pub(super) ca: Option<SpannedText>,
-    pub(super) cert: Option<SpannedText>,
-    pub(super) key: Option<SpannedText>,
-    pub(super) timeout: Option<SpannedText>,
-    pub(super) remember: Option<SpannedText>,
-    pub(super) namespace: Option<SpannedText>,
-    pub(super) calls_max: Option<Spanned<u64>>,
-    pub(super) fence: Option<SpannedText>,
-    pub(super) trust: Option<SpannedText>,
-    pub(super) records_max: Option<Spanned<u64>>,
-    pub(super) snapshot: Option<SpannedText>,
-    pub(super) snapshot_every: Option<SpannedText>,
-    pub(super) breaker: Option<Spanned<BreakerTable>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct BreakerTable {
-    pub(super) failures: Option<Spanned<u64>>,
-    pub(super) p95: Option<SpannedText>,
-    pub(super) calls_min: Option<Spanned<u64>>,
-    pub(super) in_a_row: Option<Spanned<u64>>,
-    pub(super) window: Option<SpannedText>,
-    pub(super) backoff: Option<SpannedText>,
-    pub(super) backoff_max: Option<SpannedText>,
-    pub(super) probes: Option<Spanned<u64>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ClusterTable {
-    pub(super) listen: Option<SpannedText>,
-    pub(super) advertise: Option<SpannedText>,
-    #[serde(default)]
-    pub(super) seeds: Vec<SpannedText>,
-    pub(super) ca: Option<SpannedText>,
-    pub(super) cert: Option<SpannedText>,
-    pub(super) key: Option<SpannedText>,
-    pub(super) secret_file: Option<SpannedText>,
-    pub(super) gossip: Option<SpannedText>,
-    pub(super) clock_error: Option<SpannedText>,
-    pub(super) reclaim_after: Option<SpannedText>,
-    pub(super) regions: Option<Spanned<BTreeMap<String, u32>>>,
-    pub(super) config_epoch: Option<Spanned<u64>>,
-    pub(super) config_effective: Option<Spanned<u64>>,
-    pub(super) regions_before: Option<Spanned<BTreeMap<String, u32>>>,
-    pub(super) regions_gone: Option<Spanned<Vec<String>>>,
-    /// No longer a setting.
-    pub(super) founded: Option<Spanned<u64>>,
-    pub(super) unproven: Option<SpannedText>,
-}
-
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct IdentityTable {
@@ -247,25 +188,4 @@ pub(super) struct JwtTable {
     /// Claims by attribute.
     #[serde(default)]
     pub(super) claims: BTreeMap<String, SpannedText>,
-}
-
-/// Parses the text of a configuration, and replaces its variables. One that is not TOML, or has unknown fields or other
-/// types, has one problem only.
-pub(super) fn parse(text: &str, variables: &mut Variables<'_>) -> Result<ConfigFile, ConfigError> {
-    if let Some(at) = too_deep(text) {
-        return Err(ConfigProblem::at(text, Some(at..at), "", "nests too deeply").into());
-    }
-    let wrong = |error: toml::de::Error| {
-        let mut message = error.message().replace('\n', " ");
-        if message.starts_with("invalid type: map, expected a string") {
-            message.push_str(r#"; a name with a dot needs quotes, as in [envoy.domain."a.b"]"#);
-        }
-        ConfigError::from(ConfigProblem::at(text, error.span(), "", message))
-    };
-    let mut table = DeTable::parse(text).map_err(wrong)?;
-    let problems = variables.replace(text, table.get_mut());
-    if !problems.is_empty() {
-        return Err(ConfigError { file: None, problems });
-    }
-    ConfigFile::deserialize(Deserializer::from(table)).map_err(wrong)
 }

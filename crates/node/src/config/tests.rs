@@ -4,10 +4,17 @@ use std::fs;
 
 use tempfile::TempDir;
 use tidegate_core::{
-    ids::{ConfigEpoch, RegionName, RegionNumber},
+    breaker,
+    ids::{ConfigEpoch, NodeId, RegionName, RegionNumber, Secret},
     rights::{RegionWeights, Regions},
     time::{ClusterTime, Micros},
 };
+use tidegate_limiter::config::{
+    ClusterConfig, ConfigProblem, DefaultTimeouts, FILE_BYTES_MAX, MemoryStoreConfig, NodeAddress,
+    RedisConfig, RedisTls, SnapshotConfig, StoreBackend, StoreTrust,
+};
+use tidegate_listener::UNIX_PEER;
+use tidegate_store::RedisUrl;
 
 use super::*;
 
@@ -67,61 +74,63 @@ fn the_example_says_what_it_shows() {
     let path = |name| directory.path().join(name);
     fs::write(path("node.toml"), EXAMPLE).expect("written");
     let config = NodeConfig::load(Some(&path("node.toml"))).expect("the example is right");
-    let cluster = config.cluster.clone().expect("the example has a cluster");
+    let cluster = config.limiter.cluster.clone().expect("the example has a cluster");
     let expected = NodeConfig {
+        limiter: LimiterConfig {
+            id: NodeId::new("eu", "eu-0").expect("names"),
+            counts_max: 4_000_000,
+            default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
+            store: StoreBackend::Redis(Box::new(RedisConfig {
+                url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
+                tls: None,
+                timeout: Duration::from_millis(30),
+                namespace: "tidegate".into(),
+                calls_max: 8_192,
+                fence: Duration::from_secs(10),
+                breaker: breaker::BreakerSettings::default(),
+                trust: StoreTrust::Verified,
+            })),
+            remember: Duration::from_secs(3_600),
+            cluster: Some(ClusterConfig {
+                listen: address("127.0.0.1:7946"),
+                advertise: NodeAddress::Address(address("127.0.0.1:7946")),
+                seeds: vec![NodeAddress::Address(address("127.0.0.1:7956"))],
+                ca: path("ca.pem"),
+                cert: path("node.pem"),
+                key: path("node.key"),
+                secret: cluster.secret,
+                gossip: Duration::from_millis(50),
+                clock_error: Duration::from_millis(500),
+                reclaim_after: Duration::from_secs(30),
+                regions: Some(Regions::first(
+                    RegionWeights::even(
+                        &["eu", "us", "ap"]
+                            .map(|name| RegionNumber::of(&RegionName::new(name).expect("a name"))),
+                    )
+                    .expect("three regions"),
+                )),
+                region_names: ["ap", "eu", "us"]
+                    .map(|name| RegionName::new(name).expect("a name"))
+                    .into(),
+                opens_unproven: false,
+            }),
+            deadline: Duration::from_millis(100),
+        },
         envoy: EnvoyConfig::default(),
         webhook: None,
-        id: NodeId::new("eu", "eu-0").expect("names"),
         policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
-        counts_max: 4_000_000,
-        default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),
             grpc: None,
             grpc_connection_age: Duration::from_secs(300),
             admin: address("127.0.0.1:9090"),
             connections_max: 10_000,
-            deadline: Duration::from_millis(100),
             health: false,
             drain: Duration::from_secs(5),
             tls: None,
             admin_token: None,
             token: None,
         },
-        store: StoreBackend::Redis(Box::new(RedisConfig {
-            url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
-            tls: None,
-            timeout: Duration::from_millis(30),
-            namespace: "tidegate".into(),
-            calls_max: 8_192,
-            fence: Duration::from_secs(10),
-            breaker: breaker::BreakerSettings::default(),
-            trust: StoreTrust::Verified,
-        })),
-        remember: Duration::from_secs(3_600),
-        cluster: Some(ClusterConfig {
-            listen: address("127.0.0.1:7946"),
-            advertise: NodeAddress::Address(address("127.0.0.1:7946")),
-            seeds: vec![NodeAddress::Address(address("127.0.0.1:7956"))],
-            ca: path("ca.pem"),
-            cert: path("node.pem"),
-            key: path("node.key"),
-            secret: cluster.secret,
-            gossip: Duration::from_millis(50),
-            clock_error: Duration::from_millis(500),
-            reclaim_after: Duration::from_secs(30),
-            regions: Some(Regions::first(
-                RegionWeights::even(
-                    &["eu", "us", "ap"]
-                        .map(|name| RegionNumber::of(&RegionName::new(name).expect("a name"))),
-                )
-                .expect("three regions"),
-            )),
-            region_names: ["ap", "eu", "us"]
-                .map(|name| RegionName::new(name).expect("a name"))
-                .into(),
-            opens_unproven: false,
-        }),
         identity: IdentityConfig {
             trusted_proxies: ["127.0.0.0/8", "::1/128"]
                 .map(|text| text.parse().expect(text))
@@ -163,14 +172,18 @@ fn the_example_names_the_defaults() {
         tried += example.lines().count() - lines.len();
         let config = parse(&lines.join("\n")).expect(field);
         assert_eq!(
-            (config.listen, config.store),
-            (full.listen.clone(), full.store.clone()),
+            (config.listen, config.limiter.store),
+            (full.listen.clone(), full.limiter.store.clone()),
             "{field}"
         );
         let cluster = |config: Option<ClusterConfig>| {
             config.map(|c| (c.advertise, c.gossip, c.clock_error, c.reclaim_after))
         };
-        assert_eq!(cluster(config.cluster), cluster(full.cluster.clone()), "{field}");
+        assert_eq!(
+            cluster(config.limiter.cluster),
+            cluster(full.limiter.cluster.clone()),
+            "{field}"
+        );
     }
     assert_eq!(tried, 22);
 }
@@ -179,28 +192,33 @@ fn the_example_names_the_defaults() {
 fn without_a_file_a_node_is_alone_on_its_machine() {
     let config = NodeConfig::load(None).expect("the defaults are right");
     let expected = NodeConfig {
+        limiter: LimiterConfig {
+            id: NodeId::new("local", "local-0").expect("names"),
+            counts_max: 4_000_000,
+            default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
+            store: StoreBackend::Memory(MemoryStoreConfig {
+                records_max: 4_000_000,
+                snapshot: None,
+            }),
+            remember: Duration::from_secs(3_600),
+            cluster: None,
+            deadline: Duration::from_millis(100),
+        },
         envoy: EnvoyConfig::default(),
         webhook: None,
-        id: NodeId::new("local", "local-0").expect("names"),
         policies: None,
-        counts_max: 4_000_000,
-        default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
         listen: ListenConfig {
             http: address("127.0.0.1:8080").into(),
             grpc: None,
             grpc_connection_age: Duration::from_secs(300),
             admin: address("127.0.0.1:9090"),
             connections_max: 10_000,
-            deadline: Duration::from_millis(100),
             health: false,
             drain: Duration::from_secs(5),
             tls: None,
             admin_token: None,
             token: None,
         },
-        store: StoreBackend::Memory(MemoryStoreConfig { records_max: 4_000_000, snapshot: None }),
-        remember: Duration::from_secs(3_600),
-        cluster: None,
         identity: IdentityConfig::default(),
     };
     assert_eq!(config, expected);
@@ -208,7 +226,7 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
 
 #[test]
 fn a_region_names_its_node() {
-    assert_eq!(parse("region = \"eu\"").expect("right").id.to_string(), "eu/eu-0");
+    assert_eq!(parse("region = \"eu\"").expect("right").limiter.id.to_string(), "eu/eu-0");
     assert!(problem("region = \"e u\"").starts_with("1: field \"region\": `e u` is not a name"));
     assert!(problem("\nnode = \"\"").starts_with("2: field \"node\": `` is not a name"));
     let long = format!("region = \"{}\"", "x".repeat(63));
@@ -234,7 +252,7 @@ fn regions_that_change_say_what_they_take_the_place_of() {
         &[number("ap")],
         ClusterTime(1_798_761_600_000_000),
     );
-    assert_eq!(config.cluster.expect("a cluster").regions, Some(expected));
+    assert_eq!(config.limiter.cluster.expect("a cluster").regions, Some(expected));
     // A region that leaves is no longer among those that are.
     let leaves = change.replace("regions = { eu = 3, us = 1 }", "regions = { us = 1 }");
     assert!(parse(&with(&leaves)).is_ok());
@@ -392,7 +410,7 @@ fn a_store_may_not_take_longer_than_a_check() {
         format!("[listen]\n{listen}\n[store]\nkind = \"redis\"\nurl = \"redis://x/0\"\n{store}")
     };
     let deadline =
-        |text: &str| parse(text).map(|config| config.listen.deadline.as_millis()).expect("right");
+        |text: &str| parse(text).map(|config| config.limiter.deadline.as_millis()).expect("right");
     assert_eq!(deadline(&with("", "timeout = \"100ms\"")), 100);
     assert_eq!(deadline(&with("deadline = \"2s\"", "timeout = \"1s\"")), 2_000);
     let expected =
@@ -454,10 +472,11 @@ fn the_number_of_connections_is_bounded_both_ways() {
 
 #[test]
 fn the_memory_store_may_have_a_snapshot() {
-    let snapshot = |text: &str| match parse(&format!("[store]\n{text}")).expect("right").store {
-        StoreBackend::Memory(memory) => memory.snapshot,
-        other => panic!("{other:?}"),
-    };
+    let snapshot =
+        |text: &str| match parse(&format!("[store]\n{text}")).expect("right").limiter.store {
+            StoreBackend::Memory(memory) => memory.snapshot,
+            other => panic!("{other:?}"),
+        };
     assert_eq!(snapshot("kind = \"memory\""), None);
     for (more, secs) in [("", 10), ("\nsnapshot_every = \"1m\"", 60)] {
         let found = snapshot(&format!("snapshot = \"/var/counts\"{more}"));
@@ -509,7 +528,7 @@ fn each_store_has_bounds_of_its_own() {
         let problem = problem(text);
         assert!(problem.starts_with(wanted), "{problem}");
     }
-    let memory = parse("[store]\nrecords_max = 64").expect("right").store;
+    let memory = parse("[store]\nrecords_max = 64").expect("right").limiter.store;
     assert_eq!(memory, StoreBackend::Memory(MemoryStoreConfig { records_max: 64, snapshot: None }));
 }
 
@@ -536,7 +555,9 @@ fn a_breaker_is_set_within_ranges_that_fit_together() {
         assert!(problem.starts_with("5: field \"") && problem.contains(wanted), "{problem}");
     }
     let config = parse(&with("p95 = \"off\"\nbackoff = \"10s\"\nbackoff_max = \"10s\""));
-    let StoreBackend::Redis(redis) = config.expect("right").store else { panic!("a Redis store") };
+    let StoreBackend::Redis(redis) = config.expect("right").limiter.store else {
+        panic!("a Redis store")
+    };
     assert_eq!((redis.breaker.p95, redis.breaker.backoff), (None, Micros::from_secs(10)));
 }
 
@@ -545,7 +566,7 @@ fn redis_is_spoken_to_by_certificates_if_its_url_says_so() {
     let with =
         |url: &str, more: &str| format!("[store]\nkind = \"redis\"\nurl = \"{url}\"\n{more}");
     let path = |name: &str| directory().path().join(name).file_name().map(ToOwned::to_owned);
-    let tls = |more: &str| match parse(&with("rediss://x", more)).expect("right").store {
+    let tls = |more: &str| match parse(&with("rediss://x", more)).expect("right").limiter.store {
         StoreBackend::Redis(redis) => redis.tls.expect("by certificates"),
         StoreBackend::Memory(_) => panic!("a Redis store"),
     };
@@ -621,7 +642,7 @@ fn redis_is_one_server() {
 fn a_password_is_not_shown() {
     let text = "[store]\nkind = \"redis\"\nurl = \"redis://me:hunter2@10.0.0.1:6379/0\"";
     let config = parse(text).expect("right");
-    let StoreBackend::Redis(redis) = &config.store else { panic!("a Redis store") };
+    let StoreBackend::Redis(redis) = &config.limiter.store else { panic!("a Redis store") };
     assert_eq!(Ok(&redis.url), RedisUrl::parse("redis://me:hunter2@10.0.0.1:6379/0").as_ref());
     assert!(!format!("{config:?}").contains("hunter2"));
 }
@@ -633,7 +654,7 @@ fn a_url_may_be_in_a_file() {
     let text = "[store]\nkind = \"redis\"\nurl_file = \"url\"";
     write("\n redis://me:hunter2@x:1/0 \n");
     let config = NodeConfig::parse(text, directory.path()).expect("right");
-    let StoreBackend::Redis(redis) = config.store else { panic!("a Redis store") };
+    let StoreBackend::Redis(redis) = config.limiter.store else { panic!("a Redis store") };
     assert_eq!(Ok(redis.url), RedisUrl::parse("redis://me:hunter2@x:1/0"));
     for (content, wrong) in [
         ("", "url is empty: write"),
@@ -660,10 +681,10 @@ fn errors_name_variables_and_not_their_values() {
         };
         NodeConfig::parse_with(text, directory().path(), &look_up).map_err(|it| it.to_string())
     };
-    assert_eq!(parse("node = \"${NODE}\"").expect("right").id.node.as_str(), "eu-7");
+    assert_eq!(parse("node = \"${NODE}\"").expect("right").limiter.id.node.as_str(), "eu-7");
     let url = "redis://:${PASSWORD}@x/0";
     let config = parse(&format!("[store]\nkind = \"redis\"\nurl = \"{url}\"")).expect("right");
-    let StoreBackend::Redis(redis) = config.store else { panic!("a Redis store") };
+    let StoreBackend::Redis(redis) = config.limiter.store else { panic!("a Redis store") };
     assert_eq!(Ok(redis.url), RedisUrl::parse("redis://:hunter2%2Fhunter2@x/0"));
     for (text, expected) in [
         ("region = \"${PASSWORD}\"", "1: field \"region\": `${PASSWORD}` is not a name"),
@@ -700,9 +721,10 @@ fn peers_can_dial_what_a_node_advertises() {
             .contains("0.0.0.0:7946 is no address that a peer can dial")
     );
     let both = |advertise: &str| cluster("listen", &format!("{all}\nadvertise = \"{advertise}\""));
-    let config = parse(&both("10.0.0.1:7946")).expect("right").cluster.expect("a cluster");
+    let config = parse(&both("10.0.0.1:7946")).expect("right").limiter.cluster.expect("a cluster");
     assert_eq!(config.advertise, NodeAddress::Address(address("10.0.0.1:7946")));
-    let config = parse(&both("eu-0.nodes:7946")).expect("right").cluster.expect("a cluster");
+    let config =
+        parse(&both("eu-0.nodes:7946")).expect("right").limiter.cluster.expect("a cluster");
     assert_eq!(config.advertise, NodeAddress::Name("eu-0.nodes:7946".into()));
     assert!(problem(&both("eu-0.nodes")).contains("cluster.advertise\": must be an IP address or"));
     for bad in ["0.0.0.0:7946", "[::]:7946", "10.0.0.1:0"] {
@@ -906,7 +928,7 @@ fn what_a_token_supplies_comes_from_no_header() {
 fn seeds_may_be_names() {
     let text = cluster("seeds", "seeds = [\"eu.example.com:7946\", \"[::1]:7946\"]");
     let config = parse(&text).expect("is right");
-    let seeds = config.cluster.expect("a cluster").seeds;
+    let seeds = config.limiter.cluster.expect("a cluster").seeds;
     assert_eq!(seeds[0], NodeAddress::Name("eu.example.com:7946".into()));
     assert_eq!(seeds[1], NodeAddress::Address(address("[::1]:7946")));
     for wrong in ["eu.example.com", "eu.example.com:0", "10.0.0.300:1", "a b:1", ":1"] {

@@ -151,10 +151,10 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddrV4};
 
     use tidegate_core::ids::NodeId;
-    use tidegate_node::{
-        config::{self, NodeConfig},
-        store::RedisUrl,
-    };
+    use tidegate_limiter::config::{NodeAddress, StoreBackend};
+    use tidegate_listener::ListenAddress;
+    use tidegate_node::config::NodeConfig;
+    use tidegate_store::RedisUrl;
 
     use super::*;
 
@@ -190,18 +190,18 @@ mod tests {
     fn a_node_reads_what_was_written_for_it() {
         let own = DevStore::OwnRedis(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 5));
         let config = parsed(&own);
-        assert_eq!(config.id, node().id);
+        assert_eq!(config.limiter.id, node().id);
         assert_eq!(config.policies.unwrap().source.to_string(), "/etc/a \"b\" ${c}.toml");
-        assert_eq!(config.listen.http, config::ListenAddress::Tcp(node().http.into()));
+        assert_eq!(config.listen.http, ListenAddress::Tcp(node().http.into()));
         assert_eq!(config.listen.admin, node().admin.into());
-        let config::StoreBackend::Redis(redis) = &config.store else {
-            panic!("{:?}", config.store)
+        let StoreBackend::Redis(redis) = &config.limiter.store else {
+            panic!("{:?}", config.limiter.store)
         };
         assert_eq!(Ok(redis.url.clone()), RedisUrl::parse("redis://127.0.0.1:5/0"));
-        let cluster = config.cluster.expect("a cluster");
-        assert_eq!(cluster.advertise, config::NodeAddress::Address(node().cluster.into()));
+        let cluster = config.limiter.cluster.expect("a cluster");
+        assert_eq!(cluster.advertise, NodeAddress::Address(node().cluster.into()));
         assert_eq!(cluster.regions.map(|r| r.iter().count()), Some(1));
-        assert_eq!(cluster.seeds, [config::NodeAddress::Address(node().seeds[0].into())]);
+        assert_eq!(cluster.seeds, [NodeAddress::Address(node().seeds[0].into())]);
         assert_eq!(cluster.ca, Path::new("/ca/ca.pem"));
         assert_eq!(cluster.cert, Path::new("/home/node.pem"));
         assert_eq!(cluster.key, Path::new("/home/node.key"));
@@ -211,12 +211,12 @@ mod tests {
     fn a_given_redis_keeps_regions_apart() {
         let (url, namespace) = ("redis://host:1/1".to_owned(), "tidegate-3".to_owned());
         let config = parsed(&DevStore::GivenRedis { url, namespace });
-        let config::StoreBackend::Redis(redis) = &config.store else {
-            panic!("{:?}", config.store)
+        let StoreBackend::Redis(redis) = &config.limiter.store else {
+            panic!("{:?}", config.limiter.store)
         };
         assert_eq!(Ok(redis.url.clone()), RedisUrl::parse("redis://host:1/1"));
         assert_eq!(redis.namespace, "tidegate-3");
-        assert!(matches!(parsed(&DevStore::Memory).store, config::StoreBackend::Memory(_)));
+        assert!(matches!(parsed(&DevStore::Memory).limiter.store, StoreBackend::Memory(_)));
     }
 
     #[test]

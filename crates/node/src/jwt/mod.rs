@@ -13,8 +13,9 @@ use jsonwebtoken::{
     errors::{Error, ErrorKind},
 };
 use serde_json::Value;
+use tidegate_system::clock;
 
-use crate::{clock, config::JwtConfig};
+use crate::config::JwtConfig;
 
 use cache::{CachedToken, TokenCache};
 use keys::{LEEWAY_SECONDS, VerificationKey};

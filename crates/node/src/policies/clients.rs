@@ -12,9 +12,9 @@ use serde_json::{Map, Value};
 use tidegate_core::policy::{
     Adjustment, Draft, DraftValue, GLOB_BYTES_MAX, Policy, PolicySet, ValuePattern,
 };
+use tidegate_system::sanitize::sanitize;
 
 use super::texts::elements;
-use crate::sanitize::sanitize;
 
 /// The most rows of a table: as many as a policy may have overrides.
 pub(super) const ROWS_MAX: usize = 100_000;

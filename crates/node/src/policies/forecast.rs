@@ -9,12 +9,10 @@ use tidegate_core::{
     ids::{Caller, Secret},
     policy::{Attributes, Limit, Policy, PolicySet},
 };
+use tidegate_limiter::{RecentCheck, RecordedRequest};
 
 use super::clients::abridged;
-use crate::{
-    api::admin::{CallerForecast, LiveForecast},
-    service::{RecentCheck, RecordedRequest},
-};
+use crate::api::admin::{CallerForecast, LiveForecast};
 
 /// The most callers that a forecast lists, for each direction.
 const CALLERS_MAX: usize = 1_000;

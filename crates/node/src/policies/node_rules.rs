@@ -2,13 +2,10 @@
 
 use std::fmt::Display;
 
-use tidegate_core::{
-    ids::ConfigEpoch,
-    policy::{Limit, Policy, PolicySet, ValuePattern},
-};
+use tidegate_core::policy::{PolicySet, ValuePattern};
 use tracing::warn;
 
-use crate::config::{IdentityConfig, NodeConfig, StoreBackend};
+use crate::config::{IdentityConfig, NodeConfig};
 
 /// How many routes are named in warnings: a generated file may have thousands.
 const ROUTE_WARNINGS_MAX: usize = 100;
@@ -24,20 +21,8 @@ pub(crate) fn adapt(
     config: &NodeConfig,
 ) -> Result<PolicySet, String> {
     let policies = policies.with_ipv6_prefix(config.identity.ipv6_prefix);
-    let policies = if config.cluster.is_some() { policies } else { policies.without_cluster() };
-    let spent = policies.policies.iter().flat_map(|policy| {
-        let limits = policy.limits.iter().filter(|limit| limit.has_rights());
-        limits.map(move |limit| (&**policy, limit))
-    });
-    let refuse = |(policy, limit): (&Policy, &Limit)| {
-        let (name, consistency) = (&policy.name, limit.consistency.as_str());
-        let obstacle = rights_obstacle(config)?;
-        Some(format!(
-            "{source}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
-            limit.name,
-        ))
-    };
-    let mut refusals: Vec<_> = spent.filter_map(refuse).collect();
+    let policies = config.limiter.fit(policies);
+    let mut refusals = config.limiter.unsupported_limits(&policies, source);
     let lacks_token = policies
         .policies
         .iter()
@@ -53,7 +38,7 @@ pub(crate) fn adapt(
         return Err(refusals.join("\n"));
     }
     for warning in policies
-        .warnings(config.cluster.is_some())
+        .warnings(config.limiter.cluster.is_some())
         .into_iter()
         .chain(unreachable_routes(&policies, &config.identity))
     {
@@ -86,21 +71,6 @@ fn unreachable_routes(policies: &PolicySet, identity: &IdentityConfig) -> Vec<St
     }
     warnings.truncate(ROUTE_WARNINGS_MAX);
     warnings
-}
-
-/// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
-pub(crate) fn rights_obstacle(config: &NodeConfig) -> Option<&'static str> {
-    let Some(regions) = &config.cluster.as_ref()?.regions else {
-        return Some(
-            "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
-        );
-    };
-    let is_spread = matches!(&config.store, StoreBackend::Redis(redis) if redis.url.is_spread());
-    // Its servers would adopt a configuration bucket by bucket, and the region would be only as far as the last.
-    (is_spread && regions.epoch() > ConfigEpoch(0)).then_some(
-        "is not supported if `store.url` is a Redis Cluster or redis-proxy:// and `cluster.config_epoch` is above 0: \
-         write consistency = \"eventual\", or give the region a standalone Redis or one with sentinels",
-    )
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@ use std::{cmp::Reverse, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{PolicySet, SHARE_ALL};
+use tidegate_limiter::CanaryCounts;
 
 use super::{IgnoredRows, PolicyTexts, words};
 use crate::{
     api::admin::{CanaryCommand, CanaryState},
     config::CanaryConfig,
-    service::CanaryCounts,
 };
 
 /// Each step has this many times the callers of the one before.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tidegate_limiter::Limiter;
+use tidegate_listener::Listener;
 use tokio::{sync::watch, task::JoinSet};
 use tracing::info;
 
@@ -10,14 +12,13 @@ use super::{
     http_address::HttpAddress,
     is_ready,
     ratelimit::RatelimitParts,
+    status::NodeStatus,
     supervise::{task_result, unexpected_end},
     until,
-    view::{CallerAccess, View},
 };
 use crate::{
-    api::{self, grpc::RateLimitService, http::Api, listener::Listener},
+    api::{self, grpc::RateLimitService, http::Api},
     config::EnvoyConfig,
-    service::Limiter,
 };
 
 /// The addresses that open when the node can decide.
@@ -33,18 +34,18 @@ pub(super) async fn serve(
     ratelimit: Option<RatelimitParts>,
     api: Api<Limiter>,
     envoy: &EnvoyConfig,
-    view: &Arc<View>,
+    status: &Arc<NodeStatus>,
     stopped: watch::Receiver<bool>,
 ) -> Result<(), ServerError> {
     let stop = || until(stopped.clone());
-    let (api, connections) = (Arc::new(api), view.listeners.clone());
+    let (api, connections) = (Arc::new(api), status.listeners.clone());
     let mut servers = JoinSet::new();
     let may_open = async {
         let is_ready = match ratelimit {
-            Some(parts) => parts.start(&api, view, &mut servers, &stopped).await,
-            None => is_ready(view),
+            Some(parts) => parts.start(&api, status, &mut servers, &stopped).await,
+            None => is_ready(&status.gate),
         };
-        let _ = view.callers.subscribe().wait_for(|callers| *callers >= CallerAccess::Due).await;
+        status.control.started().await;
         is_ready
     };
     let is_ready = tokio::select! {
@@ -56,16 +57,20 @@ pub(super) async fn serve(
     let grpc = grpc.map(ReservedAddress::listen).transpose()?;
     let webhook = webhook.map(ReservedAddress::listen).transpose()?;
     info!(http = %http.address()?, "checks are accepted");
-    view.callers.send_replace(CallerAccess::Accepted);
+    status.gate.open();
 
     servers.spawn(api::http::serve(http, Arc::clone(&api), connections.http, stop()));
     if let Some(grpc) = grpc {
         info!(grpc = %grpc.local_addr()?, "calls over gRPC are accepted");
-        let listener = Listener::tcp(grpc, view.tls.clone());
-        let service = Arc::new(RateLimitService::new(api, envoy, Arc::clone(&view.metrics)));
+        let listener = Listener::tcp(grpc, status.certificate.tls.clone());
+        let service = Arc::new(RateLimitService::new(
+            api,
+            envoy,
+            Arc::clone(status.control.limiter().metrics()),
+        ));
         servers.spawn(api::grpc::serve(listener, service, is_ready, connections.grpc, stop()));
     }
-    if let Some((listener, webhooks)) = webhook.zip(view.webhooks.clone()) {
+    if let Some((listener, webhooks)) = webhook.zip(status.webhooks.clone()) {
         info!(webhook = %listener.local_addr()?, "webhooks are accepted");
         let listener = Listener::tcp(listener, None);
         servers.spawn(api::webhook::serve(

@@ -3,35 +3,31 @@
 use std::{sync::Arc, time::Duration};
 
 use tidegate_core::policy::SHARE_ALL;
+use tidegate_limiter::{LimiterControl, telemetry::MetricsSample};
+use tidegate_system::{clock, reload_state::run_blocking};
 use tracing::{info, warn};
 
-use super::{
-    policies::{NodePolicies, version_view},
-    run_blocking,
-    view::View,
-};
+use super::policies::{NodePolicies, version_view};
 use crate::{
     api::admin::{CanaryState, CanaryView},
-    clock,
     config::{CanaryConfig, PolicyConfig},
     policies::rollout::{Canary, CanaryReport, Rollout},
-    telemetry::MetricsSample,
 };
 
 /// How often a canary is evaluated.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Evaluates the canary again and again. Returns at once if none is configured.
-pub(super) async fn drive(policies: &Arc<NodePolicies>, view: &Arc<View>) {
+pub(super) async fn drive(policies: &Arc<NodePolicies>) {
     let Some(config) = policies.config.canary else { return };
     let mut ticks = clock::ticks(TICK);
     loop {
         ticks.tick().await;
-        let (policies, view) = (Arc::clone(policies), Arc::clone(view));
+        let policies = Arc::clone(policies);
         run_blocking("evaluating the canary", move || {
-            let reports = reports_of_others(&view);
-            policies.update(&view, |state| {
-                let counted = view.limiter.take_canary_counts();
+            let reports = reports_of_others(&policies.control);
+            policies.update(|state| {
+                let counted = policies.control.limiter().take_canary_counts();
                 state.totals = state.totals + counted;
                 state.rollout.handle_tick(clock::unix_millis(), counted, &reports, &config);
             });
@@ -40,17 +36,17 @@ pub(super) async fn drive(policies: &Arc<NodePolicies>, view: &Arc<View>) {
     }
 }
 
-fn reports_of_others(view: &View) -> Vec<CanaryReport> {
-    let own = &view.engine.session().id;
+fn reports_of_others(control: &LimiterControl) -> Vec<CanaryReport> {
+    let own = &control.config().id;
     let others =
-        view.network.members().into_iter().filter(|member| member.live && member.id != *own);
+        control.network().members().into_iter().filter(|member| member.live && member.id != *own);
     others.filter_map(|member| serde_json::from_str(&member.facts.canary).ok()).collect()
 }
 
 /// Gossips this node's counts and progress, if they have changed.
-pub(super) fn announce(view: &View, rollout: &Rollout) {
+pub(super) fn announce(control: &LimiterControl, rollout: &Rollout) {
     let report = rollout.report().and_then(|report| serde_json::to_string(&report).ok());
-    view.network.announce(|facts| facts.canary = report.unwrap_or_default());
+    control.network().announce(|facts| facts.canary = report.unwrap_or_default());
 }
 
 /// The canary for operators, if there is one.

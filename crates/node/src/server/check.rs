@@ -2,15 +2,16 @@
 
 use std::path::Path;
 
+use tidegate_cluster::transport;
+use tidegate_limiter::config::{ClusterConfig, StoreBackend};
+use tidegate_listener::ListenAddress;
+
 use super::{
     ServerError, descriptors,
-    parts::{listener_tls, read, store_tls, token_verifier},
+    parts::{listener_tls, token_verifier},
     policies,
 };
-use crate::{
-    config::{ClusterConfig, ListenAddress, NodeConfig, StoreBackend},
-    transport, webhook,
-};
+use crate::config::NodeConfig;
 
 /// Reads the files that this configuration names, and returns what is wrong with them. Opens no connection, and writes
 /// nothing.
@@ -21,16 +22,22 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     };
     check(policies::check(config).map_err(ServerError::Policies));
     check(descriptors::read_configured(config).map(drop).map_err(ServerError::Descriptors));
-    check(config.webhook.iter().try_for_each(webhook::check_files).map_err(ServerError::Webhooks));
+    check(
+        config
+            .webhook
+            .iter()
+            .try_for_each(tidegate_webhook::check_files)
+            .map_err(ServerError::Webhooks),
+    );
     check(token_verifier(config).map(drop));
     check(listener_tls(config).map(drop));
-    if let StoreBackend::Redis(redis) = &config.store {
-        check(store_tls(redis).map(drop));
+    if let StoreBackend::Redis(redis) = &config.limiter.store {
+        check(redis.settings().map(drop).map_err(Into::into));
     }
-    if let Some(cluster) = &config.cluster {
+    if let Some(cluster) = &config.limiter.cluster {
         check_cluster(config, cluster, &mut check);
     }
-    if let StoreBackend::Memory(store) = &config.store
+    if let StoreBackend::Memory(store) = &config.limiter.store
         && let Some(snapshot) = &store.snapshot
     {
         mistakes.extend(missing_directory("store.snapshot", &snapshot.path));
@@ -54,19 +61,15 @@ fn check_cluster(
     cluster: &ClusterConfig,
     check: &mut impl FnMut(Result<(), ServerError>),
 ) {
-    let files = [
-        ("cluster.ca", &cluster.ca),
-        ("cluster.cert", &cluster.cert),
-        ("cluster.key", &cluster.key),
-    ];
     let mut texts = Vec::new();
-    for (field, path) in files {
-        match read(field, path) {
+    for file in cluster.read_credentials() {
+        match file {
             Ok(text) => texts.push(text),
-            Err(error) => check(Err(error)),
+            Err(error) => check(Err(error.into())),
         }
     }
     if let [ca, cert, key] = &texts[..] {
-        check(transport::check_credentials(&config.id, ca, cert, key).map_err(Into::into));
+        let checked = transport::check_credentials(&config.limiter.id, ca, cert, key);
+        check(checked.map_err(|error| ServerError::Limiter(error.into())));
     }
 }

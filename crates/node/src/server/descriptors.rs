@@ -8,16 +8,15 @@ use std::{
 };
 
 use tidegate_core::policy::{Descriptors, Draft};
+use tidegate_limiter::{LimiterControl, telemetry::ReloadResult};
+use tidegate_system::{
+    file_watch::FileWatch,
+    reload_state::{ReloadState, run_blocking},
+};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use super::{run_blocking, view::View};
-use crate::{
-    config::{EnvoyConfig, NodeConfig},
-    file_watch::FileWatch,
-    policies::node_rules::rights_obstacle,
-    telemetry::ReloadResult,
-};
+use crate::config::{EnvoyConfig, NodeConfig};
 
 /// The longest file, in bytes.
 const FILE_BYTES_MAX: u64 = 32 << 20;
@@ -115,7 +114,8 @@ pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, String
 fn validate(documents: &[(String, Draft)], config: &NodeConfig) -> Result<Descriptors, String> {
     let settings = &config.envoy.settings;
     let under_rights = settings.domains.iter().find(|(_, domain)| domain.consistency.has_rights());
-    if let (Some((name, domain)), Some(obstacle)) = (under_rights, rights_obstacle(config)) {
+    if let (Some((name, domain)), Some(obstacle)) = (under_rights, config.limiter.rights_obstacle())
+    {
         return Err(format!(
             "field \"envoy.domain.{name}.consistency\": {} {obstacle}",
             domain.consistency.as_str()
@@ -131,61 +131,69 @@ fn log_warnings(descriptors: &Descriptors) {
     descriptors.warnings().iter().for_each(|warning| warn!("{warning}"));
 }
 
-/// Puts documents in force, if all are valid. Each comes with the name of its source.
-///
-/// # Errors
-///
-/// Every mistake, one a line. They are logged and counted too.
-pub(super) fn put_in_force(
-    documents: &[(String, Draft)],
-    config: &NodeConfig,
-    view: &View,
-) -> Result<(), String> {
-    let descriptors = validate(documents, config).inspect_err(|mistakes| reject(mistakes, view))?;
-    if *view.limiter.policies().descriptors != descriptors {
-        log_warnings(&descriptors);
-        let descriptors = Arc::new(descriptors);
-        let hash = view.change_policies(|in_force| in_force.with_descriptors(descriptors));
-        info!(policy_hash = %hash, "descriptors reloaded");
-        view.metrics.envoy.count_load(ReloadResult::Loaded);
-        view.metrics.policies_reloaded(ReloadResult::Loaded);
+/// Keeps a node's descriptors current.
+pub(super) struct NodeDescriptors {
+    config: NodeConfig,
+    control: Arc<LimiterControl>,
+    pub(super) reload: ReloadState,
+}
+
+impl NodeDescriptors {
+    pub(super) fn new(config: NodeConfig, control: Arc<LimiterControl>) -> Arc<Self> {
+        Arc::new(Self { config, control, reload: ReloadState::new("descriptors") })
     }
-    view.descriptor_reload.accept();
-    Ok(())
-}
 
-fn reject(mistakes: &str, view: &View) {
-    error!("descriptors not reloaded, the old ones stay in force:\n{mistakes}");
-    view.descriptor_reload.reject(mistakes);
-    view.metrics.envoy.count_load(ReloadResult::Rejected);
-    view.metrics.policies_reloaded(ReloadResult::Rejected);
-}
-
-/// Reloads the folder whenever it changes or `asked` is signalled. Never returns.
-pub(super) async fn keep_reloading(
-    mut asked: watch::Receiver<()>,
-    config: &NodeConfig,
-    view: &Arc<View>,
-) {
-    let Some(folder) = &config.envoy.folder else { return std::future::pending().await };
-    let (listed, ignore_dot_files) = (folder.clone(), config.envoy.ignore_dot_files);
-    let mut watch = FileWatch::of_list(move || {
-        // Other files are not read. A broken link among them must not hide changes.
-        let mut files = files_in(&listed, ignore_dot_files).ok()?;
-        files.retain(|file| *file == listed || is_yaml(file));
-        Some(files)
-    });
-    loop {
-        tokio::select! {
-            // Without a sender no request will come, but the files may still change.
-            Ok(()) = asked.changed() => {}
-            () = watch.changed() => {}
+    /// Puts documents in force, if all are valid. Each comes with the name of its source.
+    ///
+    /// # Errors
+    ///
+    /// Every mistake, one a line. They are logged and counted too.
+    pub(super) fn put_in_force(&self, documents: &[(String, Draft)]) -> Result<(), String> {
+        let descriptors =
+            validate(documents, &self.config).inspect_err(|mistakes| self.reject(mistakes))?;
+        if *self.control.limiter().policies().descriptors != descriptors {
+            log_warnings(&descriptors);
+            let descriptors = Arc::new(descriptors);
+            let hash =
+                self.control.change_policies(|in_force| in_force.with_descriptors(descriptors));
+            info!(policy_hash = %hash, "descriptors reloaded");
+            self.control.limiter().metrics().envoy.count_load(ReloadResult::Loaded);
+            self.control.limiter().metrics().policies_reloaded(ReloadResult::Loaded);
         }
-        let (folder, view, config) = (folder.clone(), Arc::clone(view), config.clone());
-        let reload = move || match read_documents(&folder, &config.envoy) {
-            Ok(documents) => drop(put_in_force(&documents, &config, &view)),
-            Err(mistakes) => reject(&mistakes, &view),
-        };
-        run_blocking("reloading descriptors", reload).await;
+        self.reload.accept();
+        Ok(())
+    }
+
+    fn reject(&self, mistakes: &str) {
+        error!("descriptors not reloaded, the old ones stay in force:\n{mistakes}");
+        self.reload.reject(mistakes);
+        self.control.limiter().metrics().envoy.count_load(ReloadResult::Rejected);
+        self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);
+    }
+
+    /// Reloads the folder whenever it changes or `asked` is signalled. Never returns.
+    pub(super) async fn keep_reloading(self: &Arc<Self>, mut asked: watch::Receiver<()>) {
+        let config = &self.config;
+        let Some(folder) = &config.envoy.folder else { return std::future::pending().await };
+        let (listed, ignore_dot_files) = (folder.clone(), config.envoy.ignore_dot_files);
+        let mut watch = FileWatch::of_list(move || {
+            // Other files are not read. A broken link among them must not hide changes.
+            let mut files = files_in(&listed, ignore_dot_files).ok()?;
+            files.retain(|file| *file == listed || is_yaml(file));
+            Some(files)
+        });
+        loop {
+            tokio::select! {
+                // Without a sender no request will come, but the files may still change.
+                Ok(()) = asked.changed() => {}
+                () = watch.changed() => {}
+            }
+            let (folder, this) = (folder.clone(), Arc::clone(self));
+            let reload = move || match read_documents(&folder, &this.config.envoy) {
+                Ok(documents) => drop(this.put_in_force(&documents)),
+                Err(mistakes) => this.reject(&mistakes),
+            };
+            run_blocking("reloading descriptors", reload).await;
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Every counter exists from the start, with the labels that `docs/configuration.md` lists, and no other.
 
-use std::{collections::BTreeSet, fs, sync::Arc};
+use std::{collections::BTreeSet, fs};
 
 use tidegate_core::policy::PolicySet;
 
@@ -90,7 +90,7 @@ async fn every_gauge_and_histogram_is_documented() {
     let config = config(home.path(), "eu", None, store);
     fs::write(home.path().join("policies.toml"), policies("first")).unwrap();
     let server = start(config).await;
-    let scrape = server.view.render_metrics();
+    let scrape = server.status.render_metrics();
     for kind in ["gauge", "histogram"] {
         assert!(names_of(&scrape, kind).count() > 0, "there is a {kind}");
         for name in names_of(&scrape, kind) {
@@ -107,9 +107,9 @@ async fn every_counter_is_there_before_it_counts_and_is_documented() {
     let config = config(home.path(), "eu", None, store);
     fs::write(home.path().join("policies.toml"), policies("first")).unwrap();
     let server = start(config).await;
-    assert_eq!(scraped(&server.view.render_metrics()), documented("first"));
+    assert_eq!(scraped(&server.status.render_metrics()), documented("first"));
 
     let second = PolicySet::parse(&policies("second")).unwrap();
-    server.view.limiter.set_policies(Arc::new(second));
-    assert_eq!(scraped(&server.view.render_metrics()), documented("second"));
+    server.status.control.change_policies(|_| second);
+    assert_eq!(scraped(&server.status.render_metrics()), documented("second"));
 }

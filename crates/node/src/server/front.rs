@@ -12,17 +12,19 @@ use async_trait::async_trait;
 use axum::http::HeaderMap;
 use prometheus_client::{encoding::text, metrics::gauge::ConstGauge, registry::Registry};
 use tidegate_envoy::rate_limit::{RateLimitRequest, RateLimitResponse};
+use tidegate_listener::{Listener, ServerTls};
+use tidegate_system::file_watch::FileWatch;
+use tidegate_system::reload_state::run_blocking;
 use tokio::{sync::watch, task::JoinSet, time};
 use tonic::Status;
 use tracing::{error, info};
 
 use super::{
     LAST_ANSWERS_MAX, ServerError, listen, listener_tls,
+    listeners::Listeners,
     ratelimit::RatelimitPorts,
-    run_blocking,
     supervise::{task_result, unexpected_end},
     until,
-    view::Listeners,
 };
 use crate::{
     api::{
@@ -30,14 +32,12 @@ use crate::{
             client,
             forward::{self, NodePool},
         },
-        listener::{Listener, ServerTls},
         ratelimit::RatelimitBackend,
     },
     config::{
         NodeConfig,
         ratelimit::{FrontConfig, RatelimitConfig},
     },
-    file_watch::FileWatch,
 };
 
 /// How long a node may take for a request to `/json`.

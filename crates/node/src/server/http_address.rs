@@ -2,11 +2,9 @@
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
+use tidegate_listener::{ListenAddress, Listener, ServerTls, is_left_behind};
+
 use super::{ReservedAddress, ServerError};
-use crate::{
-    api::listener::{Listener, ServerTls, is_left_behind},
-    config::ListenAddress,
-};
 
 const FIELD: &str = "listen.http";
 

@@ -6,23 +6,27 @@ use std::{
 
 use parking_lot::Mutex;
 use tidegate_core::policy::PolicySet;
+use tidegate_limiter::{
+    CanaryCounts, Limiter, LimiterControl, RateLimiter as _, RecentCheck, telemetry::ReloadResult,
+};
+use tidegate_system::{
+    clock,
+    reload_state::{ReloadState, run_blocking},
+};
 use tokio::{runtime::Handle, sync::watch, time};
 use tracing::{error, info, warn};
 
-use super::{canary, run_blocking, view::View};
+use super::canary;
 use crate::{
     api::admin::{
         CanaryCommand, LiveForecast, PolicyControl, PolicyStatus, ProblemKind, VersionView,
     },
-    clock,
     config::{NodeConfig, PolicyConfig, SourceAddress},
     policies::{
         PolicyDocument, PolicyTexts, cache, forecast, node_rules,
         rollout::{PolicyVersion, Rollout},
         source::{self, PolicySource, SourceError},
     },
-    service::{CanaryCounts, Limiter, RateLimiter as _, RecentCheck},
-    telemetry::ReloadResult,
 };
 
 /// How often the source is read in any case. A notification may be lost.
@@ -38,6 +42,8 @@ const USAGE_READS_MAX: Duration = Duration::from_secs(5);
 pub(super) struct NodePolicies {
     pub(super) config: PolicyConfig,
     node: NodeConfig,
+    pub(super) control: Arc<LimiterControl>,
+    pub(super) reload: ReloadState,
     /// Held from a change until it is in force and in the cache, so that changes keep their order.
     change: Mutex<()>,
     /// Held only to read or replace it.
@@ -63,7 +69,7 @@ enum ReadCause {
     Timer,
 }
 
-impl NodePolicies {
+impl PolicyState {
     /// Reads the source. If it is down or wrong, the node starts with the policies in the cache.
     ///
     /// # Errors
@@ -98,22 +104,23 @@ impl NodePolicies {
         }
         rollout.restart_step(clock::unix_millis());
         let cache_error = write_cache(config.cache.as_deref(), &rollout);
-        let state = Mutex::new(PolicyState {
-            rollout,
-            outage,
-            cache_error,
-            totals: CanaryCounts::default(),
-        });
-        Ok(Self { config: config.clone(), node: node.clone(), change: Mutex::default(), state })
+        Ok(Self { rollout, outage, cache_error, totals: CanaryCounts::default() })
+    }
+}
+
+impl NodePolicies {
+    pub(super) fn new(
+        config: PolicyConfig,
+        node: NodeConfig,
+        state: PolicyState,
+        control: Arc<LimiterControl>,
+    ) -> Arc<Self> {
+        let (reload, state) = (ReloadState::new("policies"), Mutex::new(state));
+        Arc::new(Self { config, node, control, reload, change: Mutex::default(), state })
     }
 
     pub(super) fn state(&self) -> PolicyState {
         self.state.lock().clone()
-    }
-
-    /// The set that decides checks.
-    pub(super) fn in_force(&self) -> PolicySet {
-        self.state().rollout.in_force(self.config.canary.as_ref())
     }
 
     /// What operators should know, as sentences.
@@ -135,7 +142,7 @@ impl NodePolicies {
     }
 
     /// Changes the rollout. If that has an effect, it is put in force and into the cache. It may block.
-    pub(super) fn update<T>(&self, view: &View, change: impl FnOnce(&mut PolicyState) -> T) -> T {
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut PolicyState) -> T) -> T {
         let _alone = self.change.lock();
         let mut state = self.state();
         let before = state.rollout.clone();
@@ -144,14 +151,14 @@ impl NodePolicies {
         let progress = |rollout: &Rollout| rollout.canary.as_ref().map(|canary| canary.progress);
         let has_changed = progress(&before) != progress(&rollout)
             || !Arc::ptr_eq(&before.newest().set, &rollout.newest().set);
-        canary::announce(view, &rollout);
+        canary::announce(&self.control, &rollout);
         if has_changed {
             let policies = rollout.in_force(self.config.canary.as_ref());
-            view.change_policies(|in_force| {
+            self.control.change_policies(|in_force| {
                 policies.with_descriptors(Arc::clone(&in_force.descriptors))
             });
             if !rollout.is_in_step_of(&before) {
-                view.limiter.forget_canary_callers();
+                self.control.limiter().forget_canary_callers();
             }
             canary::log_change(&before, &rollout, &self.config);
             cache_error = write_cache(self.config.cache.as_deref(), &rollout);
@@ -163,7 +170,7 @@ impl NodePolicies {
     }
 
     /// Handles the result of a read. Texts with a mistake change nothing.
-    fn handle_read(&self, view: &View, read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
+    fn handle_read(&self, read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
         let outage = outage_of(&read, &self.config);
         match (std::mem::replace(&mut self.state.lock().outage, outage.clone()), &outage) {
             (None, Some(why)) => warn!("{why}. The last good policies stay in force"),
@@ -177,29 +184,28 @@ impl NodePolicies {
         let is_known =
             |texts: &PolicyTexts| cause != ReadCause::Signal && *texts == *rollout.newest().texts;
         let new = match read {
-            Ok(texts) if is_known(&texts) => return view.policy_reload.accept(),
+            Ok(texts) if is_known(&texts) => return self.reload.accept(),
             read => read.map_err(|error| error.to_string()),
         };
         let new = new.and_then(|texts| validate(texts, &self.config, &self.node));
         match new.and_then(|new| refuse_emptied(new, Some(&rollout.current().set), &self.config)) {
             Ok(new) => {
                 let hash = new.set.hash.clone();
-                self.update(view, |state| {
+                self.update(|state| {
                     handle_version(&mut state.rollout, new, &self.config, &self.node);
                 });
-                view.policy_reload.accept();
+                self.reload.accept();
                 if cause == ReadCause::Signal || hash != rollout.newest().set.hash {
-                    info!(policy_hash = %view.limiter.policies().hash, "policies reloaded");
-                    view.metrics.policies_reloaded(ReloadResult::Loaded);
+                    info!(policy_hash = %self.control.limiter().policies().hash, "policies reloaded");
+                    self.control.limiter().metrics().policies_reloaded(ReloadResult::Loaded);
                 }
             }
             // It was reported when it began.
-            Err(error) if cause != ReadCause::Signal && view.policy_reload.has_rejected(&error) => {
-            }
+            Err(error) if cause != ReadCause::Signal && self.reload.has_rejected(&error) => {}
             Err(error) => {
                 error!("policies not reloaded, the old ones stay in force:\n{error}");
-                view.policy_reload.reject(&error);
-                view.metrics.policies_reloaded(ReloadResult::Rejected);
+                self.reload.reject(&error);
+                self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);
             }
         }
     }
@@ -314,15 +320,18 @@ pub(super) fn version_view(version: &PolicyVersion) -> VersionView {
 }
 
 /// Follows the source, and drives the canary. `asked` requests a reload. Never returns.
-pub(super) async fn keep_current(mut asked: watch::Receiver<()>, view: &Arc<View>) {
-    let Some(policies) = &view.policies else {
+pub(super) async fn keep_current(
+    mut asked: watch::Receiver<()>,
+    policies: Option<&Arc<NodePolicies>>,
+) {
+    let Some(policies) = policies else {
         while asked.changed().await.is_ok() {
             info!("cannot reload policies: the configuration names no policy file");
         }
         return pending().await;
     };
     let source = source::open(&policies.config.source);
-    tokio::join!(follow(source, asked, policies, view), canary::drive(policies, view));
+    tokio::join!(follow(source, asked, policies), canary::drive(policies));
 }
 
 /// Reads the source whenever it changes, one read at a time, so that the latest wins.
@@ -330,7 +339,6 @@ async fn follow(
     mut source: Box<dyn PolicySource>,
     mut asked: watch::Receiver<()>,
     policies: &Arc<NodePolicies>,
-    view: &Arc<View>,
 ) {
     // A server notifies only a client that has read from it. The watch of a file begins with a change.
     let is_server =
@@ -345,8 +353,8 @@ async fn follow(
         };
         let read = source::read_in_time(&mut *source).await;
         let is_down = matches!(read, Err(SourceError::Unreachable(_)));
-        let (policies, view) = (Arc::clone(policies), Arc::clone(view));
-        run_blocking("reloading policies", move || policies.handle_read(&view, read, cause)).await;
+        let policies = Arc::clone(policies);
+        run_blocking("reloading policies", move || policies.handle_read(read, cause)).await;
         time::sleep(if is_down { RETRY_EVERY } else { PAUSE }).await;
         wait = if is_down { Duration::ZERO } else { READ_EVERY };
     }
@@ -370,46 +378,36 @@ async fn with_current_use(limiter: &Limiter) -> Vec<RecentCheck> {
     checks
 }
 
-impl View {
-    fn node_policies(&self) -> &NodePolicies {
-        self.policies.as_ref().expect("only a node with policies offers their control")
-    }
-}
-
-impl PolicyControl for View {
+impl PolicyControl for NodePolicies {
     fn status(&self) -> PolicyStatus {
-        let policies = self.node_policies();
-        let PolicyState { rollout, outage, .. } = policies.state();
+        let PolicyState { rollout, outage, .. } = self.state();
         PolicyStatus {
-            source: policies.config.source.to_string(),
+            source: self.config.source.to_string(),
             source_up: outage.is_none(),
             error: outage
-                .or_else(|| self.policy_reload.reason())
+                .or_else(|| self.reload.reason())
                 .or_else(|| rollout.ignored_rows().map(ToString::to_string)),
             current: version_view(rollout.current()),
-            canary: canary::view(&rollout, &policies.config),
+            canary: canary::view(&rollout, &self.config),
         }
     }
 
     fn command(&self, command: CanaryCommand) -> Result<(), String> {
-        let policies = self.node_policies();
-        if policies.config.canary.is_none() {
+        if self.config.canary.is_none() {
             return Err(
                 "this node has no canary: add [policies.canary] to the configuration of all nodes"
                     .into(),
             );
         }
-        Ok(policies
-            .update(self, |state| state.rollout.handle_command(command, clock::unix_millis()))?)
+        Ok(self.update(|state| state.rollout.handle_command(command, clock::unix_millis()))?)
     }
 
     fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, String> {
-        let policies = self.node_policies();
         let documents =
             files.into_iter().map(|(name, text)| PolicyDocument { name, text }).collect();
-        let clients = policies.state().rollout.current().texts.clients.clone();
-        let new = validate(PolicyTexts { documents, clients }, &policies.config, &policies.node)?;
-        let limiter = &self.limiter;
+        let clients = self.state().rollout.current().texts.clients.clone();
+        let new = validate(PolicyTexts { documents, clients }, &self.config, &self.node)?;
+        let limiter = self.control.limiter();
         Ok(forecast::of(
             &Handle::current().block_on(with_current_use(limiter)),
             &limiter.policies(),

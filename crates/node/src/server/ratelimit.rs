@@ -10,14 +10,11 @@ use async_trait::async_trait;
 use axum::http::HeaderMap;
 use opentelemetry_http::HeaderExtractor;
 use tidegate_envoy::rate_limit::{RateLimitRequest, RateLimitResponse};
+use tidegate_limiter::Limiter;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
 use tonic::Status;
 
-use super::{
-    ServerError, listen, until,
-    view::{CallerAccess, Listeners, View},
-    xds::XdsClient,
-};
+use super::{ServerError, listen, listeners::Listeners, status::NodeStatus, until, xds::XdsClient};
 use crate::{
     api::{
         admin::Admin as _,
@@ -26,7 +23,6 @@ use crate::{
         ratelimit::{self, RatelimitBackend},
     },
     config::{NodeConfig, ratelimit::RatelimitConfig},
-    service::Limiter,
 };
 
 /// How long a node waits for its first descriptors although it may start without. Otherwise each new replica would
@@ -104,7 +100,7 @@ impl RatelimitParts {
     pub(super) async fn start(
         self,
         api: &Arc<Api<Limiter>>,
-        view: &Arc<View>,
+        status: &Arc<NodeStatus>,
         servers: &mut JoinSet<io::Result<()>>,
         stopped: &watch::Receiver<bool>,
     ) -> IsReady {
@@ -114,19 +110,23 @@ impl RatelimitParts {
             service: RateLimitService::new(
                 Arc::clone(api),
                 &config.envoy,
-                Arc::clone(&view.metrics),
+                Arc::clone(status.control.limiter().metrics()),
             ),
             api: Arc::clone(api),
-            view: Arc::clone(view),
-            deadline: config.listen.deadline,
+            status: Arc::clone(status),
+            deadline: status.control.config().deadline,
             process,
             store_warning: Once::new(),
         });
-        ports.serve(&backend, &view.listeners, servers, stopped);
+        ports.serve(&backend, &status.listeners, servers, stopped);
         if let Some(xds) = xds {
             let is_optional = xds.is_optional;
             let (has_loaded, loaded) = watch::channel(false);
-            let client = Arc::new(XdsClient { xds, config, view: Arc::clone(view), has_loaded });
+            let client = Arc::new(XdsClient {
+                xds,
+                descriptors: Arc::clone(&status.descriptors),
+                has_loaded,
+            });
             let stop = until(stopped.clone());
             servers.spawn(async move {
                 tokio::select! {
@@ -152,7 +152,7 @@ impl RatelimitParts {
 struct NodeBackend {
     service: RateLimitService<Limiter>,
     api: Arc<Api<Limiter>>,
-    view: Arc<View>,
+    status: Arc<NodeStatus>,
     deadline: Duration,
     process: RatelimitConfig,
     store_warning: Once,
@@ -161,7 +161,7 @@ struct NodeBackend {
 impl NodeBackend {
     /// Names the variables to check, once, if the store has failed and never worked.
     fn warn_of_unusable_store(&self) {
-        let store = &self.view.store;
+        let store = self.status.control.limiter().store();
         if !store.has_worked() && store.last_error().is_some() {
             self.store_warning.call_once(|| {
                 tracing::warn!(
@@ -179,7 +179,7 @@ impl RatelimitBackend for NodeBackend {
         request: RateLimitRequest,
         headers: &HeaderMap,
     ) -> Result<RateLimitResponse, Status> {
-        if *self.view.callers.borrow() != CallerAccess::Accepted {
+        if !self.status.gate.has_opened() {
             return Err(Status::unavailable(
                 "the node is starting, or waits for descriptors by xDS",
             ));
@@ -189,23 +189,23 @@ impl RatelimitBackend for NodeBackend {
     }
 
     fn is_healthy(&self) -> bool {
-        let Self { view, process, .. } = self;
+        let Self { status, process, .. } = self;
         self.warn_of_unusable_store();
-        let lacks_store = process.needs_store && !view.store.is_reachable();
+        let lacks_store = process.needs_store && !status.control.limiter().store().is_reachable();
         let lacks_descriptors =
-            process.needs_descriptors && view.limiter.policies().descriptors.is_empty();
-        view.accepts_checks() && !lacks_store && !lacks_descriptors
+            process.needs_descriptors && status.policies().descriptors.is_empty();
+        status.gate.accepts_checks() && !lacks_store && !lacks_descriptors
     }
 
     fn descriptors(&self) -> String {
-        self.view.limiter.policies().descriptors.dump()
+        self.status.policies().descriptors.dump()
     }
 
     fn stats(&self) -> String {
-        self.view.metrics.envoy.stats()
+        self.status.metrics().envoy.stats()
     }
 
     fn metrics(&self) -> String {
-        self.view.render_metrics()
+        self.status.render_metrics()
     }
 }

@@ -11,22 +11,18 @@ use tidegate_core::{
     store::RosterCall,
     store_guard::StoreFailure,
 };
+use tidegate_limiter::{
+    CheckRequest, Limiter, LimiterConfig, LimiterError, LimiterSettings, RateLimiter as _,
+    config::StoreBackend,
+    telemetry::Metrics,
+    trial::{CALL_MAX, OR_ASSUME_TRUST, connect_and_measure},
+};
+use tidegate_store::{RedisStore, Store, StoreError};
+use tidegate_system::clock::{self, SystemClock};
 use tokio::time;
 
-use super::{
-    ServerError,
-    parts::{engine_settings, redis_settings},
-    rights::OR_ASSUME_TRUST,
-    round_trip::{CALL_MAX, connect_and_measure},
-};
-use crate::{
-    clock::{self, SystemClock},
-    config::{NodeConfig, StoreBackend},
-    service::{CheckRequest, Limiter, LimiterSettings, RateLimiter as _},
-    store::{RedisStore, Store, StoreError},
-    telemetry::Metrics,
-    webhook,
-};
+use super::ServerError;
+use crate::config::NodeConfig;
 
 /// How long all trials may take together.
 const TRIALS_MAX: Duration = Duration::from_secs(7);
@@ -101,19 +97,19 @@ pub async fn check_store(
     interrupt: impl Future<Output = ()>,
 ) -> Result<StoreReport, ServerError> {
     let no_redis = || {
-        ServerError::Store(
+        LimiterError::Store(
             "the configuration has no Redis: set `store.kind` and `store.url`".into(),
         )
     };
-    let StoreBackend::Redis(redis) = &config.store else { return Err(no_redis()) };
-    let mut settings = redis_settings(redis)?;
+    let StoreBackend::Redis(redis) = &config.limiter.store else { return Err(no_redis().into()) };
+    let mut settings = redis.settings()?;
     // An ACL may allow only keys that begin with the namespace and a colon.
     let namespace = format!("{}:check-{:08x}", settings.namespace, rand::random::<u32>());
     settings.namespace.clone_from(&namespace);
     (settings.calls.timeout, settings.calls.breaker.p95) = (CALL_MAX, None);
     let (is_spread, clock) = (settings.url.is_spread(), SystemClock::start());
     let store = Arc::new(Store::on_redis(settings, clock));
-    let Store::Redis(redis) = &*store else { return Err(no_redis()) };
+    let Store::Redis(redis) = &*store else { return Err(no_redis().into()) };
     let trials = Trials { config, store: &store, redis, namespace: &namespace, is_spread, clock };
 
     let mut report = StoreReport::default();
@@ -224,10 +220,12 @@ impl Trials<'_> {
 
     fn limiter(&self) -> Limiter {
         let Self { config, clock, .. } = self;
-        let session =
-            Session { id: config.id.clone(), boot: Boot(SystemClock::boot_number(rand::random())) };
+        let session = Session {
+            id: config.limiter.id.clone(),
+            boot: Boot(SystemClock::boot_number(rand::random())),
+        };
         let mut settings =
-            engine_settings(&NodeConfig { cluster: None, ..config.clone() }, &session);
+            LimiterConfig { cluster: None, ..config.limiter.clone() }.engine_settings(&session);
         settings.call_max = Some(CALL_MAX);
         let random = Box::new(StdRng::from_rng(&mut rand::rng()));
         let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), random);
@@ -237,7 +235,7 @@ impl Trials<'_> {
             Arc::new(PolicySet::parse(POLICIES).expect("the text is a constant")),
             LimiterSettings {
                 secret: Secret(rand::random()),
-                remember: clock::span(config.remember),
+                remember: clock::span(config.limiter.remember),
                 deadline: 2 * clock::duration(CALL_MAX),
             },
             Arc::new(Metrics::new()),
@@ -246,7 +244,7 @@ impl Trials<'_> {
     }
 
     fn timeouts(&self, round_trip: Duration) -> Result<String, String> {
-        let mut config = self.config.clone();
+        let mut config = self.config.limiter.clone();
         config.follow_round_trip(round_trip);
         let timeouts = config.timeouts().ok_or("there is no Redis")?;
         match timeouts.advice(round_trip) {
@@ -296,12 +294,12 @@ impl Trials<'_> {
         }
         match self.store.unsafe_for_rights() {
             None => Ok("the server evicts nothing, and its replication is safe".into()),
-            Some(_) if self.config.store.is_trust_assumed() && self.store.fill().is_none() => Ok(
+            Some(_) if self.config.limiter.store.is_trust_assumed() && self.store.fill().is_none() => Ok(
                 "trust is assumed, so an eviction or a failover can make them go over. Nodes cannot see the server's \
                  memory: monitor it yourself"
                     .into(),
             ),
-            Some(_) if self.config.store.is_trust_assumed() => {
+            Some(_) if self.config.limiter.store.is_trust_assumed() => {
                 Ok("trust is assumed, so an eviction or a failover can make them go over".into())
             }
             Some(why) => Err(format!("{why}. {OR_ASSUME_TRUST}")),
@@ -315,7 +313,7 @@ impl Trials<'_> {
                 "their queues need one server, not a cluster or a proxy. {REMEDY}"
             ));
         }
-        match webhook::are_queues_durable(self.store, self.namespace).await {
+        match tidegate_webhook::are_queues_durable(self.store, self.namespace).await {
             Ok(None) => Ok(
                 "their queues can be read. Make sure that the server keeps its data over a restart"
                     .into(),

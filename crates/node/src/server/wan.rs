@@ -9,8 +9,7 @@ use std::{
 
 use serde::Deserialize;
 use tidegate_core::{ids::RegionName, time::Micros};
-
-use crate::clock;
+use tidegate_system::clock;
 
 /// Links to other regions.
 #[derive(Debug, Clone, PartialEq, Eq)]

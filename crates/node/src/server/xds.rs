@@ -15,6 +15,7 @@ use tidegate_envoy::{
         RateLimitDescriptor, RateLimitPolicy, STREAM_RESOURCES,
     },
 };
+use tidegate_system::sanitize::sanitize;
 use tokio::{
     sync::{mpsc, watch},
     task,
@@ -23,11 +24,10 @@ use tokio::{
 use tonic::{Code, Status};
 use tracing::{error, info, warn};
 
-use super::{descriptors, view::View};
+use super::descriptors::NodeDescriptors;
 use crate::{
     api::grpc::client::{self, GrpcTarget, ResponseMessages},
-    config::{NodeConfig, ratelimit::XdsConfig},
-    sanitize::sanitize,
+    config::ratelimit::XdsConfig,
 };
 
 /// The largest response, in bytes.
@@ -42,8 +42,7 @@ const NACK_PAUSE: Duration = Duration::from_secs(1);
 /// Puts in force what the management server sends. The last valid descriptors stay while it is unreachable.
 pub(super) struct XdsClient {
     pub(super) xds: XdsConfig,
-    pub(super) config: NodeConfig,
-    pub(super) view: Arc<View>,
+    pub(super) descriptors: Arc<NodeDescriptors>,
     /// Becomes true with the first valid response.
     pub(super) has_loaded: watch::Sender<bool>,
 }
@@ -120,7 +119,7 @@ impl XdsClient {
             let documents: Result<Vec<_>, _> = resources.iter().map(document).collect();
             let documents =
                 documents.inspect_err(|error| error!("descriptors not reloaded: {error}"))?;
-            descriptors::put_in_force(&documents, &client.config, &client.view)
+            client.descriptors.put_in_force(&documents)
         };
         task::spawn_blocking(load).await.map_err(|error| error.to_string())?
     }

@@ -33,7 +33,7 @@ pub enum BadLogFilter {
     /// The filter is invalid.
     #[error(
         "`{filter}` (from {FILTER_VARIABLE}) is not a valid log filter: {source}; try `info` or \
-         `tidegate_node=debug`"
+         `tidegate=debug`"
     )]
     Filter {
         /// The filter.
@@ -199,8 +199,8 @@ mod tests {
 
     #[test]
     fn a_bad_filter_is_named() {
-        assert!(parse_filter("warn,tidegate_node=debug".into()).is_ok());
-        let error = parse_filter("tidegate_node=loud".into()).unwrap_err().to_string();
-        assert!(error.contains("tidegate_node=loud"), "{error}");
+        assert!(parse_filter("warn,tidegate=debug".into()).is_ok());
+        let error = parse_filter("tidegate=loud".into()).unwrap_err().to_string();
+        assert!(error.contains("tidegate=loud"), "{error}");
     }
 }

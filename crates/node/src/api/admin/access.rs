@@ -4,11 +4,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
-
-use crate::{
-    api::listener::{bearer::authenticate, front::RemoteIp, problem::HttpProblem},
-    config::BearerToken,
-};
+use tidegate_listener::{bearer::authenticate, front::RemoteIp, problem::HttpProblem};
+use tidegate_system::secret::BearerToken;
 
 /// How the names of headers begin that a proxy adds to a request which it forwards.
 const PROXY_HEADERS: [&str; 6] =

@@ -3,13 +3,13 @@
 
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
-
-use super::AdminState;
-use crate::api::listener::{
+use tidegate_listener::{
     body::{self, BODY_BYTES_MAX},
     problem::{FieldErrors, HttpProblem},
     response,
 };
+
+use super::AdminState;
 
 /// The longest delay and jitter, in milliseconds.
 const DELAY_MS_MAX: f64 = 60_000.0;

@@ -16,27 +16,24 @@ use tidegate_core::{
     ids::Caller,
     policy::{Attributes, Limit, Policy, PolicySet},
 };
-
-use super::{
-    http::openapi,
-    listener::{
-        Connections, HttpService, Listener, connections, method_not_allowed, not_found, response,
-    },
+use tidegate_limiter::{RecentCheck, UsageError, telemetry::Metrics};
+use tidegate_listener::{
+    Connections, HttpService, ListenAddress, Listener, UNIX_PEER, connections, method_not_allowed,
+    not_found, response,
 };
-use crate::{
-    config::{BearerToken, ListenAddress, UNIX_PEER},
-    service::{RecentCheck, UsageError},
-    telemetry::Metrics,
-    webhook::Webhooks,
+use tidegate_system::secret::BearerToken;
+use tidegate_webhook::Webhooks;
+
+use super::http::openapi;
+
+pub use tidegate_limiter::control::{
+    ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
 };
 
 pub use faults::{Fault, FaultControl, FaultView, UnknownRegion};
 pub use policies::{
     CallerForecast, CanaryCommand, CanaryState, CanaryView, LiveForecast, PolicyControl,
     PolicyStatus, VersionView,
-};
-pub use views::{
-    ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
 };
 
 mod access;
@@ -48,7 +45,6 @@ mod policies;
 mod reset;
 #[cfg(test)]
 mod tests;
-mod views;
 mod webhooks;
 
 /// The format that metrics are written in.

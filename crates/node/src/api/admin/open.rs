@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
-use tokio::time::{self, Instant};
-
-use super::AdminState;
-use crate::api::listener::{
+use tidegate_listener::{
     body::{self, BODY_BYTES_MAX},
     problem::HttpProblem,
     response,
 };
+use tokio::time::{self, Instant};
+
+use super::AdminState;
 
 /// How long the store may take.
 const WAIT_MAX: Duration = Duration::from_secs(3);

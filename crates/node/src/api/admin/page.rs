@@ -9,8 +9,7 @@ use axum::http::{
     header::{HOST, ORIGIN},
     request::Parts,
 };
-
-use crate::api::listener::problem::HttpProblem;
+use tidegate_listener::problem::HttpProblem;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 

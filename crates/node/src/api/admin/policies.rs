@@ -11,17 +11,15 @@ use axum::{
     routing::{get, post},
 };
 use serde::{Deserialize, Serialize};
+use tidegate_limiter::CanaryCounts;
+use tidegate_listener::{
+    body::{self, BATCH_BYTES_MAX},
+    problem::HttpProblem,
+    response,
+};
 use tokio::task;
 
 use super::{Admin, AdminState};
-use crate::{
-    api::listener::{
-        body::{self, BATCH_BYTES_MAX},
-        problem::HttpProblem,
-        response,
-    },
-    service::CanaryCounts,
-};
 
 /// What operators may read and change about a node's policies.
 pub trait PolicyControl: Send + Sync {

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{Attributes, Limit, Policy, PolicySet};
-
-use super::AdminState;
-use crate::api::listener::{
+use tidegate_listener::{
     body::{self, BODY_BYTES_MAX},
     problem::HttpProblem,
     response,
 };
+
+use super::AdminState;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

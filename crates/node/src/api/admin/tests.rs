@@ -3,9 +3,9 @@
 use axum::{body::Body, http::Request};
 use parking_lot::Mutex;
 use serde_json::json;
+use tidegate_listener::test_client::{Reply, get, post, send};
 
 use super::*;
-use crate::api::listener::test_client::{Reply, get, post, send};
 
 #[derive(Default)]
 struct FakeAdmin {

@@ -10,15 +10,11 @@ use axum::{
     routing::{get, post},
 };
 use serde_json::json;
+use tidegate_listener::{problem::HttpProblem, response};
+use tidegate_webhook::Webhooks;
 
 use super::{Admin, AdminState};
-use crate::{
-    api::{
-        listener::{problem::HttpProblem, response},
-        webhook::sender,
-    },
-    webhook::Webhooks,
-};
+use crate::api::webhook::sender;
 
 pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     Router::new()

@@ -8,17 +8,14 @@ use tidegate_envoy::authorization::{
     self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest,
     OkHttpResponse, Peer, check_response::HttpResponse,
 };
+use tidegate_limiter::RateLimiter;
+use tidegate_listener::{
+    UNIX_PEER, problem::HttpProblem, request::HeaderList, response::RawResponse,
+};
 use tonic::{Code, Status};
 
 use super::{RateLimitService, call::GrpcCall};
-use crate::{
-    api::{
-        http::authorize::{self, ClientRequest},
-        listener::{problem::HttpProblem, request::HeaderList, response::RawResponse},
-    },
-    config::UNIX_PEER,
-    service::RateLimiter,
-};
+use crate::api::http::authorize::{self, ClientRequest};
 
 /// The most headers of a request: ten times Envoy's default. Empty ones take far more memory than their bytes.
 const HEADERS_MAX: usize = 1_000;

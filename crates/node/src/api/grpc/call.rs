@@ -14,12 +14,11 @@ use futures_util::{Stream, StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use prost::Message;
-use tonic::Status;
-
-use crate::api::listener::{
+use tidegate_listener::{
     body::{self, MESSAGE_BYTES_MAX, RequestBody},
     problem::HttpProblem,
 };
+use tonic::Status;
 
 pub(super) const MEDIA_TYPE: &str = "application/grpc";
 /// A message follows one byte that says whether it is compressed, and four with its length.

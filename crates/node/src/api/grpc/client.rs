@@ -19,6 +19,10 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
+use tidegate_system::{
+    client_tls::{ClientTls, tls_config},
+    sanitize::sanitize,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, ToSocketAddrs},
@@ -29,10 +33,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::call::{MEDIA_TYPE, PREFIX_BYTES};
-use crate::{
-    client_tls::{ClientTls, tls_config},
-    sanitize::sanitize,
-};
 
 pub(crate) use super::call::{decode, encode};
 

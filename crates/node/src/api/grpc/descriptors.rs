@@ -9,9 +9,8 @@ use tidegate_envoy::rate_limit::{
     self as messages, Code, Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
     rate_limit::Unit,
 };
+use tidegate_limiter::bounds::COST_MAX;
 use tonic::Status;
-
-use crate::service::bounds::COST_MAX;
 
 /// The descriptors of a request.
 pub(super) fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Status> {

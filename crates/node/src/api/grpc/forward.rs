@@ -26,6 +26,8 @@ use futures_util::{future::join_all, stream};
 use hyper::client::conn::http2::SendRequest;
 use prometheus_client::metrics::counter::Counter;
 use tidegate_envoy::rate_limit::{Code, RateLimitResponse, SHOULD_RATE_LIMIT};
+use tidegate_listener::{Connections, HttpService, Listener, connections};
+use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tokio::{
     net,
     sync::{Notify, Semaphore},
@@ -43,15 +45,7 @@ use super::{
     client::{GrpcConnection, GrpcTarget, ResponseMessages, broken, was_not_processed},
     health, reflection,
 };
-use crate::{
-    api::{
-        http::IsReady,
-        listener::{Connections, HttpService, Listener, connections},
-    },
-    clock::SystemClock,
-    config::ratelimit::FrontConfig,
-    log_throttle::LogThrottle,
-};
+use crate::{api::http::IsReady, config::ratelimit::FrontConfig};
 
 /// The most addresses of one name that are used.
 const ADDRESSES_MAX: usize = 64;

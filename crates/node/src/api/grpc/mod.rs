@@ -1,23 +1,20 @@
 //! gRPC for Envoy, on `listen.grpc`: rate limits, external authorization, health and reflection.
 //!
-//! Calls are routes of an HTTP [`listener`](super::listener), so they have its TLS and its bounds.
+//! Calls are routes of an HTTP [`listener`](tidegate_listener), so they have its TLS and its bounds.
 
 use std::{io, sync::Arc};
 
 use axum::{Router, response::Response, routing::post};
 use prost::Message;
 use tidegate_envoy::{authorization::CHECK, rate_limit::SHOULD_RATE_LIMIT};
+use tidegate_limiter::{RateLimiter, telemetry::Metrics};
+use tidegate_listener::{Connections, HttpService, Listener, connections};
+use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tonic::Status;
 use tracing::warn;
 
-use super::{
-    http::{Api, IsReady},
-    listener::{Connections, HttpService, Listener, connections},
-};
-use crate::{
-    clock::SystemClock, config::EnvoyConfig, log_throttle::LogThrottle, service::RateLimiter,
-    telemetry::Metrics,
-};
+use super::http::{Api, IsReady};
+use crate::config::EnvoyConfig;
 
 mod authorization;
 mod call;

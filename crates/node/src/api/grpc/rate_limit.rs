@@ -14,6 +14,12 @@ use tidegate_envoy::rate_limit::{
     Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
     rate_limit::Unit,
 };
+use tidegate_limiter::{
+    CheckRequest, DescriptorRequest, RateLimiter,
+    bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
+    telemetry::TraceSpan,
+};
+use tidegate_system::clock;
 use tonic::Status;
 
 use super::{
@@ -21,18 +27,10 @@ use super::{
     call::GrpcCall,
     descriptors::{self, capped, code, cost_of, to_unit, whole_seconds},
 };
-use crate::{
-    api::http::{
-        AmbiguousRoute, Api,
-        attributes::{AttributePairs, borrowed},
-        choose_route, headers,
-    },
-    clock,
-    service::{
-        CheckRequest, DescriptorRequest, RateLimiter,
-        bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
-    },
-    telemetry::TraceSpan,
+use crate::api::http::{
+    AmbiguousRoute, Api,
+    attributes::{AttributePairs, borrowed},
+    choose_route, headers,
 };
 
 pub(super) async fn should_rate_limit<L: RateLimiter>(

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::service::bounds::NAME_BYTES_MAX;
+use tidegate_limiter::bounds::NAME_BYTES_MAX;
 
 /// Names and values as they were read: borrowed from the request where nothing had to be decoded.
 pub(crate) type AttributePairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;

@@ -10,16 +10,14 @@ use axum::{
 };
 use opentelemetry_http::HeaderExtractor;
 use tidegate_core::check::Decision;
-
-use super::{Api, answer, attributes::borrowed, check::idempotency_key, json};
-use crate::{
-    api::listener::{
-        body::{self, BATCH_BYTES_MAX},
-        problem::HttpProblem,
-        response::{HeaderLines, RawResponse},
-    },
-    service::{CheckRequest, RateLimiter},
+use tidegate_limiter::{CheckRequest, RateLimiter};
+use tidegate_listener::{
+    body::{self, BATCH_BYTES_MAX},
+    problem::HttpProblem,
+    response::{HeaderLines, RawResponse},
 };
+
+use super::{Api, answer, attributes::borrowed, check::idempotency_key, errors::to_problem, json};
 
 pub(crate) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
@@ -39,7 +37,7 @@ pub(crate) async fn post<L: RateLimiter>(
         ..CheckRequest::new(&attributes[range.clone()], *cost)
     });
     let requests: Vec<_> = checks.collect();
-    let decisions = api.limiter.check_batch(&requests).await?;
+    let decisions = api.limiter.check_batch(&requests).await.map_err(to_problem)?;
     let body = write(&decisions, &requests);
     Ok(RawResponse::json(StatusCode::OK, HeaderLines::default(), body))
 }

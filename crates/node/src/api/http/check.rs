@@ -8,18 +8,17 @@ use axum::{
 };
 use opentelemetry_http::HeaderExtractor;
 use tidegate_core::check::Decision;
-
-use super::{Api, answer, attributes::borrowed, headers, json, query};
-use crate::{
-    api::listener::{
-        body::{self, BODY_BYTES_MAX, RequestBody},
-        problem::HttpProblem,
-        request::{HeaderList, RawRequest},
-        response::RawResponse,
-    },
-    service::{CheckRequest, RateLimiter, bounds::IDEMPOTENCY_KEY_BYTES_MAX},
-    telemetry::TraceSpan,
+use tidegate_limiter::{
+    CheckRequest, RateLimiter, bounds::IDEMPOTENCY_KEY_BYTES_MAX, telemetry::TraceSpan,
 };
+use tidegate_listener::{
+    body::{self, BODY_BYTES_MAX, RequestBody},
+    problem::HttpProblem,
+    request::{HeaderList, RawRequest},
+    response::RawResponse,
+};
+
+use super::{Api, answer, attributes::borrowed, errors::to_problem, headers, json, query};
 
 pub(crate) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
@@ -139,7 +138,7 @@ impl<L: RateLimiter> Api<L> {
         request: CheckRequest<'_>,
         length: AnswerLength,
     ) -> Result<RawResponse, HttpProblem> {
-        let decision = self.limiter.check(request).await?;
+        let decision = self.limiter.check(request).await.map_err(to_problem)?;
         // Only the body has the delay of a shaper.
         let has_delay = || decision.limits.iter().any(|verdict| verdict.delay.is_some());
         let body = match length {

@@ -2,93 +2,101 @@
 
 use axum::http::StatusCode;
 use tidegate_core::check::PlanError;
+use tidegate_limiter::{BatchError, CheckError, SettleError, UsageError};
+use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
-use crate::{
-    api::listener::problem::{FieldErrors, HttpProblem},
-    service::{BatchError, CheckError, SettleError, UsageError},
-};
+/// An error of the limiter that a client is told about.
+pub(crate) trait ClientError {
+    fn into_problem(self) -> HttpProblem;
+}
 
-impl From<PlanError> for HttpProblem {
-    fn from(error: PlanError) -> Self {
-        match error {
-            PlanError::RequestLimit(error) => {
-                Self::field(format!("limits[{}].{}", error.index, error.field), error.message)
-            }
-            PlanError::TooManyLimits { .. }
-            | PlanError::TooManyInCall
-            | PlanError::TooLongToMatch
-            | PlanError::ReportOfPlaces { .. } => Self::field("attributes", error.to_string()),
+/// The answer for such an error.
+pub(crate) fn to_problem(error: impl ClientError) -> HttpProblem {
+    error.into_problem()
+}
+
+impl ClientError for PlanError {
+    fn into_problem(self) -> HttpProblem {
+        match self {
+            Self::RequestLimit(error) => HttpProblem::field(
+                format!("limits[{}].{}", error.index, error.field),
+                error.message,
+            ),
+            Self::TooManyLimits { .. }
+            | Self::TooManyInCall
+            | Self::TooLongToMatch
+            | Self::ReportOfPlaces { .. } => HttpProblem::field("attributes", self.to_string()),
         }
     }
 }
 
-impl From<CheckError> for HttpProblem {
-    fn from(error: CheckError) -> Self {
-        match error {
-            CheckError::Plan(error) => error.into(),
-            CheckError::IdempotencyMismatch => {
+impl ClientError for CheckError {
+    fn into_problem(self) -> HttpProblem {
+        match self {
+            Self::Plan(error) => error.into_problem(),
+            Self::IdempotencyMismatch => {
                 let detail = "`Idempotency-Key` was already used for a different request, or the limits have \
                               changed since: use a new key";
-                Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
+                HttpProblem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
             }
-            CheckError::IdempotencyKeyInBatch => Self::field("checks", error.to_string()),
+            Self::IdempotencyKeyInBatch => HttpProblem::field("checks", self.to_string()),
         }
     }
 }
 
-impl From<BatchError> for HttpProblem {
-    fn from(error: BatchError) -> Self {
+impl ClientError for BatchError {
+    fn into_problem(self) -> HttpProblem {
         let mut mistakes = FieldErrors::default();
-        for check in error.failed {
+        for check in self.failed {
             mistakes.add(format!("checks[{}].attributes", check.index), check.error.to_string());
         }
         mistakes.into_problem()
     }
 }
 
-impl From<SettleError> for HttpProblem {
-    fn from(error: SettleError) -> Self {
-        match error {
-            SettleError::Plan(error) => error.into(),
-            SettleError::Full => {
+impl ClientError for SettleError {
+    fn into_problem(self) -> HttpProblem {
+        match self {
+            Self::Plan(error) => error.into_problem(),
+            Self::Full => {
                 let detail = "this node has no room: too many reports wait for its store, or it has `counts_max` \
                               callers of `strict` and `bounded` limits. Try again later, or at another node";
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+                HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
-            SettleError::NotFound => {
+            Self::NotFound => {
                 let detail = "there is no such reservation or window in this region: it has expired, or never \
                               existed. `on_expiry` has applied to an expired reservation";
-                Self::new(StatusCode::NOT_FOUND, detail)
+                HttpProblem::new(StatusCode::NOT_FOUND, detail)
             }
-            SettleError::IdempotencyMismatch => {
+            Self::IdempotencyMismatch => {
                 let detail =
                     "`Idempotency-Key` was already used for a different request: use a new key";
-                Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
+                HttpProblem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
             }
-            SettleError::Uncertain => {
+            Self::Uncertain => {
                 let detail = "the region's store does not answer, so the refund may have happened or not. Only a \
                               request with an `Idempotency-Key` is safe to repeat";
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+                HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
-            SettleError::StoreUnavailable => {
+            Self::StoreUnavailable => {
                 let detail = "the region's store does not answer: try again in a moment. A repeated request takes \
                               effect only once";
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+                HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
         }
     }
 }
 
-impl From<UsageError> for HttpProblem {
-    fn from(error: UsageError) -> Self {
-        match error {
-            UsageError::Plan(error) => error.into(),
-            UsageError::StoreUnavailable { store, why } => {
+impl ClientError for UsageError {
+    fn into_problem(self) -> HttpProblem {
+        match self {
+            Self::Plan(error) => error.into_problem(),
+            Self::StoreUnavailable { store, why } => {
                 let detail = format!(
                     "usage is not available now, because the {store} store of this region {why}. Try again in a \
                      moment; checks are still answered. Operators find details in `/readyz` and the node's log"
                 );
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+                HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
         }
     }

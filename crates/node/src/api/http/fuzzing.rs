@@ -1,7 +1,8 @@
 //! Invariants of all that the request parsers accept.
 
+use tidegate_limiter::bounds::{ATTRIBUTES_MAX, CHECKS_MAX, is_cost, name_mistake, value_mistake};
+
 use super::{attributes::AttributePairs, authorize::path::normalized, json, query};
-use crate::service::bounds::{ATTRIBUTES_MAX, CHECKS_MAX, is_cost, name_mistake, value_mistake};
 
 fn assert_sound(pairs: &[(std::borrow::Cow<'_, str>, std::borrow::Cow<'_, str>)], cost: u64) {
     assert!(is_cost(cost));

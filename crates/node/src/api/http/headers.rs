@@ -7,12 +7,12 @@ use tidegate_core::{
     policy::{Algorithm, Limit},
     time::{ClusterTime, Micros},
 };
+use tidegate_listener::response::HeaderLines;
 
 use super::{
     answer::{binding, reason},
     limit_text::LimitText,
 };
-use crate::api::listener::response::HeaderLines;
 
 /// The largest integer that a structured field may hold.
 const INTEGER_MAX: u64 = 999_999_999_999_999;

@@ -9,8 +9,8 @@ use axum::{
 };
 use opentelemetry::propagation::Extractor;
 use tidegate_core::ids::RegionName;
-
-use super::listener::{
+use tidegate_limiter::{RateLimiter, telemetry::TraceSpan};
+use tidegate_listener::{
     Connections, HttpService, Listener,
     bearer::authenticate,
     connections,
@@ -20,11 +20,9 @@ use super::listener::{
     request::{HeaderList, RawRequest},
     response::RawResponse,
 };
-use crate::{
-    config::BearerToken,
-    service::RateLimiter,
-    telemetry::{TraceSpan, Tracer},
-};
+use tidegate_system::secret::BearerToken;
+
+use crate::telemetry::Tracer;
 
 pub use authorize::{Gateway, path::route_of};
 
@@ -38,7 +36,7 @@ pub(super) mod attributes;
 pub(super) mod authorize;
 mod batch;
 mod check;
-mod errors;
+pub(super) mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
 pub(super) mod headers;

@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 
 use axum::{http::header::CONTENT_TYPE, response::IntoResponse};
 use tidegate_core::policy;
+use tidegate_listener::problem::ProblemJson;
 use utoipa::{
     IntoParams, IntoResponses, Modify, OpenApi, PartialSchema, ToSchema,
     openapi::{
@@ -23,7 +24,6 @@ use super::{
     reserve::{CancelBody, ChargedBody, SettleBody},
     usage::Usage,
 };
-use crate::api::listener::problem::ProblemJson;
 
 /// The headers of an answer with limits.
 const LIMIT_HEADERS: [(&str, &str); 6] = [

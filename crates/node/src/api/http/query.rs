@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
+use tidegate_limiter::bounds::{
+    ATTRIBUTES_MAX, COST_EXPECTED, is_cost, name_mistake, value_mistake,
+};
+use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
 use super::attributes::{AttributePairs, excerpt};
-use crate::{
-    api::listener::problem::{FieldErrors, HttpProblem},
-    service::bounds::{ATTRIBUTES_MAX, COST_EXPECTED, is_cost, name_mistake, value_mistake},
-};
 
 /// A parsed query.
 pub(crate) struct Query<'a> {

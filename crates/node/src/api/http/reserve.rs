@@ -11,25 +11,24 @@ use opentelemetry_http::HeaderExtractor;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tidegate_core::time::WindowId;
+use tidegate_limiter::{
+    CheckRequest, RateLimiter, RefundRequest, ReportRequest, SettleError, SettleRequest,
+    bounds::{COST_EXPECTED, RESERVE_MILLIS, is_cost},
+    telemetry::TraceSpan,
+};
+use tidegate_listener::{
+    body::{self, BODY_BYTES_MAX},
+    problem::HttpProblem,
+    response::{self, RawResponse},
+};
 use utoipa::ToSchema;
 
 use super::{
     Api, answer,
     attributes::borrowed,
     check::key_and_body,
+    errors::to_problem,
     json::{self, CheckBody, ExtraField, ExtraValues},
-};
-use crate::{
-    api::listener::{
-        body::{self, BODY_BYTES_MAX},
-        problem::HttpProblem,
-        response::{self, RawResponse},
-    },
-    service::{
-        CheckRequest, RateLimiter, RefundRequest, ReportRequest, SettleError, SettleRequest,
-        bounds::{COST_EXPECTED, COST_MAX, RESERVE_MILLIS, is_cost},
-    },
-    telemetry::TraceSpan,
 };
 
 /// How long a charge may be reserved.
@@ -107,7 +106,7 @@ pub(crate) async fn reserve<L: RateLimiter>(
         limits: &limits,
         trace: trace.as_ref(),
     };
-    let decision = api.limiter.check(check).await?;
+    let decision = api.limiter.check(check).await.map_err(to_problem)?;
     let reservation = decision.reservation.as_deref();
     let token = reservation.map(|reservation| api.limiter.reservation_token(reservation));
     let body = answer::of_reservation(&decision, cost, token.as_deref());
@@ -129,7 +128,10 @@ pub(crate) async fn report<L: RateLimiter>(
         limits: &limits,
         idempotency_key: key.as_deref(),
     };
-    let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;
+    let decision = traced(trace, "rate_limit.report", api.limiter.report(report))
+        .await
+        .map_err(to_problem)?
+        .decision;
     Ok(api.respond(&decision, StatusCode::OK, answer::body(&decision, cost)))
 }
 
@@ -150,7 +152,7 @@ pub(crate) async fn settle<L: RateLimiter>(
         is_final: is_final.unwrap_or(true),
         is_gateway,
     };
-    Ok(traced(trace, "rate_limit.settle", api.settle(request)).await?)
+    traced(trace, "rate_limit.settle", api.settle(request)).await.map_err(to_problem)
 }
 
 pub(crate) async fn refund<L: RateLimiter>(
@@ -165,7 +167,10 @@ pub(crate) async fn refund<L: RateLimiter>(
         let CancelBody { reservation } = read(&body)?;
         let request =
             SettleRequest { token: &reservation, actual: 0, is_final: true, is_gateway: false };
-        return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
+        return Ok(traced(trace, SPAN, api.settle(request))
+            .await
+            .map_err(to_problem)?
+            .into_response());
     }
     let (body, [label]) = json::check_with(&body, [&LABEL])?;
     let no_limits = || {
@@ -177,12 +182,11 @@ pub(crate) async fn refund<L: RateLimiter>(
     let CheckBody { pairs, cost, .. } = body.if_allowed(no_limits)?;
     let refund = RefundRequest {
         attributes: &borrowed(&pairs),
-        // The largest amount would reset the caller.
-        cost: cost.min(COST_MAX - 1),
+        cost,
         window: WindowId(label),
         idempotency_key: key.as_deref(),
     };
-    let charged = traced(trace, SPAN, api.limiter.refund(refund)).await? + (cost - refund.cost);
+    let charged = traced(trace, SPAN, api.limiter.refund(refund)).await.map_err(to_problem)?;
     Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
 }
 

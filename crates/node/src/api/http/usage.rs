@@ -14,13 +14,11 @@ use tidegate_core::{
     policy::Attributes,
     time::Micros,
 };
+use tidegate_limiter::{RateLimiter, RecentCheck};
+use tidegate_listener::{problem::HttpProblem, response};
 use utoipa::ToSchema;
 
-use super::{Api, answer, attributes::borrowed, openapi, query};
-use crate::{
-    api::listener::{problem::HttpProblem, response},
-    service::{RateLimiter, RecentCheck},
-};
+use super::{Api, answer, attributes::borrowed, errors::to_problem, openapi, query};
 
 /// The most recent checks in one answer, for each policy.
 const RECENT_MAX: usize = 10;
@@ -150,7 +148,7 @@ pub(crate) async fn get<L: RateLimiter>(
         return Err(HttpProblem::field("cost", "a query for usage has no cost: leave it out"));
     }
     let attributes = borrowed(&query.attributes);
-    let decision = api.limiter.usage(&attributes).await?;
+    let decision = api.limiter.usage(&attributes).await.map_err(to_problem)?;
     let recent = |caller| api.limiter.recent_checks(caller);
     let usage = Usage::new(api.region.as_str(), &decision, &attributes, recent);
     Ok(response::json(StatusCode::OK, &usage))

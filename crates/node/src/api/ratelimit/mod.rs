@@ -14,18 +14,16 @@ use axum::{
     routing::any,
 };
 use tidegate_envoy::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
+use tidegate_listener::{
+    HttpService,
+    body::{self, MESSAGE_BYTES_MAX},
+    not_found, response,
+};
 use tonic::Status;
 
-use super::{
-    admin::METRICS_TYPE,
-    listener::{
-        HttpService,
-        body::{self, MESSAGE_BYTES_MAX},
-        not_found, response,
-    },
-};
+use super::admin::METRICS_TYPE;
 
-pub(crate) use super::listener::connections::serve;
+pub(crate) use tidegate_listener::connections::serve;
 
 mod json;
 

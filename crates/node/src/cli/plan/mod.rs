@@ -8,8 +8,8 @@ use tidegate_core::policy::{Algorithm, PolicySet};
 use tidegate_node::{
     api::admin::{CallerForecast, LiveForecast},
     policies::{abridged, read_path, words},
-    sanitize::sanitize,
 };
+use tidegate_system::sanitize::sanitize;
 
 use super::{
     arguments::Plan,
@@ -18,6 +18,7 @@ use super::{
     request::NodeRequest,
     runtime,
 };
+
 use replay::{CallerChange, TraceComparison};
 use trace::Trace;
 

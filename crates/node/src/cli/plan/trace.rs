@@ -9,11 +9,8 @@ use std::{
 
 use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
 use tidegate_core::policy::parse_address;
-use tidegate_node::{
-    api::http::route_of,
-    config::IdentityConfig,
-    service::bounds::{COST_EXPECTED, is_cost},
-};
+use tidegate_limiter::bounds::{COST_EXPECTED, is_cost};
+use tidegate_node::{api::http::route_of, config::IdentityConfig};
 
 /// The most requests of a trace. Each takes about 100 bytes of memory.
 const REQUESTS_MAX: usize = 50_000_000;

@@ -10,9 +10,10 @@ use std::{
 
 use axum::http::{HeaderName, uri::Authority};
 use rustls::pki_types::ServerName;
+use tidegate_system::client_tls::ClientTls;
 
 use super::NodeConfig;
-use crate::client_tls::ClientTls;
+
 use environment::Environment;
 
 pub use environment::parse_flag;
@@ -318,7 +319,7 @@ fn log_filter(environment: &mut Environment) -> &'static str {
     let levels = ["trace", "debug", "info", "warn", "warning", "error", "fatal", "panic"];
     match environment.word("LOG_LEVEL", &levels) {
         // Libraries would log each frame.
-        Some("trace" | "debug") => "info,tidegate_node=debug",
+        Some("trace" | "debug") => "info,tidegate=debug",
         Some("info") => "info",
         Some("error" | "fatal" | "panic") => "error",
         _ => "warn",

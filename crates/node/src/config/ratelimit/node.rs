@@ -5,15 +5,16 @@ use std::{env::VarError, fmt::Write as _, path::Path, time::Duration};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use tidegate_core::ids::NodeName;
+use tidegate_limiter::config::{
+    ConfigError, StoreBackend, Variables,
+    raw::{self, SpannedText},
+    read,
+};
+use tidegate_listener::ListenTls;
 use toml::Spanned;
 
 use super::{VariableNames, environment::Environment};
-use crate::config::{
-    ConfigError, ListenTls, NodeConfig, StoreBackend, raw,
-    raw::{ConfigFile, SpannedText},
-    read, resolve,
-    variables::Variables,
-};
+use crate::config::{NodeConfig, raw::ConfigFile, resolve};
 
 /// Tidegate's own endpoints are not offered to the network, unless the file names addresses for them.
 const THIS_MACHINE: &str = "127.0.0.1:0";
@@ -284,7 +285,7 @@ impl Overlay<'_> {
     fn redis_logins(&mut self, config: &mut NodeConfig) {
         const FILE: &str = "REDIS_AUTH_FILE";
         const SENTINEL: &str = "REDIS_SENTINEL_AUTH";
-        let StoreBackend::Redis(redis) = &mut config.store else { return };
+        let StoreBackend::Redis(redis) = &mut config.limiter.store else { return };
         // A login in the URL wins.
         if let Some(file) = self.environment.path(FILE).filter(|_| !redis.url.has_password())
             && let Err(wrong) = redis.url.follow_auth_file(&file)

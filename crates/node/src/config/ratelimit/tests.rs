@@ -2,11 +2,10 @@
 
 use std::{path::Path, time::Duration};
 
+use tidegate_limiter::config::{RedisConfig, StoreBackend};
+use tidegate_store::RedisUrl;
+
 use super::*;
-use crate::{
-    config::{RedisConfig, StoreBackend},
-    store::RedisUrl,
-};
 
 /// Reads variables such as `A=1 B=2`. A later value wins.
 fn read(variables: &str) -> Result<RatelimitSettings, String> {
@@ -16,7 +15,7 @@ fn read(variables: &str) -> Result<RatelimitSettings, String> {
 }
 
 fn redis(variables: &str) -> RedisConfig {
-    let StoreBackend::Redis(redis) = read(variables).unwrap().node.store else {
+    let StoreBackend::Redis(redis) = read(variables).unwrap().node.limiter.store else {
         panic!("no Redis")
     };
     *redis
@@ -34,7 +33,11 @@ fn the_defaults_open_only_the_ports_of_ratelimit_to_the_network() {
     assert_eq!((process.metrics, process.xds, log_filter), (None, None, "warn"));
     assert_eq!(node.envoy.folder.unwrap(), Path::new("/srv/runtime_data/current/config"));
     assert_eq!(node.listen.grpc_connection_age, Duration::from_secs(86_400));
-    assert_ne!(node.id, read("REDIS_URL=r:1").unwrap().node.id, "replicas have different names");
+    assert_ne!(
+        node.limiter.id,
+        read("REDIS_URL=r:1").unwrap().node.limiter.id,
+        "replicas have different names"
+    );
 }
 
 #[test]

@@ -2,12 +2,10 @@
 
 use axum::http::{HeaderName, StatusCode};
 use tidegate_core::policy::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX};
+use tidegate_limiter::config::{Resolver, raw::SpannedText};
 
-use super::{Resolver, listen::proxy_network};
-use crate::config::{
-    AttributeHeader, IdentityConfig, IpNetwork,
-    raw::{IdentityTable, SpannedText},
-};
+use super::listen::proxy_network;
+use crate::config::{AttributeHeader, IdentityConfig, IpNetwork, raw::IdentityTable};
 
 /// How many attributes may come from headers and claims: every request also has a route, a method and an address.
 const HEADERS_MAX: usize = ATTRIBUTES_MAX - 3;
@@ -18,157 +16,163 @@ pub(super) struct HeaderUse {
     meaning: String,
 }
 
-impl Resolver<'_> {
-    pub(super) fn identity(&mut self, raw: &IdentityTable) -> Option<IdentityConfig> {
-        let default = IdentityConfig::default();
-        let trusted_proxies = self.trusted_proxies(&raw.trusted_proxies);
-        let written = raw.ipv6_prefix.as_ref();
-        let ipv6_prefix =
-            self.number("identity.ipv6_prefix", written, default.ipv6_prefix, 1..=128);
-        let (written, usual) = (raw.deny_status.as_ref(), default.deny_status.as_u16());
-        let deny_status = self.number("identity.deny_status", written, usual, 400..=499);
+pub(super) fn read_identity(
+    resolver: &mut Resolver<'_>,
+    raw: &IdentityTable,
+) -> Option<IdentityConfig> {
+    let default = IdentityConfig::default();
+    let trusted_proxies = read_trusted_proxies(resolver, &raw.trusted_proxies);
+    let written = raw.ipv6_prefix.as_ref();
+    let ipv6_prefix =
+        resolver.number("identity.ipv6_prefix", written, default.ipv6_prefix, 1..=128);
+    let (written, usual) = (raw.deny_status.as_ref(), default.deny_status.as_u16());
+    let deny_status = resolver.number("identity.deny_status", written, usual, 400..=499);
 
-        let claims = match &raw.jwt {
-            Some(jwt) => self.claims(jwt.get_ref()),
-            None => Some(Vec::new()),
-        };
-        let comes_from_token =
-            |attribute: &str| claims.iter().flatten().any(|claim| claim.attribute == attribute);
+    let claims = match &raw.jwt {
+        Some(jwt) => super::jwt::read_claims(resolver, jwt.get_ref()),
+        None => Some(Vec::new()),
+    };
+    let comes_from_token =
+        |attribute: &str| claims.iter().flatten().any(|claim| claim.attribute == attribute);
 
-        let mut headers = default.headers;
-        headers.retain(|AttributeHeader { attribute, .. }| {
-            !raw.headers.contains_key(attribute) && !comes_from_token(attribute)
-        });
-        let mut in_use = vec![HeaderUse {
-            header: "X-Forwarded-For".into(),
-            meaning: "the address of the client".into(),
-        }];
-        in_use.extend(headers.iter().map(|usual| HeaderUse {
-            header: usual.header.clone(),
-            meaning: format!("the attribute `{}`", usual.attribute),
-        }));
-        // A header that is refused is left out here. The recorded problem refuses the whole file.
-        let route_header = raw.route_header.as_ref().and_then(|written| {
-            self.header("identity.route_header", written, "the route", &mut in_use)
-        });
-        let method_header = raw.method_header.as_ref().and_then(|written| {
-            self.header("identity.method_header", written, "the method", &mut in_use)
-        });
-        let ip_header = raw.headers.get("ip").and_then(|written| {
-            self.header("identity.headers.ip", written, "the address of the client", &mut in_use)
-        });
-        for (attribute, written) in raw.headers.iter().filter(|(name, _)| name.as_str() != "ip") {
-            if comes_from_token(attribute) {
-                let message = "comes from the client's token, so no header may supply it: remove it here, or write \
-                               `identity.jwt.claims` without it";
-                self.refuse::<()>(&format!("identity.headers.{attribute}"), written, message);
-                continue;
-            }
-            headers.extend(self.attribute_header(attribute, written, &mut in_use));
+    let mut headers = default.headers;
+    headers.retain(|AttributeHeader { attribute, .. }| {
+        !raw.headers.contains_key(attribute) && !comes_from_token(attribute)
+    });
+    let mut in_use = vec![HeaderUse {
+        header: "X-Forwarded-For".into(),
+        meaning: "the address of the client".into(),
+    }];
+    in_use.extend(headers.iter().map(|usual| HeaderUse {
+        header: usual.header.clone(),
+        meaning: format!("the attribute `{}`", usual.attribute),
+    }));
+    // A header that is refused is left out here. The recorded problem refuses the whole file.
+    let route_header = raw.route_header.as_ref().and_then(|written| {
+        read_header(resolver, "identity.route_header", written, "the route", &mut in_use)
+    });
+    let method_header = raw.method_header.as_ref().and_then(|written| {
+        read_header(resolver, "identity.method_header", written, "the method", &mut in_use)
+    });
+    let ip_header = raw.headers.get("ip").and_then(|written| {
+        read_header(
+            resolver,
+            "identity.headers.ip",
+            written,
+            "the address of the client",
+            &mut in_use,
+        )
+    });
+    for (attribute, written) in raw.headers.iter().filter(|(name, _)| name.as_str() != "ip") {
+        if comes_from_token(attribute) {
+            let message = "comes from the client's token, so no header may supply it: remove it here, or write \
+                           `identity.jwt.claims` without it";
+            resolver.refuse::<()>(&format!("identity.headers.{attribute}"), written, message);
+            continue;
         }
-        let count = headers.len() + claims.iter().flatten().count();
-        let written_claims = raw.jwt.iter().flat_map(|jwt| jwt.get_ref().claims.values());
-        let last = raw.headers.values().chain(written_claims).last();
-        if let (true, Some(written)) = (count > HEADERS_MAX, last) {
-            let message = format_args!(
-                "{count} attributes come from headers and claims, at most {HEADERS_MAX} may"
-            );
-            return self.refuse("identity", written, message);
-        }
-        let jwt = match &raw.jwt {
-            Some(jwt) => self.jwt(jwt, claims, &mut in_use).map(Some),
-            None => Some(None),
-        };
-        Some(IdentityConfig {
-            trusted_proxies: trusted_proxies?,
-            ip_header,
-            ipv6_prefix: ipv6_prefix?,
-            route_header,
-            method_header,
-            normalize_path: raw.normalize_path.unwrap_or(default.normalize_path),
-            ignore_case: raw.ignore_case.unwrap_or(default.ignore_case),
-            ignore_trailing_slash: raw
-                .ignore_trailing_slash
-                .unwrap_or(default.ignore_trailing_slash),
-            decode_slashes: raw.decode_slashes.unwrap_or(default.decode_slashes),
-            deny_status: StatusCode::from_u16(deny_status?).ok()?,
-            headers,
-            jwt: jwt?,
-        })
+        headers.extend(read_attribute_header(resolver, attribute, written, &mut in_use));
     }
-
-    fn trusted_proxies(&mut self, written: &[SpannedText]) -> Option<Vec<IpNetwork>> {
-        let networks = written.iter().map(|text| {
-            self.taken("identity.trusted_proxies", text, proxy_network(text.get_ref()))
-        });
-        // All networks are parsed first, so that every problem is recorded.
-        let networks: Vec<_> = networks.collect();
-        networks.into_iter().collect()
+    let count = headers.len() + claims.iter().flatten().count();
+    let written_claims = raw.jwt.iter().flat_map(|jwt| jwt.get_ref().claims.values());
+    let last = raw.headers.values().chain(written_claims).last();
+    if let (true, Some(written)) = (count > HEADERS_MAX, last) {
+        let message = format_args!(
+            "{count} attributes come from headers and claims, at most {HEADERS_MAX} may"
+        );
+        return resolver.refuse("identity", written, message);
     }
+    let jwt = match &raw.jwt {
+        Some(jwt) => super::jwt::read_jwt(resolver, jwt, claims, &mut in_use).map(Some),
+        None => Some(None),
+    };
+    Some(IdentityConfig {
+        trusted_proxies: trusted_proxies?,
+        ip_header,
+        ipv6_prefix: ipv6_prefix?,
+        route_header,
+        method_header,
+        normalize_path: raw.normalize_path.unwrap_or(default.normalize_path),
+        ignore_case: raw.ignore_case.unwrap_or(default.ignore_case),
+        ignore_trailing_slash: raw.ignore_trailing_slash.unwrap_or(default.ignore_trailing_slash),
+        decode_slashes: raw.decode_slashes.unwrap_or(default.decode_slashes),
+        deny_status: StatusCode::from_u16(deny_status?).ok()?,
+        headers,
+        jwt: jwt?,
+    })
+}
 
-    /// An attribute that comes from a header.
-    fn attribute_header(
-        &mut self,
-        attribute: &str,
-        written: &SpannedText,
-        in_use: &mut Vec<HeaderUse>,
-    ) -> Option<AttributeHeader> {
-        self.check_attribute("identity.headers", attribute, written)?;
-        let field = format!("identity.headers.{attribute}");
-        let meaning = format!("the attribute `{attribute}`");
-        let header = self.header(&field, written, &meaning, in_use)?;
-        Some(AttributeHeader { attribute: attribute.into(), header })
-    }
+fn read_trusted_proxies(
+    resolver: &mut Resolver<'_>,
+    written: &[SpannedText],
+) -> Option<Vec<IpNetwork>> {
+    let networks = written.iter().map(|text| {
+        resolver.taken("identity.trusted_proxies", text, proxy_network(text.get_ref()))
+    });
+    // All networks are parsed first, so that every problem is recorded.
+    let networks: Vec<_> = networks.collect();
+    networks.into_iter().collect()
+}
 
-    /// Refuses an attribute in the table `table` whose name is too long, or that has a setting of its own.
-    pub(super) fn check_attribute(
-        &mut self,
-        table: &str,
-        attribute: &str,
-        written: &SpannedText,
-    ) -> Option<()> {
-        let other_setting = match attribute {
-            "ip" => Some("identity.headers.ip"),
-            "route" => Some("identity.route_header"),
-            "method" => Some("identity.method_header"),
-            _ => None,
-        };
-        if let Some(setting) = other_setting {
-            let message =
-                format_args!("`{attribute}` has a setting of its own: use {setting} instead");
-            return self.refuse(&format!("{table}.{attribute}"), written, message);
-        }
-        if !(1..=ATTRIBUTE_BYTES_MAX).contains(&attribute.len()) {
-            let message =
-                format_args!("the name of an attribute has 1 to {ATTRIBUTE_BYTES_MAX} bytes");
-            return self.refuse(table, written, message);
-        }
-        Some(())
-    }
+/// An attribute that comes from a header.
+fn read_attribute_header(
+    resolver: &mut Resolver<'_>,
+    attribute: &str,
+    written: &SpannedText,
+    in_use: &mut Vec<HeaderUse>,
+) -> Option<AttributeHeader> {
+    check_attribute(resolver, "identity.headers", attribute, written)?;
+    let field = format!("identity.headers.{attribute}");
+    let meaning = format!("the attribute `{attribute}`");
+    let header = read_header(resolver, &field, written, &meaning, in_use)?;
+    Some(AttributeHeader { attribute: attribute.into(), header })
+}
 
-    /// The name of a header that has no other meaning yet.
-    pub(super) fn header(
-        &mut self,
-        field: &str,
-        written: &SpannedText,
-        meaning: &str,
-        in_use: &mut Vec<HeaderUse>,
-    ) -> Option<String> {
-        let header = written.get_ref();
-        if HeaderName::from_bytes(header.as_bytes()).is_err() {
-            let message = format_args!(
-                "{header:?} is not the name of a header: write one such as \"X-Device-ID\""
-            );
-            return self.refuse(field, written, message);
-        }
-        if let Some(other) = in_use.iter().find(|other| other.header.eq_ignore_ascii_case(header)) {
-            let message = format_args!(
-                "the header {header} already contains {}: name another header",
-                other.meaning
-            );
-            return self.refuse(field, written, message);
-        }
-        in_use.push(HeaderUse { header: header.clone(), meaning: meaning.into() });
-        Some(header.clone())
+/// Refuses an attribute in the table `table` whose name is too long, or that has a setting of its own.
+pub(super) fn check_attribute(
+    resolver: &mut Resolver<'_>,
+    table: &str,
+    attribute: &str,
+    written: &SpannedText,
+) -> Option<()> {
+    let other_setting = match attribute {
+        "ip" => Some("identity.headers.ip"),
+        "route" => Some("identity.route_header"),
+        "method" => Some("identity.method_header"),
+        _ => None,
+    };
+    if let Some(setting) = other_setting {
+        let message = format_args!("`{attribute}` has a setting of its own: use {setting} instead");
+        return resolver.refuse(&format!("{table}.{attribute}"), written, message);
     }
+    if !(1..=ATTRIBUTE_BYTES_MAX).contains(&attribute.len()) {
+        let message = format_args!("the name of an attribute has 1 to {ATTRIBUTE_BYTES_MAX} bytes");
+        return resolver.refuse(table, written, message);
+    }
+    Some(())
+}
+
+/// The name of a header that has no other meaning yet.
+pub(super) fn read_header(
+    resolver: &mut Resolver<'_>,
+    field: &str,
+    written: &SpannedText,
+    meaning: &str,
+    in_use: &mut Vec<HeaderUse>,
+) -> Option<String> {
+    let header = written.get_ref();
+    if HeaderName::from_bytes(header.as_bytes()).is_err() {
+        let message = format_args!(
+            "{header:?} is not the name of a header: write one such as \"X-Device-ID\""
+        );
+        return resolver.refuse(field, written, message);
+    }
+    if let Some(other) = in_use.iter().find(|other| other.header.eq_ignore_ascii_case(header)) {
+        let message = format_args!(
+            "the header {header} already contains {}: name another header",
+            other.meaning
+        );
+        return resolver.refuse(field, written, message);
+    }
+    in_use.push(HeaderUse { header: header.clone(), meaning: meaning.into() });
+    Some(header.clone())
 }

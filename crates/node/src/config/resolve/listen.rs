@@ -3,16 +3,12 @@
 use std::{net::SocketAddr, ops::RangeInclusive};
 
 use tidegate_core::{policy::IpNetwork, time::Micros};
+use tidegate_limiter::config::{Resolver, raw::SpannedText};
+use tidegate_listener::{ListenAddress, ListenTls, UNIX_PEER};
+use tidegate_system::secret::BearerToken;
 
-use super::Resolver;
-use crate::config::{
-    BearerToken, ListenAddress, ListenConfig, ListenTls, RedisConfig, UNIX_PEER,
-    raw::{self, SpannedText},
-};
+use crate::config::raw;
 
-pub(super) const DEADLINE: Micros = Micros::from_millis(100);
-pub(super) const DEADLINE_RANGE: RangeInclusive<Micros> =
-    Micros::from_millis(1)..=Micros::from_secs(10);
 pub(super) const DRAIN: Micros = Micros::from_secs(5);
 pub(super) const DRAIN_RANGE: RangeInclusive<Micros> = Micros::ZERO..=Micros::from_secs(600);
 pub(super) const AGE: Micros = Micros::from_secs(300);
@@ -21,101 +17,82 @@ pub(super) const AGE_RANGE: RangeInclusive<Micros> =
 /// How the path of a Unix socket begins, and how requests over it are called in `identity.trusted_proxies`.
 const UNIX: &str = "unix:";
 
-impl Resolver<'_> {
-    /// Where clients send checks: an IP address and a port, or the path of a Unix socket.
-    pub(super) fn http_address(&mut self, text: &SpannedText) -> Option<ListenAddress> {
-        const FIELD: &str = "listen.http";
-        match text.get_ref().strip_prefix(UNIX) {
-            None => self.address(FIELD, text).map(ListenAddress::Tcp),
-            Some("") => {
-                self.refuse(FIELD, text, "has no path: write \"unix:/run/tidegate/http.sock\"")
-            }
-            Some(path) => Some(ListenAddress::Unix(self.directory.join(path))),
+/// Where clients send checks: an IP address and a port, or the path of a Unix socket.
+pub(super) fn read_http_address(
+    resolver: &mut Resolver<'_>,
+    text: &SpannedText,
+) -> Option<ListenAddress> {
+    const FIELD: &str = "listen.http";
+    match text.get_ref().strip_prefix(UNIX) {
+        None => resolver.address(FIELD, text).map(ListenAddress::Tcp),
+        Some("") => {
+            resolver.refuse(FIELD, text, "has no path: write \"unix:/run/tidegate/http.sock\"")
+        }
+        Some(path) => Some(ListenAddress::Unix(resolver.directory.join(path))),
+    }
+}
+
+/// Where Envoy calls, if it is set. It must differ from the other addresses, as far as these are valid.
+pub(super) fn read_grpc_address(
+    resolver: &mut Resolver<'_>,
+    raw: &raw::ListenTable,
+    http: Option<&ListenAddress>,
+    admin: Option<SocketAddr>,
+) -> Option<Option<SocketAddr>> {
+    let Some(text) = &raw.grpc else { return Some(None) };
+    let grpc = resolver.address("listen.grpc", text)?;
+    for (field, other) in [("listen.http", http.cloned()), ("listen.admin", admin.map(Into::into))]
+    {
+        if let Some(other) = other.filter(|other| collide(other, grpc)) {
+            let message = format_args!(
+                "{grpc} overlaps with {field}, which is {other}: give them different ports"
+            );
+            return resolver.refuse("listen.grpc", text, message);
         }
     }
+    Some(Some(grpc))
+}
 
-    /// Where Envoy calls, if it is set. It must differ from the other addresses, as far as these are valid.
-    pub(super) fn grpc_address(
-        &mut self,
-        raw: &raw::ListenTable,
-        http: Option<&ListenAddress>,
-        admin: Option<SocketAddr>,
-    ) -> Option<Option<SocketAddr>> {
-        let Some(text) = &raw.grpc else { return Some(None) };
-        let grpc = self.address("listen.grpc", text)?;
-        for (field, other) in
-            [("listen.http", http.cloned()), ("listen.admin", admin.map(Into::into))]
-        {
-            if let Some(other) = other.filter(|other| collide(other, grpc)) {
-                let message = format_args!(
-                    "{grpc} overlaps with {field}, which is {other}: give them different ports"
-                );
-                return self.refuse("listen.grpc", text, message);
-            }
+/// The certificate of all listeners, if they have one.
+pub(super) fn read_listen_tls(
+    resolver: &mut Resolver<'_>,
+    raw: &raw::ListenTable,
+) -> Option<Option<ListenTls>> {
+    let (cert, key) = match (&raw.cert, &raw.key) {
+        (Some(cert), Some(key)) => (cert, key),
+        (Some(cert), None) => {
+            let message = "comes with listen.key: write both, or neither";
+            return resolver.refuse("listen.cert", cert, message);
         }
-        Some(Some(grpc))
-    }
-
-    /// The certificate of all listeners, if they have one.
-    pub(super) fn listen_tls(&mut self, raw: &raw::ListenTable) -> Option<Option<ListenTls>> {
-        let (cert, key) = match (&raw.cert, &raw.key) {
-            (Some(cert), Some(key)) => (cert, key),
-            (Some(cert), None) => {
-                let message = "comes with listen.key: write both, or neither";
-                return self.refuse("listen.cert", cert, message);
-            }
-            (None, Some(key)) => {
-                let message = "comes with listen.cert: write both, or neither";
-                return self.refuse("listen.key", key, message);
-            }
-            (None, None) => {
-                let Some(ca) = &raw.client_ca else { return Some(None) };
-                let message =
-                    "clients show certificates only over TLS: write listen.cert and listen.key too";
-                return self.refuse("listen.client_ca", ca, message);
-            }
-        };
-        let (cert, key) = (self.path("listen.cert", cert), self.path("listen.key", key));
-        let client_ca = match &raw.client_ca {
-            Some(ca) => self.path("listen.client_ca", ca).map(Some),
-            None => Some(None),
-        };
-        Some(Some(ListenTls::new(cert?, key?, client_ca?)))
-    }
-
-    /// The token in the file that a setting names, if it is set.
-    pub(super) fn token(
-        &mut self,
-        field: &'static str,
-        file: Option<&SpannedText>,
-    ) -> Option<Option<BearerToken>> {
-        let Some(text) = file else { return Some(None) };
-        match BearerToken::read(&self.path(field, text)?) {
-            Ok(token) => Some(Some(token)),
-            Err(wrong) => self.refuse(field, text, wrong),
+        (None, Some(key)) => {
+            let message = "comes with listen.cert: write both, or neither";
+            return resolver.refuse("listen.key", key, message);
         }
-    }
-
-    /// Refuses a store that may take longer than a check.
-    pub(super) fn store_within_deadline(
-        &mut self,
-        raw: &raw::ConfigFile,
-        redis: &RedisConfig,
-        listen: &ListenConfig,
-    ) {
-        if redis.timeout <= listen.deadline {
-            return;
+        (None, None) => {
+            let Some(ca) = &raw.client_ca else { return Some(None) };
+            let message =
+                "clients show certificates only over TLS: write listen.cert and listen.key too";
+            return resolver.refuse("listen.client_ca", ca, message);
         }
-        // The defaults fit, so the file has one of the two.
-        let Some(written) = raw.store.timeout.as_ref().or(raw.listen.deadline.as_ref()) else {
-            return;
-        };
-        let message = format_args!(
-            "{:?} is longer than listen.deadline, which is {:?}: lower store.timeout, or raise listen.deadline, best \
-             to twice store.timeout",
-            redis.timeout, listen.deadline,
-        );
-        self.refuse::<()>("store.timeout", written, message);
+    };
+    let (cert, key) = (resolver.path("listen.cert", cert), resolver.path("listen.key", key));
+    let client_ca = match &raw.client_ca {
+        Some(ca) => resolver.path("listen.client_ca", ca).map(Some),
+        None => Some(None),
+    };
+    Some(Some(ListenTls::new(cert?, key?, client_ca?)))
+}
+
+/// The token in the file that a setting names, if it is set.
+pub(super) fn read_token(
+    resolver: &mut Resolver<'_>,
+    field: &'static str,
+    file: Option<&SpannedText>,
+) -> Option<Option<BearerToken>> {
+    let Some(text) = file else { return Some(None) };
+    match BearerToken::read(&resolver.path(field, text)?) {
+        Ok(token) => Some(Some(token)),
+        Err(wrong) => resolver.refuse(field, text, wrong),
     }
 }
 

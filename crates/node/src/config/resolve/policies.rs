@@ -5,14 +5,14 @@ use std::{ops::RangeInclusive, path::PathBuf};
 use axum::http::uri::Authority;
 use percent_encoding::percent_decode_str;
 use tidegate_core::{ids::NodeId, policy::parse_percent, time::Micros};
+use tidegate_limiter::config::{Resolver, raw::SpannedText};
+use tidegate_system::client_tls::ClientTls;
 use tokio_postgres::config::{Host, SslMode};
 use toml::Spanned;
 
-use super::Resolver;
-use crate::client_tls::ClientTls;
 use crate::config::{
     CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
-    raw::{CanaryTable, PoliciesSetting, PoliciesTable, SpannedText},
+    raw::{CanaryTable, PoliciesSetting, PoliciesTable},
 };
 
 /// 5 %, in millionths.
@@ -22,119 +22,116 @@ const WATCH_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_
 const SOURCE_EXPECTED: &str = "must be \"file:PATH\", \"dir:PATH\", \"etcd://host:2379/prefix/\" or \
     \"postgres://user@host/database?table=rate_limits\"";
 
-impl Resolver<'_> {
-    pub(super) fn policies(
-        &mut self,
-        written: &Spanned<PoliciesSetting>,
-        id: Option<&NodeId>,
-    ) -> Option<PolicyConfig> {
-        let table = match written.get_ref() {
-            PoliciesSetting::File(path) if path.contains("://") || path.starts_with("dir:") => {
-                return self.refuse(
-                    "policies",
-                    written,
-                    "is the path of a file: write source = \"…\" under [policies]",
-                );
-            }
-            PoliciesSetting::File(path) => {
-                let path = Spanned::new(written.span(), path.clone());
-                return self.path("policies", &path).map(PolicyConfig::of_file);
-            }
-            PoliciesSetting::Table(table) => table,
-        };
-        let source = self.source(table);
-        let cache = match &table.cache {
-            Some(path) => self.path("policies.cache", path),
-            None => id.map(|id| self.directory.join(format!("{}.policies.json", id.node))),
-        };
-        let canary =
-            table.canary.as_ref().map_or(Some(None), |canary| self.canary(canary).map(Some));
-        Some(PolicyConfig { source: source?, cache: Some(cache?), canary: canary? })
-    }
-
-    fn source(&mut self, table: &PoliciesTable) -> Option<SourceAddress> {
-        let tls = self.source_tls(table)?;
-        let base = self.optional_path("policies.base", table.base.as_ref())?;
-        let base = base.unwrap_or_else(|| self.directory.join("policies.toml"));
-        let url = table.source.get_ref();
-        let source = match url.split_once(':') {
-            Some(("file", path)) if !path.is_empty() => {
-                Ok(SourceAddress::File(self.directory.join(path)))
-            }
-            Some(("dir", path)) if !path.is_empty() => {
-                Ok(SourceAddress::Folder(self.directory.join(path)))
-            }
-            Some(("etcd", rest)) => etcd(rest, None),
-            Some(("etcds", rest)) => etcd(rest, Some(tls)),
-            Some(("postgres" | "postgresql", _)) => postgres(url, base, tls),
-            _ => Err(SOURCE_EXPECTED.into()),
-        };
-        let source = self.taken("policies.source", &table.source, source)?;
-        let (has_tls, has_base) = match &source {
-            SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
-            SourceAddress::Postgres(postgres) => {
-                (postgres.server.get_ssl_mode() == SslMode::Require, true)
-            }
-            _ => (false, false),
-        };
-        if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
-            return self.refuse("policies.base", base, "is for PostgreSQL: leave it out");
+pub(super) fn read_policies(
+    resolver: &mut Resolver<'_>,
+    written: &Spanned<PoliciesSetting>,
+    id: Option<&NodeId>,
+) -> Option<PolicyConfig> {
+    let table = match written.get_ref() {
+        PoliciesSetting::File(path) if path.contains("://") || path.starts_with("dir:") => {
+            return resolver.refuse(
+                "policies",
+                written,
+                "is the path of a file: write source = \"…\" under [policies]",
+            );
         }
-        if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
-            let message =
-                "has no TLS, but there are certificates: write etcds://, or sslmode=require";
-            return self.refuse("policies.source", &table.source, message);
+        PoliciesSetting::File(path) => {
+            let path = Spanned::new(written.span(), path.clone());
+            return resolver.path("policies", &path).map(PolicyConfig::of_file);
         }
-        Some(source)
-    }
+        PoliciesSetting::Table(table) => table,
+    };
+    let source = read_source(resolver, table);
+    let cache = match &table.cache {
+        Some(path) => resolver.path("policies.cache", path),
+        None => id.map(|id| resolver.directory.join(format!("{}.policies.json", id.node))),
+    };
+    let canary =
+        table.canary.as_ref().map_or(Some(None), |canary| read_canary(resolver, canary).map(Some));
+    Some(PolicyConfig { source: source?, cache: Some(cache?), canary: canary? })
+}
 
-    fn optional_path(
-        &mut self,
-        field: &str,
-        text: Option<&SpannedText>,
-    ) -> Option<Option<PathBuf>> {
-        text.map_or(Some(None), |text| self.path(field, text).map(Some))
+fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<SourceAddress> {
+    let tls = read_source_tls(resolver, table)?;
+    let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
+    let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
+    let url = table.source.get_ref();
+    let source = match url.split_once(':') {
+        Some(("file", path)) if !path.is_empty() => {
+            Ok(SourceAddress::File(resolver.directory.join(path)))
+        }
+        Some(("dir", path)) if !path.is_empty() => {
+            Ok(SourceAddress::Folder(resolver.directory.join(path)))
+        }
+        Some(("etcd", rest)) => etcd(rest, None),
+        Some(("etcds", rest)) => etcd(rest, Some(tls)),
+        Some(("postgres" | "postgresql", _)) => postgres(url, base, tls),
+        _ => Err(SOURCE_EXPECTED.into()),
+    };
+    let source = resolver.taken("policies.source", &table.source, source)?;
+    let (has_tls, has_base) = match &source {
+        SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
+        SourceAddress::Postgres(postgres) => {
+            (postgres.server.get_ssl_mode() == SslMode::Require, true)
+        }
+        _ => (false, false),
+    };
+    if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
+        return resolver.refuse("policies.base", base, "is for PostgreSQL: leave it out");
     }
+    if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
+        let message = "has no TLS, but there are certificates: write etcds://, or sslmode=require";
+        return resolver.refuse("policies.source", &table.source, message);
+    }
+    Some(source)
+}
 
-    fn source_tls(&mut self, table: &PoliciesTable) -> Option<ClientTls> {
-        let variables @ [ca, cert, key] = ["policies.ca", "policies.cert", "policies.key"];
-        let client = match (&table.cert, &table.key) {
-            (Some(one), Some(other)) => Some((self.path(cert, one)?, self.path(key, other)?)),
-            (Some(one), None) => return self.missing(key, one.span(), "policies.cert needs it"),
-            (None, Some(other)) => {
-                return self.missing(cert, other.span(), "policies.key needs it");
-            }
-            (None, None) => None,
-        };
-        Some(ClientTls {
-            ca: self.optional_path(ca, table.ca.as_ref())?,
-            client,
-            server_name: None,
-            variables,
+fn read_optional_path(
+    resolver: &mut Resolver<'_>,
+    field: &str,
+    text: Option<&SpannedText>,
+) -> Option<Option<PathBuf>> {
+    text.map_or(Some(None), |text| resolver.path(field, text).map(Some))
+}
+
+fn read_source_tls(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<ClientTls> {
+    let variables @ [ca, cert, key] = ["policies.ca", "policies.cert", "policies.key"];
+    let client = match (&table.cert, &table.key) {
+        (Some(one), Some(other)) => Some((resolver.path(cert, one)?, resolver.path(key, other)?)),
+        (Some(one), None) => return resolver.missing(key, one.span(), "policies.cert needs it"),
+        (None, Some(other)) => {
+            return resolver.missing(cert, other.span(), "policies.key needs it");
+        }
+        (None, None) => None,
+    };
+    Some(ClientTls {
+        ca: read_optional_path(resolver, ca, table.ca.as_ref())?,
+        client,
+        server_name: None,
+        variables,
+    })
+}
+
+fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<CanaryConfig> {
+    let mut percent = |field, text: &Option<SpannedText>| {
+        text.as_ref().map_or(Some(FIVE_PERCENT), |text| {
+            resolver.taken(field, text, parse_percent(text.get_ref()))
         })
-    }
-
-    fn canary(&mut self, table: &CanaryTable) -> Option<CanaryConfig> {
-        let mut percent = |field, text: &Option<SpannedText>| {
-            text.as_ref().map_or(Some(FIVE_PERCENT), |text| {
-                self.taken(field, text, parse_percent(text.get_ref()))
-            })
-        };
-        let share = percent("policies.canary.share", &table.share);
-        let increase = percent("policies.canary.max_refused_increase", &table.max_refused_increase);
-        let watch = self.span("policies.canary.watch", table.watch.as_ref(), WATCH, WATCH_RANGE);
-        let choices = [("automatic", false), ("manual", true)];
-        let is_manual = table
-            .start
-            .as_ref()
-            .map_or(Some(false), |text| self.word("policies.canary.start", text, &choices));
-        Some(CanaryConfig {
-            share: share?,
-            watch: watch?,
-            max_refused_increase: increase?,
-            is_manual: is_manual?,
-        })
-    }
+    };
+    let share = percent("policies.canary.share", &table.share);
+    let increase = percent("policies.canary.max_refused_increase", &table.max_refused_increase);
+    let watch = resolver.span("policies.canary.watch", table.watch.as_ref(), WATCH, WATCH_RANGE);
+    let choices = [("automatic", false), ("manual", true)];
+    let is_manual = table
+        .start
+        .as_ref()
+        .map_or(Some(false), |text| resolver.word("policies.canary.start", text, &choices));
+    Some(CanaryConfig {
+        share: share?,
+        watch: watch?,
+        max_refused_increase: increase?,
+        is_manual: is_manual?,
+    })
 }
 
 /// Reads `//user:password@host:port,host:port/prefix/`. Errors never repeat it.

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use axum::{body::Body, http::HeaderValue};
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
+use tidegate_system::sanitize::sanitize;
 use tokio::{sync::oneshot, time};
 use tonic::{Code, Status};
 
@@ -17,7 +18,6 @@ use crate::{
     api::grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages},
     config::EtcdAddress,
     policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
-    sanitize::sanitize,
 };
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";

@@ -6,13 +6,11 @@ use std::{
 };
 
 use async_trait::async_trait;
+use tidegate_system::file_watch::FileWatch;
 use tokio::task;
 
 use super::{PolicySource, SourceError};
-use crate::{
-    file_watch::FileWatch,
-    policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
-};
+use crate::policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX};
 
 /// The most files of a folder.
 const FILES_MAX: usize = 1_000;

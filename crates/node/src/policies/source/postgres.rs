@@ -5,6 +5,7 @@
 use std::{error::Error as _, future::poll_fn, sync::Arc};
 
 use async_trait::async_trait;
+use tidegate_system::{client_tls::tls_config, sanitize::sanitize};
 use tokio::{sync::Notify, task};
 use tokio_postgres::{AsyncMessage, Client, SimpleQueryMessage};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -12,13 +13,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{PolicySource, SourceError, files::FileSource};
 use crate::{
-    client_tls::tls_config,
     config::PostgresAddress,
     policies::{
         PolicyTexts,
         clients::{ClientRow, ClientTable, ROWS_MAX},
     },
-    sanitize::sanitize,
 };
 
 pub(super) struct PostgresSource {

@@ -20,16 +20,12 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
 use tidegate_client::{Connector, root_cause};
+use tidegate_limiter::telemetry::{Metrics, SpanResult};
+use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle, sanitize::sanitize};
 use tokio::{runtime::Handle, sync::Semaphore};
 use tracing::warn;
 
 use super::TraceSettings;
-use crate::{
-    clock::SystemClock,
-    log_throttle::LogThrottle,
-    sanitize::sanitize,
-    telemetry::{Metrics, SpanResult},
-};
 
 /// The queue of finished spans, with the SDK's thread that sends them.
 pub(super) fn queue(

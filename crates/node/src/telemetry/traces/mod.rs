@@ -7,10 +7,7 @@ use std::time::Duration;
 use opentelemetry::{
     Context, KeyValue,
     propagation::{Extractor, TextMapPropagator as _},
-    trace::{
-        Span as _, SpanBuilder, SpanKind, Status, TraceContextExt as _, Tracer as _,
-        TracerProvider as _,
-    },
+    trace::TracerProvider as _,
 };
 use opentelemetry_sdk::{
     Resource,
@@ -19,11 +16,10 @@ use opentelemetry_sdk::{
     trace::{Sampler, SdkTracer, SdkTracerProvider},
 };
 use tidegate_core::ids::NodeId;
+use tidegate_limiter::telemetry::{Metrics, TraceSpan};
+use tidegate_system::clock::SystemClock;
 use tokio::task;
 use tracing::{info, warn};
-
-use super::Metrics;
-use crate::clock::SystemClock;
 
 pub use settings::{BadTraceSettings, TraceSettings};
 
@@ -96,7 +92,7 @@ impl Tracer {
         }
         let propagator = TraceContextPropagator::new();
         let span = propagator.extract_with_context(&Context::new(), &TraceHeaders(headers));
-        Some(TraceSpan { sdk: self.sdk.clone(), span })
+        Some(TraceSpan::of_caller(self.sdk.clone(), span))
     }
 
     /// Sends the remaining spans, for a short time.
@@ -118,34 +114,5 @@ impl Extractor for TraceHeaders<'_> {
 
     fn keys(&self) -> Vec<&str> {
         self.0.keys()
-    }
-}
-
-/// A span of the caller, or of this node. The latter ends when it is dropped.
-#[derive(Debug)]
-pub struct TraceSpan {
-    sdk: SdkTracer,
-    span: Context,
-}
-
-impl TraceSpan {
-    /// Begins a part of this span, if it is sampled.
-    pub fn begin(&self, name: &'static str) -> Option<Self> {
-        let is_ours = self.span.span().is_recording();
-        let kind = if is_ours { SpanKind::Internal } else { SpanKind::Server };
-        let builder = SpanBuilder::from_name(name).with_kind(kind);
-        let span = self.sdk.build_with_context(builder, &self.span);
-        let is_sampled = span.span_context().is_sampled();
-        is_sampled.then(|| Self { sdk: self.sdk.clone(), span: Context::new().with_span(span) })
-    }
-
-    /// Adds an attribute. It must not contain a client's text.
-    pub fn set(&self, key: &'static str, value: impl Into<String>) {
-        self.span.span().set_attribute(KeyValue::new(key, value.into()));
-    }
-
-    /// Marks the span as failed.
-    pub fn fail(&self) {
-        self.span.span().set_status(Status::error(""));
     }
 }

@@ -22,6 +22,8 @@ use opentelemetry_proto::tonic::{
 use prost::Message as _;
 use serde_json::Value;
 use tidegate_core::ids::NodeId;
+use tidegate_limiter::telemetry::{Metrics, SpanResult};
+use tidegate_system::clock::SystemClock;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, oneshot},
@@ -30,10 +32,8 @@ use tokio::{
 
 use super::{BadTraceSettings, TraceSettings, Tracer};
 use crate::{
-    clock::SystemClock,
     config::NodeConfig,
     server::{Options, Server},
-    telemetry::{Metrics, SpanResult},
 };
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";

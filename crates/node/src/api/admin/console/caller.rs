@@ -9,19 +9,17 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{
     Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, QuantitySource, ValuePattern,
 };
+use tidegate_limiter::bounds::{ATTRIBUTES_MAX, name_mistake};
+use tidegate_listener::{
+    body::{self, BODY_BYTES_MAX},
+    problem::HttpProblem,
+    response,
+};
+use tidegate_system::clock;
 
-use crate::{
-    api::{
-        admin::AdminState,
-        http::usage::Usage,
-        listener::{
-            body::{self, BODY_BYTES_MAX},
-            problem::HttpProblem,
-            response,
-        },
-    },
-    clock,
-    service::bounds::{ATTRIBUTES_MAX, name_mistake},
+use crate::api::{
+    admin::AdminState,
+    http::{errors::to_problem, usage::Usage},
 };
 
 /// The most policies that one answer explains. Those that apply come first.
@@ -90,7 +88,7 @@ pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Respo
     let attributes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
 
-    let decision = node.usage(&attributes).await?;
+    let decision = node.usage(&attributes).await.map_err(to_problem)?;
     let (region, policies) = (node.region(), node.policies());
     let mut explained = policies.explain(&attributes);
     explained.sort_by_key(|policy| !policy.failed.is_empty());

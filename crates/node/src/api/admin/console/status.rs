@@ -5,15 +5,11 @@ use std::cmp::Reverse;
 use axum::{extract::State, http::StatusCode, response::Response};
 use serde::Serialize;
 use tidegate_core::policy::{Policy, PolicySet};
+use tidegate_limiter::telemetry::{LimitTraffic, RequestCounts};
+use tidegate_listener::response;
+use tidegate_webhook::{SenderStatus, Webhooks};
 
-use crate::{
-    api::{
-        admin::{AdminState, ClusterView, NodeProblem, PolicyControl, PolicyStatus},
-        listener::response,
-    },
-    telemetry::{LimitTraffic, RequestCounts},
-    webhook::{SenderStatus, Webhooks},
-};
+use crate::api::admin::{AdminState, ClusterView, NodeProblem, PolicyControl, PolicyStatus};
 
 /// The most policies in one answer: those with the most requests.
 const POLICIES_MAX: usize = 100;

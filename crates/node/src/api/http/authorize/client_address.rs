@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use tidegate_core::policy::parse_address;
-
-use crate::api::listener::request::HeaderList;
+use tidegate_listener::request::HeaderList;
 
 /// The addresses that a request has passed, in one or several lines. Each proxy appends the one that it got it from.
 pub(super) const FORWARDED_FOR: &str = "x-forwarded-for";

@@ -3,6 +3,9 @@
 use std::{borrow::Cow, mem, net::IpAddr, sync::Arc};
 
 use tidegate_core::policy::IpNetwork;
+use tidegate_limiter::telemetry::{Metrics, TokenResult};
+use tidegate_listener::{UNIX_PEER, problem::HttpProblem, request::HeaderList};
+use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tracing::warn;
 
 use super::{
@@ -11,12 +14,8 @@ use super::{
     path, readings,
 };
 use crate::{
-    api::listener::{problem::HttpProblem, request::HeaderList},
-    clock::SystemClock,
-    config::{IdentityConfig, UNIX_PEER},
+    config::IdentityConfig,
     jwt::{TokenError, TokenVerifier},
-    log_throttle::LogThrottle,
-    telemetry::{Metrics, TokenResult},
 };
 
 /// The settings of `/v1/authorize`, and the log of what gateways and their clients send wrong.

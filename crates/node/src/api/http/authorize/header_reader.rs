@@ -3,12 +3,10 @@
 use std::{borrow::Cow, net::IpAddr};
 
 use tidegate_core::policy::parse_address;
+use tidegate_limiter::telemetry::HeaderMeaning;
+use tidegate_listener::{problem::FieldErrors, request::HeaderList};
 
-use crate::{
-    api::listener::{problem::FieldErrors, request::HeaderList},
-    jwt::{is_respelled, token_in},
-    telemetry::HeaderMeaning,
-};
+use crate::jwt::{is_respelled, token_in};
 
 /// What is wrong with two values that a gateway has joined.
 const JOINED: &str = "has a comma, as if it was given twice, so it is not clear which one counts";

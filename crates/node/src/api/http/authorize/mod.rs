@@ -10,22 +10,23 @@ use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 
 use axum::extract::{Request, State};
 use tidegate_core::{check::Decision, policy::MatchBudget};
+use tidegate_limiter::{
+    CheckRequest, RateLimiter,
+    bounds::value_mistake,
+    telemetry::{HeaderMeaning, TraceSpan},
+};
+use tidegate_listener::{
+    problem::HttpProblem,
+    request::{HeaderList, RawRequest},
+    response::RawResponse,
+};
 
 use super::{
     Api, answer,
     attributes::{AttributePairs, borrowed},
     query,
 };
-use crate::{
-    api::listener::{
-        problem::HttpProblem,
-        request::{HeaderList, RawRequest},
-        response::RawResponse,
-    },
-    config::AttributeHeader,
-    service::{CheckRequest, RateLimiter, bounds::value_mistake},
-    telemetry::{HeaderMeaning, TraceSpan},
-};
+use crate::{api::http::errors::to_problem, config::AttributeHeader};
 
 use header_reader::HeaderReader;
 use original::OriginalRequest;
@@ -80,7 +81,7 @@ pub(super) async fn answer<L: RateLimiter>(
     let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
     let check = CheckRequest { trace: trace.as_ref(), ..CheckRequest::new(&attributes, 1) };
-    Ok(respond(api, &api.limiter.check(check).await?))
+    Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?))
 }
 
 /// A client's request as the gateway has received it. No header can name another route or method.
@@ -114,7 +115,7 @@ pub(crate) async fn answer_client<L: RateLimiter>(
     let attributes = borrowed(&pairs);
     let check =
         CheckRequest { trace, deadline: Some(deadline), ..CheckRequest::new(&attributes, 1) };
-    Ok(respond(api, &api.limiter.check(check).await?))
+    Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?))
 }
 
 fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {

@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use tidegate_limiter::telemetry::HeaderMeaning;
+
 use super::{header_reader::HeaderReader, path::route_of, readings};
-use crate::{config::IdentityConfig, telemetry::HeaderMeaning};
+use crate::config::IdentityConfig;
 
 /// Two headers that a gateway writes together.
 struct HeaderPair {

@@ -14,14 +14,12 @@ use serde::de::{
 };
 use serde_json::error::Category;
 use tidegate_core::{check::LIMITS_MAX, policy::RequestLimit};
+use tidegate_limiter::bounds::{
+    ATTRIBUTES_MAX, CHECKS_MAX, COST_EXPECTED, is_cost, name_mistake, value_mistake,
+};
+use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
 use super::attributes::{AttributePairs, excerpt};
-use crate::{
-    api::listener::problem::{FieldErrors, HttpProblem},
-    service::bounds::{
-        ATTRIBUTES_MAX, CHECKS_MAX, COST_EXPECTED, is_cost, name_mistake, value_mistake,
-    },
-};
 
 use value::{Leaf, LeafSeed, LimitObject, Text, TextSeed};
 

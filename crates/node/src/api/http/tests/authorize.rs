@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use axum::http::{HeaderValue, request::Builder};
+use tidegate_limiter::telemetry::{Metrics, MetricsSample};
 use tracing::subscriber::DefaultGuard;
 
 use super::*;
@@ -12,7 +13,6 @@ use crate::{
         TokenVerifier,
         test_tokens::{SECRET, hs256},
     },
-    telemetry::{Metrics, MetricsSample},
 };
 
 /// The address of a gateway that is no trusted proxy.

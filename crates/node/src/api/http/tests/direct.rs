@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, future::pending, net::SocketAddr};
 
 use axum::Router;
+use tidegate_listener::{Connections, connections};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -12,10 +13,7 @@ use super::{
     serving::{CHECK, QUERY, one_answer, start, start_with, start_within},
     *,
 };
-use crate::api::{
-    http::DirectChecks,
-    listener::{Connections, connections},
-};
+use crate::api::http::DirectChecks;
 
 /// The answer to a request on a new connection, as its lines without the date.
 async fn answer(node: SocketAddr, request: &str) -> BTreeSet<String> {

@@ -8,6 +8,7 @@ use rustls::{
 };
 use tempfile::TempDir;
 use tidegate_client::{Certificates, Client, ClientBuilder, Error};
+use tidegate_listener::{Connections, ListenTls, Listener, ServerTls};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UnixStream},
@@ -18,10 +19,6 @@ use tokio_rustls::TlsConnector;
 use super::{
     serving::{CHECK, QUICK},
     *,
-};
-use crate::{
-    api::listener::{Connections, Listener, ServerTls},
-    config::ListenTls,
 };
 
 /// Serves checks on this listener for as long as the test runs.
@@ -166,7 +163,7 @@ async fn a_client_that_reads_no_answer_loses_its_place() {
     serve_with(long_answers(), Listener::tcp(listener, Some(tls)), Arc::clone(&connections));
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(crate::certs::crypto_provider())
+    let config = ClientConfig::builder_with_provider(tidegate_system::certs::crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)

@@ -14,20 +14,18 @@ use tidegate_core::{
     policy::{Algorithm, Attributes, Consistency, Limit, Policy, PolicySet, Scope, attribute},
     time::{Micros, Window, WindowId},
 };
+use tidegate_limiter::{
+    BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
+    RefundRequest, ReportRequest, SettleError, SettleRequest, UsageError,
+};
+use tidegate_listener::{
+    HttpService,
+    test_client::{Reply, get, post, send},
+};
+use tidegate_system::clock::SystemClock;
 
 use super::{Api, Gateway, IsReady, service};
-use crate::{
-    api::listener::{
-        HttpService,
-        test_client::{Reply, get, post, send},
-    },
-    clock::SystemClock,
-    config::IdentityConfig,
-    service::{
-        BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter,
-        RecentCheck, RefundRequest, ReportRequest, SettleError, SettleRequest, UsageError,
-    },
-};
+use crate::config::IdentityConfig;
 
 mod authorize;
 mod batch;

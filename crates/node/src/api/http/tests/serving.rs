@@ -1,5 +1,6 @@
 //! The interface on real sockets: who the peer is, large bodies, stopping.
 
+use tidegate_listener::Connections;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -8,7 +9,6 @@ use tokio::{
 };
 
 use super::*;
-use crate::api::listener::Connections;
 
 /// A request that hyper answers.
 pub(super) const QUERY: &str = "GET /check HTTP/1.1\r\nHost: t\r\n\r\n";

@@ -1,6 +1,7 @@
 //! Clients that take what others need: room for bodies, for answers and for heads, over HTTP/2.
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use tidegate_listener::Connections;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -10,7 +11,6 @@ use super::{
     serving::{HttpTestServer, QUICK, exchange, start, start_within},
     *,
 };
-use crate::api::listener::Connections;
 
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;

@@ -1,0 +1,512 @@
+//! Cluster membership by gossip: addresses, versions, policy hashes, and which nodes are alive.
+//!
+//! chitchat does the work, and only this module uses it. Its messages travel over the [`Transport`], so that only nodes
+//! with a certificate can gossip. It carries no counts.
+//!
+//! All known members are kept dialled, dead ones too until they are forgotten. So a healed cut is detected at once,
+//! without waiting for gossip to find a way around it.
+
+mod gossip_size;
+mod member_table;
+mod message;
+mod seeds;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod witness;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::SocketAddr,
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use chitchat::{
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
+    spawn_chitchat,
+};
+use futures_util::FutureExt as _;
+use rand::seq::IndexedRandom as _;
+use tidegate_core::{
+    ids::{Boot, NodeId},
+    rights::Regions,
+};
+use tidegate_system::{clock, sanitize::sanitize};
+use tokio::{sync::watch, task::AbortHandle, time::Instant};
+
+use crate::transport::Transport;
+
+use gossip_size::{GossipOverflow, GossipSize};
+use member_table::MemberTable;
+use seeds::{GossipSeeds, LOOK_UP};
+use socket::{CurrentSender, GossipTransport, UnpackedBudget};
+use witness::Witness;
+
+/// Gossip with peers of another cluster is ignored; certificates already keep them out.
+const CLUSTER: &str = "tidegate";
+/// How often a node gossips while nothing changes.
+const GOSSIP: Duration = Duration::from_secs(1);
+/// With how many peers a node gossips at once after a change (rumor mongering).
+const FANOUT: usize = 3;
+/// How often the results of gossip are read.
+const REVIEW: Duration = clock::IDLE_TICK;
+/// The expected gap between heartbeats of a new member. With the threshold, a member counts as dead 3 to 9 s after its
+/// last heartbeat.
+const EXPECTED_GAP: Duration = GOSSIP;
+/// For how many usual gaps a member may be silent.
+const SILENT_GAPS: f64 = 8.0;
+/// The failure detector ignores gaps longer than this.
+const GAP_MAX: Duration = Duration::from_secs(5);
+/// How many gaps the failure detector remembers.
+const GAPS: usize = 200;
+/// A member that has been dead for this time is forgotten; after half of it, it is not gossiped any more. Ended runs
+/// count as members here, so a node that restarts every second must not fill the messages.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(1200);
+/// How long a deleted key is remembered; nodes delete none.
+const TOMBSTONES: Duration = Duration::from_secs(3600);
+/// How often a node gossips with nodes that chitchat does not gossip with by itself.
+const GOSSIP_MORE: Duration = Duration::from_secs(1);
+/// The pause before a dead gossip task is restarted; it doubles while the task dies again soon.
+const RESTART_PAUSE: Duration = Duration::from_millis(200);
+/// The longest such pause. A task that lived this long did not die soon. With such pauses, a boot uses up its
+/// generations long after an ended run is forgotten, and may reuse the first.
+const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How many members are kept; an authority that signs more nodes has made a mistake.
+const MEMBERS_MAX: usize = 1024;
+
+/// How many runs of nodes chitchat may know. Ended runs count for [`FORGOTTEN_AFTER`]. chitchat has no bound of its
+/// own, so with more runs it is restarted empty. The same happens with too many bytes, see `membership/gossip_size.rs`.
+const RUNS_MAX: usize = 4 * MEMBERS_MAX;
+
+const KEY_REGION: &str = "region";
+const KEY_NODE: &str = "node";
+const KEY_ADDRESS: &str = "address";
+const KEY_VERSION: &str = "version";
+const KEY_POLICY_HASH: &str = "policy_hash";
+const KEY_STORE: &str = "store";
+const KEY_RESETS: &str = "resets";
+const KEY_CANARY: &str = "canary";
+
+/// A generation is a boot and, in its lowest bits, how often the gossip task was restarted in it.
+const RESTART_BITS: u32 = 10;
+
+/// Settings of the membership.
+#[derive(Debug, Clone)]
+pub struct MembershipConfig {
+    /// The name of this node.
+    pub identity: NodeId,
+    /// The boot number of this run; below 2^54.
+    pub boot: Boot,
+    /// Where peers can dial this node.
+    pub advertise: SocketAddr,
+    /// The addresses of other nodes, `host:port`; one that runs is enough. Names are resolved again and again.
+    pub seeds: Vec<String>,
+    /// `cluster.regions`: other regions are soon forgotten when they are silent.
+    pub regions: Option<Regions>,
+    /// What this node announces at first.
+    pub facts: NodeFacts,
+}
+
+/// What a node announces of its settings, so that others can see whether they fit theirs. Each is empty until it is
+/// known, and for a release that does not announce it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeFacts {
+    /// The hash of the policies in force.
+    pub policy_hash: String,
+    /// The identity of the store that it uses, equal on all nodes that use the same.
+    pub store: String,
+    /// Callers that it was told to reset; see `server/resets.rs`.
+    pub resets: String,
+    /// The progress and the counts of its canary; see `server/canary.rs`.
+    pub canary: String,
+}
+
+impl NodeFacts {
+    fn keys(&self) -> [(&'static str, &str); 4] {
+        let Self { policy_hash, store, resets, canary } = self;
+        [
+            (KEY_POLICY_HASH, policy_hash),
+            (KEY_STORE, store),
+            (KEY_RESETS, resets),
+            (KEY_CANARY, canary),
+        ]
+    }
+}
+
+/// Why membership cannot start.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipError {
+    /// The boot number cannot be a generation.
+    #[error("the boot number {0} is too large: is the clock right?")]
+    Boot(u64),
+    /// A seed is not an address.
+    #[error("`{0}` in `cluster.seeds` is not `host:port`")]
+    Seed(String),
+}
+
+/// A node of the cluster according to gossip: the latest of its runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// Its region and name.
+    pub id: NodeId,
+    /// The boot number of the run.
+    pub boot: Boot,
+    /// Where it can be dialled.
+    pub address: SocketAddr,
+    /// Whether it has shown a sign of life lately.
+    pub live: bool,
+    /// The release that it runs; empty until it is known.
+    pub version: String,
+    /// What it announces of its settings.
+    pub facts: NodeFacts,
+}
+
+/// The members of the cluster, this node included. Dropping it ends the gossip.
+pub struct Membership {
+    members: watch::Receiver<Vec<Member>>,
+    facts: watch::Sender<NodeFacts>,
+    bytes: Arc<AtomicU64>,
+    task: AbortHandle,
+}
+
+impl Membership {
+    /// Starts to gossip over `transport`, and keeps all seeds and known members dialled there.
+    /// Must be called within a tokio runtime.
+    pub fn start(config: MembershipConfig, transport: &Transport) -> Result<Self, MembershipError> {
+        if generation(config.boot, 0).is_none() {
+            return Err(MembershipError::Boot(config.boot.0));
+        }
+        let seeds = GossipSeeds::new(&config.seeds)?;
+        let (members_sender, members) = watch::channel(Vec::new());
+        let (facts_sender, facts) = watch::channel(config.facts.clone());
+        let (transport, bytes) = (transport.clone(), Arc::<AtomicU64>::default());
+        let gossip = Gossip {
+            seeds,
+            roster: MemberTable::new(config.regions.clone()),
+            connected: Vec::new(),
+            config,
+            transport,
+            facts,
+            members: members_sender,
+            bytes: Arc::clone(&bytes),
+            taken: UnpackedBudget::default(),
+            witness: Witness::default(),
+        };
+        let task = tokio::spawn(gossip.supervise()).abort_handle();
+        Ok(Self { members, facts: facts_sender, bytes, task })
+    }
+
+    /// The current members, this node included, by name. Empty in the first moments.
+    pub fn members(&self) -> Vec<Member> {
+        self.members.borrow().clone()
+    }
+
+    /// The members, and whenever they change.
+    pub fn watch(&self) -> watch::Receiver<Vec<Member>> {
+        self.members.clone()
+    }
+
+    /// The last measured memory of gossip about all runs of nodes, in bytes, without the allocator's overhead.
+    pub fn memory_bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Changes what this node announces.
+    pub fn announce(&self, change: impl FnOnce(&mut NodeFacts)) {
+        self.facts.send_if_modified(|facts| {
+            let before = facts.clone();
+            change(facts);
+            *facts != before
+        });
+    }
+
+    /// Ends gossip. Call it before the runtime shuts down: chitchat reports a cancelled task as a panic.
+    pub fn stop(&self) {
+        self.task.abort();
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// The gossip task: its settings and its channels.
+struct Gossip {
+    config: MembershipConfig,
+    transport: Transport,
+    seeds: GossipSeeds,
+    roster: MemberTable,
+    /// The seeds and members that were connected at the last review.
+    connected: Vec<SocketAddr>,
+    facts: watch::Receiver<NodeFacts>,
+    members: watch::Sender<Vec<Member>>,
+    /// The memory that chitchat uses, in bytes.
+    bytes: Arc<AtomicU64>,
+    taken: UnpackedBudget,
+    witness: Witness,
+}
+
+/// Why chitchat has ended.
+enum GossipEnd {
+    /// It died by itself.
+    Died(String),
+    /// It was stopped: it held too much, which its sender may only have passed on.
+    Full(GossipOverflow),
+}
+
+impl fmt::Display for GossipEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Died(why) => f.write_str(why),
+            Self::Full(what) => what.fmt(f),
+        }
+    }
+}
+
+impl Gossip {
+    /// Runs chitchat, and restarts it when it dies: a malformed message of a peer can kill it.
+    async fn supervise(mut self) {
+        let (mut restarts, in_hand) = (Restarts::default(), CurrentSender::default());
+        while let Some(generation) = generation(self.config.boot, restarts.number) {
+            let began = Instant::now();
+            match self.spawn(generation, in_hand.clone()).await {
+                Ok(handle) => {
+                    let handle = ChitchatTask(handle);
+                    // chitchat's own code runs in it, too.
+                    let followed = AssertUnwindSafe(self.follow(&handle)).catch_unwind().await;
+                    let ended = followed.unwrap_or_else(|_| GossipEnd::Died("it panicked".into()));
+                    drop(handle);
+                    self.bytes.store(0, Ordering::Relaxed);
+                    let why = sanitize(&ended.to_string());
+                    tracing::warn!("gossip has stopped and is restarted: {why}");
+                    let whose = in_hand.take();
+                    if let (GossipEnd::Died(_), Some(peer)) = (ended, whose) {
+                        tracing::warn!(%peer, "gossip crashed on a message from this peer");
+                        self.transport.report_unreadable(peer).await;
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "gossip cannot be started; retrying"),
+            }
+            tokio::time::sleep(restarts.pause_after(began.elapsed())).await;
+        }
+    }
+
+    async fn spawn(
+        &self,
+        generation: u64,
+        in_hand: CurrentSender,
+    ) -> anyhow::Result<ChitchatHandle> {
+        let MembershipConfig { identity, advertise, .. } = &self.config;
+        let config = ChitchatConfig {
+            chitchat_id: ChitchatId::new(identity.to_string(), generation, *advertise),
+            cluster_id: CLUSTER.into(),
+            gossip_interval: GOSSIP,
+            listen_addr: *advertise,
+            seed_nodes: self.seeds.addresses().iter().map(ToString::to_string).collect(),
+            failure_detector_config: FailureDetectorConfig::new(
+                SILENT_GAPS,
+                GAPS,
+                GAP_MAX,
+                EXPECTED_GAP,
+                FORGOTTEN_AFTER,
+            ),
+            marked_for_deletion_grace_period: TOMBSTONES,
+            catchup_callback: None,
+            extra_liveness_predicate: None,
+        };
+        let announced = self.facts.borrow().clone();
+        let identity = [
+            (KEY_REGION, identity.region.to_string()),
+            (KEY_NODE, identity.node.to_string()),
+            (KEY_ADDRESS, advertise.to_string()),
+            (KEY_VERSION, env!("CARGO_PKG_VERSION").to_owned()),
+        ];
+        let announced = announced.keys().map(|(key, value)| (key, value.to_owned()));
+        let facts = identity.into_iter().chain(announced);
+        let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
+        let (transport, taken) = (self.transport.clone(), self.taken.clone());
+        let network = GossipTransport { transport, in_hand, taken, witness: self.witness.clone() };
+        spawn_chitchat(config, facts, &network).await
+    }
+
+    /// Passes changes on, in both directions, until chitchat ends; returns why it did.
+    async fn follow(&mut self, handle: &ChitchatTask) -> GossipEnd {
+        let ended = handle.0.termination_watcher();
+        tokio::pin!(ended);
+        let mut review = clock::ticks(REVIEW);
+        let mut look_up = clock::ticks(LOOK_UP);
+        let mut gossip_more = clock::ticks(GOSSIP_MORE);
+        let mut facts = self.facts.clone();
+        loop {
+            tokio::select! {
+                result = &mut ended => {
+                    return GossipEnd::Died(result.err().map_or_else(|| "it ended".into(), |e| e.to_string()));
+                }
+                _ = review.tick() => {
+                    let look = |chitchat: &mut Chitchat| {
+                        self.taken.reset();
+                        let held = GossipSize::of(chitchat);
+                        self.bytes.store(held.bytes(), Ordering::Relaxed);
+                        // If it holds too much, no members are passed on either.
+                        held.too_much().map_or(Ok(()), Err)?;
+                        self.witness.update(Instant::now(), chitchat);
+                        Ok(read_members(chitchat))
+                    };
+                    let members = match handle.0.with_chitchat(look).await {
+                        Ok(members) => members,
+                        Err(what) => return GossipEnd::Full(what),
+                    };
+                    if self.publish(members) {
+                        self.spread_change(handle);
+                    }
+                }
+                _ = look_up.tick() => self.seeds.look_up(),
+                _ = gossip_more.tick() => {
+                    // chitchat could resolve names itself, but would start only after all were answered.
+                    let mut more = self.seeds.found();
+                    // After a cut of more than `FORGOTTEN_AFTER` neither side's chitchat has the other.
+                    let is_connected = |address: &SocketAddr| self.transport.peer_at(*address).is_some();
+                    more.extend(self.roster.not_in_gossip().filter(is_connected));
+                    for address in more {
+                        // Fails only when chitchat has ended, which is seen above.
+                        let _ = handle.0.gossip(address);
+                    }
+                }
+                Ok(()) = facts.changed() => {
+                    let facts = facts.borrow_and_update().clone();
+                    let announce = |chitchat: &mut Chitchat| {
+                        for (key, value) in facts.keys() {
+                            chitchat.self_node_state().set(key, value);
+                        }
+                    };
+                    handle.0.with_chitchat(announce).await;
+                }
+            }
+        }
+    }
+
+    /// Gossips with some connected peers now. Each of them does the same if it receives a change.
+    fn spread_change(&self, handle: &ChitchatTask) {
+        for address in self.connected.sample(&mut rand::rng(), FANOUT) {
+            // Fails only when chitchat has ended, which `follow` notices.
+            let _ = handle.0.gossip(*address);
+        }
+    }
+
+    /// Publishes the members, and keeps them dialled. Returns whether they or their connections have changed.
+    fn publish(&mut self, in_gossip: Vec<Member>) -> bool {
+        let transport = &self.transport;
+        let is_connected = |member: &Member| {
+            transport.peer_at(member.address).is_some_and(|session| session.id == member.id)
+        };
+        let members = self.roster.update(Instant::now(), in_gossip, is_connected);
+        let mut wanted = self.seeds.found();
+        wanted.extend(self.seeds.addresses());
+        let others = members.iter().filter(|member| member.id != self.config.identity);
+        wanted.extend(others.clone().map(|member| member.address));
+        transport.set_regions(others.map(|member| (member.address, &member.id.region)));
+        let connected = wanted.iter().filter(|address| transport.peer_at(**address).is_some());
+        let connected: Vec<_> = connected.copied().collect();
+        let has_new_peer = connected.iter().any(|peer| !self.connected.contains(peer));
+        self.connected = connected;
+        self.transport.keep_dialled(wanted);
+        let has_changed = self.members.send_if_modified(|known| {
+            let differs = *known != members;
+            *known = members;
+            differs
+        });
+        has_changed || has_new_peer
+    }
+}
+
+/// Counts the restarts of gossip, and sets the pause before the next. Restarts never stop: a peer that kills gossip
+/// with every message disturbs it only while it continues.
+#[derive(Debug, Default)]
+struct Restarts {
+    number: u64,
+    pause: Duration,
+}
+
+impl Restarts {
+    /// The pause before the next start, after a task that lived this long.
+    fn pause_after(&mut self, lived: Duration) -> Duration {
+        self.number = (self.number + 1) % (1 << RESTART_BITS);
+        let soon = lived < RESTART_PAUSE_MAX && !self.pause.is_zero();
+        self.pause = if soon { (self.pause * 2).min(RESTART_PAUSE_MAX) } else { RESTART_PAUSE };
+        self.pause
+    }
+}
+
+/// Ends chitchat's task when it is dropped, which its own handle does not.
+struct ChitchatTask(ChitchatHandle);
+
+impl Drop for ChitchatTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The generation of a boot's n-th restart of gossip, if there is one.
+fn generation(boot: Boot, restarts: u64) -> Option<u64> {
+    let fits = boot.0 >> (u64::BITS - RESTART_BITS) == 0 && restarts >> RESTART_BITS == 0;
+    fits.then_some(boot.0 << RESTART_BITS | restarts)
+}
+
+/// The latest run of each node, by name.
+fn read_members(chitchat: &Chitchat) -> Vec<Member> {
+    let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
+    // A live run is later than a dead one, whatever their boot numbers are.
+    let mut latest: BTreeMap<NodeId, ((bool, u64), Member)> = BTreeMap::new();
+    for (id, state) in chitchat.node_states() {
+        let Some(member) = read_member(id, state, live.contains(id)) else { continue };
+        let rank = (member.live, id.generation_id);
+        if latest.get(&member.id).is_none_or(|(known, _)| rank > *known) {
+            latest.insert(member.id.clone(), (rank, member));
+        }
+    }
+    cut(latest.into_values().map(|(_, member)| member).collect(), MEMBERS_MAX)
+}
+
+/// Keeps at most `max` of these members, which are sorted by name. Live members come first, so that names that a peer
+/// invented displace no real member.
+fn cut(mut members: Vec<Member>, max: usize) -> Vec<Member> {
+    if members.len() > max {
+        members.sort_by_key(|member| !member.live);
+        members.truncate(max);
+        members.sort_by(|a, b| a.id.cmp(&b.id));
+    }
+    members
+}
+
+/// A member, if its name is one.
+fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member> {
+    let (region, node) = id.node_id.split_once('/')?;
+    let text = |key| state.get(key).unwrap_or_default().to_owned();
+    Some(Member {
+        id: NodeId::new(region, node).ok()?,
+        boot: Boot(id.generation_id >> RESTART_BITS),
+        address: id.gossip_advertise_addr,
+        live,
+        version: text(KEY_VERSION),
+        facts: NodeFacts {
+            policy_hash: text(KEY_POLICY_HASH),
+            store: text(KEY_STORE),
+            resets: text(KEY_RESETS),
+            canary: text(KEY_CANARY),
+        },
+    })
+}
+
+/// Reads a message that came from a peer.
+#[cfg(any(test, feature = "fuzzing"))]
+pub fn fuzz_message(bytes: &[u8]) {
+    message::fuzz(bytes);
+}

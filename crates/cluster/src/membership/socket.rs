@@ -1,0 +1,142 @@
+//! Carries chitchat's messages over this node's connections.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use async_trait::async_trait;
+use chitchat::{ChitchatMessage, Serializable};
+use parking_lot::Mutex;
+use tidegate_core::ids::Session;
+use tidegate_system::sanitize::sanitize;
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    message::{self, GossipMessageError, UNPACKED_MAX},
+    witness::Witness,
+};
+use crate::transport::{GossipMessage, Inbox, Transport};
+
+/// How many bytes of messages, unpacked, are accepted before chitchat's memory is measured again. That is four
+/// times the data of a thousand members; further messages wait in their queue.
+pub(super) const TAKEN_MAX: usize = 2 * UNPACKED_MAX;
+
+/// The sender of the message that chitchat handles now. chitchat handles one at a time: if it dies, that message has
+/// killed it.
+#[derive(Clone, Default)]
+pub(super) struct CurrentSender(Arc<Mutex<Option<Session>>>);
+
+impl CurrentSender {
+    fn set(&self, whose: Option<Session>) {
+        *self.0.lock() = whose;
+    }
+
+    /// The sender of the message that killed chitchat, if one did.
+    pub(super) fn take(&self) -> Option<Session> {
+        self.0.lock().take()
+    }
+}
+
+/// Backpressure: how many bytes were accepted since chitchat's memory was last measured. It must not grow far beyond
+/// its bound before that is detected.
+#[derive(Clone, Default)]
+pub(super) struct UnpackedBudget(Arc<(AtomicUsize, Notify)>);
+
+impl UnpackedBudget {
+    pub(super) fn add(&self, bytes: usize) {
+        self.0.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Accepts messages again, after chitchat's memory was measured.
+    pub(super) fn reset(&self) {
+        let (bytes, room) = &*self.0;
+        bytes.store(0, Ordering::Relaxed);
+        room.notify_one();
+    }
+
+    async fn until_there_is_room(&self) {
+        let (bytes, room) = &*self.0;
+        while bytes.load(Ordering::Relaxed) >= TAKEN_MAX {
+            room.notified().await;
+        }
+    }
+}
+
+/// chitchat's network, over the node's own transport.
+pub(super) struct GossipTransport {
+    pub(super) transport: Transport,
+    pub(super) in_hand: CurrentSender,
+    pub(super) taken: UnpackedBudget,
+    pub(super) witness: Witness,
+}
+
+/// chitchat's socket. Neither method ever fails: an error would end the gossip.
+struct Socket {
+    transport: Transport,
+    messages: Inbox<GossipMessage>,
+    in_hand: CurrentSender,
+    taken: UnpackedBudget,
+    witness: Witness,
+}
+
+#[async_trait]
+impl chitchat::transport::Transport for GossipTransport {
+    async fn open(
+        &self,
+        _listen: SocketAddr,
+    ) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
+        let messages = self.transport.membership_messages();
+        let (transport, in_hand) = (self.transport.clone(), self.in_hand.clone());
+        let (taken, witness) = (self.taken.clone(), self.witness.clone());
+        Ok(Box::new(Socket { transport, messages, in_hand, taken, witness }))
+    }
+}
+
+#[async_trait]
+impl chitchat::transport::Socket for Socket {
+    /// Only queues. A peer that is not connected does not get the message; gossip repeats itself.
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        // chitchat answers, so it has survived the last message.
+        self.in_hand.set(None);
+        let bytes = message.serialize_to_vec();
+        let bytes = self.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
+        // A node that received too much must not be accused for passing it on.
+        if let Err(GossipMessageError::Large) = message::unpacked(&bytes) {
+            tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {UNPACKED_MAX} bytes");
+            return Ok(());
+        }
+        let _ = self.transport.send_membership(to, bytes.into());
+        Ok(())
+    }
+
+    /// Dropping this future loses no valid message: nothing is awaited once one is taken.
+    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        // chitchat has survived the last message.
+        self.in_hand.set(None);
+        loop {
+            self.taken.until_there_is_room().await;
+            let Some(GossipMessage { from, address, bytes }) = self.messages.recv().await else {
+                // Another socket was opened instead of this one.
+                anyhow::bail!("the socket was replaced");
+            };
+            let skipped =
+                self.witness.skip(Instant::now(), &bytes).map_err(GossipMessageError::from);
+            match skipped.and_then(|bytes| message::read(&bytes)) {
+                Ok((message, unpacked)) => {
+                    self.taken.add(bytes.len() + unpacked);
+                    self.in_hand.set(Some(from));
+                    return Ok((address, message));
+                }
+                Err(error) => {
+                    let error = sanitize(&error.to_string());
+                    tracing::warn!(from = %address, %error, "a gossip message cannot be read");
+                    self.transport.report_unreadable(from).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,448 @@
+//! Membership over real transports on loopback.
+
+use std::net::UdpSocket;
+
+use tidegate_system::certs::Authority;
+
+use super::*;
+use crate::{
+    faults::FaultsRequest,
+    transport::{
+        TransportEvent,
+        tests::{PATIENCE, TransportNode, assert_fastest_below, config, id, no_faults},
+    },
+};
+
+/// A node that gossips.
+struct Gossiper {
+    node: TransportNode,
+    membership: Membership,
+}
+
+fn gossip_config(
+    transport_config: &crate::transport::TransportSettings,
+    seeds: &[SocketAddr],
+) -> MembershipConfig {
+    MembershipConfig {
+        identity: transport_config.identity.clone(),
+        boot: transport_config.boot,
+        advertise: transport_config.advertise,
+        seeds: seeds.iter().map(ToString::to_string).collect(),
+        regions: None,
+        facts: NodeFacts { policy_hash: "old".into(), ..NodeFacts::default() },
+    }
+}
+
+impl Gossiper {
+    fn start(transport_config: crate::transport::TransportSettings, seeds: &[SocketAddr]) -> Self {
+        let gossip = gossip_config(&transport_config, seeds);
+        let node = TransportNode::start(transport_config);
+        let membership = Membership::start(gossip, &node.transport).unwrap();
+        Self { node, membership }
+    }
+
+    /// Waits until the members satisfy `wanted`.
+    async fn until(&self, wanted: impl Fn(&[Member]) -> bool) {
+        let mut members = self.membership.watch();
+        let seen = tokio::time::timeout(PATIENCE, members.wait_for(|m| wanted(m))).await;
+        assert!(seen.is_ok(), "members remain {:?}", self.membership.members());
+    }
+}
+
+fn live(members: &[Member]) -> Vec<(&str, u64)> {
+    let live = members.iter().filter(|member| member.live);
+    live.map(|member| (member.id.region.as_str(), member.boot.0)).collect()
+}
+
+#[tokio::test]
+async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
+    let authority = Authority::generate().unwrap();
+    let seed = config(&authority, "eu", 1);
+    let seeds = [seed.advertise];
+    let mut us = Gossiper::start(config(&authority, "us", 1), &seeds);
+    let mut ap = Gossiper::start(config(&authority, "ap", 1), &seeds);
+    us.until(|members| live(members) == [("us", 1)]).await;
+    let mut eu = Gossiper::start(seed, &seeds);
+    for gossiper in [&eu, &us, &ap] {
+        gossiper.until(|members| live(members) == [("ap", 1), ("eu", 1), ("us", 1)]).await;
+    }
+    // A full mesh, also between nodes that had no address of each other.
+    for gossiper in [&mut eu, &mut us, &mut ap] {
+        let mut connected = BTreeSet::new();
+        while connected.len() < 2 {
+            if let TransportEvent::Connected(session) = gossiper.node.next().await {
+                connected.insert(session);
+            }
+        }
+    }
+    let members = us.membership.members();
+    let of_ap = members.iter().find(|member| member.id.region.as_str() == "ap").unwrap();
+    assert_eq!(of_ap.address, ap.node.address());
+    assert_eq!(of_ap.version, env!("CARGO_PKG_VERSION"));
+    assert_eq!(of_ap.facts.policy_hash, "old");
+
+    ap.membership.announce(|facts| facts.policy_hash = "new".into());
+    us.until(|members| members.iter().any(|member| member.facts.policy_hash == "new")).await;
+}
+
+#[tokio::test]
+async fn a_member_that_leaves_is_dead_and_its_next_run_is_seen() {
+    leave_and_return(1, 2).await;
+}
+
+#[tokio::test]
+async fn a_next_run_is_seen_also_if_a_clock_that_was_set_back_numbered_it() {
+    leave_and_return(7, 2).await;
+}
+
+async fn leave_and_return(first_boot: u64, second_boot: u64) {
+    let authority = Authority::generate().unwrap();
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let seeds = [eu.node.address()];
+    let first = config(&authority, "us", first_boot);
+    let (address, socket) = (first.advertise, first.socket.try_clone().unwrap());
+    let us = Gossiper::start(first, &seeds);
+    eu.until(|members| live(members) == [("eu", 1), ("us", first_boot)]).await;
+
+    drop(us.membership);
+    us.node.transport.close().await;
+    eu.until(|members| live(members) == [("eu", 1)] && members.len() == 2).await;
+
+    let second = crate::transport::TransportSettings {
+        advertise: address,
+        socket,
+        ..config(&authority, "us", second_boot)
+    };
+    let us = Gossiper::start(second, &seeds);
+    let both = [("eu", 1), ("us", second_boot)];
+    eu.until(|members| live(members) == both && members.len() == 2).await;
+    us.until(|members| live(members) == both && members.len() == 2).await;
+}
+
+#[tokio::test]
+async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
+    let authority = Authority::generate().unwrap();
+    let join = |region, seed: &Gossiper| {
+        Gossiper::start(config(&authority, region, 1), &[seed.node.address()])
+    };
+    let leave = async |gossiper: Gossiper| {
+        drop(gossiper.membership);
+        gossiper.node.transport.close().await;
+    };
+    let has = |members: &[Member], region| members.iter().any(|m| m.id.region.as_str() == region);
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let us = join("us", &eu);
+    eu.until(|members| live(members).len() == 2).await;
+    leave(us).await;
+
+    let ap = join("ap", &eu);
+    ap.until(|members| live(members) == [("ap", 1), ("eu", 1)] && has(members, "us")).await;
+    leave(eu).await;
+    tokio::time::sleep(witness::TRUSTED_FOR).await;
+
+    let sa = join("sa", &ap);
+    sa.until(|members| live(members) == [("ap", 1), ("sa", 1)] && has(members, "eu")).await;
+    assert!(!has(&sa.membership.members(), "us"), "{:?}", sa.membership.members());
+}
+
+#[tokio::test]
+async fn gossip_that_dies_is_started_again() {
+    let authority = Authority::generate().unwrap();
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let us = Gossiper::start(config(&authority, "us", 1), &[eu.node.address()]);
+    eu.until(|members| live(members).len() == 2).await;
+
+    // Opening the messages again takes them from the gossip task, which ends it.
+    drop(us.node.transport.membership_messages());
+    us.membership.announce(|facts| facts.policy_hash = "after".into());
+    let after = |members: &[Member]| {
+        live(members) == [("eu", 1), ("us", 1)]
+            && members.iter().any(|member| member.facts.policy_hash == "after")
+    };
+    eu.until(after).await;
+    us.until(after).await;
+}
+
+#[tokio::test]
+async fn bad_settings_are_named() {
+    let authority = Authority::generate().unwrap();
+    let transport_config = config(&authority, "eu", 1);
+    let good = gossip_config(&transport_config, &[]);
+    let node = TransportNode::start(transport_config);
+    let error = |config| Membership::start(config, &node.transport).err();
+    for seed in ["127.0.0.1", ":7946", "host:port", "host:70000", ""] {
+        let config = MembershipConfig { seeds: vec![seed.into()], ..good.clone() };
+        assert_eq!(error(config), Some(MembershipError::Seed(seed.into())));
+    }
+    let config = MembershipConfig { boot: Boot(1 << 54), ..good.clone() };
+    assert_eq!(error(config), Some(MembershipError::Boot(1 << 54)));
+    assert!(UdpSocket::bind(node.address()).is_err(), "the transport's port is in use");
+}
+
+#[tokio::test]
+async fn seeds_may_be_names() {
+    let authority = Authority::generate().unwrap();
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let transport_config = config(&authority, "us", 1);
+    let mut gossip = gossip_config(&transport_config, &[]);
+    gossip.seeds = vec![format!("localhost:{}", eu.node.address().port())];
+    let node = TransportNode::start(transport_config);
+    let us = Gossiper { membership: Membership::start(gossip, &node.transport).unwrap(), node };
+    us.until(|members| live(members).len() == 2).await;
+}
+
+#[tokio::test]
+async fn a_region_that_was_cut_off_until_it_counted_as_dead_is_back_at_once() {
+    let authority = Authority::generate().unwrap();
+    let regions = ["ap", "eu", "us"];
+    let faults = regions.map(no_faults);
+    let cut = |cut| {
+        for (from, faults) in regions.iter().zip(&faults) {
+            let to = if *from == "ap" { "*" } else { "ap" };
+            let request = FaultsRequest { to: to.into(), cut, ..FaultsRequest::default() };
+            faults.set(&request).unwrap();
+        }
+    };
+    let mut seeds = Vec::new();
+    let mut gossipers = Vec::new();
+    for (region, faults) in regions.iter().zip(&faults) {
+        let config = config(&authority, region, 1);
+        // Only `ap` is a seed: the others must find it again by themselves.
+        if seeds.is_empty() {
+            seeds.push(config.advertise);
+        }
+        let config = crate::transport::TransportSettings { faults: Some(faults.clone()), ..config };
+        gossipers.push(Gossiper::start(config, &seeds));
+    }
+    let everyone = [("ap", 1), ("eu", 1), ("us", 1)];
+    for gossiper in &gossipers {
+        gossiper.until(|members| live(members) == everyone).await;
+    }
+    let connected = |gossiper: &Gossiper| gossiper.node.transport.connections().len();
+    while gossipers.iter().any(|gossiper| connected(gossiper) < 2) {
+        tokio::task::yield_now().await;
+    }
+
+    assert_fastest_below(Duration::from_secs(1), async || {
+    cut(true);
+    for gossiper in &mut gossipers[1..] {
+        gossiper.until(|members| live(members) == [("eu", 1), ("us", 1)]).await;
+        let of_ap = |event: &TransportEvent| matches!(event, TransportEvent::Disconnected(s) if s.id == id("ap"));
+        while !of_ap(&gossiper.node.next().await) {}
+    }
+    cut(false);
+    let healed = Instant::now();
+    for gossiper in &mut gossipers[1..] {
+        let event = gossiper.node.next().await;
+        assert!(matches!(&event, TransportEvent::Connected(s) if s.id == id("ap")), "{event:?}");
+    }
+    let took = healed.elapsed();
+    for gossiper in &gossipers {
+        gossiper.until(|members| live(members) == everyone).await;
+    }
+    took
+    }).await;
+}
+
+#[test]
+fn gossip_that_dies_again_and_again_is_started_ever_more_seldom_but_never_given_up() {
+    let mut restarts = Restarts::default();
+    let mut waited = Duration::ZERO;
+    for number in 1..1 << RESTART_BITS {
+        waited += restarts.pause_after(Duration::ZERO);
+        assert_eq!(restarts.number, number);
+    }
+    assert!(waited > FORGOTTEN_AFTER * 10, "{waited:?}");
+    assert_eq!((restarts.pause_after(Duration::ZERO), restarts.number), (RESTART_PAUSE_MAX, 0));
+    assert!(generation(Boot(1), restarts.number).is_some());
+    assert_eq!(restarts.pause_after(RESTART_PAUSE_MAX), RESTART_PAUSE);
+    assert_eq!(restarts.pause_after(Duration::ZERO), RESTART_PAUSE * 2);
+}
+
+#[test]
+fn names_without_a_sign_of_life_push_no_living_member_out() {
+    let member = |region: &str, live| Member {
+        id: id(region),
+        boot: Boot(1),
+        address: ([127, 0, 0, 1], 1).into(),
+        live,
+        version: String::new(),
+        facts: NodeFacts::default(),
+    };
+    let known = [("a", false), ("b", true), ("c", false), ("d", true)];
+    let known: Vec<_> = known.map(|(region, live)| member(region, live)).into();
+    let kept = |max| {
+        let kept = cut(known.clone(), max);
+        kept.iter().map(|m| m.id.region.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(kept(4), ["a", "b", "c", "d"]);
+    assert_eq!(kept(3), ["a", "b", "d"]);
+    assert_eq!(kept(2), ["b", "d"]);
+}
+
+fn over(node: &TransportNode, in_hand: &CurrentSender) -> GossipTransport {
+    let (transport, in_hand) = (node.transport.clone(), in_hand.clone());
+    GossipTransport {
+        transport,
+        in_hand,
+        taken: UnpackedBudget::default(),
+        witness: Witness::default(),
+    }
+}
+
+#[tokio::test]
+async fn who_sends_what_cannot_be_parsed_or_kills_gossip_is_known() {
+    who_sends_this_is_known(vec![9, 9]).await;
+}
+
+#[tokio::test]
+async fn who_sends_what_unpacks_to_too_much_is_known() {
+    let (block, blocks) = (message::tests::zeros(65_535), message::UNPACKED_MAX / 65_535 + 1);
+    who_sends_this_is_known(message::tests::ack(&vec![block; blocks])).await;
+}
+
+/// Two nodes that have met.
+async fn two_connected() -> (TransportNode, TransportNode) {
+    let authority = Authority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let mut us = TransportNode::start(config(&authority, "us", 1));
+    us.transport.keep_dialled([eu.address()]);
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
+    (eu, us)
+}
+
+/// Checks that this message is rejected and its sender reported, and that others are accepted.
+async fn who_sends_this_is_known(bad: Vec<u8>) {
+    use chitchat::{ChitchatMessage, Serializable as _, transport::Transport as _};
+    let (mut eu, us) = two_connected().await;
+    let in_hand = CurrentSender::default();
+    let network = over(&eu, &in_hand);
+    let mut socket = network.open(eu.address()).await.unwrap();
+
+    us.transport.send_membership(eu.address(), bad.into()).unwrap();
+    let message = ChitchatMessage::BadCluster.serialize_to_vec();
+    let taken = async {
+        loop {
+            tokio::select! {
+                taken = socket.recv() => return taken.unwrap(),
+                // Datagrams may overtake each other, and be lost.
+                () = tokio::time::sleep(Duration::from_millis(20)) => {
+                    us.transport.send_membership(eu.address(), message.clone().into()).unwrap();
+                }
+            }
+        }
+    };
+    let (from, _) = tokio::time::timeout(PATIENCE, taken).await.unwrap();
+    assert_eq!(from, us.address());
+    // If chitchat had died of it, this would be the sender: it has requested no other message.
+    assert_eq!(in_hand.take(), Some(us.session()));
+    assert_eq!(eu.next().await, TransportEvent::Unreadable(us.session()));
+    // A request for the next message shows that chitchat has survived the one before.
+    us.transport.send_membership(eu.address(), message.into()).unwrap();
+    let taken = tokio::time::timeout(PATIENCE, socket.recv()).await;
+    assert!(taken.is_ok());
+    let next = tokio::time::timeout(Duration::ZERO, socket.recv()).await;
+    assert!(next.is_err() && in_hand.take().is_none());
+}
+
+/// The gossip task of a node that is not started yet, and the members that it will publish.
+fn gossip_of(
+    node: &TransportNode,
+    config: MembershipConfig,
+    roster: MemberTable,
+) -> (Gossip, watch::Receiver<Vec<Member>>) {
+    let (members, published) = watch::channel(Vec::new());
+    let gossip = Gossip {
+        seeds: GossipSeeds::new(&config.seeds).unwrap(),
+        roster,
+        connected: Vec::new(),
+        facts: watch::channel(config.facts.clone()).1,
+        config,
+        transport: node.transport.clone(),
+        members,
+        bytes: Arc::default(),
+        taken: UnpackedBudget::default(),
+        witness: Witness::default(),
+    };
+    (gossip, published)
+}
+
+#[tokio::test]
+async fn regions_that_gossip_has_forgotten_gossip_again_after_a_long_cut() {
+    let authority = Authority::generate().unwrap();
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    eu.until(|members| live(members) == [("eu", 1)]).await;
+    let us_config = config(&authority, "us", 1);
+    let config = gossip_config(&us_config, &[]);
+    let us = TransportNode::start(us_config);
+    // Neither has a seed. Only `us` remembers the other, as after `FORGOTTEN_AFTER`.
+    let mut roster = MemberTable::new(None);
+    roster.update(Instant::now(), eu.membership.members(), |_| true);
+    let (gossip, mut members) = gossip_of(&us, config, roster);
+    let task = tokio::spawn(gossip.supervise());
+    let both = |members: &[Member]| live(members) == [("eu", 1), ("us", 1)];
+    eu.until(both).await;
+    assert!(tokio::time::timeout(PATIENCE, members.wait_for(|m| both(m))).await.is_ok());
+    task.abort();
+}
+
+#[tokio::test]
+async fn what_a_run_says_too_much_is_not_kept() {
+    let authority = Authority::generate().unwrap();
+    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    eu.until(|members| live(members) == [("eu", 1)]).await;
+    assert!(eu.membership.memory_bytes() > 0);
+
+    let us_config = config(&authority, "us", 1);
+    let gossip = gossip_config(&us_config, &[eu.node.address()]);
+    let us = TransportNode::start(us_config);
+    us.transport.keep_dialled([eu.node.address()]);
+    let (gossip, _members) = gossip_of(&us, gossip, MemberTable::new(None));
+    let us = ChitchatTask(
+        gossip.spawn(generation(Boot(1), 0).unwrap(), CurrentSender::default()).await.unwrap(),
+    );
+    // The memory of this one is not measured: it accepts what it may, which is enough here.
+    let mut seen = us.0.with_chitchat(|chitchat| chitchat.live_nodes_watcher()).await;
+    let swell = |chitchat: &mut Chitchat| {
+        (0..1_000).for_each(|key| chitchat.self_node_state().set(key, "v".repeat(100)));
+    };
+    us.0.with_chitchat(swell).await;
+    // The gossip of `eu` is restarted when it holds too much, as a later generation of the same boot.
+    let again = generation(Boot(1), 1).unwrap();
+    let of_eu = |id: &ChitchatId| *id.node_id == *id_of(&eu) && id.generation_id >= again;
+    let restarted = seen.wait_for(|live| live.keys().any(of_eu));
+    assert!(tokio::time::timeout(PATIENCE, restarted).await.is_ok());
+    let kept = eu.membership.memory_bytes();
+    assert!(kept < 100_000, "{kept}");
+    // The sender may only have passed on what it received.
+    assert_eq!(eu.node.transport.stats().dropped_malformed, 0);
+}
+
+fn id_of(gossiper: &Gossiper) -> String {
+    gossiper.node.session().id.to_string()
+}
+
+#[tokio::test]
+async fn no_more_is_taken_than_is_looked_at() {
+    use chitchat::{ChitchatMessage, Serializable as _, transport::Transport as _};
+    let (eu, us) = two_connected().await;
+    let network = over(&eu, &CurrentSender::default());
+    let mut socket = network.open(eu.address()).await.unwrap();
+    network.taken.add(socket::TAKEN_MAX);
+    let message = ChitchatMessage::BadCluster.serialize_to_vec();
+    let send = || us.transport.send_membership(eu.address(), message.clone().into()).unwrap();
+    let waits = async {
+        for _ in 0..10 {
+            send();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = socket.recv() => panic!("it was taken without a look"),
+        () = waits => {}
+    }
+    network.taken.reset();
+    assert!(tokio::time::timeout(PATIENCE, socket.recv()).await.unwrap().is_ok());
+}

@@ -1,0 +1,444 @@
+//! One connection to one session of a peer: its queue, what it sends and what it receives.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quinn::{Connection, ReadError, RecvStream, SendStream};
+use tidegate_core::ids::Session;
+use tidegate_system::sanitize::sanitize;
+use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+
+use super::{
+    FRAME_BYTES_MAX, STREAMS_MAX, SendError, TransportEvent, TransportInner, credentials, hello,
+    received::{MESSAGE_BYTES_MAX, PeerReserve, ReceivePermit},
+    refusal::{CODE_PROTOCOL, CODE_SUPERSEDED},
+    registry::{PeerSlot, Predecessor},
+};
+
+/// How many messages may wait for one peer.
+pub(super) const QUEUE_MESSAGES_MAX: usize = 1024;
+/// How many bytes may wait for one peer.
+const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// A message that does not arrive whole in this time is dropped.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// This many timeouts in a row, without a complete message between them, end the connection.
+const GIVEN_UP_MAX: usize = 256;
+/// How long the answer to a confirmation may take.
+const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a connection is checked for silence.
+const SILENCE_CHECK: Duration = tidegate_system::clock::IDLE_TICK;
+/// A connection that has been silent for this time is replaced as soon as another can be made. Keep-alives are sent
+/// twice in this time, and QUIC repeats lost ones.
+const SILENT_AFTER: Duration = Duration::from_millis(1200);
+
+/// How long the peer may take to close a connection that is not needed.
+const CLOSE_LATE: Duration = Duration::from_secs(2);
+
+/// What a message is for; the first byte of its stream or datagram.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Channel {
+    Frame = 1,
+    Membership = 2,
+}
+
+impl Channel {
+    fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Frame, Self::Membership].into_iter().find(|channel| *channel as u8 == byte)
+    }
+}
+
+/// A connection with an authenticated peer.
+pub(super) struct PeerConnection {
+    pub(super) session: Session,
+    pub(super) connection: Connection,
+    /// Whether this node dialled.
+    pub(super) ours: bool,
+    /// The address that the peer advertises.
+    pub(super) advertise: SocketAddr,
+    /// The address that it uses.
+    pub(super) remote: SocketAddr,
+    queue: mpsc::Sender<(Channel, Bytes)>,
+    queued_bytes: AtomicUsize,
+    own_room: PeerReserve,
+}
+
+/// What the task that serves a connection owns.
+pub(super) struct ConnectionParts {
+    queue: mpsc::Receiver<(Channel, Bytes)>,
+    hello_send: SendStream,
+    hello_recv: RecvStream,
+}
+
+impl PeerConnection {
+    pub(super) fn new(
+        session: Session,
+        advertise: SocketAddr,
+        connection: Connection,
+        ours: bool,
+        (hello_send, hello_recv): (SendStream, RecvStream),
+    ) -> (Arc<Self>, ConnectionParts) {
+        let (sender, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
+        let remote = connection.remote_address();
+        let link = Self {
+            session,
+            connection,
+            ours,
+            advertise,
+            remote,
+            queue: sender,
+            queued_bytes: AtomicUsize::new(0),
+            own_room: PeerReserve::default(),
+        };
+        (Arc::new(link), ConnectionParts { queue, hello_send, hello_recv })
+    }
+
+    /// Whether both are the same connection.
+    pub(super) fn is(&self, other: &Self) -> bool {
+        self.connection.stable_id() == other.connection.stable_id()
+    }
+
+    /// Bytes of messages that wait to be sent.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queued_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Puts a message into the queue; never waits.
+    pub(super) fn enqueue(&self, channel: Channel, message: Bytes) -> Result<(), SendError> {
+        let length = message.len();
+        if length > FRAME_BYTES_MAX {
+            return Err(SendError::TooLong { length });
+        }
+        // Only an estimate when many send at once, which may pass the bound by a frame each.
+        if self.queued_bytes() + length > QUEUE_BYTES_MAX {
+            return Err(SendError::QueueFull);
+        }
+        self.queued_bytes.fetch_add(length, Ordering::Relaxed);
+        self.queue.try_send((channel, message)).map_err(|error| {
+            self.queued_bytes.fetch_sub(length, Ordering::Relaxed);
+            match error {
+                mpsc::error::TrySendError::Full(_) => SendError::QueueFull,
+                mpsc::error::TrySendError::Closed(_) => SendError::NotConnected,
+            }
+        })
+    }
+
+    /// Sends a membership message: as a datagram if it fits, through the queue otherwise.
+    pub(super) fn send_membership(&self, message: Bytes) -> Result<(), SendError> {
+        let fits = self.connection.max_datagram_size().is_some_and(|max| message.len() < max);
+        if !fits {
+            return self.enqueue(Channel::Membership, message);
+        }
+        let mut datagram = Vec::with_capacity(1 + message.len());
+        datagram.push(Channel::Membership as u8);
+        datagram.extend_from_slice(&message);
+        self.connection.send_datagram(datagram.into()).map_err(|_| SendError::NotConnected)
+    }
+
+    pub(super) fn close(&self, code: u32, reason: &str) {
+        self.connection.close(code.into(), reason.as_bytes());
+    }
+}
+
+/// Serves an admitted connection until it ends.
+pub(super) async fn serve(
+    inner: Arc<TransportInner>,
+    link: Arc<PeerConnection>,
+    ends: ConnectionParts,
+    seat: PeerSlot,
+) {
+    let PeerSlot { events_sent, predecessor } = seat;
+    let converse = run_connection(inner.clone(), link.clone(), ends, predecessor);
+    supervise(&inner, &link, converse).await;
+    events_sent.send_replace(true);
+}
+
+/// Runs the task that serves a connection. If it panics, closes the connection and reports that. Otherwise its messages
+/// would stay unread, and no other connection would replace it.
+pub(super) async fn supervise(
+    inner: &TransportInner,
+    link: &PeerConnection,
+    converse: impl Future<Output = ()> + Send + 'static,
+) {
+    if let Err(broken) = tokio::spawn(converse).await {
+        tracing::error!(
+            peer = %link.session, %broken,
+            "the task of a connection failed, and the connection is replaced: this is a bug"
+        );
+        link.close(CODE_PROTOCOL, "an internal error ended this connection");
+        inner.registry.remove(link);
+        inner.emit(TransportEvent::Disconnected(link.session.clone())).await;
+    }
+}
+
+/// Reports that a connection begins, delivers received messages, sends queued ones, and reports its end.
+async fn run_connection(
+    inner: Arc<TransportInner>,
+    link: Arc<PeerConnection>,
+    ends: ConnectionParts,
+    predecessor: Option<Predecessor>,
+) {
+    let ConnectionParts { queue, mut hello_send, mut hello_recv } = ends;
+    let mut helpers = JoinSet::new();
+    let outgoing = SendQueue { inner: inner.clone(), queue, current: None };
+    helpers.spawn(write_queue(outgoing, link.clone()));
+    helpers.spawn(watch_silence(inner.clone(), link.clone()));
+    helpers.spawn(credentials::watch(inner.clone(), link.clone()));
+
+    if let Some(predecessor) = predecessor {
+        predecessor.link.close(CODE_SUPERSEDED, "another connection replaces this one");
+        predecessor.wait_for_events().await;
+    }
+    let begun = finish_hello(&inner, &link, &mut hello_send, &mut hello_recv).await;
+    if begun {
+        tracing::debug!(peer = %link.session, address = %link.remote, dialled = link.ours, "connected");
+        inner.emit(TransportEvent::Connected(link.session.clone())).await;
+        receive(&inner, &link).await;
+    }
+
+    let reason = link.connection.closed().await;
+    helpers.shutdown().await;
+    inner.registry.remove(&link);
+    if begun {
+        let reason = sanitize(&reason.to_string());
+        tracing::debug!(peer = %link.session, %reason, "disconnected");
+        inner.emit(TransportEvent::Disconnected(link.session.clone())).await;
+    }
+}
+
+/// The last steps of the handshake; returns whether both sides use the connection.
+///
+/// If both nodes dial at the same time, the connection that gives way never begins, and no frame is lost with it.
+async fn finish_hello(
+    inner: &TransportInner,
+    link: &PeerConnection,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> bool {
+    let steps = async {
+        if !link.ours {
+            return hello::write_accepted(send).await.map(|()| true);
+        }
+        hello::write_confirm(send).await?;
+        hello::read_accepted(recv).await?;
+        Ok(inner.registry.accepted(link))
+    };
+    match tokio::time::timeout(ACCEPTED_TIMEOUT, steps).await {
+        Ok(Ok(stands)) => stands,
+        Ok(Err(failure)) => {
+            link.close(CODE_PROTOCOL, &failure.to_string());
+            false
+        }
+        Err(_) => {
+            link.close(CODE_PROTOCOL, "the hello was not finished in time");
+            false
+        }
+    }
+}
+
+/// The reading end of a connection's queue. Counts the frames that are lost with the connection, also when its task is
+/// aborted.
+struct SendQueue {
+    inner: Arc<TransportInner>,
+    queue: mpsc::Receiver<(Channel, Bytes)>,
+    /// The message being written.
+    current: Option<Channel>,
+}
+
+impl Drop for SendQueue {
+    fn drop(&mut self) {
+        self.queue.close();
+        let waiting = std::iter::from_fn(|| self.queue.try_recv().ok()).map(|(channel, _)| channel);
+        let lost = self.current.into_iter().chain(waiting).filter(|c| *c == Channel::Frame).count();
+        self.inner.counters.dropped_disconnected.add(lost as u64);
+    }
+}
+
+/// Sends queued messages, one stream each, in their order.
+async fn write_queue(mut outgoing: SendQueue, link: Arc<PeerConnection>) {
+    while let Some((channel, message)) = outgoing.queue.recv().await {
+        outgoing.current = Some(channel);
+        link.queued_bytes.fetch_sub(message.len(), Ordering::Relaxed);
+        if write_message(&link.connection, channel, message).await.is_err() {
+            return;
+        }
+        outgoing.current = None;
+    }
+}
+
+async fn write_message(
+    connection: &Connection,
+    channel: Channel,
+    message: Bytes,
+) -> Result<(), quinn::WriteError> {
+    let mut stream = connection.open_uni().await?;
+    let first: &'static [u8] = match channel {
+        Channel::Frame => &[Channel::Frame as u8],
+        Channel::Membership => &[Channel::Membership as u8],
+    };
+    stream.write_all_chunks(&mut [Bytes::from_static(first), message]).await?;
+    // Fails only if the stream was finished before.
+    let _ = stream.finish();
+    Ok(())
+}
+
+/// Records when nothing has been received for a while.
+async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
+    let heard = || link.connection.stats().udp_rx.datagrams;
+    let (mut count, mut at, mut silent) = (heard(), Instant::now(), false);
+    let mut every = tidegate_system::clock::ticks(SILENCE_CHECK);
+    loop {
+        every.tick().await;
+        let (now, latest) = (Instant::now(), heard());
+        if latest != count {
+            (count, at) = (latest, now);
+        }
+        if silent != (now - at >= SILENT_AFTER) {
+            silent = !silent;
+            inner.registry.set_silent(&link, silent);
+        }
+    }
+}
+
+/// Delivers messages until the connection ends. Each stream has its own task, so that a stalled one delays no other.
+/// QUIC lets a peer open the next stream as soon as one was read, even while its message waits for the engine. So at
+/// most `STREAMS_MAX` messages are held, and further ones wait in QUIC's windows (backpressure). A slow path may lose
+/// some to timeouts; a peer with nothing but timeouts only takes memory.
+async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
+    let mut streams = JoinSet::new();
+    let mut given_up = 0;
+    loop {
+        tokio::select! {
+            stream = link.connection.accept_uni(), if streams.len() < STREAMS_MAX as usize => match stream {
+                Ok(stream) => {
+                    streams.spawn(read_stream(inner.clone(), link.clone(), stream));
+                }
+                Err(_) => break,
+            },
+            datagram = link.connection.read_datagram() => match datagram {
+                Ok(datagram) => deliver_datagram(inner, link, &datagram),
+                Err(_) => break,
+            },
+            Some(read) = streams.join_next() => match read {
+                Ok(StreamEnd::Whole) => given_up = 0,
+                Ok(StreamEnd::GivenUp) => given_up += 1,
+                Err(_) => {}
+            },
+        }
+        if given_up >= GIVEN_UP_MAX {
+            link.close(CODE_PROTOCOL, "too many unfinished messages");
+            break;
+        }
+    }
+    // Complete messages are not delivered any more: no event may follow `Disconnected`.
+    streams.shutdown().await;
+}
+
+/// How a stream ended.
+enum StreamEnd {
+    /// It reached its end: complete, too long, or reset by its sender.
+    Whole,
+    /// It timed out.
+    GivenUp,
+}
+
+async fn read_stream(
+    inner: Arc<TransportInner>,
+    link: Arc<PeerConnection>,
+    mut stream: RecvStream,
+) -> StreamEnd {
+    // The timeout begins after the wait for room, which is no fault of this peer.
+    let mut held = inner.received.room(&link.own_room).await;
+    let read = tokio::time::timeout(READ_TIMEOUT, read_whole(&mut stream, &mut held)).await;
+    // Dropping the stream makes the peer stop sending.
+    match read {
+        Ok(Ok(Some(message))) => {
+            held.settle();
+            deliver(&inner, &link, &message, held).await;
+        }
+        Ok(Ok(None)) => {
+            drop(held);
+            unreadable(&inner, &link).await;
+        }
+        // Reset, mostly with its connection.
+        Ok(Err(_)) => inner.counters.dropped_malformed.add(1),
+        Err(_) => {
+            inner.counters.dropped_malformed.add(1);
+            return StreamEnd::GivenUp;
+        }
+    }
+    StreamEnd::Whole
+}
+
+/// Reads a message to its end; `None` if it is too long.
+///
+/// The bytes are copied, since a piece of a datagram keeps the whole datagram in memory. So the counted bytes are the
+/// kept ones, or at least half of them while a message arrives in pieces.
+async fn read_whole(
+    stream: &mut RecvStream,
+    held: &mut ReceivePermit,
+) -> Result<Option<Bytes>, ReadError> {
+    let mut message = Vec::new();
+    while let Some(chunk) = stream.read_chunk(MESSAGE_BYTES_MAX, true).await? {
+        if message.len() + chunk.bytes.len() > MESSAGE_BYTES_MAX {
+            return Ok(None);
+        }
+        held.add(chunk.bytes.len());
+        message.extend_from_slice(&chunk.bytes);
+    }
+    message.shrink_to_fit();
+    Ok(Some(message.into()))
+}
+
+async fn deliver(
+    inner: &TransportInner,
+    link: &PeerConnection,
+    message: &Bytes,
+    held: ReceivePermit,
+) {
+    match message.first().copied().and_then(Channel::from_byte) {
+        Some(Channel::Frame) => {
+            let bytes = message.slice(1..);
+            inner.counters.frames_received.add(1);
+            inner.counters.bytes_received.add(bytes.len() as u64);
+            let frame = TransportEvent::Frame { from: link.session.clone(), bytes };
+            inner.emit_with_permit(frame, Some(held)).await;
+        }
+        Some(Channel::Membership) => {
+            // Membership messages have room of their own.
+            drop(held);
+            inner.deliver_membership(link, &message[1..]);
+        }
+        None => {
+            drop(held);
+            unreadable(inner, link).await;
+        }
+    }
+}
+
+/// Counts and reports a message that no working node sends.
+async fn unreadable(inner: &TransportInner, link: &PeerConnection) {
+    inner.counters.dropped_malformed.add(1);
+    inner.emit(TransportEvent::Unreadable(link.session.clone())).await;
+}
+
+fn deliver_datagram(inner: &TransportInner, link: &PeerConnection, datagram: &Bytes) {
+    if datagram.first().copied() == Some(Channel::Membership as u8) {
+        inner.deliver_membership(link, &datagram[1..]);
+    } else {
+        inner.counters.dropped_malformed.add(1);
+    }
+}
+
+/// Closes a connection that is not needed, but gives the peer time to close it first. So the peer never is without a
+/// connection.
+pub(super) async fn close_late(link: Arc<PeerConnection>) {
+    let _ = tokio::time::timeout(CLOSE_LATE, link.connection.closed()).await;
+    link.close(CODE_SUPERSEDED, "there is another connection");
+}

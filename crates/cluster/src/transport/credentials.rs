@@ -1,0 +1,150 @@
+//! The certificate and key of this node, and its trusted authorities. All can be replaced while connections stand.
+//!
+//! A handshake uses the credentials in force when it begins. A connection that stands is checked again when they are
+//! replaced, when its peer's certificate expires, and once a minute. The check applies the rules of a new handshake. So
+//! removing an authority from `cluster.ca` ends the connections that only it vouched for.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use quinn::{ClientConfig, Connection, ServerConfig};
+use rustls::pki_types::CertificateDer;
+use tidegate_core::ids::NodeId;
+use tidegate_system::{
+    certs::{self, Validity},
+    clock,
+};
+use tokio::sync::watch;
+
+use super::{
+    TransportError, TransportInner,
+    admission::MEETINGS_MAX,
+    connection::PeerConnection,
+    refusal::{ConnectError, Refusal},
+    tls::{self, Trust},
+    transport_config,
+};
+
+/// The longest time between two checks of a connection: the wall clock may have been set.
+const JUDGE_EVERY: Duration = Duration::from_secs(60);
+
+/// Keyed anew in every process, so that a hash reveals nothing to others.
+static FINGERPRINTS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+
+/// The credentials in force.
+pub(super) struct Credentials {
+    current: ArcSwap<ActiveCredentials>,
+    /// Notifies when they were replaced.
+    replaced: watch::Sender<()>,
+}
+
+struct ActiveCredentials {
+    client: ClientConfig,
+    trust: Trust,
+    /// A hash of the texts, which detects unchanged ones without a second copy of the key.
+    fingerprint: u64,
+}
+
+/// New credentials: the server's and the client's half.
+pub(super) struct NewCredentials {
+    pub(super) server: ServerConfig,
+    current: ActiveCredentials,
+}
+
+impl NewCredentials {
+    /// Checks the three texts (PEM) against each other and against `identity`, and builds both halves.
+    pub(super) fn new(
+        identity: &NodeId,
+        ca_pem: &[u8],
+        cert_pem: &[u8],
+        key_pem: &[u8],
+    ) -> Result<Self, TransportError> {
+        let tls = tls::build(identity, ca_pem, cert_pem, key_pem)?;
+        let transport = Arc::new(transport_config());
+        let mut server = ServerConfig::with_crypto(Arc::new(tls.server));
+        server.transport_config(transport.clone()).migration(false).max_incoming(
+            // Beyond the handshakes under way, a few more may wait.
+            2 * MEETINGS_MAX,
+        );
+        let mut client = ClientConfig::new(Arc::new(tls.client));
+        client.transport_config(transport);
+        let fingerprint = FINGERPRINTS.hash_one((ca_pem, cert_pem, key_pem));
+        Ok(Self { server, current: ActiveCredentials { client, trust: tls.trust, fingerprint } })
+    }
+}
+
+impl Credentials {
+    /// Puts `built` in force from the start; the server's half is for the endpoint.
+    pub(super) fn new(built: NewCredentials) -> (Self, ServerConfig) {
+        let current = ArcSwap::from_pointee(built.current);
+        (Self { current, replaced: watch::Sender::new(()) }, built.server)
+    }
+
+    pub(super) fn are_in_force(&self, built: &NewCredentials) -> bool {
+        self.current.load().fingerprint == built.current.fingerprint
+    }
+
+    /// Replaces the credentials. The endpoint must have received the server's half before.
+    pub(super) fn replace(&self, built: NewCredentials) {
+        self.current.store(Arc::new(built.current));
+        self.replaced.send_replace(());
+    }
+
+    /// The client's half, for dialling.
+    pub(super) fn client(&self) -> ClientConfig {
+        self.current.load().client.clone()
+    }
+
+    /// When this node's own certificate is valid.
+    pub(super) fn validity(&self) -> Validity {
+        self.current.load().trust.own
+    }
+
+    /// Whether a peer with these certificates would be accepted now; if not, why.
+    fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        self.current.load().trust.judge(chain, clock::unix_time())
+    }
+}
+
+/// The certificates that the peer presented in its handshake, its own first.
+pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
+    let identity = connection.peer_identity();
+    let chain = identity.and_then(|identity| identity.downcast().ok());
+    chain.map(|chain| *chain).unwrap_or_default()
+}
+
+/// Closes a connection as soon as its peer's certificates would not be accepted any more.
+pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
+    let chain = shown(&link.connection);
+    // Subscribed before the first check, so that no replacement is missed.
+    let mut replaced = inner.credentials.replaced.subscribe();
+    loop {
+        if let Err(why) = inner.credentials.judge(&chain) {
+            let detail =
+                format!("the certificate of {} is no longer accepted: {why}", link.session.id);
+            let refusal = Refusal::ForeignCertificate;
+            link.close(refusal.code(), &detail);
+            inner.record_failure(link.remote, &ConnectError::refused(refusal, detail));
+            return;
+        }
+        tokio::select! {
+            // The sender lives as long as `inner`.
+            _ = replaced.changed() => {}
+            () = tokio::time::sleep(next_look(&chain)) => {}
+        }
+    }
+}
+
+/// The time until the first of the certificates expires, or a minute.
+fn next_look(chain: &[CertificateDer<'_>]) -> Duration {
+    let now = clock::unix_time();
+    let ends = chain.iter().filter_map(|certificate| certs::validity(certificate).ok());
+    let ahead = ends.map(|validity| validity.not_after).filter(|end| *end >= now);
+    // The last second still counts, hence one more.
+    let end = ahead.min().map(|end| end.saturating_sub(now) + Duration::from_secs(1));
+    end.map_or(JUDGE_EVERY, |end| end.min(JUDGE_EVERY))
+}

@@ -1,0 +1,202 @@
+//! Makes connections, both ways: dials, accepts, and authenticates the peer.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use quinn::{Connection, Incoming, RecvStream, SendStream};
+use tidegate_core::{
+    Hello,
+    ids::{NodeId, Session},
+};
+use tidegate_system::{certs, sanitize::sanitize};
+
+use super::{
+    TransportInner,
+    admission::{HandshakeLimiter, HandshakeVerdict},
+    connection::{self, ConnectionParts, PeerConnection},
+    credentials, hello,
+    refusal::{CODE_GOODBYE, CODE_SUPERSEDED, ConnectError, Refusal},
+};
+
+/// How long a peer may take from the first datagram to the end of the hello.
+const MEET_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Accepts connections until the endpoint is closed.
+pub(super) async fn accept(inner: Arc<TransportInner>) {
+    let gate = HandshakeLimiter::new();
+    while let Some(incoming) = inner.endpoint.accept().await {
+        let peer = incoming.remote_address();
+        match gate.admit(peer.ip(), incoming.remote_address_validated()) {
+            HandshakeVerdict::Answer(place) => {
+                let inner = inner.clone();
+                tokio::spawn(async move {
+                    if let Err(failure) = answer(&inner, incoming).await {
+                        inner.record_failure(peer, &failure);
+                    }
+                    drop(place);
+                });
+            }
+            // Fails only if the peer has proved its address already, which admission excludes.
+            HandshakeVerdict::Prove => drop(incoming.retry()),
+            HandshakeVerdict::Ignore => {
+                let detail = "too many peers are connecting at the same time";
+                inner.record_failure(peer, &ConnectError::refused(Refusal::Limit, detail));
+                incoming.ignore();
+            }
+        }
+    }
+}
+
+async fn answer(inner: &Arc<TransportInner>, incoming: Incoming) -> Result<(), ConnectError> {
+    let mut started = None;
+    let steps = async {
+        let connection = incoming.accept()?.await?;
+        let connection = &*started.insert(connection);
+        let proven = proven_identity(inner, connection, &[])?;
+        let (mut send, mut recv) = connection.accept_bi().await?;
+        let theirs = hello::read_hello(&mut recv).await?;
+        check(inner, &proven, &theirs)?;
+        inner.registry.check(&theirs.session, connection.remote_address())?;
+        hello::write_hello(&mut send, &inner.hello()).await?;
+        hello::read_confirm(&mut recv).await?;
+        Ok((theirs, (send, recv)))
+    };
+    let met = match tokio::time::timeout(MEET_TIMEOUT, steps).await {
+        Ok(met) => met,
+        Err(_) => {
+            Err(ConnectError::refused(Refusal::Timeout, "it did not finish the handshake in time"))
+        }
+    };
+    conclude(inner, started, met, None)
+}
+
+/// Dials `address` and introduces this node there. Dropping the future cancels the attempt.
+pub(super) async fn dial(
+    inner: &Arc<TransportInner>,
+    address: SocketAddr,
+) -> Result<(), ConnectError> {
+    let mut started = None;
+    let steps = async {
+        let connection = inner
+            .endpoint
+            .connect_with(inner.credentials.client(), address, certs::SERVER_NAME)
+            .map_err(|e| ConnectError::Unreachable(e.to_string()))?
+            .await?;
+        let connection = &*started.insert(connection);
+        let proven = proven_identity(inner, connection, &[address])?;
+        let (mut send, mut recv) = connection.open_bi().await?;
+        hello::write_hello(&mut send, &inner.hello()).await?;
+        let theirs = hello::read_hello(&mut recv).await?;
+        check(inner, &proven, &theirs)?;
+        Ok((theirs, (send, recv)))
+    };
+    // Without an answer the peer is unreachable, which is not a refusal.
+    let met = match tokio::time::timeout(MEET_TIMEOUT, steps).await {
+        Ok(met) => met,
+        Err(_) => Err(ConnectError::Unreachable("no answer in time".into())),
+    };
+    conclude(inner, started, met, Some(address))
+}
+
+/// Admits a connection, or closes it with the reason. Nothing is awaited in here, so an admitted connection is always
+/// served.
+fn conclude(
+    inner: &Arc<TransportInner>,
+    connection: Option<Connection>,
+    met: Result<(Hello, (SendStream, RecvStream)), ConnectError>,
+    dialled: Option<SocketAddr>,
+) -> Result<(), ConnectError> {
+    let Some(connection) = connection else { return met.map(|_| ()) };
+    let result = met.and_then(|(theirs, hello)| {
+        let (link, ends) = PeerConnection::new(
+            theirs.session,
+            theirs.advertise,
+            connection.clone(),
+            dialled.is_some(),
+            hello,
+        );
+        let_in(inner, link, ends, dialled)
+    });
+    match &result {
+        Err(ConnectError::Refused { reason, detail }) => {
+            connection.close(reason.code().into(), detail.as_bytes());
+        }
+        Err(ConnectError::Duplicate) if dialled.is_some() => {
+            connection.close(CODE_SUPERSEDED.into(), b"connected already");
+        }
+        Err(ConnectError::Rejected { .. } | ConnectError::Unreachable(_)) => {
+            connection.close(CODE_GOODBYE.into(), b"");
+        }
+        Err(ConnectError::Duplicate) | Ok(()) => {}
+    }
+    result
+}
+
+fn let_in(
+    inner: &Arc<TransportInner>,
+    link: Arc<PeerConnection>,
+    ends: ConnectionParts,
+    dialled: Option<SocketAddr>,
+) -> Result<(), ConnectError> {
+    if let Some(faults) = &inner.faults {
+        faults.learn(link.advertise, &link.session.id.region);
+    }
+    // Checked again: it may have been quarantined since it introduced itself.
+    let may = || inner.quarantine.check(&link.session.id);
+    match inner.registry.admit(&link, dialled, may) {
+        Ok(seat) => {
+            tokio::spawn(connection::serve(inner.clone(), link, ends, seat));
+            Ok(())
+        }
+        Err(failure) => {
+            if matches!(failure, ConnectError::Duplicate) && dialled.is_none() {
+                tokio::spawn(connection::close_late(link));
+            }
+            Err(failure)
+        }
+    }
+}
+
+/// The identity in the peer's certificate, which TLS has verified against the authority.
+fn proven_identity(
+    inner: &TransportInner,
+    connection: &Connection,
+    dialled: &[SocketAddr],
+) -> Result<NodeId, ConnectError> {
+    let chain = credentials::shown(connection);
+    let Some(certificate) = chain.first() else {
+        return Err(ConnectError::refused(Refusal::NoCertificate, "it showed no certificate"));
+    };
+    let proven = certs::identity(certificate)
+        .map_err(|e| ConnectError::refused(Refusal::IdentityMismatch, sanitize(&e.to_string())))?;
+    // From here on simulated cuts and delays apply to it, even if it is refused.
+    if let Some(faults) = &inner.faults {
+        for address in dialled.iter().copied().chain([connection.remote_address()]) {
+            faults.learn(address, &proven.region);
+        }
+    }
+    Ok(proven)
+}
+
+/// Checks that the peer is the node in its certificate, belongs to this cluster, and is not this node itself.
+fn check(inner: &TransportInner, proven: &NodeId, theirs: &Hello) -> Result<(), ConnectError> {
+    let Session { id, boot } = &theirs.session;
+    if id != proven {
+        let detail = format!("it identifies itself as {id}, but its certificate is for {proven}");
+        return Err(ConnectError::refused(Refusal::IdentityMismatch, detail));
+    }
+    // Before any check of its name: another installation may use the same authority, and the same names.
+    if !theirs.proves(&inner.secret) {
+        let detail = format!("{id} and {} have different secrets", inner.session.id);
+        return Err(ConnectError::refused(Refusal::OtherSecret, detail));
+    }
+    inner.quarantine.check(id)?;
+    let own = &inner.session;
+    if *id != own.id {
+        Ok(())
+    } else if *boot == own.boot {
+        Err(ConnectError::refused(Refusal::Own, "this is our own address"))
+    } else {
+        let detail = format!("it identifies itself as {id}, which is this node's own name");
+        Err(ConnectError::refused(Refusal::DuplicateName, detail))
+    }
+}

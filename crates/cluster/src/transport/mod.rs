@@ -1,0 +1,529 @@
+//! The connections to other nodes: QUIC with mutual TLS over one UDP port.
+//!
+//! A [`Transport`] keeps its addresses dialled, accepts connections, and reports a peer as connected only after mutual
+//! authentication (`hello`). Two nodes share one connection, whichever of them dialled (`registry`). Each message has
+//! its own stream, out of a bounded queue per peer. Sending never waits: messages that do not fit are dropped and
+//! counted.
+//!
+//! An address may be a load balancer: the connection belongs to whichever node answers. The other nodes of that region
+//! are then *indirect*. They get membership messages through that node, and are dialled seldom.
+
+mod admission;
+mod connection;
+mod credentials;
+mod dialer;
+mod handshake;
+mod hello;
+mod quarantine;
+mod received;
+mod recent_refusals;
+mod refusal;
+mod registry;
+mod stats;
+mod supervision;
+#[cfg(test)]
+pub(crate) mod tests;
+mod tls;
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quinn::{
+    AsyncUdpSocket, Endpoint, EndpointConfig, IdleTimeout, Runtime, TokioRuntime, TransportConfig,
+    VarInt,
+};
+use tidegate_core::{
+    Hello,
+    ids::{Boot, NodeId, RegionName, Secret, Session},
+};
+use tokio::time::Instant;
+
+pub use received::Inbox;
+pub use refusal::Refusal;
+pub use stats::TransportStats;
+pub use tls::TransportError;
+
+use tidegate_system::certs::Validity;
+
+use crate::faults::{FaultInjector, FaultySocket};
+
+use connection::{Channel, PeerConnection};
+use credentials::{Credentials, NewCredentials};
+use dialer::Dialer;
+use quarantine::QuarantineList;
+use received::{InboxSender, ReceiveBudget, ReceivePermit};
+use recent_refusals::RecentRefusals;
+use refusal::{CODE_GOODBYE, ConnectError, FailureLog};
+use registry::Registry;
+use stats::Counters;
+use supervision::SupervisedTask;
+
+/// The longest message in bytes: a frame of 64 KiB and a little.
+pub const FRAME_BYTES_MAX: usize = 65 * 1024;
+
+/// How many events may wait for their reader. Then the messages of each peer wait, [`STREAMS_MAX`] of them here, and at
+/// last their senders drop them (backpressure).
+const EVENTS_MAX: usize = 1024;
+/// How many membership messages may wait for their reader.
+const MEMBERSHIP_MAX: usize = 1024;
+
+/// How often an idle connection sends a keep-alive: once between two heartbeats of replication.
+const KEEP_ALIVE: Duration = Duration::from_millis(500);
+/// A connection that receives nothing ends after this time. Until then others are tried beside it.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(3000);
+/// The first guess at a round trip: it sets how soon a lost first datagram is sent again.
+const INITIAL_RTT: Duration = Duration::from_millis(150);
+/// How many messages a peer may have under way, and how many may be read or wait for the engine: 16 MiB at the longest.
+/// `received` bounds the sum over all peers.
+const STREAMS_MAX: u32 = 256;
+/// How many bytes a peer may have under way that were not read yet.
+const RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
+/// How many bytes of one message may be under way that were not read yet.
+const STREAM_WINDOW: u32 = 128 * 1024;
+/// How many bytes may be on their way to a peer.
+const SEND_WINDOW: u64 = 8 * 1024 * 1024;
+/// How many bytes of datagrams may wait, each way; the oldest are dropped.
+const DATAGRAM_BUFFER: usize = 256 * 1024;
+/// How long closing may take. The close messages leave at once, and are repeated to peers that still send in this time.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Settings of a transport.
+pub struct TransportSettings {
+    /// The name of this node.
+    pub identity: NodeId,
+    /// The boot number of this run.
+    pub boot: Boot,
+    /// The cluster's secret. Nodes with another one are refused.
+    pub secret: Secret,
+    /// The UDP socket, bound already.
+    pub socket: UdpSocket,
+    /// Where peers can dial this node.
+    pub advertise: SocketAddr,
+    /// The authority's certificate, as PEM.
+    pub ca_pem: Vec<u8>,
+    /// This node's certificate, as PEM.
+    pub cert_pem: Vec<u8>,
+    /// This node's private key, as PEM.
+    pub key_pem: Vec<u8>,
+    /// The faults to inject; without any, the plain socket is used.
+    pub faults: Option<Arc<FaultInjector>>,
+}
+
+/// An event of the connection with a peer. For one session: `Connected`, frames, `Disconnected`, and perhaps
+/// `Connected` again. After `Disconnected`, nothing else follows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TransportEvent {
+    /// A connection is open, and both sides are authenticated.
+    Connected(Session),
+    /// A frame has arrived. Frames may be lost or reordered.
+    Frame {
+        /// Its sender.
+        from: Session,
+        /// The frame.
+        bytes: Bytes,
+    },
+    /// The peer sent something that is no message, as no working node does.
+    Unreadable(Session),
+    /// The connection has ended.
+    Disconnected(Session),
+}
+
+/// A membership message that has arrived.
+#[derive(Debug, Clone)]
+pub struct GossipMessage {
+    /// Its sender.
+    pub from: Session,
+    /// The address that it advertises.
+    pub address: SocketAddr,
+    /// The message.
+    pub bytes: Bytes,
+}
+
+/// Why a message was not queued.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SendError {
+    /// There is no connection with that session.
+    #[error("not connected")]
+    NotConnected,
+    /// The queue to that peer is full; the message was dropped and counted.
+    #[error("the queue to the peer is full")]
+    QueueFull,
+    /// The message is too long.
+    #[error("a message of {length} bytes is longer than {FRAME_BYTES_MAX}")]
+    TooLong {
+        /// Its length in bytes.
+        length: usize,
+    },
+}
+
+/// One connection, for operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConnectionInfo {
+    /// The session of the peer.
+    pub session: Session,
+    /// The address that the peer advertises.
+    pub address: SocketAddr,
+    /// The round trip as QUIC estimates it.
+    pub rtt: Duration,
+    /// Nothing has been received for more than a second.
+    pub silent: bool,
+}
+
+/// The connections to other nodes; clones share them.
+#[derive(Clone)]
+pub struct Transport {
+    inner: Arc<TransportInner>,
+    accepting: SupervisedTask,
+}
+
+struct TransportInner {
+    session: Session,
+    secret: Secret,
+    advertise: SocketAddr,
+    local: SocketAddr,
+    endpoint: Endpoint,
+    credentials: Credentials,
+    quarantine: QuarantineList,
+    faults: Option<Arc<FaultInjector>>,
+    registry: Registry,
+    kept: Mutex<Dialer>,
+    /// The region of each address that a node of another region advertises.
+    regions: Mutex<HashMap<SocketAddr, RegionName>>,
+    events: InboxSender<TransportEvent>,
+    /// Delivers membership messages, to the latest caller of `membership_messages`.
+    membership: Mutex<Option<InboxSender<GossipMessage>>>,
+    received: ReceiveBudget,
+    counters: Counters,
+    failures: FailureLog,
+    refusals: RecentRefusals,
+}
+
+impl Transport {
+    /// Starts a transport on a bound socket. Must be called within a tokio runtime.
+    ///
+    /// The events must be read: while their queue is full, nothing more is received. The transport runs until it is
+    /// [closed](Self::close), even if all clones are dropped.
+    pub fn start(
+        config: TransportSettings,
+    ) -> Result<(Self, Inbox<TransportEvent>), TransportError> {
+        let TransportSettings {
+            identity,
+            boot,
+            secret,
+            socket,
+            advertise,
+            ca_pem,
+            cert_pem,
+            key_pem,
+            faults,
+        } = config;
+        let built = NewCredentials::new(&identity, &ca_pem, &cert_pem, &key_pem)?;
+        let (credentials, server) = Credentials::new(built);
+        let local = socket.local_addr()?;
+        socket.set_nonblocking(true)?;
+        let runtime = Arc::new(TokioRuntime);
+        let mut wrapped = runtime.wrap_udp_socket(socket)?;
+        if let Some(faults) = &faults {
+            let faulty: Arc<dyn AsyncUdpSocket> =
+                Arc::new(FaultySocket::new(wrapped, faults.clone()));
+            wrapped = faulty;
+        }
+        let endpoint = Endpoint::new_with_abstract_socket(
+            EndpointConfig::default(),
+            Some(server),
+            wrapped,
+            runtime,
+        )?;
+
+        let (events, receiver) = received::inbox(EVENTS_MAX);
+        let inner = Arc::new(TransportInner {
+            registry: Registry::new(identity.clone()),
+            session: Session { id: identity, boot },
+            secret,
+            advertise,
+            local,
+            endpoint,
+            credentials,
+            quarantine: QuarantineList::default(),
+            faults,
+            kept: Mutex::default(),
+            regions: Mutex::default(),
+            events,
+            membership: Mutex::default(),
+            received: ReceiveBudget::default(),
+            counters: Counters::default(),
+            failures: FailureLog::default(),
+            refusals: RecentRefusals::default(),
+        });
+        let accepting = SupervisedTask::spawn(handshake::accept(inner.clone()));
+        Ok((Self { inner, accepting }, receiver))
+    }
+
+    /// Waits until no peer is accepted any more, and returns why: after [`close`](Self::close), or since the socket or
+    /// the accepting task broke. Then no further peer can connect, and only a new transport helps.
+    pub async fn ended(&self) -> String {
+        self.accepting.ended().await
+    }
+
+    /// The session of this node.
+    pub fn session(&self) -> &Session {
+        &self.inner.session
+    }
+
+    /// The address that peers dial.
+    pub fn advertised(&self) -> SocketAddr {
+        self.inner.advertise
+    }
+
+    /// The address of the socket.
+    pub fn local_address(&self) -> SocketAddr {
+        self.inner.local
+    }
+
+    /// Replaces the certificates (PEM, as in [`TransportSettings`]), and returns whether they have changed. They apply
+    /// to new handshakes and to connected peers: peers that are no longer trusted are disconnected. An error explains
+    /// what is wrong with them, and changes nothing.
+    pub fn replace_credentials(
+        &self,
+        ca_pem: &[u8],
+        cert_pem: &[u8],
+        key_pem: &[u8],
+    ) -> Result<bool, TransportError> {
+        let built = NewCredentials::new(&self.inner.session.id, ca_pem, cert_pem, key_pem)?;
+        if self.inner.credentials.are_in_force(&built) {
+            return Ok(false);
+        }
+        self.inner.endpoint.set_server_config(Some(built.server.clone()));
+        self.inner.credentials.replace(built);
+        Ok(true)
+    }
+
+    /// Closes the connection with a node, and refuses all its sessions for this time.
+    pub fn quarantine(&self, node: &NodeId, time: Duration) {
+        self.inner.quarantine.add(node, time);
+        if let Some(link) = self.inner.registry.of_node(node) {
+            let failure =
+                ConnectError::refused(Refusal::Quarantined, "it reported impossible values");
+            link.close(Refusal::Quarantined.code(), &failure.to_string());
+            self.inner.record_failure(link.remote, &failure);
+        }
+    }
+
+    /// Closes the connection with a session after a pause, if it is still open; an address that is kept dialled is
+    /// dialled again then. Without the pause, both nodes would only reconnect.
+    pub fn close_after(&self, session: &Session, pause: Duration, why: &'static str) {
+        let Some(link) = self.inner.registry.of_session(session) else { return };
+        tokio::spawn(async move {
+            // If it ends by itself, there is nothing to close.
+            if tokio::time::timeout(pause, link.connection.closed()).await.is_err() {
+                link.close(Refusal::Limit.code(), why);
+            }
+        });
+    }
+
+    /// When this node's own certificate is valid.
+    pub fn validity(&self) -> Validity {
+        self.inner.credentials.validity()
+    }
+
+    /// Sends a frame to a session; never waits.
+    ///
+    /// `Ok` means that it was queued: a connection that breaks loses it.
+    pub fn send(&self, to: &Session, frame: Bytes) -> Result<(), SendError> {
+        let counters = &self.inner.counters;
+        let length = frame.len() as u64;
+        let link = self.inner.registry.of_session(to).ok_or(SendError::NotConnected)?;
+        let result = link.enqueue(Channel::Frame, frame);
+        match result {
+            Ok(()) => {
+                counters.frames_sent.add(1);
+                counters.bytes_sent.add(length);
+            }
+            Err(SendError::QueueFull) => counters.dropped_queue_full.add(1),
+            Err(SendError::NotConnected | SendError::TooLong { .. }) => {}
+        }
+        result
+    }
+
+    /// Sets the addresses to connect to; replaces the previous list. This node's own address may be among them. At most
+    /// 1024 are kept dialled. Connections that stand are not ended.
+    pub fn keep_dialled(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
+        let addresses: BTreeSet<SocketAddr> = addresses.into_iter().collect();
+        self.inner.kept.lock().set(&self.inner, &addresses);
+    }
+
+    /// Sets the region of each address that a member advertises; replaces the previous list.
+    pub fn set_regions<'a>(&self, members: impl IntoIterator<Item = (SocketAddr, &'a RegionName)>) {
+        let mut regions = HashMap::new();
+        for (address, region) in members {
+            // Simulated faults apply before the address is connected.
+            if let Some(faults) = &self.inner.faults {
+                faults.learn(address, region);
+            }
+            if *region != self.inner.session.id.region {
+                regions.insert(address, region.clone());
+            }
+        }
+        *self.inner.regions.lock() = regions;
+    }
+
+    /// The connections that stand.
+    pub fn connections(&self) -> Vec<ConnectionInfo> {
+        let info = |(link, silent): (Arc<PeerConnection>, bool)| ConnectionInfo {
+            session: link.session.clone(),
+            address: link.advertise,
+            rtt: link.connection.rtt(),
+            silent,
+        };
+        self.inner.registry.all().into_iter().map(info).collect()
+    }
+
+    /// The connected peer at an address, also if it was dialled by another address than it advertises.
+    pub fn peer_at(&self, address: SocketAddr) -> Option<Session> {
+        let link = self.inner.registry.of_address(address)?;
+        self.inner.registry.of_session(&link.session).map(|link| link.session.clone())
+    }
+
+    /// A peer that refused this node in the last few seconds, since it is connected with another process of
+    /// the same name.
+    pub fn refused_as_duplicate(&self) -> Option<SocketAddr> {
+        self.inner.refusals.duplicate_name.peer(Instant::now())
+    }
+
+    /// A node with another secret that refused this node, or was refused by it, in the last few seconds.
+    pub fn other_secret_at(&self) -> Option<SocketAddr> {
+        self.inner.refusals.other_secret.peer(Instant::now())
+    }
+
+    /// What was sent, received, dropped and refused since the start.
+    pub fn stats(&self) -> TransportStats {
+        let TransportInner { counters, registry, received, .. } = &*self.inner;
+        counters.snapshot(registry.queued_bytes(), received.bytes() as u64)
+    }
+
+    /// Sends a membership message to the peer at an address; never waits. If that is an unconnected node of another
+    /// region, any connected node of its region gets the message, since gossip spreads from node to node.
+    pub fn send_membership(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
+        let link = self.inner.registry.of_address(to).or_else(|| self.inner.link_to_region_of(to));
+        let result =
+            link.ok_or(SendError::NotConnected).and_then(|link| link.send_membership(message));
+        if result.is_err() {
+            self.inner.counters.dropped_membership.add(1);
+        }
+        result
+    }
+
+    /// Reports that a connected peer sent a membership message that no working node sends.
+    pub async fn report_unreadable(&self, peer: Session) {
+        self.inner.counters.dropped_malformed.add(1);
+        self.inner.emit(TransportEvent::Unreadable(peer)).await;
+    }
+
+    /// The membership messages that arrive from now on. An earlier receiver gets no more.
+    pub fn membership_messages(&self) -> Inbox<GossipMessage> {
+        let (sender, receiver) = received::inbox(MEMBERSHIP_MAX);
+        *self.inner.membership.lock() = Some(sender);
+        receiver
+    }
+
+    /// Closes all connections, so that peers see `Disconnected` at once. Takes at most half a second.
+    pub async fn close(&self) {
+        self.inner.kept.lock().close();
+        self.inner.endpoint.close(CODE_GOODBYE.into(), b"goodbye");
+        // After that time peers detect the end by silence.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.inner.endpoint.wait_idle()).await;
+    }
+}
+
+impl TransportInner {
+    fn hello(&self) -> Hello {
+        Hello::new(self.session.clone(), self.advertise, &self.secret)
+    }
+
+    /// A working connection with the region of an address, if a node of another region advertises the address.
+    fn link_to_region_of(&self, address: SocketAddr) -> Option<Arc<PeerConnection>> {
+        let region = self.regions.lock().get(&address).cloned()?;
+        self.registry.of_region(&region)
+    }
+
+    /// Counts and logs a failed attempt to connect.
+    fn record_failure(&self, peer: SocketAddr, failure: &ConnectError) {
+        if let ConnectError::Refused { reason, .. } = failure {
+            self.counters.refuse(*reason);
+        }
+        self.refusals.note(canonical(peer), failure, Instant::now());
+        self.failures.log(canonical(peer), failure);
+    }
+
+    /// Emits an event; waits while the queue is full. Without a reader it is dropped.
+    async fn emit(&self, event: TransportEvent) {
+        self.emit_with_permit(event, None).await;
+    }
+
+    /// Emits an event, with the permit for its bytes.
+    async fn emit_with_permit(&self, event: TransportEvent, held: Option<ReceivePermit>) {
+        let _ = self.events.send(event, held).await;
+    }
+
+    /// Delivers a membership message, if there is room for it. It is copied, since a piece of a datagram keeps the
+    /// whole datagram in memory.
+    fn deliver_membership(&self, link: &PeerConnection, message: &[u8]) {
+        let taken = match &*self.membership.lock() {
+            Some(sender) => self.received.membership(message.len()).is_some_and(|held| {
+                let (from, address) = (link.session.clone(), link.advertise);
+                let bytes = Bytes::copy_from_slice(message);
+                sender.try_send(GossipMessage { from, address, bytes }, Some(held))
+            }),
+            None => false,
+        };
+        if !taken {
+            self.counters.dropped_membership.add(1);
+        }
+    }
+}
+
+/// Checks certificates (PEM, as in [`TransportSettings`]) as [`Transport::start`] does.
+pub fn check_credentials(
+    identity: &NodeId,
+    ca_pem: &[u8],
+    cert_pem: &[u8],
+    key_pem: &[u8],
+) -> Result<(), TransportError> {
+    NewCredentials::new(identity, ca_pem, cert_pem, key_pem).map(drop)
+}
+
+/// Reads a hello behind its length.
+#[cfg(any(test, feature = "fuzzing"))]
+pub fn unpacked_hello(bytes: &[u8]) -> Result<Hello, String> {
+    hello::unpacked(bytes).map_err(|failure| failure.to_string())
+}
+
+fn transport_config() -> TransportConfig {
+    let mut config = TransportConfig::default();
+    config
+        .keep_alive_interval(Some(KEEP_ALIVE))
+        .max_idle_timeout(Some(
+            IdleTimeout::try_from(IDLE_TIMEOUT).expect("seconds fit into QUIC's integers"),
+        ))
+        .initial_rtt(INITIAL_RTT)
+        .max_concurrent_uni_streams(STREAMS_MAX.into())
+        // One, for the hello.
+        .max_concurrent_bidi_streams(VarInt::from_u32(1))
+        .receive_window(RECEIVE_WINDOW.into())
+        .stream_receive_window(STREAM_WINDOW.into())
+        .send_window(SEND_WINDOW)
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER);
+    config
+}
+
+/// The form in which addresses are compared: an IPv4-mapped IPv6 address becomes IPv4.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}

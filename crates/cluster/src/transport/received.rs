@@ -1,0 +1,247 @@
+//! Bounds the memory of received messages that wait for their reader (backpressure).
+//!
+//! A stream is read only once there is room for the longest message. A message keeps the room that it needs until its
+//! reader takes it. This cannot deadlock: a task with room waits for no more of it, and streams end within their
+//! timeout.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::FRAME_BYTES_MAX;
+
+/// The longest message, with the byte of its channel.
+pub(super) const MESSAGE_BYTES_MAX: usize = 1 + FRAME_BYTES_MAX;
+/// How many bytes of all peers together may be read or wait among the events. Each peer has room for one message
+/// besides, so that slow senders cannot block the others.
+pub(super) const RECEIVED_BYTES_MAX: usize = 64 << 20;
+/// How many bytes of membership messages may wait for their reader. They have room of their own, so that frames
+/// continue if gossip stalls.
+pub(super) const MEMBERSHIP_BYTES_MAX: usize = 8 << 20;
+
+/// The memory budget of received messages.
+pub(super) struct ReceiveBudget {
+    bytes: Arc<AtomicUsize>,
+    shared: Arc<Semaphore>,
+    membership: Arc<Semaphore>,
+}
+
+impl Default for ReceiveBudget {
+    fn default() -> Self {
+        Self::with_room(RECEIVED_BYTES_MAX)
+    }
+}
+
+impl ReceiveBudget {
+    fn with_room(bytes: usize) -> Self {
+        Self {
+            bytes: Arc::default(),
+            shared: Arc::new(Semaphore::new(bytes)),
+            membership: Arc::new(Semaphore::new(MEMBERSHIP_BYTES_MAX)),
+        }
+    }
+
+    /// How many received bytes wait now, those of unfinished streams included.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.load(Relaxed)
+    }
+
+    /// Waits for room for a message.
+    pub(super) async fn room(&self, own: &PeerReserve) -> ReceivePermit {
+        let room = tokio::select! {
+            biased;
+            room = longest(&self.shared) => room,
+            room = longest(&own.0) => room,
+        };
+        ReceivePermit { all: self.bytes.clone(), bytes: 0, room }
+    }
+
+    /// Room for a received membership message of this many bytes; `None` if too much waits.
+    pub(super) fn membership(&self, bytes: usize) -> Option<ReceivePermit> {
+        let permits = u32::try_from(bytes).ok()?;
+        let room = self.membership.clone().try_acquire_many_owned(permits).ok()?;
+        let mut held = ReceivePermit { all: self.bytes.clone(), bytes: 0, room };
+        held.add(bytes);
+        Some(held)
+    }
+}
+
+async fn longest(room: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    let permits = room.clone().acquire_many_owned(MESSAGE_BYTES_MAX as u32).await;
+    permits.expect("this semaphore is never closed")
+}
+
+/// The room that is reserved for one peer, for one message at a time.
+pub(super) struct PeerReserve(Arc<Semaphore>);
+
+impl Default for PeerReserve {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(MESSAGE_BYTES_MAX)))
+    }
+}
+
+/// Received bytes, and their room; both are released on drop.
+pub(super) struct ReceivePermit {
+    all: Arc<AtomicUsize>,
+    bytes: usize,
+    room: OwnedSemaphorePermit,
+}
+
+impl ReceivePermit {
+    /// Counts further received bytes.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        self.all.fetch_add(bytes, Relaxed);
+    }
+
+    /// Releases the room that a complete message does not need.
+    pub(super) fn settle(&mut self) {
+        let spare = self.room.num_permits().saturating_sub(self.bytes);
+        drop(self.room.split(spare));
+    }
+}
+
+impl Drop for ReceivePermit {
+    fn drop(&mut self) {
+        self.all.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+/// An item that waits for its reader, and the permit for its bytes, if it has any.
+struct InboxItem<T> {
+    what: T,
+    _held: Option<ReceivePermit>,
+}
+
+/// A bounded queue; its two ends.
+pub(super) fn inbox<T>(items_max: usize) -> (InboxSender<T>, Inbox<T>) {
+    let (sender, waiting) = mpsc::channel(items_max);
+    (InboxSender(sender), Inbox { waiting, taken: Vec::new() })
+}
+
+/// The sending end of a queue.
+pub(super) struct InboxSender<T>(mpsc::Sender<InboxItem<T>>);
+
+impl<T> InboxSender<T> {
+    /// Waits while the queue is full; false if the receiver is gone.
+    pub(super) async fn send(&self, what: T, held: Option<ReceivePermit>) -> bool {
+        self.0.send(InboxItem { what, _held: held }).await.is_ok()
+    }
+
+    /// False if the queue is full, or the receiver is gone.
+    pub(super) fn try_send(&self, what: T, held: Option<ReceivePermit>) -> bool {
+        self.0.try_send(InboxItem { what, _held: held }).is_ok()
+    }
+}
+
+/// The receiving end of a queue. Taking an item releases its room.
+pub struct Inbox<T> {
+    waiting: mpsc::Receiver<InboxItem<T>>,
+    /// Empty except while items are moved.
+    taken: Vec<InboxItem<T>>,
+}
+
+impl<T> Inbox<T> {
+    /// The next item; `None` if there will be no more. If the future is dropped, nothing is lost.
+    pub async fn recv(&mut self) -> Option<T> {
+        self.waiting.recv().await.map(|waiting| waiting.what)
+    }
+
+    /// Appends the next items, up to `at_most`, and returns how many; 0 if there will be no more. If the future is
+    /// dropped, nothing is lost.
+    pub async fn recv_many(&mut self, to: &mut Vec<T>, at_most: usize) -> usize {
+        let came = self.waiting.recv_many(&mut self.taken, at_most).await;
+        to.extend(self.taken.drain(..).map(|waiting| waiting.what));
+        came
+    }
+
+    /// The next item, if there is one already.
+    #[cfg(test)]
+    pub fn try_recv(&mut self) -> Result<T, mpsc::error::TryRecvError> {
+        self.waiting.try_recv().map(|waiting| waiting.what)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn come(received: &ReceiveBudget, own: &PeerReserve, bytes: usize) -> Option<ReceivePermit> {
+        let mut held = received.room(own).now_or_never()?;
+        held.add(bytes);
+        held.settle();
+        Some(held)
+    }
+
+    #[tokio::test]
+    async fn what_waits_is_counted_until_it_is_taken() {
+        let received = ReceiveBudget::default();
+        let own = PeerReserve::default();
+        let (sender, mut inbox) = inbox(4);
+        let mut reading = received.room(&own).await;
+        reading.add(100);
+        assert_eq!(received.bytes(), 100);
+        reading.add(20);
+        reading.settle();
+        assert!(sender.send("a", Some(reading)).await);
+        assert!(sender.send("b", None).await);
+        assert!(sender.send("c", come(&received, &own, 7)).await);
+        assert!(sender.try_send("d", received.membership(1_000)));
+        assert!(!sender.try_send("e", received.membership(1_000)), "it is full");
+        assert_eq!(received.bytes(), 1_127);
+        assert_eq!(inbox.recv().await, Some("a"));
+        assert_eq!(received.bytes(), 1_007);
+        let mut batch = vec!["z"];
+        assert_eq!(inbox.recv_many(&mut batch, 2).await, 2);
+        assert_eq!((&batch[..], received.bytes()), (&["z", "b", "c"][..], 1_000));
+        drop(inbox);
+        assert_eq!(received.bytes(), 0);
+        let room = [received.shared.available_permits(), received.membership.available_permits()];
+        assert_eq!(room, [RECEIVED_BYTES_MAX, MEMBERSHIP_BYTES_MAX]);
+    }
+
+    #[tokio::test]
+    async fn without_room_reading_waits_but_each_peer_has_room_for_one_message() {
+        let received = ReceiveBudget::with_room(2 * MESSAGE_BYTES_MAX);
+        let (greedy, other) = (PeerReserve::default(), PeerReserve::default());
+        let long = |own| come(&received, own, MESSAGE_BYTES_MAX);
+        let held: Vec<_> = std::iter::from_fn(|| long(&greedy)).collect();
+        assert_eq!(held.len(), 3, "two, and its own");
+        // Another peer is still received.
+        let heard = come(&received, &other, 10).expect("its own room");
+        assert!(long(&other).is_none(), "the longest may not fit beside it");
+        drop(heard);
+        assert!(long(&other).is_some());
+
+        let mut waiting = Box::pin(received.room(&greedy));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(held);
+        assert!(waiting.as_mut().now_or_never().is_some(), "room again");
+    }
+
+    #[test]
+    fn short_messages_keep_only_what_they_need() {
+        let received = ReceiveBudget::with_room(2 * MESSAGE_BYTES_MAX);
+        let own = PeerReserve::default();
+        let held: Vec<_> = (0..1_000).filter_map(|_| come(&received, &own, 10)).collect();
+        assert_eq!((held.len(), received.bytes()), (1_000, 10_000));
+    }
+
+    #[test]
+    fn gossip_has_room_of_its_own() {
+        let received = ReceiveBudget::with_room(MESSAGE_BYTES_MAX);
+        let full: Vec<_> =
+            std::iter::from_fn(|| received.membership(MEMBERSHIP_BYTES_MAX / 4)).collect();
+        assert_eq!(full.len(), 4);
+        assert!(received.membership(1).is_none());
+        assert!(come(&received, &PeerReserve::default(), 10).is_some());
+        drop(full);
+        assert!(received.membership(1).is_some());
+        assert_eq!(received.bytes(), 0);
+    }
+}

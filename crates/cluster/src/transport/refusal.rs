@@ -1,0 +1,306 @@
+//! Why a peer is refused, and how an operator fixes it.
+
+use std::{
+    collections::HashMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use quinn::ConnectionError;
+use tidegate_system::sanitize::sanitize;
+use tokio::time::Instant;
+
+use super::admission::source;
+
+/// The application code of a node that closes all its connections.
+pub(super) const CODE_GOODBYE: u32 = 0;
+/// The application code of a connection that gave way to another between the same nodes.
+pub(super) const CODE_SUPERSEDED: u32 = 1;
+/// The application code of a peer that broke the protocol after it was admitted.
+pub(super) const CODE_PROTOCOL: u32 = 2;
+/// The application codes of refusals begin here.
+const CODE_REFUSALS: u32 = 16;
+
+/// TLS alerts (RFC 8446) that tell the reasons apart.
+const ALERT_CERTIFICATE_REQUIRED: u64 = 116;
+const ALERT_NO_APPLICATION_PROTOCOL: u64 = 120;
+
+/// The same line is logged about the same peer at most this often.
+const LOG_EVERY: Duration = Duration::from_secs(30);
+/// How many (address, reason) pairs the log remembers, and so how many lines there are in that time. A stranger may
+/// have many addresses.
+const LOGGED_MAX: usize = 64;
+
+/// Why a peer was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Refusal {
+    /// It presented no certificate.
+    NoCertificate,
+    /// Its certificate is not from our authority, or not valid now.
+    ForeignCertificate,
+    /// Its certificate names another node than it claims to be, or none.
+    IdentityMismatch,
+    /// It uses another version of the protocol.
+    Version,
+    /// Another process runs under its name.
+    DuplicateName,
+    /// It is this very node.
+    Own,
+    /// It did not introduce itself in time.
+    Timeout,
+    /// There are too many peers or too many handshakes.
+    Limit,
+    /// It has reported impossible values too often, and must wait.
+    Quarantined,
+    /// It has another secret, as a node of another installation has.
+    OtherSecret,
+}
+
+impl Refusal {
+    /// All reasons.
+    pub const ALL: [Self; 10] = [
+        Self::NoCertificate,
+        Self::ForeignCertificate,
+        Self::IdentityMismatch,
+        Self::Version,
+        Self::DuplicateName,
+        Self::Own,
+        Self::Timeout,
+        Self::Limit,
+        Self::Quarantined,
+        Self::OtherSecret,
+    ];
+
+    /// Its name in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoCertificate => "no_certificate",
+            Self::ForeignCertificate => "foreign_certificate",
+            Self::IdentityMismatch => "identity_mismatch",
+            Self::Version => "version",
+            Self::DuplicateName => "duplicate_name",
+            Self::Own => "self",
+            Self::Timeout => "timeout",
+            Self::Limit => "limit",
+            Self::Quarantined => "quarantined",
+            Self::OtherSecret => "other_secret",
+        }
+    }
+
+    /// How an operator fixes it.
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::NoCertificate => {
+                "every node needs a certificate: `tidegate certs node`, then `cluster.cert` and `cluster.key`"
+            }
+            Self::ForeignCertificate => {
+                "both nodes need valid certificates of the same authority: compare `cluster.ca`, and replace \
+                 expired certificates with `tidegate certs node`"
+            }
+            Self::IdentityMismatch => {
+                "a node's `region` and `node` must match its certificate: make one with `tidegate certs node \
+                 --region R --node N`"
+            }
+            Self::Version => "run the same release of tidegate on both nodes",
+            Self::DuplicateName => {
+                "two processes use one name: give each its own `node` and certificate, or stop one (a node that \
+                 moved is accepted after its previous session has been silent for a second or two)"
+            }
+            Self::Own => "a node's own address in its `cluster.seeds` is harmless",
+            Self::Timeout => {
+                "the network loses or delays too many packets, or the peer is not a tidegate node"
+            }
+            Self::Limit => "it retries automatically",
+            Self::Quarantined => {
+                "it is accepted again after its quarantine. Find the cause in the log of the node that refuses it, \
+                 check which process uses its certificate, and run the same release on both nodes"
+            }
+            Self::OtherSecret => {
+                "give both nodes the same `cluster.secret_file`, or check `cluster.seeds` if they belong to \
+                 different installations"
+            }
+        }
+    }
+
+    /// The application code that reports it to the peer.
+    pub(super) fn code(self) -> u32 {
+        CODE_REFUSALS + self as u32
+    }
+
+    fn from_code(code: u64) -> Option<Self> {
+        Self::ALL.into_iter().find(|refusal| u64::from(refusal.code()) == code)
+    }
+}
+
+/// Why an attempt to connect failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    /// This node refused the peer.
+    #[error("{detail}")]
+    Refused {
+        /// Why.
+        reason: Refusal,
+        /// The details.
+        detail: String,
+    },
+    /// The peer refused this node.
+    #[error("the peer refused this node: {detail}")]
+    Rejected {
+        /// The reason, if its code is a known one.
+        reason: Option<Refusal>,
+        /// The message of the peer.
+        detail: String,
+    },
+    /// There is a good connection to that node already.
+    #[error("connected already")]
+    Duplicate,
+    /// The path to the peer is broken, or it went away.
+    #[error("unreachable: {0}")]
+    Unreachable(String),
+}
+
+impl ConnectError {
+    pub(super) fn refused(reason: Refusal, detail: impl Into<String>) -> Self {
+        Self::Refused { reason, detail: detail.into() }
+    }
+
+    /// Whether only an operator can fix it, so that trying again soon is useless.
+    pub(super) fn needs_operator(&self) -> bool {
+        let reason = match self {
+            Self::Refused { reason, .. } => Some(reason),
+            Self::Rejected { reason, .. } => reason.as_ref(),
+            Self::Duplicate | Self::Unreachable(_) => None,
+        };
+        reason.is_some_and(|reason| !matches!(reason, Refusal::Timeout | Refusal::Limit))
+    }
+}
+
+impl From<ConnectionError> for ConnectError {
+    fn from(error: ConnectionError) -> Self {
+        match &error {
+            // Detected here: the peer's half of the TLS handshake was not acceptable.
+            ConnectionError::TransportError(e) => match alert(u64::from(e.code)) {
+                Some(ALERT_CERTIFICATE_REQUIRED) => {
+                    Self::refused(Refusal::NoCertificate, "it showed no certificate")
+                }
+                Some(ALERT_NO_APPLICATION_PROTOCOL) => {
+                    Self::refused(Refusal::Version, "it speaks another protocol")
+                }
+                Some(_) => Self::refused(Refusal::ForeignCertificate, sanitize(&e.reason)),
+                None => Self::Unreachable(sanitize(&error.to_string())),
+            },
+            // Detected by the peer.
+            ConnectionError::ConnectionClosed(e) => match alert(u64::from(e.error_code)) {
+                Some(ALERT_CERTIFICATE_REQUIRED) => rejected(Some(Refusal::NoCertificate), &error),
+                Some(ALERT_NO_APPLICATION_PROTOCOL) => rejected(Some(Refusal::Version), &error),
+                Some(_) => rejected(Some(Refusal::ForeignCertificate), &error),
+                None => Self::Unreachable(sanitize(&error.to_string())),
+            },
+            ConnectionError::ApplicationClosed(e) => {
+                match Refusal::from_code(e.error_code.into_inner()) {
+                    Some(reason) => Self::Rejected {
+                        reason: Some(reason),
+                        detail: sanitize(&String::from_utf8_lossy(&e.reason)),
+                    },
+                    None => Self::Unreachable(sanitize(&error.to_string())),
+                }
+            }
+            ConnectionError::VersionMismatch => {
+                Self::refused(Refusal::Version, "it speaks another version of QUIC")
+            }
+            _ => Self::Unreachable(error.to_string()),
+        }
+    }
+}
+
+fn rejected(reason: Option<Refusal>, error: &ConnectionError) -> ConnectError {
+    ConnectError::Rejected { reason, detail: sanitize(&error.to_string()) }
+}
+
+/// The TLS alert in a QUIC transport error code.
+fn alert(code: u64) -> Option<u64> {
+    (0x100..0x200).contains(&code).then_some(code & 0xff)
+}
+
+/// Logs failures, each at most once in a while, so that a peer that retries does not fill the log.
+#[derive(Default)]
+pub(super) struct FailureLog {
+    last: Mutex<HashMap<(IpAddr, Option<Refusal>), Instant>>,
+}
+
+impl FailureLog {
+    pub(super) fn log(&self, peer: SocketAddr, failure: &ConnectError) {
+        let (reason, remedy) = match failure {
+            ConnectError::Refused { reason, .. } => (Some(*reason), reason.remedy()),
+            ConnectError::Rejected { reason, .. } => (*reason, reason.map_or("", Refusal::remedy)),
+            ConnectError::Duplicate | ConnectError::Unreachable(_) => {
+                tracing::debug!(%peer, "no connection: {failure}");
+                return;
+            }
+        };
+        if !self.is_due(peer, reason) {
+            return;
+        }
+        match (failure, reason) {
+            (_, Some(Refusal::Own)) => tracing::info!(%peer, "this is our own address; {remedy}"),
+            (ConnectError::Refused { .. }, Some(reason)) => {
+                tracing::warn!(%peer, reason = reason.name(), "refused a peer: {failure}; {remedy}");
+            }
+            _ => tracing::warn!(%peer, "{failure}; {remedy}"),
+        }
+    }
+
+    fn is_due(&self, peer: SocketAddr, reason: Option<Refusal>) -> bool {
+        // A stranger can use another port each time, and another address of its IPv6 network.
+        let peer = source(peer.ip());
+        let (mut last, now) = (self.last.lock(), Instant::now());
+        if last.len() >= LOGGED_MAX {
+            last.retain(|_, at| now.duration_since(*at) < LOG_EVERY);
+        }
+        // Many addresses must not make the memory grow, nor flood the log.
+        if last.len() >= LOGGED_MAX {
+            return false;
+        }
+        let due = last.get(&(peer, reason)).is_none_or(|at| now.duration_since(*at) >= LOG_EVERY);
+        if due {
+            last.insert((peer, reason), now);
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_and_names_are_distinct() {
+        for refusal in Refusal::ALL {
+            assert_eq!(Refusal::from_code(u64::from(refusal.code())), Some(refusal));
+            assert_eq!(Refusal::ALL.iter().filter(|r| r.name() == refusal.name()).count(), 1);
+        }
+        for code in [CODE_GOODBYE, CODE_SUPERSEDED, CODE_PROTOCOL] {
+            assert_eq!(Refusal::from_code(u64::from(code)), None);
+        }
+    }
+
+    #[test]
+    fn the_log_says_a_thing_once_in_a_while_and_is_bounded() {
+        let log = FailureLog::default();
+        let peer = |n: u32| SocketAddr::from((n.to_be_bytes(), 1));
+        assert!(log.is_due(peer(1), Some(Refusal::Version)));
+        assert!(!log.is_due(peer(1), Some(Refusal::Version)));
+        assert!(log.is_due(peer(1), Some(Refusal::Limit)));
+        let said = (2..10_000).filter(|n| log.is_due(peer(*n), None)).count();
+        assert_eq!(said, LOGGED_MAX - 2);
+    }
+
+    #[test]
+    fn a_stranger_is_logged_once_whatever_its_ports() {
+        let log = FailureLog::default();
+        let peers = (1..1_000).map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
+        let lines = peers.filter(|peer| log.is_due(*peer, Some(Refusal::NoCertificate))).count();
+        assert_eq!(lines, 1);
+    }
+}

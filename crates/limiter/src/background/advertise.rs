@@ -1,0 +1,99 @@
+//! The address that peers dial: a name in `cluster.advertise` is looked up when the node starts.
+
+use std::{
+    io,
+    net::{Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use tokio::{
+    net,
+    time::{self, Instant},
+};
+use tracing::warn;
+
+use crate::config::{ClusterConfig, NodeAddress};
+use crate::error::LimiterError;
+
+/// How long a starting node waits for its name to exist. In Kubernetes, that is some seconds after the pod has started.
+const START_MAX: Duration = Duration::from_secs(30);
+/// The pause between two attempts at the start.
+const PAUSE: Duration = Duration::from_millis(500);
+/// How often the name is looked up while the node runs, and how long that may take.
+const LOOK_UP: Duration = Duration::from_secs(10);
+
+/// The address to advertise.
+pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, LimiterError> {
+    let name = match &cluster.advertise {
+        NodeAddress::Address(address) => return Ok(*address),
+        NodeAddress::Name(name) => name,
+    };
+    let last_attempt = Instant::now() + START_MAX;
+    let mut is_logged = false;
+    loop {
+        let error = match look_up(name, cluster.listen).await {
+            Ok(addresses) => {
+                let address = addresses[0];
+                if address.ip().is_loopback() && !cluster.listen.ip().is_loopback() {
+                    warn!(%name, %address, "`cluster.advertise` is an address of this machine only: nodes on others cannot connect to it");
+                }
+                return Ok(address);
+            }
+            Err(error) => error,
+        };
+        if Instant::now() >= last_attempt {
+            return Err(LimiterError::Advertise { name: name.clone(), error });
+        }
+        if !is_logged {
+            is_logged = true;
+            warn!(%name, %error, "cannot look up `cluster.advertise`; trying again for {START_MAX:?}");
+        }
+        time::sleep(PAUSE).await;
+    }
+}
+
+/// Warns when the name has other addresses than the one that this node advertises. Never returns if there is a name.
+pub(crate) async fn watch(cluster: &ClusterConfig, advertised: SocketAddr) {
+    let NodeAddress::Name(name) = &cluster.advertise else { return };
+    let mut is_logged = false;
+    loop {
+        time::sleep(LOOK_UP).await;
+        // A name server that does not answer changes nothing.
+        let Ok(addresses) = look_up(name, cluster.listen).await else { continue };
+        let has_moved = !addresses.contains(&advertised);
+        if has_moved && !is_logged {
+            let now = addresses[0];
+            warn!(%name, %advertised, %now, "`cluster.advertise` has another address now: restart this node, or new nodes cannot connect to it");
+        }
+        is_logged = has_moved;
+    }
+}
+
+/// The addresses of a name, at least one. Only those are left out that a node at `listen` cannot be reached by.
+async fn look_up(name: &str, listen: SocketAddr) -> io::Result<Vec<SocketAddr>> {
+    let found = time::timeout(LOOK_UP, net::lookup_host(name)).await??;
+    let takes_both = listen.ip() == Ipv6Addr::UNSPECIFIED;
+    let fits = |address: &SocketAddr| takes_both || address.is_ipv4() == listen.is_ipv4();
+    let addresses: Vec<_> = found.filter(fits).collect();
+    if addresses.is_empty() {
+        return Err(io::Error::other(
+            "it has no address of the same kind as `cluster.listen` (IPv4 or IPv6)",
+        ));
+    }
+    Ok(addresses)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_has_an_address_that_fits() {
+        let listen = "127.0.0.1:1".parse().expect("an address");
+        let found = look_up("localhost:7", listen).await.expect("every machine has it");
+        assert_eq!(found[0], "127.0.0.1:7".parse().expect("an address"));
+        assert!(look_up("nowhere.invalid:7", listen).await.is_err());
+        let listen = "[::1]:1".parse().expect("an address");
+        assert!(look_up("127.0.0.1:7", listen).await.is_err());
+    }
+}

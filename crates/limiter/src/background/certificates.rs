@@ -1,0 +1,143 @@
+//! Reloads the certificate for other nodes, its key and the authorities: all or none. Warns before it expires.
+
+use std::{sync::Arc, time::Duration};
+
+use tidegate_system::{
+    certs::Validity,
+    clock,
+    file_watch::FileWatch,
+    reload_state::{ReloadState, run_blocking},
+};
+use tokio::{sync::Notify, time};
+use tracing::{error, info, warn};
+
+use crate::{
+    config::ClusterConfig,
+    network::ClusterNetwork,
+    telemetry::{Metrics, ReloadResult},
+};
+
+/// How often the certificate's expiry is checked.
+const REMIND_EVERY: Duration = Duration::from_secs(3600);
+/// A certificate is about to expire in the last 1/`PARTS` of its life.
+const PARTS: u32 = 10;
+const EXPIRED: &str =
+    "the certificate in `cluster.cert` has expired, and peers refuse its new connections";
+const REMEDY: &str = "make another with `tidegate certs node`; no restart is needed";
+
+/// Keeps the certificate for other nodes up to date.
+pub(crate) struct PeerCertificate {
+    network: Arc<ClusterNetwork>,
+    metrics: Arc<Metrics>,
+    pub(crate) state: ReloadState,
+    /// Requests a reload although no file has changed.
+    pub(crate) requested: Notify,
+}
+
+impl PeerCertificate {
+    pub(crate) fn new(network: Arc<ClusterNetwork>, metrics: Arc<Metrics>) -> Arc<Self> {
+        let (state, requested) = (ReloadState::new("certificates"), Notify::new());
+        Arc::new(Self { network, metrics, state, requested })
+    }
+
+    /// Reloads the files whenever one of them changes, one reload at a time. Never returns.
+    pub(crate) async fn keep_reloading(self: &Arc<Self>, cluster: &ClusterConfig) {
+        let paths = [&cluster.ca, &cluster.cert, &cluster.key].map(|path| path.as_path());
+        let mut watch = FileWatch::new(&paths);
+        let mut remind = time::interval(REMIND_EVERY);
+        loop {
+            tokio::select! {
+                () = self.requested.notified() => {}
+                () = watch.changed() => {}
+                _ = remind.tick() => {
+                    remind_of_end(&self.network);
+                    continue;
+                }
+            }
+            let (cluster, this) = (cluster.clone(), Arc::clone(self));
+            run_blocking("reloading certificates", move || this.reload(&cluster)).await;
+        }
+    }
+
+    /// Puts the certificates in the files in force, if they are valid and not in force already.
+    fn reload(&self, cluster: &ClusterConfig) {
+        let [ca, cert, key] =
+            cluster.read_credentials().map(|file| file.map_err(|error| error.to_string()));
+        let replaced = ca.and_then(|ca| self.network.replace_credentials(&ca, &cert?, &key?));
+        match replaced {
+            Ok(false) => self.state.accept(),
+            Ok(true) => {
+                let days = self.network.validity().map(|validity| days_left(validity, now()));
+                info!(days_left = days, "certificates reloaded");
+                self.state.accept();
+                self.metrics.certificates_reloaded(ReloadResult::Loaded);
+                remind_of_end(&self.network);
+            }
+            Err(error) => {
+                error!("certificates not reloaded, the old ones stay in force: {error}");
+                self.state.reject(&error);
+                self.metrics.certificates_reloaded(ReloadResult::Rejected);
+            }
+        }
+    }
+}
+
+fn now() -> Duration {
+    clock::unix_time()
+}
+
+fn days_left(validity: Validity, now: Duration) -> u64 {
+    validity.not_after.saturating_sub(now).as_secs() / 86_400
+}
+
+/// What an operator must know and do, if the node's certificate has expired.
+pub(crate) fn expiry_problem(network: &ClusterNetwork) -> Option<String> {
+    let has_expired = end(network.validity()?, now()) == CertificateExpiry::Past;
+    has_expired.then(|| format!("{EXPIRED}: {REMEDY}"))
+}
+
+fn remind_of_end(network: &ClusterNetwork) {
+    let Some(validity) = network.validity() else { return };
+    match end(validity, now()) {
+        CertificateExpiry::Far => {}
+        CertificateExpiry::Near(left) => {
+            let hours = left.as_secs() / 3600;
+            warn!(hours, "the certificate in `cluster.cert` expires soon: {REMEDY}");
+        }
+        CertificateExpiry::Past => error!("{EXPIRED}: {REMEDY}"),
+    }
+}
+
+/// How close a certificate is to its expiry.
+#[derive(Debug, PartialEq, Eq)]
+enum CertificateExpiry {
+    Far,
+    /// In the last tenth of its life, with this much time left.
+    Near(Duration),
+    Past,
+}
+
+fn end(validity: Validity, now: Duration) -> CertificateExpiry {
+    let life = validity.not_after.saturating_sub(validity.not_before);
+    match validity.not_after.checked_sub(now) {
+        None => CertificateExpiry::Past,
+        Some(left) if left <= life / PARTS => CertificateExpiry::Near(left),
+        Some(_) => CertificateExpiry::Far,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_tenth_of_a_certificates_life_is_near_its_end() {
+        let at = Duration::from_secs;
+        let validity = Validity { not_before: at(1_000), not_after: at(2_000) };
+        assert_eq!(end(validity, at(0)), CertificateExpiry::Far);
+        assert_eq!(end(validity, at(1_899)), CertificateExpiry::Far);
+        assert_eq!(end(validity, at(1_900)), CertificateExpiry::Near(at(100)));
+        assert_eq!(end(validity, at(2_000)), CertificateExpiry::Near(at(0)));
+        assert_eq!(end(validity, at(2_001)), CertificateExpiry::Past);
+    }
+}

@@ -1,0 +1,32 @@
+//! Removes peers from the engine that are no members any more. Otherwise a removed region would count as unreachable
+//! for ever.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{network::ClusterNetwork, service::Limiter};
+use tidegate_core::{PeerStatus, time::Micros};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// A peer that sent something within this time is kept: gossip may not list it yet.
+const SILENCE_MIN: Micros = Micros::from_secs(10);
+
+/// Never returns, except at once without a cluster.
+pub(crate) async fn forget(limiter: &Limiter, network: &ClusterNetwork) {
+    if !network.is_clustered() {
+        return;
+    }
+    let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
+    loop {
+        every.tick().await;
+        let now = limiter.clock().now();
+        let members: BTreeSet<_> = network.members().into_iter().map(|member| member.id).collect();
+        let is_silent = |peer: &PeerStatus| {
+            !peer.connected && peer.staleness.is_none_or(|age| age >= SILENCE_MIN)
+        };
+        for peer in limiter.engine().peers(now) {
+            if is_silent(&peer) && !members.contains(&peer.session.id) {
+                limiter.engine().forget_peer(now, &peer.session.id);
+            }
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Logs new epochs of the store, and when it is healed.
+
+use std::time::Duration;
+
+use tidegate_core::engine::{Engine, HealStatus};
+use tidegate_system::{clock::SystemClock, guard::Mutexes};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+/// How often the status is read: healing takes a second at least.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// For this long after an epoch began, answers of the previous epoch may still arrive.
+const UNDER_WAY: Duration = Duration::from_secs(1);
+
+/// Never returns.
+pub(crate) async fn watch(engine: &Engine<Mutexes>, clock: SystemClock) {
+    let mut log = HealLog::default();
+    let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
+    loop {
+        every.tick().await;
+        log.log_status(engine.status(clock.now()).heal);
+    }
+}
+
+/// What was logged so far.
+#[derive(Debug, Default)]
+struct HealLog {
+    status: HealStatus,
+    /// The status when the healing began.
+    begun: HealStatus,
+    /// When the newest epoch was first seen.
+    met: Option<Instant>,
+    /// Whether an answer of an older epoch was logged since.
+    old: bool,
+}
+
+impl HealLog {
+    fn log_status(&mut self, status: HealStatus) {
+        let before = std::mem::replace(&mut self.status, status);
+        let Some(epoch) = status.epoch else { return };
+        if status.epochs > before.epochs {
+            self.old = false;
+            self.met = Some(Instant::now());
+            self.begun = before;
+            warn!(
+                %epoch, parts = status.epochs - before.epochs,
+                "the store has a new epoch and may have lost counts: this node restores those that it has"
+            );
+        } else if before.epoch.is_none() {
+            info!(%epoch, "the store's epoch is known");
+        }
+        let is_late = self.met.is_none_or(|met| met.elapsed() > UNDER_WAY);
+        if status.old_answers > before.old_answers && is_late && !self.old {
+            self.old = true;
+            warn!(
+                newest = %epoch,
+                "the store answered with an older epoch: a server that was replaced still receives calls"
+            );
+        }
+        // A small cache is written back between two readings of the status.
+        if (before.running || status.epochs > before.epochs) && !status.running {
+            let healed = status.healed - self.begun.healed;
+            let left_out = status.left_out - self.begun.left_out;
+            info!(%epoch, healed, left_out, "this node has restored its counts in the store's new epoch");
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Logs broken invariants.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tracing::error;
+
+use crate::service::Limiter;
+
+/// How often broken invariants are logged.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+
+/// Logs the broken invariants that the engine counted: each is a bug, and must not go unseen.
+pub(crate) async fn watch(limiter: &Limiter) {
+    let mut every = tidegate_system::clock::ticks(TELL_EVERY);
+    let mut logged = BTreeMap::new();
+    loop {
+        every.tick().await;
+        let broken = limiter.engine().status(limiter.clock().now()).broken;
+        for (invariant, times) in broken.iter().filter(|(i, n)| logged.get(*i) != Some(*n)) {
+            error!(%invariant, times, "an invariant was broken; the check was answered without the store");
+        }
+        logged = broken;
+    }
+}

@@ -1,0 +1,18 @@
+//! What a limiter does beside checks, one loop in each module. [`LimiterTasks`](crate::LimiterTasks) runs them.
+
+pub(crate) mod advertise;
+pub(crate) mod certificates;
+pub(crate) mod clocks;
+pub(crate) mod departed;
+pub(crate) mod heal;
+pub(crate) mod invariants;
+pub(crate) mod mismatch;
+pub(crate) mod policy_drift;
+pub(crate) mod regions;
+pub(crate) mod replication;
+pub(crate) mod resets;
+pub(crate) mod rights;
+pub(crate) mod round_trip;
+pub(crate) mod snapshots;
+pub(crate) mod start;
+pub(crate) mod store_calls;

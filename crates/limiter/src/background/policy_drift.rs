@@ -1,0 +1,155 @@
+//! Detects policy drift: nodes with other policies in force than this one.
+
+use std::time::Duration;
+
+use tidegate_cluster::membership::Member;
+use tidegate_core::ids::NodeId;
+use tokio::time;
+use tracing::{info, warn};
+
+use crate::{network::ClusterNetwork, service::Limiter};
+
+/// A shorter drift is not worth a warning. Each change, and each step of a canary, reaches some nodes before others.
+const WARN_AFTER: Duration = Duration::from_secs(3);
+/// How many nodes one log line names; `/readyz` names all.
+const NAMED_MAX: usize = 8;
+
+/// A node with other policies in force than this one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DriftedNode {
+    pub(crate) node: NodeId,
+    /// The hash of its policies, as operators see it.
+    pub(crate) hash: String,
+}
+
+/// Other nodes, of this region too, that have other policies in force now.
+pub(crate) fn current(limiter: &Limiter, network: &ClusterNetwork) -> Vec<DriftedNode> {
+    drifted_nodes(&network.members(), &limiter.engine().session().id, &limiter.policies().hash)
+}
+
+/// The members, siblings included, whose policies in force do not have this `hash`. Members without a sign of life do
+/// not count, nor members whose policies are not known yet.
+fn drifted_nodes(members: &[Member], own: &NodeId, hash: &str) -> Vec<DriftedNode> {
+    // Gossip about this node may be older than its own state.
+    let others = members.iter().filter(|member| member.live && member.id != *own);
+    let known = others.filter(|member| !member.facts.policy_hash.is_empty());
+    known
+        .filter(|member| member.facts.policy_hash != hash)
+        .map(|member| DriftedNode {
+            node: member.id.clone(),
+            hash: shown(&member.facts.policy_hash),
+        })
+        .collect()
+}
+
+/// A peer may announce any text of any length, so only a text that looks like a hash is shown.
+fn shown(hash: &str) -> String {
+    let is_hash = hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_hash { hash } else { "unreadable" }.to_owned()
+}
+
+/// Logs when policies have differed for some seconds, and when they agree again. Returns at once without a cluster.
+pub(crate) async fn watch(limiter: &Limiter, network: &ClusterNetwork) {
+    let Some(mut members) = network.watch_members() else { return };
+    let mut agree = true;
+    loop {
+        if agree && !current(limiter, network).is_empty() {
+            let converged = async {
+                while members.changed().await.is_ok() && !current(limiter, network).is_empty() {}
+            };
+            let _elapsed = time::timeout(WARN_AFTER, converged).await;
+        }
+        members.borrow_and_update();
+        let differing = current(limiter, network);
+        if differing.is_empty() != agree {
+            agree = differing.is_empty();
+            let policy_hash = &*limiter.policies().hash;
+            if agree {
+                info!(policy_hash, "all live nodes have the same policies again");
+            } else {
+                warn!(
+                    policy_hash,
+                    others = named(&differing),
+                    "some nodes have different policies from this node, and may decide differently: give all nodes \
+                     the same policies, descriptors and [envoy] settings"
+                );
+            }
+        }
+        // A change of this node's own policies arrives through its own entry among the members.
+        if members.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn named(differing: &[DriftedNode]) -> String {
+    let names = differing.iter().map(|it| format!("{} ({})", it.node, it.hash));
+    listed(&names.collect::<Vec<_>>())
+}
+
+/// The first nodes by name, and how many more there are.
+pub(crate) fn listed(nodes: &[String]) -> String {
+    let names = nodes[..nodes.len().min(NAMED_MAX)].join(", ");
+    match nodes.len().saturating_sub(NAMED_MAX) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidegate_cluster::membership::NodeFacts;
+    use tidegate_core::ids::Boot;
+
+    use super::*;
+
+    const OURS: &str = "00112233aabbccdd";
+    const THEIRS: &str = "ffeeddcc99887766";
+
+    fn member(region: &str, node: &str, hash: &str) -> Member {
+        Member {
+            id: NodeId::new(region, node).unwrap(),
+            boot: Boot(1),
+            address: "127.0.0.1:1".parse().unwrap(),
+            live: true,
+            version: String::new(),
+            facts: NodeFacts { policy_hash: hash.into(), ..NodeFacts::default() },
+        }
+    }
+
+    fn told(members: &[Member]) -> String {
+        named(&drifted_nodes(members, &NodeId::new("eu", "eu-0").unwrap(), OURS))
+    }
+
+    #[test]
+    fn siblings_and_others_that_differ_are_named() {
+        let members = [
+            member("eu", "eu-0", OURS),
+            member("eu", "eu-1", THEIRS),
+            member("us", "us-0", THEIRS),
+            member("us", "us-1", OURS),
+        ];
+        assert_eq!(told(&members), format!("eu/eu-1 ({THEIRS}), us/us-0 ({THEIRS})"));
+    }
+
+    #[test]
+    fn the_dead_the_unknown_and_what_is_said_of_this_node_do_not_count() {
+        let dead = Member { live: false, ..member("us", "us-0", THEIRS) };
+        assert_eq!(told(&[dead, member("us", "us-1", ""), member("eu", "eu-0", THEIRS)]), "");
+    }
+
+    #[test]
+    fn what_is_no_hash_is_not_repeated() {
+        for wrong in ["x\ny", "0011", &"0".repeat(1_000), "00112233aabbccd\n"] {
+            assert_eq!(told(&[member("us", "us-0", wrong)]), "us/us-0 (unreadable)");
+        }
+    }
+
+    #[test]
+    fn a_line_names_a_few() {
+        let members: Vec<_> = (0..10).map(|n| member("us", &format!("us-{n}"), THEIRS)).collect();
+        let line = told(&members);
+        assert!(line.contains("us/us-7") && !line.contains("us/us-8"), "{line}");
+        assert!(line.ends_with(" and 2 more"), "{line}");
+    }
+}

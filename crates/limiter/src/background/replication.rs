@@ -1,0 +1,197 @@
+//! Drives the engine's replication with peers: events in, frames out, and the timer.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::FutureExt as _;
+use tidegate_cluster::transport::{Inbox, TransportEvent};
+use tidegate_core::{QuarantineNotice, RegionStatus, engine::Engine, time::Micros};
+use tidegate_system::{clock::SystemClock, guard::Mutexes};
+use tokio::time;
+use tracing::{debug, info, warn};
+
+use crate::{
+    network::{ClusterNetwork, TransportDown},
+    service::Limiter,
+};
+
+/// How many events are handled before frames are sent.
+const EVENTS_AT_ONCE: usize = 64;
+/// How long a rejected peer keeps its connection, and so how often it is tried again.
+const REJECTED_PEER_PAUSE: Duration = Duration::from_secs(2);
+/// How long a stopping node waits at most until other regions have acknowledged its last changes.
+const HAND_OVER_MAX: Duration = Duration::from_secs(2);
+/// It does not wait for a region that has acknowledged nothing for this long.
+const UNANSWERED_MAX: Micros = Micros::from_secs(1);
+/// The time for its last frames to leave, since closing the transport drops those that wait.
+const LAST_FRAMES: Duration = Duration::from_millis(50);
+
+/// Runs the replication with peers; without a cluster, only its timer.
+pub(crate) struct ReplicationDriver {
+    engine: Arc<Engine<Mutexes>>,
+    clock: SystemClock,
+    /// Its checks may request that frames are sent at once.
+    limiter: Limiter,
+    network: Arc<ClusterNetwork>,
+    events: Option<Inbox<TransportEvent>>,
+}
+
+impl ReplicationDriver {
+    pub(crate) fn new(
+        limiter: Limiter,
+        network: Arc<ClusterNetwork>,
+        events: Option<Inbox<TransportEvent>>,
+    ) -> Self {
+        Self {
+            engine: Arc::clone(limiter.engine()),
+            clock: limiter.clock(),
+            limiter,
+            network,
+            events,
+        }
+    }
+
+    /// Replicates counts until `stop` completes, sends the remaining ones, and closes the connections.
+    ///
+    /// # Errors
+    ///
+    /// Why this node cannot receive from peers any more. Peers that are still connected receive the remaining counts.
+    pub(crate) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), TransportDown> {
+        tokio::select! {
+            ended = self.run_until(|_| false) => ended?,
+            () = stop => {}
+        }
+        let network = Arc::clone(&self.network);
+        let Some((transport, membership)) = &network.0 else { return Ok(()) };
+        if let Ok(ended) = time::timeout(HAND_OVER_MAX, self.run_until(Self::may_end)).await {
+            ended?;
+        }
+        if !self.engine.has_handed_over() {
+            let changes = self.engine.status(self.clock.now()).unacknowledged;
+            info!(
+                changes,
+                "other regions have not acknowledged all changes: a sweep of the store sends them later"
+            );
+        }
+        time::sleep(LAST_FRAMES).await;
+        // Checked first, since `close` ends the transport too.
+        let failure = self.network.transport_down().now_or_never();
+        membership.stop();
+        transport.close().await;
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Handles events and sends frames until `is_done`. No event is lost if this is cancelled.
+    async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), TransportDown> {
+        let mut batch = Vec::with_capacity(EVENTS_AT_ONCE);
+        let mut was_idle = false;
+        loop {
+            let deadline = self.tick();
+            if is_done(self) {
+                return Ok(());
+            }
+            let is_idle = self.engine.is_idle();
+            if was_idle && !is_idle {
+                // The timer of calls to the store was deferred too.
+                self.limiter.wake_store_calls();
+            }
+            was_idle = is_idle;
+            tokio::select! {
+                events = receive(&mut self.events, &mut batch) => match events {
+                    0 => return Err(TransportDown("its stream of events ended".into())),
+                    _ => self.handle(&mut batch),
+                },
+                () = self.limiter.frames_requested() => {}
+                () = time::sleep_until(self.clock.timer_at(deadline)) => {}
+            }
+        }
+    }
+
+    /// Whether a stopping node has handed over its changes, or waits only for regions that do not take them.
+    fn may_end(&self) -> bool {
+        let mut waiting = self.engine.other_regions(self.clock.now());
+        waiting.retain(|region| region.unacknowledged > 0);
+        let is_cut_off =
+            |region: &RegionStatus| !region.has_route || region.unanswered > UNANSWERED_MAX;
+        self.engine.has_handed_over() || !waiting.is_empty() && waiting.iter().all(is_cut_off)
+    }
+
+    fn handle(&self, batch: &mut Vec<TransportEvent>) {
+        let now = self.clock.now();
+        for event in batch.drain(..) {
+            match event {
+                TransportEvent::Connected(peer) => match self.engine.handle_connected(now, &peer) {
+                    Ok(()) => info!(%peer, "connected"),
+                    Err(reason) => {
+                        warn!(
+                            %peer, %reason,
+                            "connected, but the peer was rejected: the connection is closed and retried later"
+                        );
+                        // There may be room soon, but an open connection is not offered to the engine again.
+                        if let Some((transport, _)) = &self.network.0 {
+                            transport.close_after(
+                                &peer,
+                                REJECTED_PEER_PAUSE,
+                                "there is no room for this peer",
+                            );
+                        }
+                    }
+                },
+                TransportEvent::Disconnected(peer) => {
+                    self.engine.handle_disconnected(now, &peer);
+                    info!(%peer, "disconnected");
+                }
+                TransportEvent::Unreadable(peer) => self.engine.handle_unreadable(now, &peer),
+                TransportEvent::Frame { from, bytes } => {
+                    if let Err(reason) = self.engine.handle_frame(now, &from, &bytes) {
+                        debug!(%from, %reason, "frame rejected");
+                    }
+                }
+            }
+        }
+        if self.engine.wants_store() {
+            self.limiter.wake_store_calls();
+        }
+        self.quarantine();
+    }
+
+    /// Quarantines peers that reported impossible values too often, and closes their connections.
+    fn quarantine(&self) {
+        while let Some(QuarantineNotice { session, reason, time }) = self.engine.poll_quarantine() {
+            let seconds = time.as_secs_ceil();
+            warn!(
+                peer = %session, last = reason.name(), seconds,
+                "quarantined a peer that reported impossible values several times: check which process uses its \
+                 certificate, and run the same release on both nodes"
+            );
+            if let Some((transport, _)) = &self.network.0 {
+                transport.quarantine(&session.id, tidegate_system::clock::duration(time));
+            }
+        }
+    }
+
+    /// Runs the timer and sends the frames that are due; returns the next deadline.
+    fn tick(&self) -> tidegate_core::time::MonoTime {
+        let now = self.clock.now();
+        self.engine.handle_timeout(now);
+        if let Some((transport, _)) = &self.network.0 {
+            while let Some((to, bytes)) = self.engine.poll_frame(now) {
+                // A frame that is not sent is not acknowledged, so its counts are sent again.
+                if let Err(reason) = transport.send(&to, bytes.into()) {
+                    debug!(%to, %reason, "frame not sent");
+                }
+            }
+        }
+        self.engine.next_deadline(self.clock.now())
+    }
+}
+
+/// Receives the next events, and returns how many; 0 if there are no more. Never completes without a cluster.
+async fn receive(
+    events: &mut Option<Inbox<TransportEvent>>,
+    batch: &mut Vec<TransportEvent>,
+) -> usize {
+    match events {
+        Some(events) => events.recv_many(batch, EVENTS_AT_ONCE).await,
+        None => std::future::pending().await,
+    }
+}

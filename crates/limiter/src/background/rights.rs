@@ -1,0 +1,154 @@
+//! Reports whether this node may spend by `strict` and `bounded` limits, which are bounded counters (escrow), and why
+//! not.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tidegate_core::engine::{EngineStatus, RosterStatus};
+use tidegate_store::{Store, UnsafeForRights};
+use tokio::time;
+use tracing::{info, warn};
+
+use crate::{config::LimiterConfig, service::Limiter};
+
+/// The remedy for a server whose settings cannot be changed or verified.
+pub const OR_ASSUME_TRUST: &str = "If you cannot change that, set `store.trust = \"assumed\"`. These limits \
+    then work, but an eviction or a failover can make them go over";
+
+/// A shorter closure is not worth a line in the log.
+const WARN_AFTER: Duration = Duration::from_secs(1);
+
+/// Parts of the store in which this node may not spend rights now, or not in running windows.
+pub(crate) fn closed_parts(roster: &RosterStatus) -> usize {
+    roster.closed.max(roster.not_admitted)
+}
+
+/// Why `strict` and `bounded` limits refuse requests that they have room for, if they do.
+pub(crate) fn reason(
+    limiter: &Limiter,
+    config: &LimiterConfig,
+    status: &EngineStatus,
+) -> Option<String> {
+    const LIMITS: &str = "`strict` and `bounded` limits are closed";
+    let engine = limiter.engine();
+    let policies = limiter.policies();
+    let has_rights = policies.with_domains().flat_map(|p| &p.limits).any(|l| l.has_rights());
+    if !has_rights || !limiter.store().is_reachable() {
+        return None;
+    }
+    if status.rights_suspended {
+        let unsafe_for_rights =
+            limiter.store().unsafe_for_rights().filter(|_| !config.store.is_trust_assumed());
+        let why = match unsafe_for_rights {
+            _ if status.clock.alarm => {
+                "the clock of this region's store is off (`cluster.clock_error`)".to_owned()
+            }
+            Some(why @ UnsafeForRights::NotChecked) => why.to_string(),
+            Some(why) => format!("{why}. {OR_ASSUME_TRUST}"),
+            None => "see the log for the reason, and `tidegate_rights_suspended`".to_owned(),
+        };
+        return Some(format!("{LIMITS}: {why}"));
+    }
+    let region = &engine.session().id.region;
+    let present = config.present_regions();
+    let is_left_out = !present.is_empty() && !present.contains(&region);
+    if is_left_out && status.config.acting == status.config.configured {
+        return Some(format!(
+            "{LIMITS} in new windows, because region {region} was removed from `cluster.regions`: send its requests \
+             to other regions"
+        ));
+    }
+    let is_changing = status.config.configured > status.config.acting || !status.config.agreed;
+    let status = &status.roster;
+    if status.waits_for_regions {
+        let peers = engine.peers(limiter.clock().now());
+        let answered =
+            peers.iter().filter(|peer| peer.answered).map(|peer| &peer.session.id.region);
+        let answered: BTreeSet<_> = answered.chain([region]).collect();
+        let missing = config.region_names().iter().filter(|region| !answered.contains(region));
+        let missing: Vec<_> = missing.map(ToString::to_string).collect();
+        if !missing.is_empty() {
+            return Some(format!(
+                "{LIMITS} until each region of `cluster.regions` has answered once, or a running node of this \
+                 region has admitted this one, which takes a second; missing: {}",
+                missing.join(", ")
+            ));
+        }
+        if is_changing {
+            return Some(format!(
+                "{LIMITS} until the region's store has admitted this node. If you are adding region {region}, go on: \
+                 restart the other regions' nodes with it in `cluster.regions`"
+            ));
+        }
+    }
+    if status.not_admitted > 0 {
+        return Some(format!(
+            "{LIMITS} until the region's store has admitted this node. After a start, that takes seconds. If it \
+             lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
+        ));
+    }
+    if !engine.has_closed_windows(&policies, limiter.clock().now()) {
+        return None;
+    }
+    let waits = match status.awaited.len() {
+        0 => "no node is left that can restore them".to_owned(),
+        1 => "a node that may have admitted requests is missing or has restarted".to_owned(),
+        awaited => {
+            format!("{awaited} nodes that may have admitted requests are missing or have restarted")
+        }
+    };
+    if status.lost > 0 && config.cluster.as_ref().is_some_and(|cluster| cluster.opens_unproven) {
+        return Some(format!(
+            "{LIMITS} for `cluster.reclaim_after`, because the store has lost its counts and {waits}. They then open \
+             by themselves, and may be exceeded"
+        ));
+    }
+    if status.lost > 0 {
+        return Some(format!(
+            "{LIMITS} until their windows end, because the store has lost its counts and {waits}. `tidegate cluster \
+             open --region {region} --url http://LISTEN.ADMIN` opens them now, but the limits may then be exceeded"
+        ));
+    }
+    (status.closed > 0).then(|| {
+        format!(
+            "{LIMITS} until this region's nodes have restored the counts that its store has lost"
+        )
+    })
+}
+
+/// Logs when `strict` and `bounded` limits close and open. Never returns.
+pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig) {
+    let mut logged = None;
+    loop {
+        time::sleep(WARN_AFTER).await;
+        let reason = if limiter.has_started() {
+            reason(limiter, config, &limiter.engine().status(limiter.clock().now()))
+        } else {
+            None
+        };
+        if reason != logged {
+            match &reason {
+                Some(reason) => warn!("{reason}"),
+                None => info!("`strict` and `bounded` limits are open"),
+            }
+            logged = reason;
+        }
+    }
+}
+
+/// Suspends `strict` and `bounded` limits while the store's settings would break their guarantee, unless the operator
+/// accepts that.
+pub(crate) async fn suspend_if_unsafe(limiter: &Limiter, config: &LimiterConfig) {
+    if config.store.is_trust_assumed() {
+        return;
+    }
+    let mut unsafe_for_rights = match &**limiter.store() {
+        Store::Redis(redis) => redis.unsafe_for_rights(),
+        Store::Memory(_) => return,
+    };
+    loop {
+        limiter.engine().suspend_rights(unsafe_for_rights.borrow_and_update().is_some());
+        if unsafe_for_rights.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Measures the round trip to Redis, so that the timeouts can follow it.
+
+use std::time::Duration;
+
+use tidegate_core::{store_guard::StoreFailure, time::Micros};
+use tidegate_store::{RedisSettings, Store, StoreError};
+use tidegate_system::clock::SystemClock;
+use tokio::time::{self, Instant};
+use tracing::{info, instrument::WithSubscriber as _, subscriber::NoSubscriber, warn};
+
+use crate::{
+    config::{LimiterConfig, ROUND_TRIP_MAX, StoreBackend, Timeouts},
+    error::LimiterError,
+};
+
+/// How long a measurement may take, with its connection.
+const MEASUREMENT_MAX: Duration = Duration::from_secs(3);
+/// The timeout of a call that measures. The configured one may be shorter than the round trip.
+pub const CALL_MAX: Micros = Micros::from_secs(1);
+/// The most calls of a measurement. The fastest counts, since a busy machine only makes calls slower.
+const SAMPLES_MAX: usize = 20;
+/// No further call begins after this time.
+const SAMPLING_MAX: Duration = Duration::from_millis(250);
+/// How long other servers may take to answer, after one has failed.
+const OTHER_SERVERS_MAX: Duration = Duration::from_millis(200);
+/// How often a connecting store is checked.
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// How often a node that has started without a measurement tries again.
+const RETRY_EVERY: Duration = Duration::from_secs(1);
+
+/// A measurement that failed at the start. It can only lead to advice, since the timeouts are fixed by then.
+pub(crate) struct LateMeasurement {
+    settings: RedisSettings,
+    timeouts: Timeouts,
+}
+
+/// Makes the default timeouts follow the round trip to Redis, and warns about those that are too short.
+pub(crate) async fn fit_timeouts(
+    config: &mut LimiterConfig,
+) -> Result<Option<LateMeasurement>, LimiterError> {
+    let (StoreBackend::Redis(redis), Some(timeouts)) = (&config.store, config.timeouts()) else {
+        return Ok(None);
+    };
+    if timeouts.advice(ROUND_TRIP_MAX).is_none() {
+        return Ok(None);
+    }
+    let mut settings = redis.settings()?;
+    settings.calls.timeout = CALL_MAX;
+    let Some(round_trip) = measure(&settings).await else {
+        return Ok(Some(LateMeasurement { settings, timeouts }));
+    };
+    config.follow_round_trip(round_trip);
+    let fitted = config.timeouts().unwrap_or(timeouts);
+    if fitted != timeouts {
+        info!(
+            "redis is {} ms away, and the default timeouts follow: {fitted}",
+            round_trip.as_millis()
+        );
+    }
+    warn_if_short(fitted, round_trip);
+    Ok(None)
+}
+
+impl LateMeasurement {
+    /// Measures once the node's own store has worked, and warns if the timeouts are too short.
+    pub(crate) async fn advise(self, store: &Store) {
+        loop {
+            time::sleep(RETRY_EVERY).await;
+            if store.is_reachable()
+                && let Some(round_trip) = measure(&self.settings).await
+            {
+                return warn_if_short(self.timeouts, round_trip);
+            }
+        }
+    }
+}
+
+fn warn_if_short(timeouts: Timeouts, round_trip: Duration) {
+    if let Some(advice) = timeouts.advice(round_trip) {
+        warn!(
+            "redis is {} ms away, so checks may time out and be answered by on_store_failure: set {advice}",
+            round_trip.as_millis()
+        );
+    }
+}
+
+/// Measures on a connection of its own. It logs nothing, since the node's store reports the same events.
+async fn measure(settings: &RedisSettings) -> Option<Duration> {
+    let store = Store::on_redis(settings.clone(), SystemClock::start());
+    let measuring = async {
+        tokio::select! {
+            () = store.maintain() => None,
+            round_trip = connect_and_measure(&store) => round_trip.ok(),
+        }
+    };
+    let measuring = Box::pin(measuring).with_subscriber(NoSubscriber::new());
+    time::timeout(MEASUREMENT_MAX, measuring).await.ok()?
+}
+
+/// Waits for the first connection of a store that is being maintained, and returns its shortest round trip.
+pub async fn connect_and_measure(store: &Store) -> Result<Duration, StoreError> {
+    let (began, mut failed_after) = (Instant::now(), None);
+    while !store.is_reachable() {
+        if let Some(error) = store.last_error() {
+            // One of several servers may fail before the others have answered.
+            let failed_after = *failed_after.get_or_insert_with(|| began.elapsed());
+            if began.elapsed() >= failed_after + OTHER_SERVERS_MAX {
+                return Err(error);
+            }
+        }
+        time::sleep(LOOK_EVERY).await;
+    }
+    let (began, mut shortest) = (Instant::now(), None);
+    let mut last_error = StoreFailure::Timeout.into();
+    for _ in 0..SAMPLES_MAX {
+        let sent = Instant::now();
+        match store.read_clock().await {
+            Ok(_) => shortest = Some(sent.elapsed().min(shortest.unwrap_or(Duration::MAX))),
+            Err(error) => {
+                last_error = error;
+                // Some servers of a Redis Cluster may be connected later than others.
+                time::sleep(SAMPLING_MAX / 10).await;
+            }
+        }
+        if shortest.is_some() && began.elapsed() >= SAMPLING_MAX {
+            break;
+        }
+    }
+    shortest.ok_or(last_error)
+}

@@ -1,0 +1,177 @@
+//! Decides when a limiter that starts can take checks.
+
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use tidegate_core::store_guard::StoreFailure;
+use tidegate_store::Store;
+use tokio::{
+    net,
+    time::{self, Instant},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::{
+    config::{LimiterConfig, NodeAddress},
+    network::ClusterNetwork,
+    service::Limiter,
+};
+
+/// How long a node that starts waits for its store, before it accepts callers.
+const START_MAX: Duration = Duration::from_secs(2);
+/// How long it waits for its seeds. Their clocks determine its windows, and they take its first changes.
+const SEEDS_MAX: Duration = Duration::from_millis(500);
+/// How long it then waits until it may spend `strict` and `bounded` limits.
+const ADMISSION_MAX: Duration = Duration::from_secs(1);
+/// How long it waits for that while a sibling serves the region. In a Redis Cluster, admission takes seconds.
+const ADMISSION_BY_SIBLING_MAX: Duration = Duration::from_secs(15);
+/// How often the seeds, the secret and the store are checked.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How often the node checks that Redis still has the secret.
+const SECRET_EVERY: Duration = Duration::from_secs(1);
+
+/// How far a start has come.
+#[derive(Default)]
+pub(crate) struct StartProgress {
+    has_secret: AtomicBool,
+    /// Fires when the limiter can decide, or has waited long enough.
+    pub(crate) due: CancellationToken,
+}
+
+impl StartProgress {
+    /// Whether the region's secret is known. A cluster has it in its configuration.
+    pub(crate) fn has_secret(&self, config: &LimiterConfig) -> bool {
+        config.cluster.is_some() || self.has_secret.load(Ordering::Acquire)
+    }
+}
+
+/// Starts the limiter once the seeds have answered, and then keeps its secret in the store. Never returns.
+pub(crate) async fn run(
+    limiter: &Limiter,
+    network: &ClusterNetwork,
+    config: &LimiterConfig,
+    progress: &StartProgress,
+) {
+    let store = limiter.store();
+    let secret = || async {
+        if !progress.has_secret(config) {
+            agree_on_secret(limiter, store).await;
+            progress.has_secret.store(true, Ordering::Release);
+        }
+    };
+    let open_at_last = Instant::now() + START_MAX;
+    let agreed = time::timeout_at(open_at_last, secret()).await;
+    if agreed.is_err() {
+        // Only Redis has the secret, and it does not answer. Until it does, `on_store_failure` decides, and `degrade`
+        // counts under a secret of this node's own.
+        progress.due.cancel();
+        secret().await;
+    }
+    wait_for_seeds(limiter, network, config).await;
+    limiter.start();
+    if agreed.is_ok() {
+        let _ = time::timeout_at(open_at_last, wait_until_available(store)).await;
+        wait_until_admitted(limiter, store).await;
+        progress.due.cancel();
+    }
+    keep_secret(limiter, store, config).await;
+}
+
+/// Without a cluster, the nodes that share a Redis find their secret in it.
+async fn agree_on_secret(limiter: &Limiter, store: &Store) {
+    let mut logged = false;
+    loop {
+        match store.agree_on_secret(limiter.secret()).await {
+            Ok(secret) => return limiter.set_secret(secret),
+            Err(reason) => {
+                // In a Redis Cluster, the server with the secret may be found later than others.
+                if store.is_reachable() && reason.kind != StoreFailure::Unreachable && !logged {
+                    logged = true;
+                    warn!(%reason, "cannot get the region's secret from the store");
+                }
+                time::sleep(LOOK_EVERY).await;
+            }
+        }
+    }
+}
+
+/// Without a cluster, puts the secret back into a Redis that was wiped. Otherwise another node would make its own, and
+/// the region would count every caller twice. Never returns.
+async fn keep_secret(limiter: &Limiter, store: &Store, config: &LimiterConfig) {
+    if matches!(store, Store::Memory(_)) || config.cluster.is_some() {
+        return std::future::pending().await;
+    }
+    loop {
+        time::sleep(SECRET_EVERY).await;
+        let ours = limiter.secret();
+        // An unreachable Redis is tried again; the task that connects to it logs that.
+        if let Ok(secret) = store.agree_on_secret(ours).await
+            && secret != ours
+        {
+            warn!(
+                "another node has written a different secret to Redis; all counts start again from zero"
+            );
+            limiter.set_secret(secret);
+        }
+    }
+}
+
+/// Waits until the store can serve every caller: each server of a Redis Cluster has a part of them.
+async fn wait_until_available(store: &Store) {
+    while !store.is_reachable() || !store.unavailable().is_empty() {
+        time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Waits a short while for the store to admit this node. Before that, it would refuse callers that its siblings admit.
+async fn wait_until_admitted(limiter: &Limiter, store: &Store) {
+    let (engine, began) = (limiter.engine(), Instant::now());
+    while store.is_reachable() && engine.awaits_admission(&limiter.policies()) {
+        let is_served = engine.has_admitted_sibling();
+        if began.elapsed() >= if is_served { ADMISSION_BY_SIBLING_MAX } else { ADMISSION_MAX } {
+            return;
+        }
+        time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Waits a short while until every seed has answered.
+async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &LimiterConfig) {
+    let Some(cluster) = &config.cluster else { return };
+    let mut look = time::interval(LOOK_EVERY);
+    let mut silent: Vec<&NodeAddress> = cluster.seeds.iter().collect();
+    let answered = async {
+        let mut seeds = Vec::new();
+        for seed in &cluster.seeds {
+            seeds.push((seed, addresses_of(seed).await));
+        }
+        let has_answered = |addresses: &Vec<SocketAddr>| {
+            let peers = limiter.engine().peers(limiter.clock().now());
+            addresses.iter().any(|address| network.has_answered(*address, &peers))
+        };
+        while !silent.is_empty() {
+            look.tick().await;
+            let unanswered = seeds.iter().filter(|(_, addresses)| !has_answered(addresses));
+            silent = unanswered.map(|(seed, _)| *seed).collect();
+        }
+    };
+    if time::timeout(SEEDS_MAX, answered).await.is_err() {
+        let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        info!(%seeds, "starting without these seeds, which have not answered yet");
+    }
+}
+
+/// The addresses of a seed; none if its name cannot be resolved.
+async fn addresses_of(seed: &NodeAddress) -> Vec<SocketAddr> {
+    match seed {
+        NodeAddress::Address(address) => vec![*address],
+        // Membership resolves names too, again and again, and logs what is wrong with them.
+        NodeAddress::Name(name) => {
+            net::lookup_host(name).await.map(Iterator::collect).unwrap_or_default()
+        }
+    }
+}

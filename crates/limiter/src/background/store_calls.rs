@@ -1,0 +1,162 @@
+//! Carries out the background calls of the engine to its store: merges, the sweep, healing, rosters, and transfers of
+//! rights.
+
+use std::time::Duration;
+
+use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tidegate_core::{
+    engine::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket},
+    store_guard::StoreFailure,
+    time::Micros,
+};
+use tidegate_store::Store;
+use tidegate_system::clock;
+use tokio::{task, time};
+use tracing::warn;
+
+use crate::service::Limiter;
+
+/// How often the store is checked for a new epoch.
+const LOOK_EVERY: Micros = Micros::from_millis(100);
+/// The shortest pause, unless an answer or a frame of another region comes before.
+const PAUSE_MIN: Micros = Micros::from_millis(2);
+/// Most calls under way at a time.
+const CALLS_MAX: usize = 256;
+/// How long a node that stops tries to write what it has admitted without its store.
+const WRITE_MAX: Duration = Duration::from_secs(2);
+/// How long it then tries to leave the roster.
+const LEAVE_MAX: Duration = Duration::from_millis(500);
+
+/// A call's ticket and result.
+type CallResult = (TaskTicket, Result<StoreAnswer, StoreFailure>);
+
+/// Carries out calls until `stop` completes. Then writes what waits for the store, and leaves the roster, so that the
+/// store does not wait for this node.
+pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
+    let (engine, store) = (limiter.engine(), limiter.store());
+    let mut caller = StoreCaller { limiter, under_way: FuturesUnordered::new() };
+    tokio::select! {
+        () = caller.run_until(|| false) => {}
+        () = stop => {}
+    }
+    let is_written = || {
+        let status = engine.status(limiter.clock().now());
+        status.updates.queued == 0 && !status.has_unwritten
+    };
+    let may_end = || is_written() || !may_call(limiter);
+    let _ = time::timeout(WRITE_MAX, caller.run_until(may_end)).await;
+    if !is_written() {
+        warn!(
+            reports = engine.status(limiter.clock().now()).updates.queued,
+            sums = engine.stats().unwritten,
+            "usage is lost: the node stops before its store has taken what was admitted and reported without it"
+        );
+    }
+    // An engine that leaves expects no answers to earlier calls.
+    caller.under_way.clear();
+    engine.leave();
+    limiter.wake_frames();
+    let has_left = || engine.has_left() || !store.is_reachable();
+    let _ = time::timeout(LEAVE_MAX, caller.run_until(has_left)).await;
+}
+
+/// A node that has not started may not have met its siblings. A call to an unreachable store would only count as a
+/// failure.
+fn may_call(limiter: &Limiter) -> bool {
+    limiter.has_started() && limiter.store().is_reachable()
+}
+
+struct StoreCaller<'a> {
+    limiter: &'a Limiter,
+    /// They outlast one phase of a stop, since the engine waits for each ticket.
+    under_way: FuturesUnordered<BoxFuture<'a, CallResult>>,
+}
+
+impl StoreCaller<'_> {
+    /// Carries out calls until `is_done`. No call is lost if this is cancelled.
+    async fn run_until(&mut self, is_done: impl Fn() -> bool) {
+        let limiter = self.limiter;
+        let (engine, store, clock) = (limiter.engine(), limiter.store(), limiter.clock());
+        let mut look_at = clock.now();
+        while !is_done() {
+            if look_at <= clock.now() {
+                for (bucket, epoch) in store.epochs() {
+                    engine.handle_epoch(clock.now(), bucket, epoch);
+                }
+                look_at = clock.now().next_tick(LOOK_EVERY);
+            }
+            if !store.is_reachable() {
+                engine.drop_received();
+            }
+            let (policies, may_call) = (limiter.policies(), may_call(limiter));
+            while may_call
+                && self.under_way.len() < CALLS_MAX
+                && let Some(call) = engine.poll_store(&policies, clock.now())
+            {
+                self.under_way.push(carry_out(limiter, call).boxed());
+            }
+            send_news(limiter);
+            let now = clock.now();
+            let mut next = engine.defer_if_idle(look_at);
+            if may_call {
+                next = next.min(engine.next_store(now).max(now + PAUSE_MIN));
+            }
+            tokio::select! {
+                Some((ticket, answer)) = self.under_way.next() => {
+                    engine.handle_store(&policies, clock.now(), ticket, answer);
+                    send_news(limiter);
+                    // The memory store answers at once, so a backlog of merges would keep this thread from checks.
+                    if matches!(**store, Store::Memory(_)) {
+                        task::yield_now().await;
+                    }
+                }
+                () = limiter.store_calls_requested() => {}
+                () = time::sleep_until(clock.timer_at(next)) => {}
+            }
+        }
+    }
+}
+
+/// Sends frames at once if other regions wait for rights, or for news of this region.
+fn send_news(limiter: &Limiter) {
+    if limiter.engine().is_urgent() {
+        limiter.wake_frames();
+    }
+}
+
+async fn carry_out(limiter: &Limiter, call: StoreCall) -> CallResult {
+    let op = name(call.task());
+    let answer = match &call.request {
+        StoreRequest::Command(command) => {
+            limiter.run_upkeep(op, command).await.map(StoreAnswer::Command)
+        }
+        StoreRequest::Roster(bucket, call) => {
+            limiter.store().answer_roster(*bucket, call).await.map(StoreAnswer::Roster)
+        }
+        StoreRequest::Page(cursor) => {
+            let sent_at = limiter.clock().now();
+            let page = limiter.store().read_page(*cursor).await;
+            limiter
+                .metrics()
+                .store_answered(op, clock::duration(limiter.clock().now().since(sent_at)));
+            page.inspect_err(|error| limiter.metrics().store_failed(error.kind))
+                .map(StoreAnswer::Page)
+        }
+    };
+    (call.ticket, answer.map_err(|error| error.kind))
+}
+
+/// The name of a call in metrics. Calls about the roster are not counted.
+const fn name(task: StoreTask) -> &'static str {
+    match task {
+        StoreTask::Heal => "heal",
+        StoreTask::Roster => "roster",
+        StoreTask::Places => "hold",
+        StoreTask::Merge => "merge",
+        StoreTask::Refresh => "refresh",
+        StoreTask::Sweep => "sweep",
+        StoreTask::Sums | StoreTask::Update => "report",
+        StoreTask::Transfer => "grant",
+        StoreTask::Reset => "refund",
+    }
+}

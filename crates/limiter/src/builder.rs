@@ -1,0 +1,207 @@
+//! Puts a limiter together: its engine, its store and its connections to other nodes.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+};
+
+use rand::{SeedableRng, rngs::StdRng};
+use tidegate_cluster::{
+    faults::FaultInjector,
+    membership::{Membership, MembershipConfig, NodeFacts},
+    transport::{Inbox, Transport, TransportEvent, TransportSettings},
+};
+use tidegate_core::{
+    engine::Engine,
+    ids::{Boot, Secret, Session},
+    policy::PolicySet,
+};
+use tidegate_store::{Store, snapshot::Lock};
+use tidegate_system::clock::{self, SystemClock};
+
+use crate::{
+    background::{
+        advertise,
+        replication::ReplicationDriver,
+        round_trip::{self, LateMeasurement},
+        snapshots::{self, InitialStore, Snapshots},
+    },
+    config::{ClusterConfig, LimiterConfig, NodeAddress, StoreBackend},
+    control::LimiterControl,
+    error::LimiterError,
+    network::ClusterNetwork,
+    service::{Limiter, LimiterSettings},
+    tasks::LimiterTasks,
+    telemetry::Metrics,
+};
+
+/// Collects what a limiter starts with: see [`Limiter::builder`].
+#[must_use]
+pub struct LimiterBuilder {
+    config: LimiterConfig,
+    policies: Arc<PolicySet>,
+    metrics: Arc<Metrics>,
+    faults: Option<Arc<FaultInjector>>,
+}
+
+impl Limiter {
+    /// A limiter of one region that counts in memory, and has no policies yet.
+    pub fn builder() -> LimiterBuilder {
+        LimiterBuilder {
+            config: LimiterConfig::default(),
+            policies: Arc::default(),
+            metrics: Arc::new(Metrics::new()),
+            faults: None,
+        }
+    }
+}
+
+impl LimiterBuilder {
+    /// Its name, its store and its cluster.
+    pub fn config(self, config: LimiterConfig) -> Self {
+        Self { config, ..self }
+    }
+
+    /// Its first policies, from [`LimiterConfig::read_policies`].
+    /// [`LimiterControl::change_policies`] replaces them.
+    pub fn policies(self, policies: impl Into<Arc<PolicySet>>) -> Self {
+        Self { policies: policies.into(), ..self }
+    }
+
+    /// Counts in these metrics, which other parts of the process share.
+    pub fn metrics(self, metrics: Arc<Metrics>) -> Self {
+        Self { metrics, ..self }
+    }
+
+    /// Sends all datagrams for other nodes through this injector of faults, if there is one.
+    pub fn faults(self, faults: Option<Arc<FaultInjector>>) -> Self {
+        Self { faults, ..self }
+    }
+
+    /// Starts the limiter in the current tokio runtime, and waits until it can decide.
+    ///
+    /// A store or a seed that does not answer is no error. It delays the start by some seconds.
+    ///
+    /// # Errors
+    ///
+    /// A file, an address or a certificate of the configuration cannot be used.
+    pub async fn start(self) -> Result<(Limiter, LimiterTasks), LimiterError> {
+        let tasks = self.prepare().await?.spawn()?;
+        tasks.control().started().await;
+        Ok((tasks.control().limiter().clone(), tasks))
+    }
+
+    /// The part of [`start`](Self::start) that has no effect, and may take seconds. It looks up the advertised name, and
+    /// measures the round trip to Redis.
+    pub async fn prepare(mut self) -> Result<PreparedLimiter, LimiterError> {
+        let mut advertise = None;
+        if let Some(cluster) = &mut self.config.cluster {
+            let address = *advertise.insert(advertise::address(cluster).await?);
+            cluster.remove_own_seeds(address);
+        }
+        let late_measurement = round_trip::fit_timeouts(&mut self.config).await?;
+        Ok(PreparedLimiter { parts: self, advertise, late_measurement })
+    }
+}
+
+/// A limiter that has opened nothing yet.
+#[must_use]
+pub struct PreparedLimiter {
+    parts: LimiterBuilder,
+    advertise: Option<SocketAddr>,
+    late_measurement: Option<LateMeasurement>,
+}
+
+impl PreparedLimiter {
+    /// Opens the store, joins the cluster, and spawns the background tasks. `on_store_failure` answers checks until
+    /// the limiter has [started](LimiterControl::started).
+    pub fn spawn(self) -> Result<LimiterTasks, LimiterError> {
+        let LimiterBuilder { config, policies, metrics, faults } = self.parts;
+        let clock = SystemClock::start();
+        let boot = Boot(SystemClock::boot_number(rand::random()));
+        let session = Session { id: config.id.clone(), boot };
+        let (store, kept_secret, lock) = open_store(&config, clock)?;
+        let random = Box::new(StdRng::from_rng(&mut rand::rng()));
+        let engine = Engine::new(
+            config.engine_settings(&session),
+            clock.now(),
+            clock.cluster_guess(),
+            random,
+        )
+        .expect("its shards and buckets are constants");
+
+        let (mut network, mut events) = (ClusterNetwork(None), None);
+        if let Some((cluster, advertise)) = config.cluster.as_ref().zip(self.advertise) {
+            let (joined, inbox) = join(cluster, advertise, &session, &policies, faults.clone())?;
+            (network, events) = (joined, Some(inbox));
+        }
+
+        // Without a cluster, only nodes at the same store need the secret. Redis keeps it over restarts, and so does a
+        // snapshot.
+        let configured = config.cluster.as_ref().map(|cluster| cluster.secret);
+        let settings = LimiterSettings {
+            secret: configured.or(kept_secret).unwrap_or_else(|| Secret(rand::random())),
+            remember: clock::span(config.remember),
+            deadline: config.deadline,
+        };
+        let limiter =
+            Limiter::new(Arc::new(engine), Arc::new(store), policies, settings, metrics, clock);
+        let (network, snapshots) = (Arc::new(network), Snapshots::new(&config, lock));
+        let replication = ReplicationDriver::new(limiter.clone(), Arc::clone(&network), events);
+        let control = LimiterControl::new(limiter, config, network, snapshots, faults);
+        Ok(LimiterTasks::spawn(Arc::new(control), replication, self.late_measurement))
+    }
+}
+
+/// Creates the regional store. Also returns the secret of its records, if it has kept one, and the lock on its
+/// snapshot, if there is one.
+fn open_store(
+    config: &LimiterConfig,
+    clock: SystemClock,
+) -> Result<(Store, Option<Secret>, Option<Lock>), LimiterError> {
+    let redis = match &config.store {
+        StoreBackend::Memory(memory) => {
+            let cluster = config.cluster.as_ref().map(|cluster| cluster.secret);
+            let InitialStore { store, secret, lock } =
+                snapshots::memory_store(memory, cluster, clock)?;
+            return Ok((Store::Memory(store), secret, lock));
+        }
+        StoreBackend::Redis(redis) => redis,
+    };
+    Ok((Store::on_redis(redis.settings()?, clock), None, None))
+}
+
+/// Starts the transport and gossip.
+fn join(
+    cluster: &ClusterConfig,
+    advertise: SocketAddr,
+    session: &Session,
+    policies: &PolicySet,
+    faults: Option<Arc<FaultInjector>>,
+) -> Result<(ClusterNetwork, Inbox<TransportEvent>), LimiterError> {
+    let address = cluster.listen;
+    let socket =
+        UdpSocket::bind(address).map_err(|source| LimiterError::Listen { address, source })?;
+    let [ca_pem, cert_pem, key_pem] = cluster.read_credentials();
+    let (transport, events) = Transport::start(TransportSettings {
+        identity: session.id.clone(),
+        boot: session.boot,
+        secret: cluster.secret,
+        socket,
+        advertise,
+        ca_pem: ca_pem?,
+        cert_pem: cert_pem?,
+        key_pem: key_pem?,
+        faults,
+    })?;
+    let gossip = MembershipConfig {
+        identity: session.id.clone(),
+        boot: session.boot,
+        advertise,
+        seeds: cluster.seeds.iter().map(NodeAddress::to_string).collect(),
+        regions: cluster.regions.clone(),
+        facts: NodeFacts { policy_hash: policies.hash.to_string(), ..NodeFacts::default() },
+    };
+    let membership = Membership::start(gossip, &transport)?;
+    Ok((ClusterNetwork(Some((transport, membership))), events))
+}

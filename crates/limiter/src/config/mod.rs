@@ -1,0 +1,244 @@
+//! A limiter's configuration: the file as written, and the settings that it runs with ([`LimiterConfig`]). It is
+//! checked as a whole, so that all mistakes are reported at once.
+//!
+//! A node's file has these settings and more. `docs/configuration.md` describes them.
+
+use std::{
+    env, fmt,
+    fs::File,
+    io::{self, Read as _},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use rustls::pki_types::ServerName;
+use tidegate_core::{
+    breaker,
+    ids::{NodeId, RegionName, RegionNumber, Secret},
+    rights::Regions,
+};
+use tidegate_store::RedisUrl;
+
+pub use problem::{ConfigError, ConfigProblem};
+pub use resolve::Resolver;
+pub use timeouts::{DefaultTimeouts, ROUND_TRIP_MAX, Timeouts};
+pub use variables::Variables;
+
+mod parts;
+mod policies;
+mod problem;
+#[doc(hidden)]
+pub mod raw;
+mod resolve;
+mod timeouts;
+mod variables;
+
+/// The longest configuration file, in bytes.
+pub const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// The settings that a limiter runs with. The default is one region that counts in memory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LimiterConfig {
+    /// The node's region and name.
+    pub id: NodeId,
+    /// How long a check may wait for the store: 1 ms to 10 s.
+    pub deadline: Duration,
+    /// The most accounts of `strict` and `bounded` limits in memory: one for each caller, limit and live window. 1,000
+    /// to 100,000,000.
+    pub counts_max: usize,
+    /// Its region's store.
+    pub store: StoreBackend,
+    /// The timeouts that follow the round trip to Redis.
+    pub default_timeouts: DefaultTimeouts,
+    /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
+    pub remember: Duration,
+    /// How it connects to other nodes; `None` for a single region without peers.
+    pub cluster: Option<ClusterConfig>,
+}
+
+/// The regional store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StoreBackend {
+    /// In the process, for a region of one node.
+    Memory(MemoryStoreConfig),
+    /// In Redis, shared by the nodes of a region.
+    Redis(Box<RedisConfig>),
+}
+
+/// Settings of the store in the process' own memory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemoryStoreConfig {
+    /// Records in the store, at most: 64 to 100,000,000.
+    pub records_max: usize,
+    /// Where the records are saved for restarts; `None`: nowhere.
+    pub snapshot: Option<SnapshotConfig>,
+}
+
+/// The snapshots of the memory store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotConfig {
+    /// The file.
+    pub path: PathBuf,
+    /// How often it is written: 1 s to 1 h.
+    pub every: Duration,
+}
+
+/// A Redis server as regional store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RedisConfig {
+    /// Where it is.
+    pub url: RedisUrl,
+    /// TLS settings; `None`: plain text.
+    pub tls: Option<RedisTls>,
+    /// The timeout of a call: 1 ms to 5 s.
+    pub timeout: Duration,
+    /// The prefix of all its keys: 1 to 32 of `A-Z`, `a-z`, `0-9`, `_`, `-`.
+    pub namespace: String,
+    /// Calls that may wait for it at a time, at most: 1 to 65,536.
+    pub calls_max: u32,
+    /// The fence: how long a server that another has replaced can go on without noticing. 0 to 1 h.
+    pub fence: Duration,
+    /// When the circuit breaker opens, since the store fails or is slow.
+    pub breaker: breaker::BreakerSettings,
+    /// Whether `strict` and `bounded` limits need settings of the server that a node can verify.
+    pub trust: StoreTrust,
+}
+
+/// `store.trust`: what `strict` and `bounded` limits need of a Redis server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreTrust {
+    /// The server must show that it evicts nothing, and writes nothing without its replicas.
+    Verified,
+    /// The operator accepts that an eviction or a failover can make these limits go over.
+    Assumed,
+}
+
+impl StoreBackend {
+    /// Whether `store.trust` is `assumed`.
+    pub fn is_trust_assumed(&self) -> bool {
+        matches!(self, Self::Redis(redis) if redis.trust == StoreTrust::Assumed)
+    }
+}
+
+/// Certificate files (PEM) for TLS with a Redis server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RedisTls {
+    /// The certificate authorities of the server, or its own certificate; `None`: the system's.
+    pub ca: Option<PathBuf>,
+    /// The node's certificate and its key, if the server requires one.
+    pub client: Option<(PathBuf, PathBuf)>,
+    /// The name that the certificates of servers must have; `None`: their host.
+    pub name: Option<ServerName<'static>>,
+}
+
+/// How nodes find and authenticate each other.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterConfig {
+    /// Where it listens (UDP).
+    pub listen: SocketAddr,
+    /// The address that peers dial. A name is looked up at the start.
+    pub advertise: NodeAddress,
+    /// Peers to begin with; its own address among them is harmless.
+    pub seeds: Vec<NodeAddress>,
+    /// The certificate of the authority that signs all nodes, PEM.
+    pub ca: PathBuf,
+    /// The node's certificate, PEM.
+    pub cert: PathBuf,
+    /// The key of that certificate, PEM.
+    pub key: PathBuf,
+    /// The secret that hashes callers; the same on all nodes of all regions.
+    pub secret: Secret,
+    /// The gossip interval, at which changes are replicated: 10 ms to 10 s.
+    pub gossip: Duration,
+    /// How far the store's clock may be from those of other regions before the node warns: 10 ms to 1 h.
+    pub clock_error: Duration,
+    /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
+    pub reclaim_after: Duration,
+    /// All regions that share limits under rights, with their weights; without them there are no such limits.
+    pub regions: Option<Regions>,
+    /// The names of these regions, and of those that they have replaced.
+    pub region_names: Vec<RegionName>,
+    /// Whether running windows are opened after a region has lost its store together with all nodes that had spent
+    /// rights.
+    pub opens_unproven: bool,
+}
+
+/// Where a node can be dialled.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NodeAddress {
+    /// An IP address and port.
+    Address(SocketAddr),
+    /// `name:port`; a name may have several addresses, and others later.
+    Name(String),
+}
+
+impl fmt::Display for NodeAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(f),
+            Self::Name(name) => f.write_str(name),
+        }
+    }
+}
+
+impl LimiterConfig {
+    /// Reads a file with a node's `region`, `node`, `counts_max`, `listen.deadline`, `[store]` and `[cluster]`.
+    ///
+    /// # Errors
+    ///
+    /// Every mistake with its line. Other settings of a node are mistakes here.
+    pub fn load(file: impl AsRef<Path>) -> Result<Self, ConfigError> {
+        load_file(file.as_ref(), Self::parse)
+    }
+
+    /// Like [`load`](Self::load), for the text of a file whose paths are relative to `directory`.
+    pub fn parse(text: &str, directory: &Path) -> Result<Self, ConfigError> {
+        let look_up = |name: &str| env::var(name);
+        let mut variables = Variables::new(&look_up);
+        let config = raw::parse(text, &mut variables).and_then(|file: raw::LimiterFile| {
+            Resolver::run(text, directory, |resolver| resolver.limiter(&file.tables()))
+        });
+        config.map_err(|error| variables.hide(error))
+    }
+
+    /// The configured regions, and those that they have replaced.
+    pub(crate) fn region_names(&self) -> &[RegionName] {
+        self.cluster.as_ref().map_or(&[], |cluster| &cluster.region_names)
+    }
+
+    /// The regions in `cluster.regions`.
+    pub(crate) fn present_regions(&self) -> Vec<&RegionName> {
+        let regions = self.cluster.as_ref().and_then(|cluster| cluster.regions.as_ref());
+        let is_present =
+            |name: &&RegionName| regions.is_some_and(|all| all.has_now(RegionNumber::of(name)));
+        self.region_names().iter().filter(is_present).collect()
+    }
+}
+
+impl Default for LimiterConfig {
+    fn default() -> Self {
+        Self::parse("", Path::new("")).expect("every setting has a default")
+    }
+}
+
+/// Reads a configuration file by `parse`, which gets its text and its directory. Errors name the file.
+pub fn load_file<T>(
+    file: &Path,
+    parse: impl FnOnce(&str, &Path) -> Result<T, ConfigError>,
+) -> Result<T, ConfigError> {
+    read(file)
+        .map_err(|error| ConfigError::whole(format!("cannot be read: {error}")))
+        .and_then(|text| parse(&text, file.parent().unwrap_or(Path::new(""))))
+        .map_err(|error| error.in_file(file))
+}
+
+/// Reads a file, unless it is longer than [`FILE_BYTES_MAX`].
+pub fn read(file: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    }
+    Ok(text)
+}

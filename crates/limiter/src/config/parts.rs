@@ -1,0 +1,86 @@
+//! Turns a configuration into the settings of the engine, the store and the transport.
+
+use std::{fs, net::SocketAddr, path::Path};
+
+use tidegate_core::{
+    engine::EngineSettings, ids::Session, store::BUCKETS, store_guard::CallAdmissionSettings,
+};
+use tidegate_store::{RedisSettings, RedisTlsConnector};
+use tidegate_system::clock;
+
+use super::{ClusterConfig, LimiterConfig, NodeAddress, RedisConfig, RedisTls, StoreBackend};
+use crate::error::LimiterError;
+
+/// The most checks whose refusal a node with Redis remembers.
+const REFUSALS_MAX: usize = 16_384;
+
+impl LimiterConfig {
+    /// The settings of the engine of this session.
+    pub fn engine_settings(&self, session: &Session) -> EngineSettings {
+        let mut settings = EngineSettings::new(session.clone());
+        settings.accounts_max = self.counts_max;
+        if matches!(self.store, StoreBackend::Memory(_)) && self.cluster.is_none() {
+            // Such a store cannot fail or lose records while the node runs, and no changes are sent.
+            settings.cached_max = 0;
+        }
+        if let StoreBackend::Redis(redis) = &self.store {
+            settings.refusals_max = REFUSALS_MAX;
+            settings.call_max = Some(clock::span(redis.timeout));
+            settings.fence = clock::span(redis.fence);
+            if redis.url.is_spread() {
+                settings.buckets = BUCKETS;
+            }
+        }
+        if let Some(cluster) = &self.cluster {
+            settings.gossip = clock::span(cluster.gossip);
+            settings.clock_error = clock::span(cluster.clock_error);
+            settings.reclaim_after = clock::span(cluster.reclaim_after);
+            settings.expects_peers = !cluster.seeds.is_empty();
+            settings.regions = cluster.regions.clone().unwrap_or(settings.regions);
+            settings.opens_unproven = cluster.opens_unproven;
+        }
+        settings
+    }
+}
+
+impl RedisConfig {
+    /// The settings of the store. This reads its certificates.
+    pub fn settings(&self) -> Result<RedisSettings, LimiterError> {
+        let tls = self.tls.as_ref().map(|RedisTls { ca, client, name }| {
+            let client = client.as_ref().map(|(cert, key)| (&**cert, &**key));
+            RedisTlsConnector::read(ca.as_deref(), client).map(|tls| tls.with_name(name.clone()))
+        });
+        Ok(RedisSettings {
+            url: self.url.clone(),
+            tls: tls.transpose().map_err(LimiterError::Store)?,
+            namespace: self.namespace.clone(),
+            calls: CallAdmissionSettings {
+                breaker: self.breaker,
+                calls_max: self.calls_max,
+                timeout: clock::span(self.timeout),
+                ..CallAdmissionSettings::default()
+            },
+        })
+    }
+}
+
+impl ClusterConfig {
+    /// Reads the files `ca`, `cert` and `key`.
+    pub fn read_credentials(&self) -> [Result<Vec<u8>, LimiterError>; 3] {
+        let read = |field, path: &Path| {
+            fs::read(path).map_err(|source| LimiterError::File { field, path: path.into(), source })
+        };
+        [
+            read("cluster.ca", &self.ca),
+            read("cluster.cert", &self.cert),
+            read("cluster.key", &self.key),
+        ]
+    }
+
+    /// Removes this node itself from its seeds, as far as it is visible there.
+    pub(crate) fn remove_own_seeds(&mut self, advertise: SocketAddr) {
+        let [listen, advertise] = [self.listen, advertise].map(NodeAddress::Address);
+        let ours = [listen, advertise, self.advertise.clone()];
+        self.seeds.retain(|seed| !ours.contains(seed));
+    }
+}

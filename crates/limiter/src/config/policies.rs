@@ -1,0 +1,78 @@
+//! Reads policies for a limiter, and refuses limits that its configuration cannot serve.
+
+use std::{fmt::Display, fs, path::Path};
+
+use tidegate_core::{
+    ids::ConfigEpoch,
+    policy::{Limit, Policy, PolicySet},
+};
+use tracing::warn;
+
+use super::{LimiterConfig, StoreBackend};
+use crate::error::LimiterError;
+
+impl LimiterConfig {
+    /// Reads a policy file for a limiter with this configuration. Limits that can be served, but not well, are logged.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be read, has mistakes, or has limits that need other settings.
+    pub fn read_policies(&self, file: impl AsRef<Path>) -> Result<PolicySet, LimiterError> {
+        let path = file.as_ref();
+        let text = fs::read_to_string(path).map_err(|source| LimiterError::File {
+            field: "policies",
+            path: path.into(),
+            source,
+        })?;
+        let source = path.display();
+        let policies = PolicySet::parse(&text).map_err(|mistakes| {
+            LimiterError::Policies(mistakes.iter().map(|one| one.in_source(&source)).collect())
+        })?;
+        let policies = self.fit(policies);
+        let unsupported = self.unsupported_limits(&policies, &source);
+        if !unsupported.is_empty() {
+            return Err(LimiterError::Policies(unsupported));
+        }
+        for warning in policies.warnings(self.cluster.is_some()) {
+            warn!("{source}: {warning}");
+        }
+        Ok(policies)
+    }
+
+    /// Without a cluster, the one region holds all of each global limit.
+    pub fn fit(&self, policies: PolicySet) -> PolicySet {
+        if self.cluster.is_some() { policies } else { policies.without_cluster() }
+    }
+
+    /// The limits that this configuration cannot serve, each as a line that begins with `source`.
+    pub fn unsupported_limits(&self, policies: &PolicySet, source: &dyn Display) -> Vec<String> {
+        let spent = policies.policies.iter().flat_map(|policy| {
+            let limits = policy.limits.iter().filter(|limit| limit.has_rights());
+            limits.map(move |limit| (&**policy, limit))
+        });
+        let refuse = |(policy, limit): (&Policy, &Limit)| {
+            let (name, consistency) = (&policy.name, limit.consistency.as_str());
+            let obstacle = self.rights_obstacle()?;
+            Some(format!(
+                "{source}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
+                limit.name,
+            ))
+        };
+        spent.filter_map(refuse).collect()
+    }
+
+    /// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
+    pub fn rights_obstacle(&self) -> Option<&'static str> {
+        let Some(regions) = &self.cluster.as_ref()?.regions else {
+            return Some(
+                "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
+            );
+        };
+        let is_spread = matches!(&self.store, StoreBackend::Redis(redis) if redis.url.is_spread());
+        // Its servers would adopt a configuration bucket by bucket, and the region would be only as far as the last.
+        (is_spread && regions.epoch() > ConfigEpoch(0)).then_some(
+        "is not supported if `store.url` is a Redis Cluster or redis-proxy:// and `cluster.config_epoch` is above 0: \
+         write consistency = \"eventual\", or give the region a standalone Redis or one with sentinels",
+    )
+    }
+}

@@ -1,0 +1,95 @@
+//! Mistakes in a configuration, with file, line and field.
+
+use std::{
+    fmt,
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+/// One mistake in a configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigProblem {
+    /// The line in the file, from 1, if there is one.
+    pub line: Option<usize>,
+    /// The field, such as `cluster.gossip`; empty for the file as a whole.
+    pub field: String,
+    /// What is wrong, what was expected, and how to correct it.
+    pub message: String,
+}
+
+impl ConfigProblem {
+    /// A problem at a place of `text`.
+    pub fn at(
+        text: &str,
+        span: Option<Range<usize>>,
+        field: &str,
+        message: impl fmt::Display,
+    ) -> Self {
+        let lines =
+            |span: Range<usize>| text.as_bytes()[..span.start].iter().filter(|b| **b == b'\n');
+        Self {
+            line: span.map(|span| lines(span).count() + 1),
+            field: field.into(),
+            message: message.to_string(),
+        }
+    }
+}
+
+/// `12: field "cluster.gossip": …`
+impl fmt::Display for ConfigProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(line) = self.line {
+            write!(f, "{line}: ")?;
+        }
+        if !self.field.is_empty() {
+            write!(f, "field \"{}\": ", self.field)?;
+        }
+        f.write_str(&self.message)
+    }
+}
+
+/// Everything that is wrong in a configuration, shown as one line for each problem.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigError {
+    /// The file, if there is one.
+    pub file: Option<PathBuf>,
+    /// At least one.
+    pub problems: Vec<ConfigProblem>,
+}
+
+impl ConfigError {
+    /// A problem with the file as a whole.
+    pub fn whole(message: String) -> Self {
+        Self::from(ConfigProblem { line: None, field: String::new(), message })
+    }
+
+    /// The same problems, with the file to which they belong.
+    pub fn in_file(self, file: &Path) -> Self {
+        Self { file: Some(file.into()), ..self }
+    }
+}
+
+impl From<ConfigProblem> for ConfigError {
+    fn from(problem: ConfigProblem) -> Self {
+        Self { file: None, problems: vec![problem] }
+    }
+}
+
+/// `node.toml:12: field "cluster.gossip": …`
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, problem) in self.problems.iter().enumerate() {
+            if index > 0 {
+                writeln!(f)?;
+            }
+            match (&self.file, problem.line) {
+                (Some(file), Some(_)) => write!(f, "{}:{problem}", file.display())?,
+                (Some(file), None) => write!(f, "{}: {problem}", file.display())?,
+                (None, _) => write!(f, "{problem}")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for ConfigError {}

@@ -1,0 +1,136 @@
+//! A configuration file as it is written: typed, but not validated yet.
+//!
+//! Values keep their position in the text, so that later errors name the line.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, de::DeserializeOwned};
+use tidegate_core::policy::too_deep;
+use toml::{Deserializer, Spanned, de::DeTable};
+
+use super::{ConfigError, ConfigProblem, Variables};
+
+/// Text with its position.
+pub type SpannedText = Spanned<String>;
+
+/// A limiter's settings, in a file of its own or of a node.
+pub struct LimiterTables<'a> {
+    pub region: &'a Option<SpannedText>,
+    pub node: &'a Option<SpannedText>,
+    pub counts_max: &'a Option<Spanned<u64>>,
+    pub deadline: &'a Option<SpannedText>,
+    pub store: &'a StoreTable,
+    pub cluster: &'a Option<Spanned<ClusterTable>>,
+}
+
+// Neither this nor the store may have `Debug`: the URL may hold a password.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LimiterFile {
+    region: Option<SpannedText>,
+    node: Option<SpannedText>,
+    counts_max: Option<Spanned<u64>>,
+    #[serde(default)]
+    listen: ListenTable,
+    #[serde(default)]
+    store: StoreTable,
+    cluster: Option<Spanned<ClusterTable>>,
+}
+
+impl LimiterFile {
+    pub(super) fn tables(&self) -> LimiterTables<'_> {
+        let Self { region, node, counts_max, listen, store, cluster } = self;
+        LimiterTables { region, node, counts_max, deadline: &listen.deadline, store, cluster }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ListenTable {
+    deadline: Option<SpannedText>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoreTable {
+    pub kind: Option<SpannedText>,
+    pub url: Option<SpannedText>,
+    pub url_file: Option<SpannedText>,
+    pub password_file: Option<SpannedText>,
+    pub sentinel_password_file: Option<SpannedText>,
+    pub tls_name: Option<SpannedText>,
+    pub ca: Option<SpannedText>,
+    pub cert: Option<SpannedText>,
+    pub key: Option<SpannedText>,
+    pub timeout: Option<SpannedText>,
+    pub remember: Option<SpannedText>,
+    pub namespace: Option<SpannedText>,
+    pub calls_max: Option<Spanned<u64>>,
+    pub fence: Option<SpannedText>,
+    pub trust: Option<SpannedText>,
+    pub records_max: Option<Spanned<u64>>,
+    pub snapshot: Option<SpannedText>,
+    pub snapshot_every: Option<SpannedText>,
+    pub breaker: Option<Spanned<BreakerTable>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BreakerTable {
+    pub failures: Option<Spanned<u64>>,
+    pub p95: Option<SpannedText>,
+    pub calls_min: Option<Spanned<u64>>,
+    pub in_a_row: Option<Spanned<u64>>,
+    pub window: Option<SpannedText>,
+    pub backoff: Option<SpannedText>,
+    pub backoff_max: Option<SpannedText>,
+    pub probes: Option<Spanned<u64>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterTable {
+    pub listen: Option<SpannedText>,
+    pub advertise: Option<SpannedText>,
+    #[serde(default)]
+    pub seeds: Vec<SpannedText>,
+    pub ca: Option<SpannedText>,
+    pub cert: Option<SpannedText>,
+    pub key: Option<SpannedText>,
+    pub secret_file: Option<SpannedText>,
+    pub gossip: Option<SpannedText>,
+    pub clock_error: Option<SpannedText>,
+    pub reclaim_after: Option<SpannedText>,
+    pub regions: Option<Spanned<BTreeMap<String, u32>>>,
+    pub config_epoch: Option<Spanned<u64>>,
+    pub config_effective: Option<Spanned<u64>>,
+    pub regions_before: Option<Spanned<BTreeMap<String, u32>>>,
+    pub regions_gone: Option<Spanned<Vec<String>>>,
+    /// No longer a setting.
+    pub founded: Option<Spanned<u64>>,
+    pub unproven: Option<SpannedText>,
+}
+
+/// Parses the text of a configuration, and replaces its variables. One that is not TOML, or has unknown fields or other
+/// types, has one problem only.
+pub fn parse<T: DeserializeOwned>(
+    text: &str,
+    variables: &mut Variables<'_>,
+) -> Result<T, ConfigError> {
+    if let Some(at) = too_deep(text) {
+        return Err(ConfigProblem::at(text, Some(at..at), "", "nests too deeply").into());
+    }
+    let wrong = |error: toml::de::Error| {
+        let mut message = error.message().replace('\n', " ");
+        if message.starts_with("invalid type: map, expected a string") {
+            message.push_str(r#"; a name with a dot needs quotes, as in [envoy.domain."a.b"]"#);
+        }
+        ConfigError::from(ConfigProblem::at(text, error.span(), "", message))
+    };
+    let mut table = DeTable::parse(text).map_err(wrong)?;
+    let problems = variables.replace(text, table.get_mut());
+    if !problems.is_empty() {
+        return Err(ConfigError { file: None, problems });
+    }
+    T::deserialize(Deserializer::from(table)).map_err(wrong)
+}

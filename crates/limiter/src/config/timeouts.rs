@@ -1,0 +1,140 @@
+//! Fits the default timeouts to the round trip to Redis.
+
+use std::{fmt, time::Duration};
+
+use tidegate_system::clock;
+
+use super::{LimiterConfig, StoreBackend};
+
+/// The usual defaults are long enough for a round trip below this.
+const NEAR: Duration = Duration::from_millis(5);
+/// A longer round trip counts as this one, so that all timeouts stay within their ranges.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
+/// The timeouts that the configuration leaves out. They follow the round trip to Redis.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DefaultTimeouts {
+    /// `store.timeout`.
+    pub timeout: bool,
+    /// `store.breaker.p95`.
+    pub p95: bool,
+    /// `listen.deadline`.
+    pub deadline: bool,
+}
+
+/// The three settings that depend on the round trip to Redis.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timeouts {
+    timeout: Duration,
+    /// `None`: it is off.
+    p95: Option<Duration>,
+    deadline: Duration,
+}
+
+impl Timeouts {
+    /// The usual defaults, with three round trips more for each call. With fewer, the concurrency limit would take the
+    /// distance for congestion. A check may wait for two calls.
+    fn for_round_trip(round_trip: Duration) -> Self {
+        let millis = Duration::from_millis;
+        let added = 3 * millis(clock::span(round_trip.min(ROUND_TRIP_MAX)).as_millis());
+        Self {
+            timeout: millis(30) + added,
+            p95: Some(millis(50) + added),
+            deadline: millis(100) + 2 * added,
+        }
+    }
+
+    /// The values to set, if these leave a call less than two round trips.
+    pub fn advice(self, round_trip: Duration) -> Option<Self> {
+        let least = 2 * round_trip.min(ROUND_TRIP_MAX);
+        let is_short = self.timeout < least
+            || self.p95.is_some_and(|p95| p95 < least)
+            || self.deadline < 2 * least;
+        let wanted = Self::for_round_trip(round_trip);
+        (is_short && round_trip >= NEAR).then(|| Self {
+            timeout: self.timeout.max(wanted.timeout),
+            p95: self.p95.and(self.p95.max(wanted.p95)),
+            deadline: self.deadline.max(wanted.deadline),
+        })
+    }
+}
+
+/// As lines of a configuration, separated by commas.
+impl fmt::Display for Timeouts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let p95 = self.p95.map_or_else(|| "off".to_owned(), |p95| format!("{}ms", p95.as_millis()));
+        write!(
+            f,
+            "store.timeout = \"{}ms\", store.breaker.p95 = \"{p95}\", listen.deadline = \"{}ms\"",
+            self.timeout.as_millis(),
+            self.deadline.as_millis()
+        )
+    }
+}
+
+impl LimiterConfig {
+    /// The timeouts in force; `None` with the memory store.
+    pub fn timeouts(&self) -> Option<Timeouts> {
+        let StoreBackend::Redis(redis) = &self.store else { return None };
+        let p95 = redis.breaker.p95.map(clock::duration);
+        Some(Timeouts { timeout: redis.timeout, p95, deadline: self.deadline })
+    }
+
+    /// Lengthens the timeouts that the configuration leaves out, for a Redis with this round trip.
+    pub fn follow_round_trip(&mut self, round_trip: Duration) {
+        let StoreBackend::Redis(redis) = &mut self.store else { return };
+        if round_trip < NEAR {
+            return;
+        }
+        let (wanted, is_default) = (Timeouts::for_round_trip(round_trip), self.default_timeouts);
+        let deadline = &mut self.deadline;
+        if is_default.deadline {
+            *deadline = wanted.deadline;
+        }
+        if is_default.timeout {
+            // Two calls should fit into the deadline. If they cannot, one must.
+            let room = if *deadline >= 4 * round_trip { *deadline / 2 } else { *deadline };
+            redis.timeout = redis.timeout.max(wanted.timeout.min(room));
+        }
+        if is_default.p95 {
+            redis.breaker.p95 = wanted.p95.map(clock::span);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// Timeout, p95 and deadline in ms: those in force at this round trip, and those advised.
+    fn fitted(settings: &str, round_trip_ms: u64) -> ([u128; 3], Option<[u128; 3]>) {
+        let text = format!("store.kind = 'redis'\nstore.url = 'redis://x'\n{settings}");
+        let mut config = LimiterConfig::parse(&text, Path::new("")).expect("it is valid");
+        let round_trip = Duration::from_millis(round_trip_ms);
+        config.follow_round_trip(round_trip);
+        let timeouts = config.timeouts().expect("it has Redis");
+        let millis = |all: Timeouts| {
+            [all.timeout, all.p95.unwrap_or_default(), all.deadline].map(|one| one.as_millis())
+        };
+        (millis(timeouts), timeouts.advice(round_trip).map(millis))
+    }
+
+    #[test]
+    fn defaults_follow_the_round_trip_within_their_ranges() {
+        assert_eq!(fitted("", 4), ([30, 50, 100], None));
+        assert_eq!(fitted("", 25), ([105, 125, 250], None));
+        assert_eq!(fitted("", 9_000), ([3_030, 3_050, 6_100], None));
+    }
+
+    #[test]
+    fn explicit_settings_stay_and_get_advice_if_they_are_too_short() {
+        let advised = Some([105, 125, 250]);
+        assert_eq!(fitted("store.timeout = '30ms'", 25), ([30, 125, 250], advised));
+        assert_eq!(fitted("store.breaker.p95 = '40ms'", 25), ([105, 40, 250], advised));
+        assert_eq!(fitted("store.breaker.p95 = 'off'", 25), ([105, 0, 250], None));
+        assert_eq!(fitted("listen.deadline = '120ms'", 25), ([60, 125, 120], None));
+        assert_eq!(fitted("listen.deadline = '40ms'", 25), ([40, 125, 40], advised));
+    }
+}

@@ -1,0 +1,225 @@
+//! Environment variables in a configuration file: `${NAME}` in any text value.
+//!
+//! They are replaced after the file is parsed. So a value can contain anything, and cannot add settings.
+
+use std::{cmp::Reverse, collections::BTreeMap, env::VarError, ops::Range};
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+
+use super::{ConfigError, ConfigProblem};
+
+/// What a user name or password in a URL may contain as it is.
+const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// The settings whose user and password may have characters that mean something in a URL.
+const URLS: [&str; 2] = ["store.url", "policies.source"];
+/// Errors show values that have fewer bytes. They are no secrets, and other words may contain them.
+const SECRET_BYTES_MIN: usize = 8;
+
+/// The environment variables that a configuration uses.
+pub struct Variables<'a> {
+    look_up: &'a dyn Fn(&str) -> Result<String, VarError>,
+    /// The values by name.
+    used: BTreeMap<String, String>,
+}
+
+impl<'a> Variables<'a> {
+    /// Variables whose values come from `look_up`.
+    pub fn new(look_up: &'a dyn Fn(&str) -> Result<String, VarError>) -> Self {
+        Self { look_up, used: BTreeMap::new() }
+    }
+
+    /// Replaces the variables in all text values of `table`. Returns what is wrong with them.
+    pub(super) fn replace(&mut self, text: &str, table: &mut DeTable<'_>) -> Vec<ConfigProblem> {
+        let mut replacer = Replacer { text, variables: self, problems: Vec::new() };
+        replacer.table("", table);
+        replacer.problems.sort_by_key(|problem| problem.line);
+        replacer.problems
+    }
+
+    /// Shows the names of variables in errors, and not their values, which may be secrets.
+    pub fn hide(&self, mut error: ConfigError) -> ConfigError {
+        let is_secret = |(_, value): &(&String, &String)| value.len() >= SECRET_BYTES_MIN;
+        let mut secrets: Vec<_> = self.used.iter().filter(is_secret).collect();
+        // A value may contain a shorter one.
+        secrets.sort_by_key(|(_, value)| Reverse(value.len()));
+        for (name, value) in secrets {
+            let shown = format!("${{{name}}}");
+            let quoted = format!("{value:?}");
+            for problem in &mut error.problems {
+                let message = problem.message.replace(value, &shown);
+                problem.message = message.replace(quoted.trim_matches('"'), &shown);
+            }
+        }
+        error
+    }
+
+    fn value(&mut self, name: &str) -> Result<String, String> {
+        if !is_variable_name(name) {
+            // It may be a part of a password.
+            return Err("has a \"${…}\" that names no environment variable: a name has letters, digits and \"_\". For \
+                        the characters ${, write $${"
+                .into());
+        }
+        let value = (self.look_up)(name).map_err(|error| match error {
+            VarError::NotPresent => format!("the environment variable {name} is not set"),
+            VarError::NotUnicode(_) => format!("the environment variable {name} is not UTF-8"),
+        })?;
+        self.used.insert(name.to_owned(), value.clone());
+        Ok(value)
+    }
+}
+
+struct Replacer<'a, 'b> {
+    text: &'a str,
+    variables: &'a mut Variables<'b>,
+    problems: Vec<ConfigProblem>,
+}
+
+impl Replacer<'_, '_> {
+    fn table(&mut self, field: &str, table: &mut DeTable<'_>) {
+        for (name, value) in table.iter_mut() {
+            let separator = if field.is_empty() { "" } else { "." };
+            self.value(&format!("{field}{separator}{}", name.get_ref()), value);
+        }
+    }
+
+    fn value(&mut self, field: &str, value: &mut Spanned<DeValue<'_>>) {
+        let place = value.span();
+        match value.get_mut() {
+            DeValue::Table(table) => self.table(field, table),
+            DeValue::Array(values) => {
+                for value in values.iter_mut() {
+                    self.value(field, value);
+                }
+            }
+            DeValue::String(written) if written.contains("${") => {
+                *written = self.replaced(field, written, &place).into();
+            }
+            _ => {}
+        }
+    }
+
+    /// The text with the values of its variables. Errors never repeat a value, which may be a secret.
+    fn replaced(&mut self, field: &str, written: &str, place: &Range<usize>) -> String {
+        let login = if URLS.contains(&field) { login_in(written) } else { 0..0 };
+        let (mut replaced, mut at) = (String::new(), 0);
+        while let Some(begin) = written[at..].find("${").map(|found| at + found) {
+            if let Some(before) = written[at..begin].strip_suffix('$') {
+                replaced += before;
+                replaced += "${";
+                at = begin + 2;
+                continue;
+            }
+            replaced += &written[at..begin];
+            let Some(end) = written[begin..].find('}').map(|found| begin + found) else {
+                let message = "has a \"${\" without a \"}\": write ${NAME} for an environment variable, or $${ for the \
+                               characters ${";
+                self.refuse(field, place, message.into());
+                return replaced;
+            };
+            match self.variables.value(&written[begin + 2..end]) {
+                Ok(value) if login.contains(&begin) => {
+                    replaced.extend(utf8_percent_encode(&value, LITERAL));
+                }
+                Ok(value) => replaced += &value,
+                Err(message) => self.refuse(field, place, message),
+            }
+            at = end + 1;
+        }
+        replaced + &written[at..]
+    }
+
+    fn refuse(&mut self, field: &str, place: &Range<usize>, message: String) {
+        self.problems.push(ConfigProblem::at(self.text, Some(place.clone()), field, message));
+    }
+}
+
+fn is_variable_name(name: &str) -> bool {
+    let begins_well = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    begins_well && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+}
+
+/// Where user and password are in a URL.
+fn login_in(url: &str) -> Range<usize> {
+    match (url.find("://"), url.rfind('@')) {
+        (Some(scheme), Some(end)) if scheme < end => scheme..end,
+        _ => 0..0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All text values of a file, and the problems in it.
+    fn replaced(text: &str) -> (Vec<String>, Vec<String>) {
+        let variable = |name: &str| match name {
+            "REGION" => Ok("eu".to_owned()),
+            "PASSWORD" => Ok("a/b#c?d@e:f%g\"\n".to_owned()),
+            "URL" => Ok("redis://:p%40@h:1/0".to_owned()),
+            _ => Err(VarError::NotPresent),
+        };
+        let mut table = DeTable::parse(text).expect("TOML").into_inner();
+        let problems = Variables::new(&variable).replace(text, &mut table);
+        let mut texts = Vec::new();
+        collect(&DeValue::Table(table), &mut texts);
+        (texts, problems.iter().map(ConfigProblem::to_string).collect())
+    }
+
+    fn collect(value: &DeValue<'_>, texts: &mut Vec<String>) {
+        match value {
+            DeValue::Table(table) => table.values().for_each(|it| collect(it.get_ref(), texts)),
+            DeValue::Array(values) => values.iter().for_each(|it| collect(it.get_ref(), texts)),
+            DeValue::String(text) => texts.push(text.to_string()),
+            _ => {}
+        }
+    }
+
+    /// The only text value of a file without a problem.
+    fn only(text: &str) -> String {
+        let (mut texts, problems) = replaced(text);
+        assert_eq!((texts.len(), &problems), (1, &vec![]), "{text}");
+        texts.remove(0)
+    }
+
+    #[test]
+    fn variables_are_replaced_everywhere() {
+        assert_eq!(only("node = \"${REGION}-0.${REGION}\""), "eu-0.eu");
+        assert_eq!(only("[cluster]\nseeds = [\"${REGION}:1\"]"), "eu:1");
+        assert_eq!(only("identity.headers = { a = \"X-${REGION}\" }"), "X-eu");
+        assert_eq!(only("region = \"$REGION $${REGION} $\""), "$REGION ${REGION} $");
+        assert_eq!(only("region = \"${PASSWORD}${REGION}\""), "a/b#c?d@e:f%g\"\neu");
+    }
+
+    #[test]
+    fn a_login_is_encoded_and_a_whole_url_is_not() {
+        let encoded = "a%2Fb%23c%3Fd%40e%3Af%25g%22%0A";
+        for (written, expected) in [
+            ("redis://:${PASSWORD}@h/0", format!("redis://:{encoded}@h/0")),
+            ("redis://${REGION}:x${PASSWORD}@${REGION}", format!("redis://eu:x{encoded}@eu")),
+            ("${URL}", "redis://:p%40@h:1/0".into()),
+        ] {
+            assert_eq!(only(&format!("[store]\nurl = \"{written}\"")), expected);
+        }
+    }
+
+    #[test]
+    fn mistakes_name_line_setting_and_variable_and_no_value() {
+        let text = "region = \"${REGION}\"\n[cluster]\nseeds = [\n\"${A}${B}\",\n\"${PASSWORD}${\"]\nca = \"${REGION:-x}\"\n";
+        let (_, problems) = replaced(text);
+        let expected = [
+            "4: field \"cluster.seeds\": the environment variable A is not set",
+            "4: field \"cluster.seeds\": the environment variable B is not set",
+            "5: field \"cluster.seeds\": has a \"${\" without a \"}\"",
+            "6: field \"cluster.ca\": has a \"${…}\" that names no environment variable",
+        ];
+        assert_eq!(problems.len(), expected.len(), "{problems:#?}");
+        for (problem, expected) in problems.iter().zip(expected) {
+            assert!(problem.starts_with(expected), "{problem}");
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The cluster as a limiter sees it, from gossip and replication together.
+
+use std::collections::BTreeMap;
+
+use tidegate_cluster::membership::Member;
+use tidegate_core::{PeerStatus, ids, time::Micros};
+
+use super::{ClusterView, ConnectionState, LimiterControl, NodeView, RemoteRegionView};
+use crate::background::policy_drift;
+
+/// A connected peer that has sent nothing for longer is half open: peers send every second.
+const SILENCE_MAX: Micros = Micros::from_secs(3);
+
+/// One node of another region, from membership and replication together.
+struct RemoteNode {
+    id: ids::NodeId,
+    member: Option<Member>,
+    peer: Option<PeerStatus>,
+}
+
+impl RemoteNode {
+    fn state(&self) -> ConnectionState {
+        match &self.peer {
+            Some(peer) if peer.connected => match peer.staleness {
+                Some(staleness) if staleness < SILENCE_MAX => ConnectionState::Connected,
+                _ => ConnectionState::HalfOpen,
+            },
+            _ => ConnectionState::Missing,
+        }
+    }
+
+    /// The node for operators. `addresses` has those of connected nodes. `is_relayed`: its counts can arrive through
+    /// another node of its region.
+    fn view(&self, addresses: &BTreeMap<String, String>, is_relayed: bool) -> NodeView {
+        let member = self.member.as_ref();
+        let is_indirect = is_relayed && member.is_some_and(|member| member.live);
+        NodeView {
+            node: self.id.node.to_string(),
+            address: member.map_or_else(
+                || addresses.get(&self.id.to_string()).cloned().unwrap_or_default(),
+                |member| member.address.to_string(),
+            ),
+            state: match self.state() {
+                ConnectionState::Missing if is_indirect => ConnectionState::Indirect,
+                state => state,
+            },
+            policy_hash: member
+                .map(|member| member.facts.policy_hash.clone())
+                .filter(|hash| !hash.is_empty()),
+        }
+    }
+}
+
+/// Connected is best.
+fn best(states: impl Iterator<Item = ConnectionState>) -> ConnectionState {
+    let rank = |state: &ConnectionState| match state {
+        ConnectionState::Connected => 2,
+        ConnectionState::HalfOpen => 1,
+        ConnectionState::Indirect | ConnectionState::Missing => 0,
+    };
+    states.max_by_key(rank).unwrap_or(ConnectionState::Missing)
+}
+
+impl LimiterControl {
+    /// Whether each other region is connected to this node, or to a sibling that relays its changes.
+    pub fn region_states(&self) -> BTreeMap<String, ConnectionState> {
+        let own = self.limiter.engine().session().id.region.as_str();
+        let others = self.remote_nodes().into_iter().filter(|(region, _)| region != own);
+        let mut states: BTreeMap<_, _> = others
+            .map(|(region, nodes)| (region, best(nodes.iter().map(RemoteNode::state))))
+            .collect();
+        // Siblings share a store, so one link serves the whole region.
+        let relayed = self
+            .limiter
+            .engine()
+            .other_regions(self.limiter.clock().now())
+            .into_iter()
+            .filter(|region| region.is_relayed);
+        states.extend(relayed.map(|region| (region.name.to_string(), ConnectionState::Connected)));
+        states
+    }
+
+    /// Nodes other than this one, by region. A configured region may have none.
+    fn remote_nodes(&self) -> BTreeMap<String, Vec<RemoteNode>> {
+        let own = &self.limiter.engine().session().id;
+        let mut known: BTreeMap<_, RemoteNode> = BTreeMap::new();
+        for member in self.network.members() {
+            let id = member.id.clone();
+            known.insert(id.clone(), RemoteNode { id, member: Some(member), peer: None });
+        }
+        for peer in self.limiter.engine().peers(self.limiter.clock().now()) {
+            let id = peer.session.id.clone();
+            let place = known.entry(id.clone());
+            place.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
+        }
+        let configured = self
+            .config
+            .present_regions()
+            .into_iter()
+            .map(|region| (region.to_string(), Vec::new()));
+        let mut regions: BTreeMap<String, Vec<RemoteNode>> = configured.collect();
+        for node in known.into_values().filter(|node| node.id != *own) {
+            regions.entry(node.id.region.to_string()).or_default().push(node);
+        }
+        regions
+    }
+
+    fn region(
+        name: String,
+        state: ConnectionState,
+        nodes: &[RemoteNode],
+        addresses: &BTreeMap<String, String>,
+    ) -> RemoteRegionView {
+        let connected = |node: &&RemoteNode| node.peer.as_ref().is_some_and(|peer| peer.connected);
+        let staleness = |node: &RemoteNode| node.peer.as_ref().and_then(|peer| peer.staleness);
+        let stalest = nodes.iter().filter(connected).map(staleness).max();
+        let freshest = || nodes.iter().filter_map(staleness).min();
+        let nearest = nodes
+            .iter()
+            .filter(connected)
+            .filter_map(|node| node.peer.as_ref())
+            .min_by_key(|peer| peer.round_trip.map_or(u64::MAX, |trip| trip.0));
+        let is_connected = state == ConnectionState::Connected;
+        RemoteRegionView {
+            region: name,
+            state,
+            staleness_ms: stalest.unwrap_or_else(freshest).map(Micros::as_millis_ceil),
+            rtt_ms: nearest.and_then(|peer| peer.round_trip).map(Micros::as_millis),
+            clock_offset_ms: nearest.and_then(|peer| peer.clock_offset).map(|us| us / 1_000),
+            nodes: nodes.iter().map(|node| node.view(addresses, is_connected)).collect(),
+        }
+    }
+
+    /// The cluster as this limiter sees it.
+    pub fn cluster(&self) -> ClusterView {
+        let session = self.limiter.engine().session();
+        let policy_hash = self.limiter.policies().hash.to_string();
+        let addresses: BTreeMap<String, String> = self
+            .network
+            .connections()
+            .into_iter()
+            .map(|info| (info.session.id.to_string(), info.address.to_string()))
+            .collect();
+        let own = session.id.region.to_string();
+        let mut regions = self.remote_nodes();
+        let siblings = regions.remove(&own).unwrap_or_default();
+        ClusterView {
+            region: own,
+            node: session.id.node.to_string(),
+            boot: session.boot.0,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            agree: policy_drift::current(&self.limiter, &self.network).is_empty(),
+            nodes: siblings.iter().map(|node| node.view(&addresses, false)).collect(),
+            regions: self
+                .region_states()
+                .into_iter()
+                .map(|(region, state)| {
+                    let nodes = regions.remove(&region).unwrap_or_default();
+                    Self::region(region, state, &nodes, &addresses)
+                })
+                .collect(),
+            policy_hash,
+        }
+    }
+}

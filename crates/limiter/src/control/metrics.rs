@@ -1,0 +1,477 @@
+//! Metrics that a scrape reads from the parts of a limiter. Each is declared here once: name, help text, labels and value.
+//!
+//! What is counted while requests pass is declared in [`telemetry::Metrics`](crate::telemetry::Metrics).
+
+use std::collections::BTreeMap;
+
+use tidegate_cluster::transport::TransportStats;
+use tidegate_core::{
+    FrameError, MemoryUsage, PeerStatus, RegionStatus, TrafficTotals,
+    breaker::BreakerState,
+    check::RightsUse,
+    engine::{EngineStats, EngineStatus},
+    ids::NodeId,
+    invariants::Invariant,
+    policy::{Limit, Scope},
+    store_guard::CallAdmissionStatus,
+};
+use tidegate_store::{Store, StoreFill};
+use tidegate_system::clock;
+
+use super::{ConnectionState, LimiterControl};
+use crate::{
+    background::{mismatch::Mismatch, policy_drift, rights},
+    telemetry::{LabelPair, MetricsSample},
+};
+
+impl LimiterControl {
+    /// Reads all metrics of this scrape.
+    pub fn sample(&self) -> MetricsSample {
+        let now = self.limiter.clock().now();
+        let (stats, status) = (self.limiter.engine().stats(), self.limiter.engine().status(now));
+        let transport = self.network.stats();
+        let mut out = MetricsSample::default();
+        add_peers(&mut out, &self.limiter.engine().peers(now));
+        let regions = self.region_states();
+        out.gauges(
+            "tidegate_region_connected",
+            "Whether counts arrive from the region (1) or not (0)",
+            regions.iter().map(|(region, state)| {
+                ([("region", &**region)], *state == ConnectionState::Connected)
+            }),
+        );
+        add_network(&mut out, &stats, &status, &transport);
+        if let Some(validity) = self.network.validity() {
+            out.gauge(
+                "tidegate_certificate_expiry_timestamp_seconds",
+                "When this node's certificate expires, in seconds since 1970",
+                validity.not_after.as_secs(),
+            );
+        }
+        add_status(&mut out, &status);
+        self.add_agreement(&mut out);
+        add_checks(&mut out, &stats, &status);
+        self.add_global_limits(&mut out, &stats);
+        add_replication(&mut out, &stats, &status, &self.limiter.engine().other_regions(now));
+        if let Some(guard) = self.limiter.store().guard_state() {
+            add_store_guard(&mut out, &guard);
+        }
+        self.add_store(&mut out, &status);
+        self.add_memory(&mut out, &stats, &transport);
+        out
+    }
+
+    /// Whether nodes have the same policies and secret, and use the right stores.
+    fn add_agreement(&self, out: &mut MetricsSample) {
+        let has_mismatch = |mismatch| self.mismatches.lock().has(mismatch);
+        out.gauge(
+            "tidegate_policies_agree",
+            "Whether all nodes use the same policies as this node (1) or not (0)",
+            policy_drift::current(&self.limiter, &self.network).is_empty(),
+        );
+        out.gauge(
+            "tidegate_secrets_agree",
+            "Whether all nodes have the same secret as this node (1) or not (0)",
+            self.network.other_secret_at().is_none(),
+        );
+        out.gauge(
+            "tidegate_store_shared",
+            "Whether another region uses the same store as this node (1) or not (0)",
+            has_mismatch(Mismatch::SharedStore),
+        );
+        out.gauge(
+            "tidegate_store_split",
+            "Whether other nodes of this region use a different store from this node (1) or not (0)",
+            has_mismatch(Mismatch::SplitRegion),
+        );
+    }
+
+    /// By how much each global limit in force was exceeded, and the region's rights.
+    fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
+        let policies = self.limiter.policies();
+        let mut limits: Vec<([LabelPair<'_>; 2], &Limit)> = Vec::new();
+        for policy in policies.with_domains() {
+            let global = policy.limits.iter().filter(|limit| limit.scope == Scope::Global);
+            limits.extend(
+                global.map(|limit| ([("policy", &*policy.name), ("limit", &*limit.name)], limit)),
+            );
+        }
+        // In a canary, a limit has two versions.
+        limits.sort_by_key(|(labels, _)| *labels);
+        limits.dedup_by_key(|(labels, _)| *labels);
+        let over = |limit: &Limit| stats.over_admitted.get(&limit.id).copied().unwrap_or_default();
+        out.counters(
+            "tidegate_over_admitted",
+            "Units admitted in all regions above a global limit, measured by this node after each window",
+            limits.iter().map(|(labels, limit)| (*labels, over(limit).admitted)),
+        );
+        let with_rights = limits.iter().filter(|(_, limit)| limit.has_rights());
+        out.gauges(
+            "tidegate_rights_overdraft",
+            "The most units that all regions together may admit above the limit for one caller; 0 if it is strict",
+            with_rights.map(|(labels, limit)| (*labels, self.limiter.engine().max_over_admission(limit, 0))),
+        );
+        out.gauge(
+            "tidegate_rights_accounts",
+            "Accounts of strict and bounded limits in memory, at most counts_max",
+            stats.accounts,
+        );
+
+        let uses = self.limiter.engine().rights_in_use(&policies, self.limiter.clock().now());
+        let rights = |units: fn(&RightsUse) -> u64| {
+            let with_rights = limits.iter().filter(|(_, limit)| limit.has_rights());
+            let uses = &uses;
+            with_rights.map(move |(labels, limit)| {
+                (*labels, units(&uses.get(&limit.id).copied().unwrap_or_default()))
+            })
+        };
+        out.gauges(
+            "tidegate_rights_held",
+            "Units of a limit that this region has rights to in current windows, used or not, for all active callers",
+            rights(|r| r.held),
+        );
+        out.gauges(
+            "tidegate_rights_left",
+            "Units of those rights that this region has not used",
+            rights(|r| r.left),
+        );
+        out.gauges(
+            "tidegate_rights_granted",
+            "Units of those rights that this region has transferred to other regions",
+            rights(|r| r.transferred),
+        );
+        out.gauges(
+            "tidegate_rights_stranded",
+            "Unused units of other regions that cannot be transferred, because the regions are unreachable or closed",
+            rights(|r| r.stranded),
+        );
+    }
+
+    fn add_store(&self, out: &mut MetricsSample, status: &EngineStatus) {
+        if let Some(epoch) = status.heal.epoch {
+            out.gauge(
+                "tidegate_store_epoch",
+                "The store's epoch, a number that grows whenever the store may have lost counts",
+                epoch.0,
+            );
+        }
+        out.counter(
+            "tidegate_store_epochs",
+            "New epochs of the store that this node has detected",
+            status.heal.epochs,
+        );
+        out.counter(
+            "tidegate_store_old_epoch_answers",
+            "Answers of the store with an epoch older than the newest",
+            status.heal.old_answers,
+        );
+        out.counter(
+            "tidegate_healed_records",
+            "Records that this node restored in new epochs of the store",
+            status.heal.healed,
+        );
+        out.gauge(
+            "tidegate_store_may_evict",
+            "Whether the store may evict counts when its memory is full (1) or not (0)",
+            self.limiter.store().may_evict(),
+        );
+        match self.limiter.store().fill() {
+            Some(StoreFill::Bytes { used, max }) => {
+                out.gauge("tidegate_store_used_bytes", "Memory that Redis uses", used);
+                out.gauge("tidegate_store_max_bytes", "The most memory that Redis may use", max);
+            }
+            Some(StoreFill::Records { used, max }) => {
+                out.gauge("tidegate_store_records", "Records in the memory store", used);
+                out.gauge(
+                    "tidegate_store_records_max",
+                    "The most records that the memory store takes",
+                    max,
+                );
+            }
+            None => {}
+        }
+        out.gauge(
+            "tidegate_reservations",
+            "Open reservations, and places of concurrency limits, taken through this node",
+            status.reservations.open,
+        );
+        out.gauge(
+            "tidegate_reports_queued",
+            "Reports and settlements that wait for the store",
+            status.updates.queued,
+        );
+        out.counter(
+            "tidegate_reports_dropped",
+            "Queued reports and settlements that were never written",
+            status.updates.dropped,
+        );
+        let snapshots = self.snapshots.as_ref();
+        let [written, failed] = snapshots.map_or([0; 2], |snapshots| snapshots.counted());
+        out.counters(
+            "tidegate_store_snapshots",
+            "Snapshots of the memory store",
+            [([("result", "written")], written), ([("result", "failed")], failed)],
+        );
+    }
+
+    fn add_memory(&self, out: &mut MetricsSample, stats: &EngineStats, transport: &TransportStats) {
+        out.gauge("tidegate_cached_records", "Records in this node's cache", stats.cached);
+        let MemoryUsage { counts, peers, reserved } = stats.memory;
+        let mut tables = vec![
+            ("counts", counts as u64),
+            ("reserved", reserved as u64),
+            ("peers", peers as u64),
+            ("queues", transport.queued_bytes),
+            ("received", transport.received_bytes),
+            ("gossip", self.network.gossip_bytes()),
+            ("recent", self.limiter.recent_checks_bytes() as u64),
+        ];
+        if let Some(faults) = &self.faults {
+            tables.push(("delayed", faults.delayed_bytes() as u64));
+        }
+        if let Store::Memory(memory) = &**self.limiter.store() {
+            tables.push(("records", memory.memory_bytes() as u64));
+        }
+        let sum: u64 = tables.iter().map(|(_, bytes)| bytes).sum();
+        out.gauge("tidegate_memory_bytes", "Memory of all tables", sum);
+        out.gauges(
+            "tidegate_table_bytes",
+            "Memory of each table",
+            tables.iter().map(|(table, bytes)| ([("table", *table)], *bytes)),
+        );
+    }
+}
+
+/// The labels of a node.
+fn of_node(node: &NodeId) -> [LabelPair<'_>; 2] {
+    [("region", node.region.as_str()), ("node", node.node.as_str())]
+}
+
+fn add_peers(out: &mut MetricsSample, peers: &[PeerStatus]) {
+    out.gauges(
+        "tidegate_peer_connected",
+        "Whether this node is connected to the peer (1) or not (0)",
+        peers.iter().map(|peer| (of_node(&peer.session.id), peer.connected)),
+    );
+    let staleness = |peer: &PeerStatus| Some(clock::duration(peer.staleness?).as_secs_f64());
+    out.gauges(
+        "tidegate_peer_staleness_seconds",
+        "Age of the newest frame that this node has received from the peer",
+        peers.iter().filter_map(|peer| Some((of_node(&peer.session.id), staleness(peer)?))),
+    );
+    let traffic = |count: fn(&TrafficTotals) -> u64| {
+        peers.iter().flat_map(move |peer| {
+            let [region, node] = of_node(&peer.session.id);
+            [("received", &peer.received), ("sent", &peer.sent)].map(|(direction, totals)| {
+                ([region, node, ("direction", direction)], count(totals))
+            })
+        })
+    };
+    out.counters("tidegate_peer_frames", "Frames exchanged", traffic(|t| t.frames));
+    out.counters("tidegate_peer_bytes", "Bytes of frames exchanged", traffic(|t| t.bytes));
+    out.counters(
+        "tidegate_peer_changes",
+        "Changes of counts in the frames exchanged",
+        traffic(|t| t.changes),
+    );
+    // Of a region's nodes the last one counts: their clocks are nearly the same.
+    let clocks: BTreeMap<&str, i64> = peers
+        .iter()
+        .filter_map(|peer| Some((peer.session.id.region.as_str(), peer.clock_offset?)))
+        .collect();
+    out.gauges(
+        "tidegate_clock_offset_seconds",
+        "How far the region's clock is ahead of this node's",
+        clocks.into_iter().map(|(region, micros)| ([("region", region)], seconds(micros))),
+    );
+}
+
+/// Frames and connections that were refused.
+fn add_network(
+    out: &mut MetricsSample,
+    stats: &EngineStats,
+    status: &EngineStatus,
+    transport: &TransportStats,
+) {
+    let dropped = with_zeros(&FrameError::ALL, &stats.exchange.dropped, FrameError::name);
+    let by_transport = [
+        ("queue_full", transport.dropped_queue_full),
+        ("disconnected", transport.dropped_disconnected),
+        ("unreadable", transport.dropped_malformed),
+    ];
+    out.counters(
+        "tidegate_frames_dropped",
+        "Frames received and rejected",
+        dropped.chain(by_transport).map(|(reason, times)| ([("reason", reason)], times)),
+    );
+    out.counters(
+        "tidegate_peer_refused",
+        "Connections refused",
+        transport.refused.iter().map(|(reason, times)| ([("reason", *reason)], *times)),
+    );
+    out.gauges(
+        "tidegate_peer_quarantined",
+        "1 for each node in quarantine because it reported impossible values",
+        status.quarantined.iter().map(|(node, _)| (of_node(node), true)),
+    );
+}
+
+/// Clocks, rights and the configuration of regions.
+fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
+    if let Some(micros) = status.clock.error {
+        out.gauge(
+            "tidegate_clock_error_seconds",
+            "How far this region's store clock is ahead of the median of all regions'",
+            seconds(micros),
+        );
+    }
+    out.gauge(
+        "tidegate_clock_alarm",
+        "Whether the clock of this region's store is off by more than cluster.clock_error (1) or not (0)",
+        status.clock.alarm,
+    );
+    out.gauge(
+        "tidegate_rights_suspended",
+        "Whether all strict and bounded limits are closed on this node (1) or not (0)",
+        status.rights_suspended,
+    );
+    out.gauge(
+        "tidegate_rights_closed",
+        "Parts of the store where strict and bounded limits are closed, at least in current windows",
+        rights::closed_parts(&status.roster),
+    );
+    out.gauge(
+        "tidegate_config_epoch",
+        "Epoch of the configuration of regions that this node uses",
+        status.config.acting.0,
+    );
+    out.gauge(
+        "tidegate_config_adopted",
+        "Epoch of the configuration of regions that this region's store has adopted",
+        status.config.own.map_or(0, |own| own.epoch.0),
+    );
+    out.gauge(
+        "tidegate_config_agreed",
+        "Whether all regions are known to have adopted this node's configuration (1) or not (0)",
+        status.config.agreed,
+    );
+}
+
+fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatus) {
+    out.counter(
+        "tidegate_checks_relabelled",
+        "Checks sent to the store again because their windows did not match its clock",
+        stats.relabelled,
+    );
+    out.counter(
+        "tidegate_forecasts_refused",
+        "Checks decided without a forecast because the table of hot keys was full",
+        stats.unwatched,
+    );
+    out.gauge(
+        "tidegate_unwritten_sums",
+        "Sums of units that were admitted without the store, and wait to be written",
+        stats.unwritten,
+    );
+    out.counter(
+        "tidegate_lost_units",
+        "Units that were admitted without the store, and that it will never count",
+        status.lost_units,
+    );
+    let broken = with_zeros(&Invariant::ALL, &status.broken, Invariant::name);
+    out.counters(
+        "tidegate_broken_invariants",
+        "Broken invariants; each one is a bug",
+        broken.map(|(invariant, times)| ([("invariant", invariant)], times)),
+    );
+}
+
+/// Outboxes, merges and the sweep.
+fn add_replication(
+    out: &mut MetricsSample,
+    stats: &EngineStats,
+    status: &EngineStatus,
+    regions: &[RegionStatus],
+) {
+    out.gauges(
+        "tidegate_outbox_changes",
+        "Changes that the region has not acknowledged yet",
+        regions.iter().map(|region| ([("region", region.name.as_str())], region.unacknowledged)),
+    );
+    out.counter(
+        "tidegate_outbox_dropped",
+        "Changes that found no room in an outbox, and are left to the sweep",
+        stats.exchange.overflowed,
+    );
+    out.counter(
+        "tidegate_outbox_resends",
+        "Times that unacknowledged changes were sent again",
+        stats.exchange.resends,
+    );
+    let merges = status.merges;
+    out.gauge(
+        "tidegate_merges_waiting",
+        "Changes that wait to be merged into the store",
+        merges.waiting,
+    );
+    out.counters(
+        "tidegate_merges",
+        "Changes that the store has merged, or refused for good",
+        [([("result", "merged")], merges.merged), ([("result", "refused")], merges.refused)],
+    );
+    out.counter(
+        "tidegate_read_repairs",
+        "Records sent to another region because its change showed that it lacked counts",
+        merges.repairs,
+    );
+    out.gauge(
+        "tidegate_sweep_needed",
+        "Whether another region waits for a fast sweep of this region's store (1) or not (0)",
+        status.needs_sweep,
+    );
+    out.counter(
+        "tidegate_swept_changes",
+        "Changes that this node's sweep has sent, summed over the regions",
+        stats.exchange.swept,
+    );
+}
+
+/// The store's circuit breaker, and the adaptive limit (AIMD) on calls that wait for it.
+fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
+    let state: u64 = match guard.state {
+        BreakerState::Closed => 0,
+        BreakerState::HalfOpen => 1,
+        BreakerState::Open => 2,
+    };
+    out.gauge(
+        "tidegate_breaker_state",
+        "State of the store's circuit breaker: closed (0), half-open (1) or open (2)",
+        state,
+    );
+    out.counters(
+        "tidegate_breaker_opened",
+        "Times that the store's circuit breaker opened, by cause",
+        guard.opened.iter().map(|(cause, times)| ([("reason", cause.name())], *times)),
+    );
+    out.gauge("tidegate_store_calls", "Calls waiting for the store", u64::from(guard.calls));
+    out.gauge(
+        "tidegate_store_calls_limit",
+        "Calls that may wait for the store at the same time",
+        u64::from(guard.calls_limit),
+    );
+}
+
+/// Counters by name, with zeros for what has not happened yet. An alert on an increase misses the first event of a
+/// series that begins with it.
+fn with_zeros<'a, K: Ord + Copy>(
+    all: &'a [K],
+    counted: &'a BTreeMap<K, u64>,
+    name: fn(K) -> &'static str,
+) -> impl Iterator<Item = (&'static str, u64)> + use<'a, K> {
+    debug_assert!(counted.keys().all(|key| all.contains(key)), "`ALL` lacks something");
+    all.iter().map(move |key| (name(*key), counted.get(key).copied().unwrap_or(0)))
+}
+
+fn seconds(micros: i64) -> f64 {
+    micros as f64 / 1e6
+}

@@ -1,0 +1,138 @@
+//! What operators read of a running limiter, and what they change.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tidegate_cluster::faults::FaultInjector;
+use tidegate_core::policy::{Attributes, Limit, Policy, PolicySet};
+
+use crate::{
+    background::{
+        certificates::PeerCertificate,
+        mismatch::Mismatches,
+        resets::{self, AnnouncedResets},
+        rights,
+        snapshots::Snapshots,
+        start::StartProgress,
+    },
+    config::LimiterConfig,
+    network::ClusterNetwork,
+    service::Limiter,
+};
+
+pub use views::{
+    ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
+};
+
+mod cluster;
+mod metrics;
+mod problems;
+mod views;
+
+/// The status, metrics and policies of a running limiter. Checks go to its [`Limiter`].
+pub struct LimiterControl {
+    pub(crate) limiter: Limiter,
+    pub(crate) config: LimiterConfig,
+    pub(crate) network: Arc<ClusterNetwork>,
+    pub(crate) progress: StartProgress,
+    pub(crate) certificate: Arc<PeerCertificate>,
+    pub(crate) snapshots: Option<Arc<Snapshots>>,
+    pub(crate) mismatches: Mutex<Mismatches>,
+    faults: Option<Arc<FaultInjector>>,
+    announced_resets: AnnouncedResets,
+    /// Held while policies are replaced, so that one change does not undo another.
+    policy_change: Mutex<()>,
+}
+
+impl LimiterControl {
+    pub(crate) fn new(
+        limiter: Limiter,
+        config: LimiterConfig,
+        network: Arc<ClusterNetwork>,
+        snapshots: Option<Arc<Snapshots>>,
+        faults: Option<Arc<FaultInjector>>,
+    ) -> Self {
+        Self {
+            certificate: PeerCertificate::new(Arc::clone(&network), Arc::clone(limiter.metrics())),
+            limiter,
+            config,
+            network,
+            snapshots,
+            faults,
+            progress: StartProgress::default(),
+            mismatches: Mutex::default(),
+            announced_resets: AnnouncedResets::default(),
+            policy_change: Mutex::default(),
+        }
+    }
+
+    /// Decides checks.
+    pub const fn limiter(&self) -> &Limiter {
+        &self.limiter
+    }
+
+    /// The settings in force. Default timeouts have followed the round trip to Redis.
+    pub const fn config(&self) -> &LimiterConfig {
+        &self.config
+    }
+
+    /// The connections to other nodes.
+    pub fn network(&self) -> &ClusterNetwork {
+        &self.network
+    }
+
+    /// The injector of faults, if the limiter was built with one.
+    pub fn faults(&self) -> Option<&FaultInjector> {
+        self.faults.as_deref()
+    }
+
+    /// Completes when the limiter can decide, or has waited long enough for its store.
+    pub async fn started(&self) {
+        self.progress.due.cancelled().await;
+    }
+
+    /// Whether checks should be sent here. It stays true while a store that has worked is down, since all nodes of a
+    /// region would be unready at once.
+    pub fn accepts_checks(&self) -> bool {
+        let limiter = &self.limiter;
+        // Each node would admit the whole limit, so a rollout with a wrong address or password must not go on.
+        limiter.store().has_worked() && limiter.has_started()
+            // Such a node refuses what another node of its region would admit.
+            && !limiter.engine().status(limiter.clock().now()).roster.is_shut_out
+    }
+
+    /// Replaces the policies in force by what `change` makes of them, and returns their hash.
+    pub fn change_policies(&self, change: impl FnOnce(&PolicySet) -> PolicySet) -> Box<str> {
+        let _alone = self.policy_change.lock();
+        let policies = Arc::new(change(&self.limiter.policies()));
+        // In this order: a new hash among the members starts a comparison with the policies in force.
+        self.limiter.set_policies(Arc::clone(&policies));
+        self.network.announce(|facts| facts.policy_hash = policies.hash.to_string());
+        policies.hash.clone()
+    }
+
+    /// Frees the caller of a request under these limits, in all regions. Returns false if there are too many resets.
+    pub fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
+        resets::begin(&self.limiter, &self.network, &self.announced_resets, attributes, limits)
+    }
+
+    /// Whether the store lets this node spend `strict` and `bounded` limits in all windows.
+    pub fn rights_are_open(&self) -> bool {
+        rights::closed_parts(&self.limiter.engine().status(self.limiter.clock().now()).roster) == 0
+    }
+
+    /// Reloads the certificates of `[cluster]` soon. Changed files are reloaded without this too.
+    pub fn request_reload(&self) {
+        self.certificate.requested.notify_one();
+    }
+
+    /// Whether the last reload of these certificates was accepted.
+    pub fn has_accepted_certificates(&self) -> bool {
+        self.certificate.state.is_ok()
+    }
+
+    /// The limiter's metrics, in Prometheus' text format.
+    pub fn render_metrics(&self) -> String {
+        self.limiter.metrics().render(self.sample())
+    }
+}

@@ -1,0 +1,81 @@
+//! Why a limiter cannot start, or had to stop.
+
+use std::{io, net::SocketAddr, path::PathBuf};
+
+use tidegate_cluster::{membership::MembershipError, transport::TransportError};
+
+/// Why a limiter cannot start, or had to stop.
+#[derive(Debug, thiserror::Error)]
+pub enum LimiterError {
+    /// The policies have these mistakes, each with its file and line.
+    #[error("{}", .0.join("\n"))]
+    Policies(Vec<String>),
+    /// The address for peers cannot be listened on.
+    #[error(
+        "cannot listen on {address} (`cluster.listen`): {source}; is another process using it?"
+    )]
+    Listen {
+        /// The address.
+        address: SocketAddr,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// A file that the configuration names cannot be read.
+    #[error("cannot read {} (`{field}`): {source}", path.display())]
+    File {
+        /// The setting.
+        field: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The name that peers should dial has no address.
+    #[error(
+        "cannot look up `{name}` (`cluster.advertise`): {error}. In Kubernetes, the name of a pod needs a headless \
+         service with `publishNotReadyAddresses: true`"
+    )]
+    Advertise {
+        /// The name.
+        name: String,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The snapshot belongs to another process.
+    #[error(
+        "{} (`store.snapshot`) is in use by another process: give each node a file of its own, or stop the \
+         other node first",
+        path.display()
+    )]
+    SnapshotTaken {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The snapshot has more than the store may hold.
+    #[error(
+        "the snapshot in {} (`store.snapshot`) has {records} live records, which do not fit into \
+         `store.records_max` = {records_max}, split evenly over 64 shards. Set it back to its value when the \
+         snapshot was written, or move the file away to start with an empty store",
+        path.display()
+    )]
+    SnapshotTooLarge {
+        /// The file.
+        path: PathBuf,
+        /// Live records in it.
+        records: u64,
+        /// The setting.
+        records_max: usize,
+    },
+    /// The store's URL, or a file that comes with it, is wrong.
+    #[error("`store` is wrong: {0}")]
+    Store(String),
+    /// QUIC cannot start: certificates, mostly.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    /// Membership cannot start.
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    /// A background task has ended. Global limits no longer hold, so the process should stop.
+    #[error("the limiter stopped: {0}")]
+    Broken(String),
+}

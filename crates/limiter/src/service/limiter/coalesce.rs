@@ -1,0 +1,293 @@
+//! Request coalescing (single-flight): checks whose records other checks are using at the store wait until one of those
+//! returns. Then they share one call ([`CoalescedCommands`]).
+//!
+//! So a hot key costs the store a call or two at a time, however many checks there are. Each check is decided as if it
+//! were alone. It waits for one call of others, and then for its own.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use hashbrown::{HashMap, hash_map::Entry};
+use parking_lot::Mutex;
+use tidegate_core::{
+    check::CheckTicket,
+    engine::Completion,
+    ids::Key,
+    policy::PolicySet,
+    store::{CoalescedCommands, StoreCommand, StoreReply},
+    store_guard::{CallPriority, StoreFailure},
+};
+use tidegate_store::{Permit, StoreError};
+use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
+
+use super::{LimiterDecision, LimiterInner};
+use crate::service::CheckError;
+
+/// The number of locks.
+const SHARDS: usize = 64;
+/// Concurrent calls for the same records: while one answer is on its way back, another call is carried out.
+const CALLS_AT_ONCE: u32 = 2;
+/// Kinds of checks of the same records that wait separately. Where a window begins or policies are replaced, some
+/// checks still use the previous ones.
+const KINDS_MAX: usize = 4;
+
+/// The result of a check that waited.
+pub(super) type CoalescedResult = Result<LimiterDecision, CheckError>;
+
+/// Coalesces checks by their first record (single-flight).
+pub(super) struct CheckCoalescer {
+    /// A fast hash is enough: clients cannot choose the fingerprints in the keys.
+    shards: Box<[Mutex<HashMap<Key, KeyQueue>>]>,
+}
+
+/// The checks whose first record is the same.
+#[derive(Default)]
+struct KeyQueue {
+    calls: u32,
+    /// Whether the last of them was refused.
+    refused: bool,
+    /// One batch for each kind, the longest waiting first.
+    waiting: VecDeque<CheckBatch>,
+}
+
+/// Checks that will share a call.
+struct CheckBatch {
+    commands: CoalescedCommands<BatchedCheck>,
+    /// The policies that they were planned with.
+    policies: Arc<PolicySet>,
+    priority: CallPriority,
+}
+
+struct BatchedCheck {
+    ticket: CheckTicket,
+    answer: oneshot::Sender<CoalescedResult>,
+}
+
+/// The role of a check in coalescing.
+pub(super) enum CoalesceRole {
+    /// It goes to the store now; others wait until its slot is dropped.
+    Leader(CallSlot, StoreCommand, CheckTicket),
+    /// It shares a call with others, and receives its result here.
+    Follower(oneshot::Receiver<CoalescedResult>),
+    /// It goes to the store now, and no other check waits for it.
+    Alone(StoreCommand, CheckTicket),
+}
+
+/// One of the concurrent calls for the same records. Dropping it sends the checks that wait meanwhile.
+pub(super) struct CallSlot {
+    inner: Arc<LimiterInner>,
+    key: Key,
+    /// Reused from one call to the next.
+    pub(super) permit: Option<Permit>,
+    /// Whether the last check was refused.
+    refused: bool,
+}
+
+impl Default for CheckCoalescer {
+    fn default() -> Self {
+        Self { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
+    }
+}
+
+impl CheckCoalescer {
+    fn shard(&self, key: &Key) -> &Mutex<HashMap<Key, KeyQueue>> {
+        &self.shards[key.caller.0[1] as usize % SHARDS]
+    }
+}
+
+/// Chooses the role of a check. Its command must allow coalescing, and its records must be on one server.
+pub(super) fn join(
+    inner: &Arc<LimiterInner>,
+    policies: &Arc<PolicySet>,
+    command: StoreCommand,
+    ticket: CheckTicket,
+) -> CoalesceRole {
+    let Some(key) = command.operations.first().map(|operation| operation.key) else {
+        return CoalesceRole::Alone(command, ticket);
+    };
+    let mut groups = inner.coalescer.shard(&key).lock();
+    let group = groups.entry(key).or_default();
+    if group.calls < CALLS_AT_ONCE {
+        group.calls += 1;
+        drop(groups);
+        let slot = CallSlot { inner: Arc::clone(inner), key, permit: None, refused: false };
+        return CoalesceRole::Leader(slot, command, ticket);
+    }
+    let (answer, waits) = oneshot::channel();
+    match group.enqueue(policies, command, BatchedCheck { ticket, answer }) {
+        Ok(()) => CoalesceRole::Follower(waits),
+        Err(apart) => {
+            let (command, member) = *apart;
+            CoalesceRole::Alone(command, member.ticket)
+        }
+    }
+}
+
+impl KeyQueue {
+    /// Adds a check to the batch of its kind, unless there are too many kinds or checks.
+    fn enqueue(
+        &mut self,
+        policies: &Arc<PolicySet>,
+        command: StoreCommand,
+        member: BatchedCheck,
+    ) -> Result<(), Box<(StoreCommand, BatchedCheck)>> {
+        let mut next = Box::new((command, member));
+        for waiting in &mut self.waiting {
+            if Arc::ptr_eq(&waiting.policies, policies) {
+                let (command, member) = *next;
+                match waiting.commands.join(command, member) {
+                    Ok(()) => return Ok(()),
+                    Err(other) => next = other,
+                }
+            }
+        }
+        if self.waiting.len() >= KINDS_MAX {
+            return Err(next);
+        }
+        let (command, member) = *next;
+        let priority = member.ticket.priority();
+        let commands = CoalescedCommands::new(command, member, self.refused);
+        self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies), priority });
+        Ok(())
+    }
+}
+
+impl Drop for CallSlot {
+    fn drop(&mut self) {
+        // Without a runtime no check waits any more.
+        let runtime = Handle::try_current().ok();
+        let waiting = {
+            let mut groups = self.inner.coalescer.shard(&self.key).lock();
+            let Entry::Occupied(mut group) = groups.entry(self.key) else { return };
+            group.get_mut().refused = self.refused;
+            let waiting = group.get_mut().waiting.pop_front();
+            if waiting.is_none() || runtime.is_none() {
+                group.get_mut().calls -= 1;
+                if group.get().calls == 0 {
+                    group.remove();
+                }
+            }
+            waiting
+        };
+        // A runtime that shuts down drops the new task, and this slot with it. So no lock may be held here.
+        if let Some((waiting, runtime)) = waiting.zip(runtime) {
+            let (inner, permit) = (Arc::clone(&self.inner), self.permit.take());
+            let slot = Self { inner, permit, key: self.key, refused: self.refused };
+            runtime.spawn(slot.run_waiting(waiting));
+        }
+    }
+}
+
+impl CallSlot {
+    /// Gets a permit for the next call, in place of the previous one.
+    pub(super) fn acquire_permit(
+        &mut self,
+        command: &StoreCommand,
+        priority: CallPriority,
+    ) -> Result<(), StoreError> {
+        self.permit = self.inner.store.admit(command, priority, self.permit.take())?;
+        Ok(())
+    }
+
+    /// Runs the leader's own check at the store.
+    pub(super) async fn run_one(
+        mut self,
+        op: &'static str,
+        command: StoreCommand,
+        ticket: CheckTicket,
+    ) -> CoalescedResult {
+        let inner = Arc::clone(&self.inner);
+        let answer = inner.run_check(op, command, ticket, &mut self.permit).await;
+        self.refused = answer.as_ref().is_ok_and(|(decision, _)| !decision.allowed);
+        answer
+    }
+
+    /// Sends batches until no check waits any more.
+    async fn run_waiting(mut self, waiting: CheckBatch) {
+        let mut next = Some(waiting);
+        while let Some(waiting) = next {
+            self.run_batch(waiting).await;
+            // A client that was answered and sends another check waits with the others, and does not go ahead alone.
+            yield_now().await;
+            let mut groups = self.inner.coalescer.shard(&self.key).lock();
+            next = groups.get_mut(&self.key).and_then(|group| {
+                group.refused = self.refused;
+                group.waiting.pop_front()
+            });
+        }
+    }
+
+    /// Sends calls until all checks of a batch are answered, or wait again.
+    async fn run_batch(&mut self, CheckBatch { mut commands, policies, priority }: CheckBatch) {
+        if commands.len() > 1 {
+            self.inner.metrics.count_coalesced(commands.len());
+        }
+        while !commands.is_empty() {
+            // Checks that were answered without the store are counted already, and must not be charged there.
+            for member in commands.remove_if(|member| member.ticket.is_answered()) {
+                self.conclude(&policies, member, Err(StoreFailure::Timeout.into()));
+            }
+            let Some(command) = commands.next_command() else { break };
+            let answer = match self.acquire_permit(&command, priority) {
+                Ok(()) => self.inner.call_with("check", &command, &mut self.permit).await.0,
+                Err(why) => Err(why),
+            };
+            match answer {
+                Ok(reply) => {
+                    let is_admission = matches!(reply, StoreReply::Done { admitted: true, .. });
+                    for (mut member, reply) in commands.handle(&reply) {
+                        if is_admission {
+                            member.ticket.note_derived_reply();
+                        }
+                        self.conclude(&policies, member, Ok(reply));
+                    }
+                }
+                Err(failure) => {
+                    self.inner.note_failure(&failure);
+                    for member in commands.abandon() {
+                        self.conclude(&policies, member, Err(failure.clone()));
+                    }
+                }
+            }
+        }
+        self.refused = commands.was_refused();
+        for (command, member) in commands.rest() {
+            self.requeue(&policies, command, member);
+        }
+    }
+
+    /// Completes one check of a batch. If its window did not fit, it is sent once more.
+    fn conclude(
+        &self,
+        policies: &Arc<PolicySet>,
+        BatchedCheck { ticket, answer }: BatchedCheck,
+        reply: Result<StoreReply, StoreError>,
+    ) {
+        // If the client has gone away, its check is counted all the same.
+        match self.inner.conclude(self.inner.clock.now(), ticket, reply) {
+            (Completion::Decided(decision), failure) => {
+                let _ = answer.send(Ok((decision, failure)));
+            }
+            (Completion::Retry(command, ticket), _) => {
+                self.requeue(policies, command, BatchedCheck { ticket, answer });
+            }
+            (Completion::IdempotencyMismatch, _) => {
+                let _ = answer.send(Err(CheckError::IdempotencyMismatch));
+            }
+        }
+    }
+
+    /// Has a check wait for the next call; one of a further kind runs alone.
+    fn requeue(&self, policies: &Arc<PolicySet>, command: StoreCommand, member: BatchedCheck) {
+        let waits = {
+            let mut groups = self.inner.coalescer.shard(&self.key).lock();
+            groups.entry(self.key).or_default().enqueue(policies, command, member)
+        };
+        if let Err(apart) = waits {
+            let (command, BatchedCheck { ticket, answer }) = *apart;
+            let inner = Arc::clone(&self.inner);
+            tokio::spawn(async move {
+                let _ = answer.send(inner.run_if_admitted("check", command, ticket, None).await);
+            });
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The path of a check through a node: plan, one step of the store, complete.
+
+use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
+
+use tidegate_core::{
+    check::{CheckLimits, CheckOptions, CheckSubject, CheckTicket, EarlyAnswer, Purpose},
+    engine::{CheckPlan, Completion, StoreResult},
+    ids::Secret,
+    store::{StoreCommand, StoreReply, can_coalesce},
+    store_guard::StoreFailure,
+    time::MonoTime,
+};
+use tidegate_store::{Permit, Store, StoreError};
+use tokio::time::{self, Instant};
+use tracing::error;
+
+use super::{
+    Limiter, LimiterDecision, LimiterInner,
+    coalesce::{self, CoalesceRole},
+    span,
+    uncancellable::Uncancellable,
+    without_limits,
+};
+use crate::{service::CheckError, telemetry::TraceSpan};
+
+/// How long a client waits for a store's reply that is being evaluated when its deadline passes.
+const EVALUATION_MAX: Duration = Duration::from_millis(1);
+
+/// The permit that a check of a batch has waited for, or why it got none. Other checks have `Ok(None)`, and request
+/// their permits when they are planned.
+pub(super) type EarlyPermit = Result<Option<Permit>, StoreError>;
+
+/// A check to decide.
+#[derive(Clone, Copy)]
+pub(super) struct PendingCheck<'a> {
+    /// When the check arrived.
+    pub(super) now: MonoTime,
+    pub(super) subjects: &'a [CheckSubject<'a>],
+    pub(super) purpose: Purpose,
+    pub(super) options: &'a CheckOptions<'a>,
+    pub(super) span: Option<&'a TraceSpan>,
+}
+
+/// The label of a check's calls in the metrics of the store.
+pub(super) const fn op_of(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Charge => "check",
+        Purpose::Report => "report",
+        Purpose::Usage => "usage",
+    }
+}
+
+impl Limiter {
+    /// Decides a check within the deadline, whatever the store does.
+    pub(super) async fn decide(
+        &self,
+        check: &PendingCheck<'_>,
+        permit: EarlyPermit,
+        deadline: Duration,
+    ) -> Result<LimiterDecision, CheckError> {
+        match &*self.0.store {
+            Store::Memory(store) => self.decide_in_memory(store, check),
+            // Boxed, since this future is large. Otherwise checks of the memory store would have to copy it too.
+            Store::Redis(_) => Box::pin(self.decide_within(check, permit, deadline)).await,
+        }
+    }
+
+    /// Plans the call to the store, or decides a check that needs or gets none.
+    #[inline]
+    pub(super) fn plan(
+        &self,
+        limits: CheckLimits,
+        secret: &Secret,
+        check: &PendingCheck<'_>,
+    ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, CheckTicket)>, CheckError> {
+        let (inner, PendingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
+        let plan = inner.engine.plan_limits(limits, secret, now, subjects, purpose, options);
+        let decision = match plan {
+            CheckPlan::Send(command, ticket) if self.has_started() => {
+                return Ok(ControlFlow::Continue((command, ticket)));
+            }
+            CheckPlan::Send(command, ticket) => {
+                inner.without_store(ticket, inner.store.why_unreachable(&command))
+            }
+            CheckPlan::Unmatched => {
+                if purpose == Purpose::Charge {
+                    inner.metrics.count_unmatched();
+                }
+                (without_limits(), None)
+            }
+            CheckPlan::Unlimited => (without_limits(), None),
+            CheckPlan::Full(ticket) => inner.without_store(ticket, StoreFailure::Full.into()),
+            CheckPlan::Replayed(decision) => (*decision, None),
+            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
+        };
+        Ok(ControlFlow::Break(decision))
+    }
+
+    /// Decides a check by Redis, or by `on_store_failure` once the deadline has passed.
+    async fn decide_within(
+        &self,
+        check: &PendingCheck<'_>,
+        permit: EarlyPermit,
+        deadline: Duration,
+    ) -> Result<LimiterDecision, CheckError> {
+        let early = EarlyAnswer::default();
+        let deciding = self.decide_by_redis(check, permit, &early);
+        let mut deciding = pin!(deciding);
+        let mut deadline = Instant::now() + deadline;
+        loop {
+            if let Ok(answer) = time::timeout_at(deadline, deciding.as_mut()).await {
+                return answer;
+            }
+            if early.begin() {
+                break;
+            }
+            deadline = Instant::now() + EVALUATION_MAX;
+        }
+        // The call to the store goes on, and completes its own ticket.
+        let why = StoreFailure::Timeout.into();
+        let answer = self.decide_without_reply(check, why, true);
+        if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
+            early.note_refusal();
+        }
+        answer
+    }
+
+    /// Decides a check by `on_store_failure`, with a ticket of its own. `is_early`: the first ticket still waits for the
+    /// store, and counts the check. Otherwise it is lost.
+    fn decide_without_reply(
+        &self,
+        check: &PendingCheck<'_>,
+        why: StoreError,
+        is_early: bool,
+    ) -> Result<LimiterDecision, CheckError> {
+        let (inner, PendingCheck { subjects, purpose, options, .. }) = (&self.0, *check);
+        let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
+        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
+        Ok(match plan? {
+            CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
+            CheckPlan::Full(mut ticket) | CheckPlan::Send(_, mut ticket) => {
+                if is_early {
+                    ticket.give_early_answer();
+                }
+                inner.without_store(ticket, why)
+            }
+            CheckPlan::Replayed(decision) => (*decision, None),
+            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
+        })
+    }
+
+    /// Decides a check by the reply of Redis. Its client may be answered before, through `early`.
+    async fn decide_by_redis(
+        &self,
+        check: &PendingCheck<'_>,
+        permit: EarlyPermit,
+        early: &EarlyAnswer,
+    ) -> Result<LimiterDecision, CheckError> {
+        let (inner, purpose, op) = (&self.0, check.purpose, op_of(check.purpose));
+        let (policies, secret) = (inner.policies.load(), self.secret());
+        let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
+        let (command, mut ticket) = match self.plan(limits, &secret, check)? {
+            ControlFlow::Break(decision) => return Ok(decision),
+            ControlFlow::Continue(call) => call,
+        };
+        // Ends when the store has answered, or when the client is answered without it.
+        let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
+        ticket.allow_early_answer(early.clone());
+        // A check keeps a permit that its own call does not use until it is answered, so that batches stay bounded.
+        let (on_one_server, mut permit) = match (inner.store.access(&command), permit) {
+            (Ok(access), Ok(permit)) => (access.is_some(), permit),
+            (Err(why), _) | (_, Err(why)) => return Ok(inner.without_store(ticket, why)),
+        };
+        let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
+        let role = if coalesces {
+            coalesce::join(inner, &policies, command, ticket)
+        } else {
+            CoalesceRole::Alone(command, ticket)
+        };
+        // A thread has few fast `ArcSwap` guards, so a check that waits must not hold one.
+        drop(policies);
+        // If the request is cancelled, a charge that Redis admits must still be counted.
+        let answered = match role {
+            CoalesceRole::Follower(answer) => answer.await.ok(),
+            CoalesceRole::Alone(command, ticket) => {
+                let (inner, permit) = (Arc::clone(inner), permit.take_if(|_| on_one_server));
+                let call = async move { inner.run_if_admitted(op, command, ticket, permit).await };
+                Uncancellable::new(call).await
+            }
+            CoalesceRole::Leader(mut slot, command, ticket) => {
+                slot.permit = permit;
+                match slot.acquire_permit(&command, ticket.priority()) {
+                    Err(why) => return Ok(inner.without_store(ticket, why)),
+                    Ok(()) => Uncancellable::new(slot.run_one(op, command, ticket)).await,
+                }
+            }
+        };
+        answered.unwrap_or_else(|| {
+            error!("a check failed unexpectedly; it is answered by on_store_failure");
+            let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
+            self.decide_without_reply(check, why, false)
+        })
+    }
+}
+
+impl LimiterInner {
+    /// Runs a check at the store, or answers it without the store if the guard rejects it.
+    pub(super) async fn run_if_admitted(
+        &self,
+        op: &'static str,
+        command: StoreCommand,
+        ticket: CheckTicket,
+        permit: Option<Permit>,
+    ) -> Result<LimiterDecision, CheckError> {
+        match self.store.admit(&command, ticket.priority(), permit) {
+            Ok(mut permit) => self.run_check(op, command, ticket, &mut permit).await,
+            Err(why) => Ok(self.without_store(ticket, why)),
+        }
+    }
+
+    /// Runs a check at the store, and once more if its windows did not fit the store's clock.
+    pub(super) async fn run_check(
+        &self,
+        op: &'static str,
+        mut command: StoreCommand,
+        mut ticket: CheckTicket,
+        permit: &mut Option<Permit>,
+    ) -> Result<LimiterDecision, CheckError> {
+        loop {
+            let (answer, answered_at) = self.call_with(op, &command, permit).await;
+            if let Err(failure) = &answer {
+                self.note_failure(failure);
+                // A check with an idempotency key may be sent again.
+                if !failure.kind.was_not_applied() && ticket.try_resend() {
+                    continue;
+                }
+            }
+            match self.conclude(answered_at, ticket, answer) {
+                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
+                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::IdempotencyMismatch, _) => {
+                    return Err(CheckError::IdempotencyMismatch);
+                }
+            }
+        }
+    }
+
+    /// Completes a check with the store's answer. Also returns the error, if the store has not decided the check.
+    #[inline]
+    pub(super) fn conclude(
+        &self,
+        now: MonoTime,
+        ticket: CheckTicket,
+        answer: Result<StoreReply, StoreError>,
+    ) -> (Completion, Option<StoreError>) {
+        let failure = match &answer {
+            Ok(StoreReply::WrongWindow { .. }) => {
+                Some(StoreError::refused("the clocks of node and store disagree".into()))
+            }
+            Ok(_) => None,
+            Err(failure) => Some(failure.clone()),
+        };
+        let result = answer.map_err(|failure| failure.kind);
+        (self.complete(now, ticket, result), failure)
+    }
+
+    #[inline]
+    fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
+        let completion = self.engine.complete(now, ticket, result);
+        self.wake_tasks();
+        completion
+    }
+
+    pub(super) fn without_store(&self, ticket: CheckTicket, why: StoreError) -> LimiterDecision {
+        self.note_failure(&why);
+        match self.complete(self.clock.now(), ticket, Err(why.kind)) {
+            Completion::Decided(decision) => (decision, Some(why)),
+            Completion::Retry(..) | Completion::IdempotencyMismatch => {
+                unreachable!("only a store says so")
+            }
+        }
+    }
+}

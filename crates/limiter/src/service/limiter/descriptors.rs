@@ -1,0 +1,140 @@
+//! Carries out a call to a domain of Envoy's descriptors: its refunds, its check, and the report of what was refused.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tidegate_core::{
+    check::{
+        CheckOptions, Decision, DescriptorAnswer, DescriptorCall, DescriptorStatus, MatchedLimit,
+        OverrideError, Purpose, uncharged_limits,
+    },
+    engine::CallerRefundResult,
+};
+use tidegate_system::clock;
+use tokio::time::timeout;
+
+use super::{Limiter, decide::PendingCheck, span, without_limits};
+use crate::{service::DescriptorRequest, telemetry::TraceSpan};
+
+impl Limiter {
+    /// See [`RateLimiter::check_descriptors`](crate::service::RateLimiter::check_descriptors).
+    pub(super) async fn decide_descriptors(
+        &self,
+        request: DescriptorRequest<'_>,
+    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
+        let (inner, policies) = (&self.0, self.policies());
+        let Some(domain) = policies.descriptors.domain(request.domain) else {
+            if !policies.policies.is_empty() {
+                return Ok(None);
+            }
+            inner.metrics.count_unmatched();
+            let statuses = vec![DescriptorStatus::NoLimit; request.descriptors.len()];
+            return Ok(Some(DescriptorAnswer { is_over: false, statuses }));
+        };
+        let (settings, secret) = (policies.descriptors.settings(), self.secret());
+        let call = DescriptorCall::new(domain, &secret, request.descriptors)?;
+        if call.charges().is_empty() {
+            inner.metrics.count_unmatched();
+            return Ok(Some(call.answer(&without_limits(), false)));
+        }
+        let (started, deadline) = (inner.clock.now(), request.deadline.min(inner.deadline));
+        let time_left =
+            || deadline.saturating_sub(clock::duration(inner.clock.now().since(started)));
+        let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
+
+        if !call.refunds().is_empty() {
+            let (limiter, refunds) = (self.clone(), call.refunds().to_vec());
+            let refund = tokio::spawn(async move { limiter.refund_matched(&refunds).await });
+            let _late = timeout(deadline / 2, refund).await;
+        }
+        let (charges, time_left) = (call.charges(), time_left());
+        let count_refused = settings.count_refused;
+        let decision = if charges.iter().all(|limit| limit.cost <= 1) {
+            self.check_and_report(charges, count_refused, time_left, span).await
+        } else {
+            // Envoy cancels a call that is slow. A large cost must be counted all the same, so it gets a task.
+            let (limiter, charges) = (self.clone(), charges.to_vec());
+            let task = async move {
+                limiter.check_and_report(&charges, count_refused, time_left, span).await
+            };
+            tokio::spawn(task).await.expect("a check catches the panics of its store call")
+        };
+
+        let mut answer = call.answer(&decision, count_refused);
+        if answer.is_over && settings.shadow {
+            answer.is_over = false;
+            inner.metrics.envoy.count_shadowed_call();
+        }
+        inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
+        inner.metrics.envoy.observe(domain.name(), &call, &answer);
+        Ok(Some(answer))
+    }
+
+    async fn refund_matched(&self, refunds: &[MatchedLimit]) {
+        let inner = &self.0;
+        let (command, ticket) = inner.engine.plan_matched_refund(inner.clock.now(), refunds);
+        if matches!(self.run_refund(command, ticket).await, CallerRefundResult::NoReply) {
+            inner.metrics.envoy.count_lost_refund();
+        }
+    }
+
+    pub(super) async fn check_matched(
+        &self,
+        charges: &[MatchedLimit],
+        deadline: Duration,
+        span: Option<&TraceSpan>,
+    ) -> Decision {
+        let now = self.0.clock.now();
+        let options = CheckOptions { matched: charges, ..CheckOptions::default() };
+        let check =
+            PendingCheck { now, subjects: &[], purpose: Purpose::Charge, options: &options, span };
+        let result = self.decide(&check, Ok(None), deadline).await;
+        if let Some(span) = span {
+            span::describe(span, &self.secret(), &[], &result);
+        }
+        result.expect("matched limits need no policy, and have no idempotency key").0
+    }
+
+    /// Checks, and reports the costs that the check has not charged. The report goes on after the deadline.
+    async fn check_and_report(
+        &self,
+        charges: &[MatchedLimit],
+        count_refused: bool,
+        deadline: Duration,
+        span: Option<TraceSpan>,
+    ) -> Decision {
+        let started = self.0.clock.now();
+        let decision = self.check_matched(charges, deadline, span.as_ref()).await;
+        let uncharged = uncharged_limits(charges, &decision, count_refused);
+        if !uncharged.is_empty() {
+            let limiter = self.clone();
+            let report = tokio::spawn(async move { limiter.report_uncharged(uncharged).await });
+            // The caller's next call should find the cost counted.
+            let spent = clock::duration(self.0.clock.now().since(started));
+            let _late = timeout(deadline.saturating_sub(spent), report).await;
+        }
+        decision
+    }
+
+    /// Reports costs. A report has one cost for all its limits, and most calls have only one.
+    async fn report_uncharged(&self, mut limits: Vec<MatchedLimit>) {
+        let inner = &self.0;
+        limits.sort_by_key(|limit| limit.cost);
+        let reports = limits.chunk_by(|one, next| one.cost == next.cost).map(|same| {
+            self.run_update(
+                "report",
+                inner.engine.report_matched(inner.clock.now(), same, same[0].cost),
+            )
+        });
+        let lost = join_all(reports).await.into_iter().filter(Result::is_err).count();
+        inner.metrics.envoy.count_lost_reports(lost as u64);
+
+        // The report may have used up this region's rights. Only a check requests more, and Envoy does not retry one
+        // that is refused meanwhile.
+        limits.retain(|limit| limit.cost > 1 && limit.policy.limit(0).consistency.has_rights());
+        if !limits.is_empty() {
+            limits.iter_mut().for_each(|limit| limit.cost = 0);
+            self.check_matched(&limits, inner.deadline, None).await;
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Checks and batches on the memory store, which answers at once.
+
+use std::{ops::ControlFlow, slice};
+
+use tidegate_core::{
+    PrefetchStep,
+    check::{CheckLimits, Decision, Purpose},
+    engine::Completion,
+    ids::Secret,
+};
+use tidegate_store::MemoryStore;
+use tidegate_system::clock;
+use tokio::task::yield_now;
+
+use super::{
+    Limiter, LimiterDecision,
+    decide::{PendingCheck, op_of},
+    span,
+};
+use crate::service::{CheckError, CheckRequest, batch::TURN};
+
+/// Checks of a batch that are prefetched together (group prefetching). It divides [`TURN`].
+const GROUP: usize = 16;
+
+impl Limiter {
+    /// Decides one check.
+    pub(super) fn decide_in_memory(
+        &self,
+        store: &MemoryStore,
+        check: &PendingCheck<'_>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let (policies, secret) = (self.0.policies.load(), self.secret());
+        let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
+        // The record loads while the command is planned.
+        store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
+        self.decide_limits(store, limits, &secret, check)
+    }
+
+    /// Decides the checks of a batch in order. `limits` are those of each request.
+    pub(super) async fn check_batch_in_memory(
+        &self,
+        store: &MemoryStore,
+        secret: &Secret,
+        requests: &[CheckRequest<'_>],
+        limits: Vec<CheckLimits>,
+    ) -> Vec<Result<Decision, CheckError>> {
+        let inner = &self.0;
+        let (mut limits, mut results) = (limits.into_iter(), Vec::with_capacity(requests.len()));
+        for group in requests.chunks(GROUP) {
+            if !results.is_empty() && results.len().is_multiple_of(TURN) {
+                yield_now().await;
+            }
+            let mut now = inner.clock.now();
+            let of_group = &limits.as_slice()[..group.len()];
+            for step in [PrefetchStep::Index, PrefetchStep::Entry] {
+                store.prefetch(of_group, step);
+            }
+            for (request, limits) in group.iter().zip(&mut limits) {
+                let span = request.begin_span();
+                let check = PendingCheck {
+                    now,
+                    subjects: &request.subjects(),
+                    purpose: Purpose::Charge,
+                    options: &self.options_of(request),
+                    span: span.as_ref(),
+                };
+                let result = self.decide_limits(store, limits, secret, &check);
+                // One reading of the clock ends this check, and begins the next.
+                now = inner.clock.now();
+                self.observe(request, &check, &result, now);
+                results.push(result.map(|(decision, _)| decision));
+            }
+        }
+        results
+    }
+
+    /// Plans a check, applies its command, and completes it.
+    fn decide_limits(
+        &self,
+        store: &MemoryStore,
+        limits: CheckLimits,
+        secret: &Secret,
+        check: &PendingCheck<'_>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let inner = &self.0;
+        let (mut command, mut ticket) = match self.plan(limits, secret, check)? {
+            ControlFlow::Break(decision) => return Ok(decision),
+            ControlFlow::Continue(call) => call,
+        };
+        let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
+        loop {
+            let answer = store.apply(&command);
+            // The measured time includes planning, which saves one reading of the clock.
+            let answered_at = inner.clock.now();
+            let took = clock::duration(answered_at.since(check.now));
+            inner.metrics.store_answered(op_of(check.purpose), took);
+            if let Err(failure) = &answer {
+                inner.note_failure(failure);
+            }
+            match inner.conclude(answered_at, ticket, answer) {
+                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
+                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::IdempotencyMismatch, _) => {
+                    return Err(CheckError::IdempotencyMismatch);
+                }
+            }
+        }
+    }
+}

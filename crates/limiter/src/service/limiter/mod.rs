@@ -1,0 +1,520 @@
+//! The limiter of a node. It connects the engine with the store: `decide` has the path of a check.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tidegate_core::{
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorAnswer, OverrideError,
+        Purpose, Reservation, ReservationTerms, WaitingRoom,
+    },
+    engine::{Engine, UpdateAnswer},
+    ids::{Caller, Secret},
+    policy::{Attributes, CheckBudget, PolicySet},
+    store::{StoreCommand, StoreReply},
+    store_guard::{CallPriority, StoreFailure},
+    time::{Micros, MonoTime},
+};
+use tidegate_store::{Permit, Store, StoreError, ThrottledLog};
+use tidegate_system::{
+    clock::{self, SystemClock},
+    guard::Mutexes,
+};
+use tokio::sync::Notify;
+
+use super::{
+    BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
+    RefundRequest, ReportRequest, SettleError, SettleRequest, UsageError, batch,
+    bounds::RESERVE_MILLIS, recent::RecentChecks,
+};
+use crate::telemetry::Metrics;
+
+use canary::CanaryComparison;
+use coalesce::CheckCoalescer;
+use decide::{EarlyPermit, PendingCheck};
+
+pub use canary::CanaryCounts;
+
+mod canary;
+mod coalesce;
+mod decide;
+mod descriptors;
+mod in_memory;
+mod span;
+#[cfg(test)]
+mod tests;
+mod uncancellable;
+mod updates;
+mod wait;
+mod webhook;
+
+/// Settings of a limiter.
+#[derive(Debug, Clone, Copy)]
+pub struct LimiterSettings {
+    /// The first secret that callers are hashed with.
+    pub secret: Secret,
+    /// How long idempotency keys are remembered.
+    pub remember: Micros,
+    /// How long a check waits for the store. Then `on_store_failure` answers it.
+    pub deadline: Duration,
+}
+
+/// Decides checks; clones share everything.
+#[derive(Clone)]
+pub struct Limiter(Arc<LimiterInner>);
+
+/// A decision, and the store's error if the store has not made it.
+type LimiterDecision = (Decision, Option<StoreError>);
+
+struct LimiterInner {
+    engine: Arc<Engine<Mutexes>>,
+    store: Arc<Store>,
+    failure_log: ThrottledLog,
+    policies: ArcSwap<PolicySet>,
+    secret: ArcSwap<Secret>,
+    metrics: Arc<Metrics>,
+    clock: SystemClock,
+    /// How long idempotency keys are remembered.
+    remember: Micros,
+    /// How long a check waits for the store.
+    deadline: Duration,
+    recent: RecentChecks,
+    canary: CanaryComparison,
+    /// Coalesces checks of the same records (single-flight).
+    coalescer: CheckCoalescer,
+    waiting: Mutex<WaitingRoom>,
+    /// Until the start is over, checks are answered by `on_store_failure`.
+    started: AtomicBool,
+    /// Wakes the task that sends frames, when peers should receive a check's result at once.
+    frames_requested: Notify,
+    /// Wakes the task that calls the store in the background, when a frame or a reply has brought work for it.
+    store_calls_requested: Notify,
+}
+
+impl Limiter {
+    /// A limiter without background tasks, for trials. It needs a call of [`start`](Self::start). Services use
+    /// [`builder`](Self::builder).
+    pub fn new(
+        engine: Arc<Engine<Mutexes>>,
+        store: Arc<Store>,
+        policies: Arc<PolicySet>,
+        settings: LimiterSettings,
+        metrics: Arc<Metrics>,
+        clock: SystemClock,
+    ) -> Self {
+        metrics.policies_in_force(&policies);
+        Self(Arc::new(LimiterInner {
+            engine,
+            store,
+            failure_log: ThrottledLog::default(),
+            canary: CanaryComparison::new(&policies),
+            policies: ArcSwap::new(policies),
+            secret: ArcSwap::from_pointee(settings.secret),
+            metrics,
+            clock,
+            remember: settings.remember,
+            deadline: settings.deadline,
+            recent: RecentChecks::default(),
+            coalescer: CheckCoalescer::default(),
+            waiting: Mutex::default(),
+            started: AtomicBool::new(false),
+            frames_requested: Notify::new(),
+            store_calls_requested: Notify::new(),
+        }))
+    }
+
+    /// Its engine.
+    pub fn engine(&self) -> &Arc<Engine<Mutexes>> {
+        &self.0.engine
+    }
+
+    /// Its region's store.
+    pub fn store(&self) -> &Arc<Store> {
+        &self.0.store
+    }
+
+    /// What it counts about its work.
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.0.metrics
+    }
+
+    /// Its clock.
+    pub fn clock(&self) -> SystemClock {
+        self.0.clock
+    }
+
+    /// Sends checks to the store from now on.
+    pub fn start(&self) {
+        self.0.started.store(true, Ordering::Release);
+        self.wake_store_calls();
+    }
+
+    /// Whether checks go to the store.
+    pub fn has_started(&self) -> bool {
+        self.0.started.load(Ordering::Acquire)
+    }
+
+    /// Completes when peers should receive a check's result at once.
+    pub(crate) async fn frames_requested(&self) {
+        self.0.frames_requested.notified().await;
+    }
+
+    /// Requests that frames are sent to peers at once.
+    pub(crate) fn wake_frames(&self) {
+        self.0.frames_requested.notify_one();
+    }
+
+    /// Completes when a background call to the store is due at once.
+    pub(crate) async fn store_calls_requested(&self) {
+        self.0.store_calls_requested.notified().await;
+    }
+
+    /// Requests that the background calls to the store that are due are made at once.
+    pub(crate) fn wake_store_calls(&self) {
+        self.0.store_calls_requested.notify_one();
+    }
+
+    /// The policies in force.
+    pub fn policies(&self) -> Arc<PolicySet> {
+        self.0.policies.load_full()
+    }
+
+    /// Why the store has refused a call within the last minute, if it has.
+    pub fn recent_store_refusal(&self) -> Option<StoreError> {
+        self.0.failure_log.recent_refusal(self.0.clock.now())
+    }
+
+    /// Puts other policies in force, for every check that begins from now on.
+    pub(crate) fn set_policies(&self, policies: Arc<PolicySet>) {
+        self.0.metrics.policies_in_force(&policies);
+        self.0.canary.follow(&policies);
+        self.0.policies.store(policies);
+    }
+
+    /// The memory of the recent checks, in bytes.
+    pub(crate) fn recent_checks_bytes(&self) -> usize {
+        self.0.recent.memory_bytes()
+    }
+
+    /// The recent checks of all callers that this node remembers.
+    pub fn all_recent_checks(&self) -> Vec<RecentCheck> {
+        self.0.recent.all()
+    }
+
+    /// The secret that callers are hashed with.
+    pub fn secret(&self) -> Secret {
+        **self.0.secret.load()
+    }
+
+    /// Hashes callers with this secret from now on.
+    pub(crate) fn set_secret(&self, secret: Secret) {
+        self.0.secret.store(Arc::new(secret));
+    }
+
+    /// Reads the store's clock, and returns whether it answered. Where checks are rare, the last reading grows old.
+    pub async fn read_clock(&self) -> bool {
+        let inner = &self.0;
+        let sent_at = inner.clock.now();
+        let Ok(reading) = inner.store.read_clock().await else { return false };
+        inner.engine.handle_store_clock(sent_at, inner.clock.now(), reading);
+        true
+    }
+
+    /// Runs a background command, under the same guard as checks.
+    pub(crate) async fn run_upkeep(
+        &self,
+        op: &'static str,
+        command: &StoreCommand,
+    ) -> Result<StoreReply, StoreError> {
+        self.0.call(op, CallPriority::Background, command).await
+    }
+
+    /// Decides a check, and records the result. A check of a batch has a `turn`: its permit, and the part of its
+    /// deadline that it has waited for that.
+    async fn check_with(
+        &self,
+        request: CheckRequest<'_>,
+        turn: Option<(EarlyPermit, Duration)>,
+    ) -> Result<Decision, CheckError> {
+        let inner = &self.0;
+        let span = request.begin_span();
+        let is_in_batch = turn.is_some();
+        let (permit, waited) = turn.unwrap_or((Ok(None), Duration::ZERO));
+        let mut check = PendingCheck {
+            now: inner.clock.now(),
+            subjects: &request.subjects(),
+            purpose: Purpose::Charge,
+            options: &self.options_of(&request),
+            span: span.as_ref(),
+        };
+        let deadline = self.deadline_of(&request).saturating_sub(waited);
+        let result = match self.decide(&check, permit, deadline).await {
+            // A batch has one answer, so one check's wait would hold up all others.
+            Ok(refusal) if refusal.0.may_wait() && !is_in_batch => {
+                Box::pin(self.wait_for_units(&mut check, refusal, request.deadline)).await
+            }
+            result => result,
+        };
+        self.observe(&request, &check, &result, inner.clock.now());
+        result.map(|(decision, _)| decision)
+    }
+
+    /// Decides a check of a batch when the store has room for it (backpressure). It waits before it is planned, since a
+    /// command expires. After one check of a batch has waited in vain, the others do not wait.
+    async fn check_in_turn(
+        &self,
+        request: CheckRequest<'_>,
+        caller: Option<Caller>,
+        has_waited_in_vain: &AtomicBool,
+    ) -> Result<Decision, CheckError> {
+        let (inner, began) = (&self.0, self.0.clock.now());
+        // The rest of the deadline is for the call.
+        let patience = self.deadline_of(&request) * 2 / 3;
+        let may_wait = !has_waited_in_vain.load(Ordering::Relaxed);
+        let within = if may_wait { patience } else { Duration::ZERO };
+        let permit = inner.store.admit_in_turn(caller, within).await;
+        if permit.as_ref().is_err_and(|why| why.kind == StoreFailure::Overload) {
+            has_waited_in_vain.store(true, Ordering::Relaxed);
+        }
+        let waited = clock::duration(inner.clock.now().since(began)).min(patience);
+        self.check_with(request, Some((permit, waited))).await
+    }
+
+    fn deadline_of(&self, request: &CheckRequest<'_>) -> Duration {
+        request.deadline.map_or(self.0.deadline, |own| own.min(self.0.deadline))
+    }
+
+    /// The options of a request, as the engine takes them.
+    #[inline]
+    fn options_of<'a>(&self, request: &CheckRequest<'a>) -> CheckOptions<'a> {
+        let reserve = request.reserve.map(|lasts| ReservationTerms {
+            id: self.0.engine.hold_id(),
+            // A token has no room for a longer time.
+            lasts: clock::span(lasts.min(Duration::from_millis(*RESERVE_MILLIS.end()))),
+            charge_on_expiry: request.charge_on_expiry,
+        });
+        let idempotency_key = request.idempotency_key.map(|key| (key, self.0.remember));
+        CheckOptions { idempotency_key, reserve, limits: request.limits, matched: &[] }
+    }
+
+    /// Records the result of a check in its span, the metrics, the recent checks and the canary.
+    fn observe(
+        &self,
+        request: &CheckRequest<'_>,
+        check: &PendingCheck<'_>,
+        result: &Result<LimiterDecision, CheckError>,
+        ended: MonoTime,
+    ) {
+        let inner = &self.0;
+        if let Some(span) = check.span {
+            span::describe(span, &self.secret(), request.attributes, result);
+        }
+        let Ok((decision, _)) = result else { return };
+        inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
+        let is_plain = request.further.is_empty() && request.limits.is_empty();
+        inner.recent.note(decision, is_plain.then_some(request.attributes), clock::unix_time);
+        if inner.canary.is_on() && request.limits.is_empty() {
+            self.compare_with_old(check.subjects, decision);
+        }
+    }
+}
+
+impl LimiterInner {
+    /// Wakes the background tasks for which the store's last reply has brought work.
+    #[inline]
+    fn wake_tasks(&self) {
+        if self.engine.is_urgent() {
+            self.frames_requested.notify_one();
+        }
+        if self.engine.wants_store() {
+            self.store_calls_requested.notify_one();
+        }
+    }
+
+    /// Runs a command at the store, if the guard admits it.
+    async fn call(
+        &self,
+        op: &'static str,
+        priority: CallPriority,
+        command: &StoreCommand,
+    ) -> Result<StoreReply, StoreError> {
+        let answer = match self.store.admit(command, priority, None) {
+            Ok(mut permit) => self.call_with(op, command, &mut permit).await.0,
+            Err(why) => Err(why),
+        };
+        if let Err(failure) = &answer {
+            self.note_failure(failure);
+        }
+        answer
+    }
+
+    /// Runs a command at the store, and also returns when it was answered.
+    async fn call_with(
+        &self,
+        op: &'static str,
+        command: &StoreCommand,
+        permit: &mut Option<Permit>,
+    ) -> (Result<StoreReply, StoreError>, MonoTime) {
+        let sent_at = self.clock.now();
+        let answer = self.store.apply(command).await;
+        let answered_at = self.clock.now();
+        let took = answered_at.since(sent_at);
+        self.metrics.store_answered(op, clock::duration(took));
+        if let Some(permit) = permit {
+            permit.note(took, &answer);
+        }
+        (answer, answered_at)
+    }
+
+    fn note_failure(&self, failure: &StoreError) {
+        self.metrics.store_failed(failure.kind);
+        self.failure_log.note(self.clock.now(), failure);
+    }
+}
+
+/// No limit applies: the request passes.
+fn without_limits() -> Decision {
+    Decision {
+        allowed: true,
+        reason: None,
+        shadow: false,
+        degraded: false,
+        binding: None,
+        limits: Vec::new(),
+        reservation: None,
+    }
+}
+
+/// The limits of each check of a batch and the steps of matching it, or the errors of all checks that cannot be planned.
+async fn limits_of_batch(
+    policies: &PolicySet,
+    secret: &Secret,
+    requests: &[CheckRequest<'_>],
+) -> Result<(Vec<CheckLimits>, Vec<u64>), BatchError> {
+    let mut steps = Vec::with_capacity(requests.len());
+    let (mut all_limits, mut failed) = (Vec::with_capacity(requests.len()), Vec::new());
+    for (index, request) in requests.iter().enumerate() {
+        if request.idempotency_key.is_some() {
+            failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
+            continue;
+        }
+        let options = CheckOptions { limits: request.limits, ..CheckOptions::default() };
+        let mut budget = CheckBudget::default();
+        match CheckLimits::find_within(policies, secret, &request.subjects(), &options, &mut budget)
+        {
+            Ok(limits) => all_limits.push(limits),
+            Err(error) => failed.push(FailedCheck { index, error: error.into() }),
+        }
+        steps.push(budget.steps_taken());
+        batch::yield_for_steps(budget.steps_taken()).await;
+    }
+    if failed.is_empty() { Ok((all_limits, steps)) } else { Err(BatchError { failed }) }
+}
+
+impl RateLimiter for Limiter {
+    fn policies(&self) -> Arc<PolicySet> {
+        Self::policies(self)
+    }
+
+    fn check(
+        &self,
+        request: CheckRequest<'_>,
+    ) -> impl Future<Output = Result<Decision, CheckError>> + Send {
+        self.check_with(request, None)
+    }
+
+    async fn check_batch(
+        &self,
+        requests: &[CheckRequest<'_>],
+    ) -> Result<Vec<Decision>, BatchError> {
+        let secret = self.secret();
+        let (limits, steps) = limits_of_batch(&self.policies(), &secret, requests).await?;
+        let results = if let Store::Memory(store) = &*self.0.store {
+            self.check_batch_in_memory(store, &secret, requests, limits).await
+        } else {
+            let callers = |index: usize| limits[index].keys().map(|key| key.caller).collect();
+            let has_waited_in_vain = &AtomicBool::new(false);
+            let check = |index: usize| {
+                let caller = limits[index].keys().next().map(|key| key.caller);
+                let (request, steps) = (requests[index], steps[index]);
+                async move {
+                    // The check is matched again.
+                    batch::yield_for_steps(steps).await;
+                    self.check_in_turn(request, caller, has_waited_in_vain).await
+                }
+            };
+            batch::run_in_order(requests.len(), callers, check).await
+        };
+        let mut decisions = Vec::with_capacity(requests.len());
+        for (index, result) in results.into_iter().enumerate() {
+            match result {
+                Ok(decision) => decisions.push(decision),
+                Err(error) => {
+                    return Err(BatchError { failed: vec![FailedCheck { index, error }] });
+                }
+            }
+        }
+        Ok(decisions)
+    }
+
+    async fn check_descriptors(
+        &self,
+        request: DescriptorRequest<'_>,
+    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
+        self.decide_descriptors(request).await
+    }
+
+    fn reservation_token(&self, reservation: &Reservation) -> String {
+        reservation.to_token(&self.secret())
+    }
+
+    async fn report(&self, request: ReportRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+        self.charge_report(request).await
+    }
+
+    async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+        self.settle_reservation(request).await
+    }
+
+    async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
+        self.refund_caller(request).await
+    }
+
+    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
+        self.0.recent.of(caller)
+    }
+
+    async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
+        let options = CheckOptions::default();
+        let (now, subjects) = (self.0.clock.now(), [CheckSubject { attributes, cost: 1 }]);
+        let check = PendingCheck {
+            now,
+            subjects: &subjects,
+            purpose: Purpose::Usage,
+            options: &options,
+            span: None,
+        };
+        let reading = self.decide(&check, Ok(None), self.0.deadline);
+        let (decision, failure) = reading.await.map_err(|error| match error {
+            CheckError::Plan(error) => error,
+            CheckError::IdempotencyMismatch | CheckError::IdempotencyKeyInBatch => {
+                unreachable!("it has no idempotency key")
+            }
+        })?;
+        match failure.filter(|_| decision.degraded) {
+            None => Ok(decision),
+            Some(failure) => {
+                self.0.failure_log.note_usage_failure(self.0.clock.now(), &failure);
+                let store = self.0.store.kind();
+                Err(UsageError::StoreUnavailable { store, why: failure.kind.summary() })
+            }
+        }
+    }
+}

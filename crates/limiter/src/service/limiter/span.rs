@@ -1,0 +1,65 @@
+//! What the spans of a check say. They never contain a client's text.
+
+use tidegate_core::{
+    check::{Decision, Reason},
+    ids::{CallerHasher, Secret},
+    policy::{Attributes, OnStoreFailure, attribute},
+};
+use tidegate_store::Store;
+
+use super::LimiterDecision;
+use crate::{service::CheckError, telemetry::TraceSpan};
+
+/// Begins the span of a check's call to the store. It includes the wait for a call that checks share.
+pub(super) fn of_store(check: &TraceSpan, store: &Store) -> Option<TraceSpan> {
+    let span = check.begin("rate_limit.store")?;
+    span.set("store.kind", store.kind());
+    Some(span)
+}
+
+/// Adds the result of a check to its span.
+pub(super) fn describe(
+    span: &TraceSpan,
+    secret: &Secret,
+    attributes: &Attributes<'_>,
+    result: &Result<LimiterDecision, CheckError>,
+) {
+    if let Some(tenant) = attribute(attributes, "tenant") {
+        let fingerprint = CallerHasher::new(secret).part("tenant.id").part(tenant).finish();
+        span.set("tenant.id", format!("{:016x}", fingerprint.0[0]));
+    }
+    let status = match result {
+        Ok((decision, _)) => status(decision),
+        Err(_) => "error",
+    };
+    span.set("rate_limit.status", status);
+    if status == "error" {
+        span.fail();
+    }
+    let Ok((decision, failure)) = result else { return };
+    if let Some(failure) = failure {
+        span.set("error.type", failure.kind.name());
+    }
+    if let Some(verdict) = decision.binding.and_then(|binding| decision.limits.get(binding)) {
+        span.set("rate_limit.policy", &*verdict.policy.name);
+        span.set("rate_limit.limit", &*verdict.limit().name);
+        span.set("algorithm.type", verdict.limit().algorithm.as_str());
+    }
+}
+
+/// The result of a check, in the words of the metric `rate_limit_requests_total`.
+fn status(decision: &Decision) -> &'static str {
+    let has_failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
+    // `degrade` compares with the known counts. The other modes answer without them.
+    let is_weighed = |binding: usize| {
+        decision.limits[binding].policy.on_store_failure == OnStoreFailure::Degrade
+    };
+    if has_failed && !decision.binding.is_some_and(is_weighed) {
+        return "error";
+    }
+    match (decision.allowed, decision.shadow) {
+        (true, false) => "allowed",
+        (true, true) => "shadow_refused",
+        (false, _) => "refused",
+    }
+}

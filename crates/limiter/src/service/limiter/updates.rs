@@ -1,0 +1,145 @@
+//! Changes of counts after the fact: reports, settlements and refunds.
+
+use tidegate_core::{
+    check::{CheckLimits, CheckOptions, CheckSubject, Reservation},
+    engine::{CallerRefundResult, CallerRefundTicket, StoreResult, UpdateAnswer, UpdateStep},
+    store::StoreCommand,
+    store_guard::{CallPriority, StoreFailure},
+};
+use tidegate_store::StoreError;
+
+use super::Limiter;
+use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest, bounds::COST_MAX};
+
+impl Limiter {
+    /// See [`RateLimiter::report`](crate::service::RateLimiter::report).
+    pub(super) async fn charge_report(
+        &self,
+        request: ReportRequest<'_>,
+    ) -> Result<UpdateAnswer, SettleError> {
+        let (inner, ReportRequest { attributes, cost, limits, idempotency_key }) =
+            (&self.0, request);
+        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
+        let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
+        let subject = CheckSubject { attributes, cost };
+        let first = inner.engine.report(
+            &self.policies(),
+            &self.secret(),
+            inner.clock.now(),
+            subject,
+            &options,
+        )?;
+        self.run_update("report", first).await
+    }
+
+    /// See [`RateLimiter::settle`](crate::service::RateLimiter::settle).
+    pub(super) async fn settle_reservation(
+        &self,
+        request: SettleRequest<'_>,
+    ) -> Result<UpdateAnswer, SettleError> {
+        let (inner, SettleRequest { token, mut actual, is_final, is_gateway }) = (&self.0, request);
+        let reservation =
+            Reservation::from_token(token, &self.secret()).ok_or(SettleError::NotFound)?;
+        let policies = self.policies();
+        if !is_gateway && actual > reservation.cost() {
+            // The excess is a report, and only gateways may report any amount.
+            actual = actual.min(reservation.settlement_max(&policies));
+        }
+        let first =
+            inner.engine.settle(&policies, inner.clock.now(), reservation, actual, is_final);
+        self.run_update("settle", first).await
+    }
+
+    /// See [`RateLimiter::refund`](crate::service::RateLimiter::refund).
+    pub(super) async fn refund_caller(
+        &self,
+        request: RefundRequest<'_>,
+    ) -> Result<u64, SettleError> {
+        let RefundRequest { attributes, cost, window, idempotency_key } = request;
+        let inner = &self.0;
+        let (policies, secret) = (self.policies(), self.secret());
+        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
+        // The largest amount would reset the caller.
+        let subject = CheckSubject { attributes, cost: cost.min(COST_MAX - 1) };
+        let now = inner.clock.now();
+        // A refund has the bounds of a check.
+        CheckLimits::find(&policies, &secret, &[subject], &CheckOptions::default())?;
+        let planned = inner.engine.plan_caller_refund(
+            &policies,
+            &secret,
+            now,
+            &subject,
+            window,
+            idempotency_key,
+        );
+        let (command, ticket) = planned.ok_or(SettleError::NotFound)?;
+        match self.run_refund(command, ticket).await {
+            CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
+            CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
+            CallerRefundResult::Charged(charged) => Ok(charged + (cost - subject.cost)),
+            CallerRefundResult::Unknown => Err(SettleError::NotFound),
+            CallerRefundResult::IdempotencyMismatch => Err(SettleError::IdempotencyMismatch),
+        }
+    }
+
+    /// Runs a command, and sends it once more if it has an idempotency key and its result is unknown.
+    async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> StoreResult {
+        if !self.has_started() {
+            return Err(StoreFailure::Unreachable);
+        }
+        let mut answer = self.0.call(op, CallPriority::FailsClosed, command).await;
+        let may_be_done = |failure: &StoreError| !failure.kind.was_not_applied();
+        if command.once.is_some() && answer.as_ref().is_err_and(may_be_done) {
+            answer = self.0.call(op, CallPriority::FailsClosed, command).await;
+        }
+        answer.map_err(|failure| failure.kind)
+    }
+
+    /// Runs a refund. A task owns its ticket.
+    pub(super) async fn run_refund(
+        &self,
+        command: StoreCommand,
+        ticket: CallerRefundTicket,
+    ) -> CallerRefundResult {
+        let limiter = self.clone();
+        let task = tokio::spawn(async move {
+            let outcome = limiter.run_idempotent("refund", &command).await;
+            let inner = &limiter.0;
+            let result = inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome);
+            inner.wake_tasks();
+            result
+        });
+        task.await.unwrap_or(CallerRefundResult::NoReply)
+    }
+
+    /// Runs a report or a settlement until it is written or queued.
+    pub(super) async fn run_update(
+        &self,
+        op: &'static str,
+        mut step: UpdateStep,
+    ) -> Result<UpdateAnswer, SettleError> {
+        let limiter = self.clone();
+        // The task owns the ticket.
+        let task = tokio::spawn(async move {
+            let inner = &limiter.0;
+            loop {
+                let (command, ticket) = match step {
+                    UpdateStep::Send(command, ticket) => (command, ticket),
+                    UpdateStep::Done(answer) => return Ok(*answer?),
+                };
+                let result = if limiter.has_started() {
+                    // An update that is shed is queued.
+                    inner
+                        .call(op, CallPriority::FailsOpen, &command)
+                        .await
+                        .map_err(|failure| failure.kind)
+                } else {
+                    Err(StoreFailure::Unreachable)
+                };
+                step = inner.engine.handle_update(inner.clock.now(), ticket, &result);
+                inner.wake_tasks();
+            }
+        });
+        task.await.unwrap_or(Err(SettleError::StoreUnavailable))
+    }
+}

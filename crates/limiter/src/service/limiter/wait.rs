@@ -1,0 +1,64 @@
+//! Lets a check wait for units from another region, if its limit has a `wait`.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tidegate_core::check::{WAIT_MAX, Waiter, WaitingRoom};
+use tidegate_system::clock;
+use tokio::time::sleep;
+
+use super::{Limiter, LimiterDecision, decide::PendingCheck};
+use crate::service::CheckError;
+
+/// With less time for its last decision, a check might end as if the store had failed.
+const FOR_STORE_MIN: Duration = Duration::from_millis(10);
+
+/// A place in the waiting room. A request that is cancelled frees it too.
+struct WaitingPlace<'a> {
+    room: &'a Mutex<WaitingRoom>,
+    waiter: Option<Waiter>,
+}
+
+impl Drop for WaitingPlace<'_> {
+    fn drop(&mut self) {
+        if let Some(waiter) = self.waiter.take() {
+            self.room.lock().leave(waiter);
+        }
+    }
+}
+
+impl Limiter {
+    /// Decides a refused check again until it passes, or may wait no longer. `deadline` is its client's, if known.
+    /// `check.now` becomes the start of the last decision, so that the node's latency does not include the wait.
+    pub(super) async fn wait_for_units(
+        &self,
+        check: &mut PendingCheck<'_>,
+        refusal: LimiterDecision,
+        deadline: Option<Duration>,
+    ) -> Result<LimiterDecision, CheckError> {
+        let (inner, now) = (&self.0, self.0.clock.now());
+        let left = deadline.map(|all| all.saturating_sub(clock::duration(now.since(check.now))));
+        // The last decision needs time too.
+        let for_store = left.map_or(inner.deadline, |left| inner.deadline.min(left / 4));
+        if for_store < FOR_STORE_MIN.min(inner.deadline) {
+            return Ok(refusal);
+        }
+        let within = left.map_or(WAIT_MAX, |left| clock::span(left.saturating_sub(for_store)));
+        let Some((waiter, mut pause)) = inner.waiting.lock().enter(&refusal.0, now, within) else {
+            return Ok(refusal);
+        };
+        let place = WaitingPlace { room: &inner.waiting, waiter: Some(waiter) };
+        loop {
+            sleep(clock::duration(pause)).await;
+            check.now = inner.clock.now();
+            let answer = self.decide(check, Ok(None), for_store).await?;
+            let now = inner.clock.now();
+            let Some(next) = place.waiter.as_ref().and_then(|waiter| waiter.pause(&answer.0, now))
+            else {
+                inner.metrics.count_waited(answer.0.allowed);
+                return Ok(answer);
+            };
+            pause = next;
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Runs a limiter's background tasks, notices when one fails, and stops them in order.
+
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    background::{
+        advertise, clocks, departed, heal, invariants, mismatch, policy_drift, regions,
+        replication::ReplicationDriver, resets, rights, round_trip::LateMeasurement, start,
+        store_calls,
+    },
+    control::LimiterControl,
+    error::LimiterError,
+};
+
+/// The background tasks of a limiter. If this is dropped, they run until the runtime ends.
+#[must_use = "without `stop`, other regions may miss the last counts"]
+pub struct LimiterTasks {
+    control: Arc<LimiterControl>,
+    /// They stop first, since their last calls to the store cause changes for other regions.
+    store: TaskGroup,
+    replication: TaskGroup,
+}
+
+/// Tasks that stop together.
+struct TaskGroup {
+    /// What they do, for errors.
+    name: &'static str,
+    tasks: JoinSet<Result<(), String>>,
+    stop: CancellationToken,
+}
+
+impl TaskGroup {
+    fn new(name: &'static str) -> Self {
+        Self { name, tasks: JoinSet::new(), stop: CancellationToken::new() }
+    }
+
+    /// The panic itself is logged already.
+    fn panicked(&self) -> String {
+        format!("{} panicked: this is a bug", self.name)
+    }
+
+    /// Why a task has ended before the stop.
+    async fn failure(&mut self) -> String {
+        match self.tasks.join_next().await {
+            Some(Ok(Err(why))) => why,
+            Some(Err(_)) => self.panicked(),
+            Some(Ok(Ok(()))) | None => format!("{} ended", self.name),
+        }
+    }
+
+    async fn stop(&mut self) -> Result<(), String> {
+        self.stop.cancel();
+        let mut result = Ok(());
+        while let Some(ended) = self.tasks.join_next().await {
+            result = result.and(ended.unwrap_or_else(|_| Err(self.panicked())));
+        }
+        result
+    }
+}
+
+/// A limiter without its tasks would still answer, and exceed its limits unnoticed.
+impl Drop for TaskGroup {
+    fn drop(&mut self) {
+        self.tasks.detach_all();
+    }
+}
+
+impl LimiterTasks {
+    pub(crate) fn spawn(
+        control: Arc<LimiterControl>,
+        driver: ReplicationDriver,
+        late_measurement: Option<LateMeasurement>,
+    ) -> Self {
+        let mut store = TaskGroup::new("maintenance of the store");
+        let mut replication = TaskGroup::new("replication with peers");
+        let (shared, stop) = (Arc::clone(&control), store.stop.clone());
+        store.tasks.spawn(async move {
+            stop.run_until_cancelled(Box::pin(upkeep(&shared, late_measurement))).await;
+            Ok(())
+        });
+        let (limiter, stop) = (control.limiter().clone(), store.stop.clone());
+        store.tasks.spawn(async move {
+            Box::pin(store_calls::run(&limiter, stop.cancelled())).await;
+            Ok(())
+        });
+        let run = Box::pin(driver.run(replication.stop.clone().cancelled_owned()));
+        replication.tasks.spawn(async { run.await.map_err(|down| down.to_string()) });
+        Self { control, store, replication }
+    }
+
+    /// The limiter's status, metrics and policies.
+    pub const fn control(&self) -> &Arc<LimiterControl> {
+        &self.control
+    }
+
+    /// Completes if a task fails. Then take no more checks, and call [`stop`](Self::stop). It may be cancelled.
+    pub async fn failure(&mut self) -> LimiterError {
+        LimiterError::Broken(tokio::select! {
+            why = self.store.failure() => why,
+            why = self.replication.failure() => why,
+            down = self.control.network.transport_down() => down.to_string(),
+        })
+    }
+
+    /// Stops in order, within five seconds. Call it after the last check has been answered.
+    ///
+    /// It writes what waits for the store, sends other regions the remaining changes, and writes the last snapshot.
+    pub async fn stop(mut self) -> Result<(), LimiterError> {
+        let stopped = self.store.stop().await.and(self.replication.stop().await);
+        if let Some(snapshots) = &self.control.snapshots {
+            snapshots.write_last(self.control.limiter()).await;
+        }
+        stopped.map_err(LimiterError::Broken)
+    }
+}
+
+/// Runs the loops that may be cancelled at any time. Never returns.
+async fn upkeep(control: &LimiterControl, late_measurement: Option<LateMeasurement>) {
+    let LimiterControl { limiter, config, network, .. } = control;
+    let of_store = async {
+        tokio::join!(
+            start::run(limiter, network, config, &control.progress),
+            limiter.store().maintain(),
+            clocks::watch(limiter),
+            heal::watch(limiter.engine(), limiter.clock()),
+            invariants::watch(limiter),
+            regions::watch(limiter, config.region_names()),
+            rights::suspend_if_unsafe(limiter, config),
+            rights::watch(limiter, config),
+        );
+    };
+    let of_cluster = async {
+        let Some((cluster, advertised)) = config.cluster.as_ref().zip(network.advertised()) else {
+            return;
+        };
+        tokio::join!(
+            advertise::watch(cluster, advertised),
+            control.certificate.keep_reloading(cluster),
+            departed::forget(limiter, network),
+            mismatch::watch(limiter, network, &control.mismatches),
+            policy_drift::watch(limiter, network),
+            resets::follow(limiter, network),
+        );
+    };
+    let advice = async {
+        if let Some(measurement) = late_measurement {
+            measurement.advise(limiter.store()).await;
+        }
+    };
+    let snapshots = async {
+        if let Some(snapshots) = &control.snapshots {
+            snapshots.keep_writing(limiter).await;
+        }
+    };
+    tokio::join!(Box::pin(of_store), Box::pin(of_cluster), advice, snapshots);
+}

@@ -1,0 +1,13 @@
+//! What a limiter records about its work: metrics for Prometheus, and spans for OpenTelemetry.
+
+pub use metrics::{
+    EnvoyMetrics, HeaderMeaning, LimitTraffic, Metrics, ReloadResult, RequestCounts, SpanResult,
+    TokenResult,
+};
+pub use sample::{LabelPair, MetricsSample, SampledValue};
+pub use span::TraceSpan;
+
+mod metrics;
+mod sample;
+#[cfg_attr(not(feature = "traces"), path = "no_span.rs")]
+mod span;

@@ -1,0 +1,41 @@
+//! The spans of a check, for OpenTelemetry.
+
+use opentelemetry::{
+    Context, KeyValue,
+    trace::{Span as _, SpanBuilder, SpanKind, Status, TraceContextExt as _, Tracer as _},
+};
+use opentelemetry_sdk::trace::SdkTracer;
+
+/// A span of the caller, or of this node. The latter ends when it is dropped.
+#[derive(Debug)]
+pub struct TraceSpan {
+    sdk: SdkTracer,
+    span: Context,
+}
+
+impl TraceSpan {
+    /// The caller's span in this context. Its parts are recorded by `sdk`.
+    pub const fn of_caller(sdk: SdkTracer, span: Context) -> Self {
+        Self { sdk, span }
+    }
+
+    /// Begins a part of this span, if it is sampled.
+    pub fn begin(&self, name: &'static str) -> Option<Self> {
+        let is_ours = self.span.span().is_recording();
+        let kind = if is_ours { SpanKind::Internal } else { SpanKind::Server };
+        let builder = SpanBuilder::from_name(name).with_kind(kind);
+        let span = self.sdk.build_with_context(builder, &self.span);
+        let is_sampled = span.span_context().is_sampled();
+        is_sampled.then(|| Self { sdk: self.sdk.clone(), span: Context::new().with_span(span) })
+    }
+
+    /// Adds an attribute. It must not contain a client's text.
+    pub fn set(&self, key: &'static str, value: impl Into<String>) {
+        self.span.span().set_attribute(KeyValue::new(key, value.into()));
+    }
+
+    /// Marks the span as failed.
+    pub fn fail(&self) {
+        self.span.span().set_status(Status::error(""));
+    }
+}

@@ -1,0 +1,448 @@
+//! Reads request bodies, within bounds on their size, their time and the memory of all bodies together.
+
+use std::{
+    future::{Future, poll_fn},
+    ops::Deref,
+    pin::pin,
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    task::Poll,
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, HttpBody as _},
+    http::StatusCode,
+};
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::problem::HttpProblem;
+
+/// The largest body in JSON of anything but a batch.
+pub const BODY_BYTES_MAX: usize = 16 << 10;
+/// The largest message in gRPC. It has room for the longest head that Envoy accepts by default, four times.
+pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
+/// The largest body of a batch.
+pub const BATCH_BYTES_MAX: usize = 1 << 20;
+/// How much of a refused body is read and dropped all the same. A client that is cut off while it writes often misses
+/// the answer.
+const DRAINED_BYTES_MAX: usize = 8 << 20;
+
+/// How long a body may take to arrive. The timer is set only for one that has not arrived with its head.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many requests may wait for their bodies, or batches for their turn, at a time. Each takes about 5 KiB, for a few
+/// bytes from its client. So the timeout shrinks when many wait: to a tenth from half of them on, to a hundredth from
+/// three quarters on. That is enough for a body that follows its head.
+const AWAITED_MAX: usize = 20_000;
+
+/// How many bytes of bodies the process holds at a time, over all connections and listeners. Only received bytes count:
+/// a client that announces a body and does not send it takes no room.
+const HELD_BYTES_MAX: usize = 64 << 20;
+/// How many of these may belong to batches. The rest is for checks, which are small and many: a few slow clients with
+/// large bodies must not block all others.
+const HELD_BY_BATCHES_MAX: usize = 48 << 20;
+/// How many of these may belong to unfinished bodies. The rest is for bodies that arrive in one piece, as those of
+/// nearly all checks do: slow clients must not block them.
+const UNFINISHED_BYTES_MAX: usize = 32 << 20;
+
+/// How many batches are decided at a time; those that still arrive do not count. A batch's answers are far larger than
+/// its body. Further batches wait: a gateway may send a hundred at once.
+const BATCHES_MAX: usize = 64;
+/// How long a batch may wait for its turn.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The budget for all bodies of this process.
+static BODIES: BodyBudget =
+    BodyBudget::new(HELD_BYTES_MAX, HELD_BY_BATCHES_MAX, UNFINISHED_BYTES_MAX, BATCHES_MAX);
+
+/// The budget for the bodies of webhooks. Strangers can send them, so they take no room from checks. None waits for a
+/// turn: their answers are small.
+static WEBHOOK_BODIES: BodyBudget = {
+    const BYTES_MAX: usize = 256 << 20;
+    BodyBudget::new(BYTES_MAX, BYTES_MAX, BYTES_MAX / 2, AWAITED_MAX)
+};
+
+/// How many requests were refused since the start, because there was no room for their bodies.
+pub fn refused() -> u64 {
+    BODIES.refused.load(Relaxed)
+}
+
+/// Reads a whole body of at most `bytes_max`. Fails with 413 if it is larger, 408 if it does not arrive in time, 503 if
+/// there is no room. It keeps its room until it is dropped, which is to be when the request is answered.
+pub async fn read(body: Body, bytes_max: usize) -> Result<RequestBody<'static>, HttpProblem> {
+    read_within(&BODIES, BODY_TIMEOUT, body, bytes_max).await
+}
+
+/// Reads the body of a webhook as [`read`] does, within a budget of its own.
+pub async fn read_webhook(
+    body: Body,
+    bytes_max: usize,
+) -> Result<RequestBody<'static>, HttpProblem> {
+    read_within(&WEBHOOK_BODIES, BODY_TIMEOUT, body, bytes_max).await
+}
+
+/// A body, and the room that it takes.
+#[derive(Debug)]
+pub struct RequestBody<'b> {
+    bytes: Bytes,
+    place: BodyPermit<'b>,
+}
+
+impl Deref for RequestBody<'_> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// The memory budget for bodies (load shedding).
+#[derive(Debug)]
+struct BodyBudget {
+    all: Capacity,
+    /// The part of `all` that batches use.
+    of_batches: Capacity,
+    /// Batches that are being decided.
+    batches: Semaphore,
+    /// The part of `all` that unfinished bodies use.
+    unfinished: Capacity,
+    /// Requests that wait for their bodies, and batches that wait for their turn.
+    awaited: Capacity,
+    refused: AtomicU64,
+}
+
+impl BodyBudget {
+    const fn new(
+        bytes_max: usize,
+        by_batches_max: usize,
+        unfinished_max: usize,
+        batches_max: usize,
+    ) -> Self {
+        Self {
+            all: Capacity::new(bytes_max),
+            of_batches: Capacity::new(by_batches_max),
+            batches: Semaphore::const_new(batches_max),
+            unfinished: Capacity::new(unfinished_max),
+            awaited: Capacity::new(AWAITED_MAX),
+            refused: AtomicU64::new(0),
+        }
+    }
+
+    /// An empty permit, for a body of which at most `bytes_max` are read.
+    fn place(&self, bytes_max: usize) -> BodyPermit<'_> {
+        let is_batch = bytes_max > MESSAGE_BYTES_MAX;
+        BodyPermit {
+            of_all: self.all.nothing(),
+            of_batches: is_batch.then(|| self.of_batches.nothing()),
+            of_unfinished: self.unfinished.nothing(),
+            _turn: None,
+        }
+    }
+
+    /// Waits until one more batch may be decided; `None` if that takes too long.
+    async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        if let Ok(turn) = self.batches.try_acquire() {
+            return Some(turn);
+        }
+        let mut awaited = self.awaited.nothing();
+        if !awaited.grow(1) {
+            return None;
+        }
+        tokio::time::timeout(TURN_TIMEOUT, self.batches.acquire()).await.ok()?.ok()
+    }
+
+    fn refuse(&self) -> HttpProblem {
+        self.refused.fetch_add(1, Relaxed);
+        let detail = "the memory for request bodies is full; try again in a moment";
+        HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+    }
+}
+
+/// The room of one body.
+#[derive(Debug)]
+struct BodyPermit<'b> {
+    of_all: CapacityShare<'b>,
+    of_batches: Option<CapacityShare<'b>>,
+    of_unfinished: CapacityShare<'b>,
+    /// The permit of a batch whose turn it is.
+    _turn: Option<SemaphorePermit<'b>>,
+}
+
+impl BodyPermit<'_> {
+    /// Reserves room for `bytes` more; false if there is too little. `is_end`: whether the body is complete then.
+    fn grow(&mut self, bytes: usize, is_end: bool) -> bool {
+        self.of_all.grow(bytes)
+            && self.of_batches.as_mut().is_none_or(|taken| taken.grow(bytes))
+            && (is_end || self.of_unfinished.grow(bytes))
+    }
+}
+
+/// A bound on bytes or requests, and how many are taken. No task waits for them, so this is a number. A semaphore would
+/// lock on each release.
+#[derive(Debug)]
+struct Capacity {
+    taken: AtomicUsize,
+    most: usize,
+}
+
+impl Capacity {
+    const fn new(most: usize) -> Self {
+        Self { taken: AtomicUsize::new(0), most }
+    }
+
+    fn quarters_taken(&self) -> usize {
+        4 * self.taken.load(Relaxed).saturating_sub(1) / self.most
+    }
+
+    fn nothing(&self) -> CapacityShare<'_> {
+        CapacityShare { room: self, amount: 0 }
+    }
+}
+
+/// A part of a capacity, released on drop.
+#[derive(Debug)]
+struct CapacityShare<'b> {
+    room: &'b Capacity,
+    amount: usize,
+}
+
+impl CapacityShare<'_> {
+    /// Takes this much more, if there is room for it.
+    fn grow(&mut self, more: usize) -> bool {
+        let most = self.room.most;
+        let sum = |taken: usize| taken.checked_add(more).filter(|sum| *sum <= most);
+        let has_room = self.room.taken.fetch_update(Relaxed, Relaxed, sum).is_ok();
+        self.amount += if has_room { more } else { 0 };
+        has_room
+    }
+
+    fn release(&mut self) {
+        let amount = std::mem::take(&mut self.amount);
+        if amount > 0 {
+            self.room.taken.fetch_sub(amount, Relaxed);
+        }
+    }
+}
+
+impl Drop for CapacityShare<'_> {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+async fn read_within(
+    bodies: &BodyBudget,
+    limit: Duration,
+    body: Body,
+    bytes_max: usize,
+) -> Result<RequestBody<'_>, HttpProblem> {
+    let mut reading = pin!(whole(bodies, body, bytes_max));
+    // Nearly every body has arrived with its head.
+    let mut held = match poll_fn(|cx| Poll::Ready(reading.as_mut().poll(cx))).await {
+        Poll::Ready(read) => read?,
+        Poll::Pending => in_time(bodies, limit, reading).await?,
+    };
+    if held.place.of_batches.is_some() {
+        held.place._turn = Some(bodies.turn().await.ok_or_else(|| bodies.refuse())?);
+    }
+    Ok(held)
+}
+
+/// Waits for a body that has not arrived with its head.
+async fn in_time<'b>(
+    bodies: &'b BodyBudget,
+    limit: Duration,
+    reading: impl Future<Output = Result<RequestBody<'b>, HttpProblem>>,
+) -> Result<RequestBody<'b>, HttpProblem> {
+    let mut awaited = bodies.awaited.nothing();
+    if !awaited.grow(1) {
+        return Err(bodies.refuse());
+    }
+    let limit = match bodies.awaited.quarters_taken() {
+        0 | 1 => limit,
+        2 => limit / 10,
+        _ => limit / 100,
+    };
+    tokio::time::timeout(limit, reading).await.unwrap_or_else(|_| {
+        let detail = format!("the body was not complete within {limit:?}");
+        Err(HttpProblem::new(StatusCode::REQUEST_TIMEOUT, detail))
+    })
+}
+
+/// Reads a body to its end. One that is too large, or finds no room, is still read, and dropped.
+async fn whole(
+    bodies: &BodyBudget,
+    mut body: Body,
+    bytes_max: usize,
+) -> Result<RequestBody<'_>, HttpProblem> {
+    let announced = body.size_hint().lower();
+    if announced > DRAINED_BYTES_MAX as u64 {
+        return Err(too_large(bytes_max));
+    }
+    let mut place = (announced <= bytes_max as u64).then(|| bodies.place(bytes_max));
+    // Nearly every body is one frame, which is passed on without a copy. Others are copied: a frame of one byte may
+    // keep the whole buffer that it was read into.
+    let mut only = Bytes::new();
+    let mut joined = BytesMut::new();
+    let mut seen = 0_usize;
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| {
+            HttpProblem::field("body", format!("it could not be read completely: {error}"))
+        })?;
+        let Ok(data) = frame.into_data() else { continue };
+        seen = seen.saturating_add(data.len());
+        if seen > DRAINED_BYTES_MAX {
+            break;
+        }
+        let is_end = body.is_end_stream();
+        place = place.filter(|_| seen <= bytes_max);
+        if !place.as_mut().is_some_and(|place| place.grow(data.len(), is_end)) {
+            place = None;
+            joined = BytesMut::new();
+        } else if is_end && joined.is_empty() {
+            only = data;
+        } else {
+            joined.extend_from_slice(&data);
+        }
+    }
+    if seen > bytes_max {
+        return Err(too_large(bytes_max));
+    }
+    let mut place = place.ok_or_else(|| bodies.refuse())?;
+    place.of_unfinished.release();
+    let bytes = if joined.is_empty() { only } else { joined.freeze() };
+    Ok(RequestBody { bytes, place })
+}
+
+fn too_large(bytes_max: usize) -> HttpProblem {
+    let detail = format!("the body is larger than {bytes_max} bytes");
+    HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+}
+
+#[cfg(test)]
+mod tests {
+
+    use axum::response::IntoResponse as _;
+    use futures_util::{FutureExt as _, StreamExt as _, stream};
+
+    use super::*;
+
+    /// Longer than anything here takes.
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    fn begun_and_never_ended() -> Body {
+        let begun = stream::once(async { Ok::<_, std::io::Error>("a") });
+        Body::from_stream(begun.chain(stream::pending()))
+    }
+
+    fn frames(frames: &'static [&'static str]) -> Body {
+        Body::from_stream(stream::iter(frames.iter().map(|f| Ok::<_, std::io::Error>(*f))))
+    }
+
+    async fn read_frames(given: &'static [&'static str], bytes_max: usize) -> Option<Bytes> {
+        read(frames(given), bytes_max).await.ok().map(|held| held.bytes.clone())
+    }
+
+    fn status(refused: Result<RequestBody<'_>, HttpProblem>) -> StatusCode {
+        refused.expect_err("refused").into_response().status()
+    }
+
+    #[tokio::test]
+    async fn a_body_that_does_not_end_is_given_up() {
+        let bodies = BodyBudget::new(4, 0, 4, 0);
+        let read = read_within(&bodies, Duration::from_millis(1), begun_and_never_ended(), 4).await;
+        assert_eq!(status(read), StatusCode::REQUEST_TIMEOUT);
+        assert_eq!(bodies.all.taken.load(Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn frames_are_joined_up_to_the_limit() {
+        assert_eq!(read_frames(&[], 4).await.unwrap(), "");
+        assert_eq!(read_frames(&["abcd"], 4).await.unwrap(), "abcd");
+        assert_eq!(read_frames(&["", "ab", "c", "d"], 4).await.unwrap(), "abcd");
+        assert_eq!(read_frames(&["ab", "c", "de"], 4).await, None);
+        assert_eq!(read_frames(&["abcde"], 4).await, None);
+    }
+
+    #[tokio::test]
+    async fn what_there_is_no_room_for_is_refused_and_finds_room_afterwards() {
+        let bodies = BodyBudget::new(100, 60, 0, 2);
+        let check =
+            |bytes| read_within(&bodies, PATIENCE, Body::from(vec![b'x'; bytes]), BODY_BYTES_MAX);
+        let batch =
+            |bytes| read_within(&bodies, PATIENCE, Body::from(vec![b'x'; bytes]), BATCH_BYTES_MAX);
+        let first = batch(60).await.unwrap();
+        assert_eq!(first.len(), 60);
+        assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
+        // The room that batches cannot take is there for checks.
+        let second = check(40).await.unwrap();
+        assert_eq!(status(check(1).await), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(bodies.refused.load(Relaxed), 2);
+        // A check that is too large takes no room, and gets the right error.
+        check(0).await.unwrap();
+        assert_eq!(status(check(BODY_BYTES_MAX + 1).await), StatusCode::PAYLOAD_TOO_LARGE);
+        drop(second);
+        assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
+        drop(first);
+        // Checks may take all.
+        let third = check(100).await.unwrap();
+        assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
+        drop(third);
+        batch(60).await.unwrap();
+        let rooms = [&bodies.all, &bodies.of_batches];
+        assert_eq!(rooms.map(|room| room.taken.load(Relaxed)), [0, 0]);
+    }
+
+    #[tokio::test]
+    async fn batches_wait_for_their_turn() {
+        let bodies = BodyBudget::new(100, 100, 0, 2);
+        let batch = || read_within(&bodies, PATIENCE, Body::from("x"), BATCH_BYTES_MAX);
+        let mut decided = vec![batch().await.unwrap(), batch().await.unwrap()];
+        let mut next = pin!(batch());
+        assert!(next.as_mut().now_or_never().is_none());
+        decided.pop();
+        decided.push(next.await.unwrap());
+        assert_eq!(bodies.awaited.taken.load(Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn where_many_bodies_are_awaited_each_has_less_time() {
+        let bodies = BodyBudget { awaited: Capacity::new(4), ..BodyBudget::new(100, 0, 100, 0) };
+        let limit = Duration::from_millis(100);
+        let read = || read_within(&bodies, limit, begun_and_never_ended(), 100);
+        let [a, b, c, d] = [read(), read(), read(), read()];
+        let one_more = async {
+            read_within(&bodies, limit, Body::from("a"), 100).await.expect("it has come");
+            status(read().await)
+        };
+        let (a, b, c, d, one_more) = tokio::join!(a, b, c, d, one_more);
+        assert_eq!(one_more, StatusCode::SERVICE_UNAVAILABLE);
+        let said = [a, b, c, d].map(|late| format!("{:?}", late.unwrap_err()));
+        let waited = ["within 100ms", "within 100ms", "within 10ms", "within 1ms"];
+        assert!(said.iter().zip(waited).all(|(said, time)| said.contains(time)), "{said:?}");
+    }
+
+    #[tokio::test]
+    async fn only_bytes_that_have_come_take_room() {
+        let bodies = BodyBudget::new(BODY_BYTES_MAX, 0, 2, 0);
+        let read = |body| read_within(&bodies, PATIENCE, body, BODY_BYTES_MAX);
+        let taken = || [&bodies.all, &bodies.unfinished].map(|room| room.taken.load(Relaxed));
+        let mut announced =
+            Box::pin(read(Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>())));
+        let mut begun =
+            [begun_and_never_ended(), begun_and_never_ended()].map(|b| Box::pin(read(b)));
+        assert!(announced.as_mut().now_or_never().is_none());
+        assert!(begun.iter_mut().all(|begun| begun.as_mut().now_or_never().is_none()));
+        assert_eq!(taken(), [2, 2]);
+
+        // Bodies in several pieces have used up their part. Others are not affected.
+        assert_eq!(status(read(frames(&["ab", "cd"])).await), StatusCode::SERVICE_UNAVAILABLE);
+        let whole = read(Body::from(vec![b'x'; BODY_BYTES_MAX - 2])).await.unwrap();
+        assert_eq!(taken(), [BODY_BYTES_MAX, 2]);
+        drop((begun, whole));
+        let come = read(frames(&["a", "b"])).await.unwrap();
+        assert_eq!((&*come, taken()), (&b"ab"[..], [2, 0]));
+    }
+}

@@ -1,0 +1,133 @@
+//! Responses whose body is in memory: for axum, or as the text that HTTP/1 sends.
+
+use std::str;
+
+use axum::{
+    body::Body,
+    http::{HeaderName, HeaderValue, StatusCode},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use serde::Serialize;
+
+/// How many headers there is room for at first, with those that hyper and axum add.
+const USUAL_HEADERS: usize = 12;
+
+/// A response that any protocol can send.
+#[derive(Debug)]
+pub struct RawResponse {
+    /// Its status.
+    pub status: StatusCode,
+    /// Its header fields.
+    pub headers: HeaderLines,
+    /// Its whole body.
+    pub body: Vec<u8>,
+}
+
+/// Header fields as HTTP/1 sends them. Each begins with the end of the line before it.
+#[derive(Debug, Default)]
+pub struct HeaderLines(Vec<u8>);
+
+impl RawResponse {
+    /// A response whose body is JSON already, or empty.
+    pub fn json(status: StatusCode, mut headers: HeaderLines, body: Vec<u8>) -> Self {
+        if !body.is_empty() {
+            headers.field("content-type").raw("application/json");
+        }
+        Self { status, headers, body }
+    }
+}
+
+impl IntoResponse for RawResponse {
+    fn into_response(self) -> Response {
+        let mut response = Response::new(Body::from(self.body));
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
+        headers.reserve(USUAL_HEADERS);
+        // The values share the memory of the lines.
+        let lines = Bytes::from(self.headers.0);
+        for (name, value) in fields_in(&lines) {
+            let name = HeaderName::try_from(name).expect("names are constants");
+            let value = HeaderValue::from_maybe_shared(lines.slice_ref(value.as_bytes()));
+            headers.insert(name, value.expect("values are visible ASCII"));
+        }
+        response
+    }
+}
+
+impl HeaderLines {
+    /// No field yet, and room for this many bytes.
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
+    /// Begins a field. What is written next is its value.
+    #[inline]
+    pub fn field(&mut self, name: &'static str) -> &mut Self {
+        self.raw("\r\n").raw(name).raw(": ")
+    }
+
+    /// Appends visible ASCII as it is.
+    #[inline]
+    pub fn raw(&mut self, text: &'static str) -> &mut Self {
+        self.0.extend_from_slice(text.as_bytes());
+        self
+    }
+
+    /// Appends a part that was written before.
+    #[inline]
+    pub fn append(&mut self, part: &Self) -> &mut Self {
+        self.0.extend_from_slice(&part.0);
+        self
+    }
+
+    /// Appends a number.
+    pub fn number(&mut self, number: u64) -> &mut Self {
+        self.0.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        self
+    }
+
+    /// Appends any text. What no header may contain becomes `?`.
+    pub fn text(&mut self, text: &str) -> &mut Self {
+        let visible = |c| if matches!(c, ' '..='~') { c as u8 } else { b'?' };
+        self.0.extend(text.chars().map(visible));
+        self
+    }
+
+    /// Appends a name as a quoted string of a structured field. What no header may contain becomes `?`.
+    pub fn quoted(&mut self, name: &str) -> &mut Self {
+        self.raw("\"");
+        for c in name.chars() {
+            match c {
+                '"' | '\\' => self.0.extend_from_slice(&[b'\\', c as u8]),
+                ' '..='~' => self.0.push(c as u8),
+                _ => self.0.push(b'?'),
+            }
+        }
+        self.raw("\"")
+    }
+
+    /// The names and values.
+    pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        fields_in(&self.0)
+    }
+
+    /// The lines, without the end of the last one.
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+fn fields_in(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
+    let text = str::from_utf8(lines).expect("header lines are ASCII");
+    text.lines()
+        .filter_map(|line| line.split_once(':'))
+        .map(|(name, value)| (name, value.trim_ascii_start()))
+}
+
+/// `value` as JSON.
+pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
+    let body =
+        serde_json::to_vec(value).expect("views hold only strings, numbers and maps of them");
+    RawResponse::json(status, HeaderLines::default(), body).into_response()
+}

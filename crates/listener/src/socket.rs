@@ -1,0 +1,149 @@
+//! Where clients connect: an IP address or a Unix socket.
+
+use std::{
+    fs, io,
+    net::IpAddr,
+    os::unix::fs::FileTypeExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+};
+
+use super::tls::ServerTls;
+use crate::{ListenAddress, UNIX_PEER};
+
+/// A listener for HTTP, with TLS or without.
+#[derive(Debug)]
+pub struct Listener {
+    socket: ListenSocket,
+    /// A Unix socket has none.
+    pub(super) tls: Option<Arc<ServerTls>>,
+}
+
+#[derive(Debug)]
+enum ListenSocket {
+    Tcp(TcpListener),
+    /// The file is removed first: another node may take the path as soon as nothing listens.
+    Unix(SocketFile, UnixListener),
+}
+
+/// The file of a Unix socket, which is removed with its listener.
+#[derive(Debug)]
+struct SocketFile(PathBuf);
+
+/// A connection as it was accepted, without TLS.
+#[derive(Debug)]
+pub(super) enum AcceptedStream {
+    Tcp(TcpStream),
+    Unix(UnixStream),
+}
+
+/// The bytes of a connection, whatever transports them.
+pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+impl From<TcpListener> for Listener {
+    fn from(listener: TcpListener) -> Self {
+        Self { socket: ListenSocket::Tcp(listener), tls: None }
+    }
+}
+
+impl Listener {
+    /// Listens on an IP address, with TLS if there is a certificate.
+    pub fn tcp(listener: TcpListener, tls: Option<Arc<ServerTls>>) -> Self {
+        Self { tls, ..listener.into() }
+    }
+
+    /// Listens on a Unix socket. A file that a dead process has left behind is replaced.
+    pub async fn unix(path: &Path) -> io::Result<Self> {
+        if is_left_behind(path).await? {
+            fs::remove_file(path)?;
+        }
+        let listener = UnixListener::bind(path)?;
+        let file = SocketFile(path.to_owned());
+        Ok(Self { socket: ListenSocket::Unix(file, listener), tls: None })
+    }
+
+    /// Where it listens.
+    pub fn address(&self) -> io::Result<ListenAddress> {
+        Ok(match &self.socket {
+            ListenSocket::Tcp(listener) => ListenAddress::Tcp(listener.local_addr()?),
+            ListenSocket::Unix(file, _) => ListenAddress::Unix(file.0.clone()),
+        })
+    }
+
+    /// Accepts the next connection, and returns its client's address. All clients of a Unix socket have [`UNIX_PEER`].
+    pub(super) async fn accept(&self) -> io::Result<(AcceptedStream, IpAddr)> {
+        match &self.socket {
+            ListenSocket::Tcp(listener) => {
+                let (stream, peer) = listener.accept().await?;
+                // Without it, an answer may wait for the acknowledgement of the one before.
+                if let Err(error) = stream.set_nodelay(true) {
+                    tracing::debug!(%error, "cannot set TCP_NODELAY on a connection");
+                }
+                Ok((AcceptedStream::Tcp(stream), peer.ip()))
+            }
+            ListenSocket::Unix(_, listener) => {
+                let (stream, _) = listener.accept().await?;
+                Ok((AcceptedStream::Unix(stream), UNIX_PEER))
+            }
+        }
+    }
+}
+
+/// Whether a dead process has left the file of a Unix socket behind. Fails if a process listens there, or if it is
+/// another kind of file.
+pub async fn is_left_behind(path: &Path) -> io::Result<bool> {
+    match UnixStream::connect(path).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            if fs::symlink_metadata(path)?.file_type().is_socket() {
+                return Ok(true);
+            }
+            Err(io::Error::new(io::ErrorKind::AlreadyExists, "this file is not a socket"))
+        }
+        // It listens, and has no room for another connection.
+        Ok(_) => Err(io::ErrorKind::AddrInUse.into()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(io::ErrorKind::AddrInUse.into())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_file(&self.0) {
+            tracing::debug!(%error, "cannot remove the file of a socket");
+        }
+    }
+}
+
+impl AcceptedStream {
+    /// Writes what fits at once, and closes the connection.
+    pub(super) fn write_at_once(self, bytes: &[u8]) -> io::Result<()> {
+        use std::io::Write as _;
+        match self {
+            Self::Tcp(stream) => stream.into_std()?.write_all(bytes),
+            Self::Unix(stream) => stream.into_std()?.write_all(bytes),
+        }
+    }
+
+    pub(super) fn into_bytes(self) -> Box<dyn ByteStream> {
+        match self {
+            Self::Tcp(stream) => Box::new(stream),
+            Self::Unix(stream) => Box::new(stream),
+        }
+    }
+}
+
+impl From<TcpStream> for AcceptedStream {
+    fn from(stream: TcpStream) -> Self {
+        Self::Tcp(stream)
+    }
+}

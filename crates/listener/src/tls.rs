@@ -1,0 +1,158 @@
+//! TLS with clients and operators. The certificate can be replaced while the listeners run.
+
+use std::{fs, io, path::Path, sync::Arc};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use rustls::{
+    RootCertStore, ServerConfig,
+    client::verify_server_name,
+    pki_types::{PrivateKeyDer, pem::PemObject as _},
+    server::{ParsedCertificate, WebPkiClientVerifier},
+};
+use tidegate_system::certs::{self, Validity};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+
+use crate::ListenTls;
+
+/// The protocols that a client may choose from, the preferred one first.
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// The TLS settings of the listeners.
+#[derive(Debug)]
+pub struct ServerTls {
+    files: ListenTls,
+    /// The files' contents that are in force.
+    contents: Mutex<FileContents>,
+    config: ArcSwap<ServerConfig>,
+}
+
+/// The contents of the files, as PEM.
+#[derive(PartialEq, Eq)]
+struct FileContents {
+    cert: Vec<u8>,
+    key: Vec<u8>,
+    client_ca: Option<Vec<u8>>,
+    /// The validity period of the certificate.
+    validity: Validity,
+}
+
+impl ServerTls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    ///
+    /// A sentence on the setting and the file that is wrong.
+    pub fn read(files: &ListenTls) -> Result<Self, String> {
+        let contents = FileContents::read(files)?;
+        let config = ArcSwap::from_pointee(contents.config(files)?);
+        Ok(Self { files: files.clone(), contents: Mutex::new(contents), config })
+    }
+
+    /// Reads the files again, for all connections from now on. Returns whether they have changed.
+    ///
+    /// # Errors
+    ///
+    /// As for [`read`](Self::read). The old certificate stays in force.
+    pub fn reload(&self) -> Result<bool, String> {
+        let contents = FileContents::read(&self.files)?;
+        if *self.contents.lock() == contents {
+            return Ok(false);
+        }
+        self.config.store(Arc::new(contents.config(&self.files)?));
+        *self.contents.lock() = contents;
+        Ok(true)
+    }
+
+    /// When the certificate in force is valid.
+    pub fn validity(&self) -> Validity {
+        self.contents.lock().validity
+    }
+
+    /// The files that it reads.
+    pub fn paths(&self) -> Vec<&Path> {
+        let ListenTls { cert, key, client_ca, .. } = &self.files;
+        [cert, key].into_iter().chain(client_ca).map(|path| path.as_path()).collect()
+    }
+
+    /// Makes the handshake with a client, and verifies the name in its certificate if one is required.
+    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let stream = TlsAcceptor::from(self.config.load_full()).accept(stream).await?;
+        if let Some(name) = &self.files.client_name {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            certificate
+                .ok_or(rustls::Error::NoCertificatesPresented)
+                .and_then(ParsedCertificate::try_from)
+                .and_then(|certificate| verify_server_name(&certificate, name))
+                .map_err(io::Error::other)?;
+        }
+        Ok(stream)
+    }
+}
+
+impl FileContents {
+    fn read(files: &ListenTls) -> Result<Self, String> {
+        let read = |field: &str, path: &Path| {
+            let found = fs::read(path);
+            found.map_err(|error| {
+                format!("cannot read listen.{field} `{}`: {error}", path.display())
+            })
+        };
+        let client_ca = files.client_ca.as_deref().map(|path| read("client_ca", path));
+        let cert = read("cert", &files.cert)?;
+        let validity = certs::certificates(&cert)
+            .and_then(|chain| certs::validity(&chain[0]).map_err(|error| error.to_string()))
+            .map_err(|error| wrong("cert", &files.cert, &error))?;
+        Ok(Self {
+            cert,
+            key: read("key", &files.key)?,
+            client_ca: client_ca.transpose()?,
+            validity,
+        })
+    }
+
+    fn config(&self, files: &ListenTls) -> Result<ServerConfig, String> {
+        let chain = certs::certificates(&self.cert).map_err(|e| wrong("cert", &files.cert, &e))?;
+        let key = PrivateKeyDer::from_pem_slice(&self.key);
+        let key = key.map_err(|error| wrong("key", &files.key, &error))?;
+
+        let provider = certs::crypto_provider();
+        let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?;
+        let config = match self.client_ca.as_ref().zip(files.client_ca.as_deref()) {
+            None => config.with_no_client_auth(),
+            Some((pem, path)) => {
+                let wrong = |error: &dyn std::fmt::Display| wrong("client_ca", path, error);
+                let mut roots = RootCertStore::empty();
+                for authority in certs::certificates(pem).map_err(|error| wrong(&error))? {
+                    roots.add(authority).map_err(|error| wrong(&error))?;
+                }
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+                config.with_client_cert_verifier(verifier.map_err(|error| wrong(&error))?)
+            }
+        };
+        let config = config.with_single_cert(chain, key);
+        let mut config = config.map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => {
+                wrong("key", &files.key, &"it is not the key of the certificate in listen.cert")
+            }
+            other => wrong("cert", &files.cert, &other),
+        })?;
+        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+        Ok(config)
+    }
+}
+
+fn wrong(field: &str, path: &Path, why: &dyn std::fmt::Display) -> String {
+    format!("listen.{field} `{}` cannot be used: {why}", path.display())
+}
+
+impl std::fmt::Debug for FileContents {
+    /// Without the key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("FileContents")
+    }
+}

@@ -1,0 +1,80 @@
+//! The connections of a node's listeners, and whether it takes checks.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use tidegate_limiter::LimiterControl;
+use tidegate_listener::{Connections, TURNED_AWAY_MAX};
+
+use crate::config::ListenConfig;
+
+/// Connections that may be open at a time on a listener for operators.
+pub const OPERATORS_MAX: usize = 256;
+
+/// Connections that a node may have open beside those of its callers: of operators, and of clients that are being
+/// refused.
+pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWAY_MAX;
+
+/// The connections of all listeners. Each has its own places, so that the clients of one cannot fill another.
+#[derive(Clone)]
+pub(super) struct Listeners {
+    pub(super) http: Arc<Connections>,
+    pub(super) grpc: Arc<Connections>,
+    pub(super) webhook: Arc<Connections>,
+    pub(super) admin: Arc<Connections>,
+}
+
+impl Listeners {
+    pub(super) fn new(config: &ListenConfig) -> Self {
+        let http = Connections::new(config.connections_max);
+        Self {
+            grpc: http.beside(config.grpc_connection_age),
+            webhook: http.beside(config.grpc_connection_age).open_to_strangers(),
+            http,
+            admin: Connections::new(OPERATORS_MAX).open_to_strangers(),
+        }
+    }
+}
+
+/// Whether a node takes checks. Until it can decide, connections are refused, so that load balancers and clients use
+/// another node at once. In a backlog they would wait and time out.
+pub(super) struct CallerGate {
+    pub(super) control: Arc<LimiterControl>,
+    has_opened: AtomicBool,
+    is_draining: AtomicBool,
+}
+
+impl CallerGate {
+    pub(super) fn new(control: Arc<LimiterControl>) -> Arc<Self> {
+        Arc::new(Self { control, has_opened: false.into(), is_draining: false.into() })
+    }
+
+    pub(super) fn open(&self) {
+        self.has_opened.store(true, Ordering::Release);
+    }
+
+    pub(super) fn has_opened(&self) -> bool {
+        self.has_opened.load(Ordering::Acquire)
+    }
+
+    pub(super) fn drain(&self) {
+        self.is_draining.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
+    }
+
+    /// Whether clients should send checks here. The node answers them by `on_store_failure` if need be.
+    pub(super) fn accepts_checks(&self) -> bool {
+        self.has_opened() && !self.is_draining() && self.control.accepts_checks()
+    }
+
+    /// Whether all is well, for operators. An open circuit breaker does not make the node unready: all nodes of a region
+    /// would be at once, and none could answer by `on_store_failure`.
+    pub(super) fn is_ready(&self) -> bool {
+        self.control.limiter().store().is_reachable() && self.accepts_checks()
+    }
+}

@@ -1,0 +1,172 @@
+//! Answers operators, from the parts of a node.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tidegate_cluster::faults::{FaultInjector, FaultsRequest};
+use tidegate_core::{
+    check::Decision,
+    ids::Caller,
+    policy::{Attributes, Limit, Policy, PolicySet},
+};
+use tidegate_limiter::{
+    LimiterControl, RateLimiter as _, RecentCheck, UsageError, telemetry::Metrics,
+};
+use tidegate_system::secret::BearerToken;
+use tidegate_webhook::Webhooks;
+
+use super::{
+    certificate::ListenerCertificate,
+    descriptors::NodeDescriptors,
+    listeners::{CallerGate, Listeners},
+    policies::NodePolicies,
+    token_keys::TokenKeys,
+};
+use crate::api::admin::{
+    Admin, ClusterView, Fault, FaultControl, FaultView, NodeProblem, PolicyControl, ProblemKind,
+    Readiness, UnknownRegion,
+};
+
+/// The parts of a node that `listen.admin` reads.
+pub(super) struct NodeStatus {
+    pub(super) control: Arc<LimiterControl>,
+    pub(super) gate: Arc<CallerGate>,
+    pub(super) listeners: Listeners,
+    /// Set if the node has a source of policies.
+    pub(super) policies: Option<Arc<NodePolicies>>,
+    pub(super) descriptors: Arc<NodeDescriptors>,
+    pub(super) certificate: Arc<ListenerCertificate>,
+    pub(super) token_keys: Arc<TokenKeys>,
+    /// Set in `tidegate webhook`.
+    pub(super) webhooks: Option<Arc<Webhooks>>,
+    pub(super) admin_token: Option<BearerToken>,
+}
+
+impl Admin for NodeStatus {
+    fn region(&self) -> String {
+        self.control.config().id.region.to_string()
+    }
+
+    fn open_rights(&self) {
+        self.control.limiter().engine().force_open();
+    }
+
+    fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
+        self.control.reset(attributes, limits)
+    }
+
+    fn rights_are_open(&self) -> bool {
+        self.control.rights_are_open()
+    }
+
+    fn ready(&self) -> Readiness {
+        Readiness {
+            ready: self.gate.is_ready(),
+            store: self.control.store_state().to_owned(),
+            sync: if self.control.limiter().has_started() { "done" } else { "running" }.to_owned(),
+            peers: self.control.region_states(),
+            reasons: self.problems().into_iter().map(|problem| problem.text).collect(),
+        }
+    }
+
+    fn problems(&self) -> Vec<NodeProblem> {
+        let mut problems = self.control.problems();
+        let delays_start = |problem: &NodeProblem| {
+            matches!(problem.kind, ProblemKind::Store | ProblemKind::Starting)
+        };
+        if !self.gate.has_opened() && !problems.iter().any(delays_start) {
+            let text = "`listen.http` is about to open".to_owned();
+            problems.insert(0, NodeProblem { kind: ProblemKind::Starting, text });
+        }
+        let mut add = |kind, text| problems.push(NodeProblem { kind, text });
+        let reloads = [&self.descriptors.reload, &self.certificate.state, &self.token_keys.reload];
+        let reloads = self.policies.iter().map(|policies| &policies.reload).chain(reloads);
+        for why in reloads.filter_map(|reload| reload.reason()) {
+            add(ProblemKind::RejectedFile, why);
+        }
+        for (kind, why) in self.policies.iter().flat_map(|policies| policies.problems()) {
+            add(kind, why);
+        }
+        for why in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
+            add(ProblemKind::Webhooks, why);
+        }
+        if self.gate.is_draining() {
+            add(ProblemKind::Stopping, "the node is stopping".to_owned());
+        }
+        problems
+    }
+
+    fn cluster(&self) -> ClusterView {
+        self.control.cluster()
+    }
+
+    fn policies(&self) -> Arc<PolicySet> {
+        self.control.limiter().policies()
+    }
+
+    fn webhooks(&self) -> Option<&Webhooks> {
+        self.webhooks.as_deref()
+    }
+
+    fn policy_control(&self) -> Option<&dyn PolicyControl> {
+        self.policies.as_deref().map(|policies| policies as &dyn PolicyControl)
+    }
+
+    fn usage<'a>(
+        &'a self,
+        attributes: &'a Attributes<'a>,
+    ) -> BoxFuture<'a, Result<Decision, UsageError>> {
+        Box::pin(self.control.limiter().usage(attributes))
+    }
+
+    fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
+        self.control.limiter().recent_checks(caller)
+    }
+
+    fn metrics(&self) -> &Metrics {
+        self.control.limiter().metrics()
+    }
+
+    fn token(&self) -> Option<&BearerToken> {
+        self.admin_token.as_ref()
+    }
+
+    fn faults(&self) -> Option<&dyn FaultControl> {
+        self.control.faults().map(|faults| faults as &dyn FaultControl)
+    }
+
+    fn render_metrics(&self) -> String {
+        self.metrics().render(self.sample())
+    }
+}
+
+impl FaultControl for FaultInjector {
+    fn set(&self, to: &str, fault: Fault) -> Result<(), UnknownRegion> {
+        let request = FaultsRequest {
+            to: to.to_owned(),
+            cut: fault.cut.unwrap_or(false),
+            delay_ms: fault.delay_ms,
+            jitter_ms: fault.jitter_ms,
+            loss: fault.loss,
+        };
+        // Ranges were checked before.
+        Self::set(self, &request).map(drop).map_err(|_| UnknownRegion(to.to_owned()))
+    }
+
+    fn table(&self) -> Vec<FaultView> {
+        let rules = self.snapshot().to.into_iter();
+        rules
+            .map(|(to, rule)| FaultView {
+                to,
+                cut: rule.cut,
+                delay_ms: rule.delay_ms,
+                jitter_ms: rule.jitter_ms,
+                loss: rule.loss,
+            })
+            .collect()
+    }
+
+    fn clear(&self) {
+        Self::clear(self);
+    }
+}

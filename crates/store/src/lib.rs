@@ -1,0 +1,262 @@
+//! The regional store: one contract, implemented in memory and on Redis.
+//!
+//! A store carries out commands of the core, each as one atomic step. `tests/tests/store_contract.rs` runs one
+//! suite over every implementation, and compares Redis with the memory store on random commands.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use tidegate_core::{
+    ids::{Caller, CallerHasher, Secret, Session, StoreEpoch},
+    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store_guard::{CallAdmissionStatus, CallPriority},
+    time::StoreTime,
+};
+
+pub use error::StoreError;
+pub use fill::StoreFill;
+pub use guard::{Permit, StoreAccess};
+pub use memory::MemoryStore;
+pub use redis::{LuaScript, SideConnection, StaticScript};
+pub use redis::{
+    RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, ServerFindings, hash_tag,
+};
+pub use rights_safety::UnsafeForRights;
+pub use throttled_log::ThrottledLog;
+
+mod error;
+mod files;
+mod fill;
+mod guard;
+mod marker;
+mod memory;
+mod redis;
+mod rights_safety;
+pub mod snapshot;
+mod throttled_log;
+
+/// Parses an answer of Redis, as bytes of its protocol.
+#[cfg(any(test, feature = "fuzzing"))]
+pub fn fuzz_reply(bytes: &[u8]) {
+    redis::fuzz_reply(bytes);
+}
+
+/// A regional store of any kind.
+pub enum Store {
+    /// In this process.
+    Memory(MemoryStore),
+    /// Shared by the nodes of the region: one server, or several behind a proxy or in a Redis Cluster.
+    Redis(Arc<RedisStore>),
+}
+
+impl Store {
+    /// Keeps the store in order: connects to Redis and probes it, or removes expired records from memory. Never
+    /// returns; drop it to stop.
+    pub async fn maintain(&self) {
+        match self {
+            Self::Memory(memory) => memory.keep_sweeping().await,
+            Self::Redis(redis) => redis.keep_connected().await,
+        }
+    }
+
+    /// The server that has all records of a command. `None` if no server need admit the command first: it runs in
+    /// memory, or on several servers, which admit its parts one by one.
+    ///
+    /// # Errors
+    ///
+    /// Why the command cannot be sent to any server.
+    pub fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(None),
+            Self::Redis(redis) => redis.access(command),
+        }
+    }
+
+    /// Requests a permit for a command; `None` if it needs none. `before` is a permit that is unused, or whose call
+    /// ends now: the new call takes its place.
+    ///
+    /// # Errors
+    ///
+    /// Why the command may not be sent.
+    pub fn admit(
+        &self,
+        command: &StoreCommand,
+        priority: CallPriority,
+        before: Option<Permit>,
+    ) -> Result<Option<Permit>, StoreError> {
+        let access = self.access(command)?;
+        access.map(|access| access.admit(priority, before)).transpose()
+    }
+
+    /// Waits for room for a check of a batch, at the server of one of its callers. `None` if it needs no permit.
+    ///
+    /// # Errors
+    ///
+    /// Why the check may not be sent, such as that there was no room `within` this time.
+    pub async fn admit_in_turn(
+        &self,
+        caller: Option<Caller>,
+        within: Duration,
+    ) -> Result<Option<Permit>, StoreError> {
+        let (Self::Redis(redis), Some(caller)) = (self, caller) else { return Ok(None) };
+        redis.access_of(caller)?.admit_in_turn(within).await.map(Some)
+    }
+
+    /// Why a command cannot be sent, where there is no connection yet.
+    pub fn why_unreachable(&self, command: &StoreCommand) -> StoreError {
+        let last_error = match self.access(command) {
+            Ok(access) => access.and_then(|access| access.last_error),
+            Err(error) => Some(error),
+        };
+        StoreError::without_connection(last_error)
+    }
+
+    /// The state of its circuit breaker and its concurrency limit, of all servers together; `None` if it has none.
+    pub fn guard_state(&self) -> Option<CallAdmissionStatus> {
+        match self {
+            Self::Memory(_) => None,
+            Self::Redis(redis) => Some(redis.guard_state()),
+        }
+    }
+
+    /// Carries out one command as one atomic step.
+    pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        match self {
+            Self::Memory(memory) => memory.apply(command),
+            Self::Redis(redis) => redis.apply(command).await,
+        }
+    }
+
+    /// Answers a node's call about the roster, the sessions that may spend rights.
+    pub async fn answer_roster(
+        &self,
+        bucket: CallerBucket,
+        call: &RosterCall,
+    ) -> Result<RosterReply, StoreError> {
+        match self {
+            Self::Memory(memory) => Ok(memory.answer_roster(call)),
+            Self::Redis(redis) => redis.answer_roster(bucket, call).await,
+        }
+    }
+
+    /// Reads a page of the records under global limits, for the sweep. The first page has the cursor 0.
+    ///
+    /// # Errors
+    ///
+    /// If a server does not answer. The caller may retry with the same cursor.
+    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+        match self {
+            Self::Memory(memory) => Ok(memory.read_page(cursor)),
+            Self::Redis(redis) => redis.read_page(cursor).await,
+        }
+    }
+
+    /// The clock of the store, or of one of its servers.
+    pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
+        match self {
+            // A command without operations changes nothing, and returns the time.
+            Self::Memory(memory) => Ok(memory.apply(&StoreCommand::default())?.now()),
+            Self::Redis(redis) => redis.read_clock().await,
+        }
+    }
+
+    /// Returns the secret that hashes this region's callers: `ours`, unless an earlier node stored one.
+    pub async fn agree_on_secret(&self, ours: Secret) -> Result<Secret, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(ours),
+            Self::Redis(redis) => redis.agree_on_secret(ours).await,
+        }
+    }
+
+    /// Its name in the configuration.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Memory(_) => "memory",
+            Self::Redis(_) => "redis",
+        }
+    }
+
+    /// The newest epoch seen of each bucket of callers; empty if the store was never reached.
+    pub fn epochs(&self) -> Vec<(CallerBucket, StoreEpoch)> {
+        match self {
+            Self::Memory(memory) => vec![(CallerBucket::ALL, memory.epoch())],
+            Self::Redis(redis) => redis.epochs().collect(),
+        }
+    }
+
+    /// Identifies the store: the same on all nodes that use it now, and different for every other store. It changes
+    /// after a failover or a loss of memory. `None` while the store cannot be reached.
+    pub fn identity(&self, session: &Session) -> Option<String> {
+        match self {
+            // No other node uses it.
+            Self::Memory(_) => Some(identity_of(&[&session.to_string()])),
+            Self::Redis(redis) => redis.identity(),
+        }
+    }
+
+    /// Why it cannot be used at the moment, if its last probe failed.
+    pub fn last_error(&self) -> Option<StoreError> {
+        match self {
+            Self::Memory(_) => None,
+            Self::Redis(redis) => redis.last_error(),
+        }
+    }
+
+    /// The parts that cannot be used while the rest can, a sentence for each.
+    pub fn unavailable(&self) -> Vec<String> {
+        match self {
+            Self::Memory(_) => Vec::new(),
+            Self::Redis(redis) => redis.unavailable(),
+        }
+    }
+
+    /// Why it is unsafe for limits under rights, as far as was seen.
+    pub fn unsafe_for_rights(&self) -> Option<UnsafeForRights> {
+        match self {
+            Self::Memory(_) => None,
+            Self::Redis(redis) => *redis.unsafe_for_rights().borrow(),
+        }
+    }
+
+    /// How full it is; `None` if Redis has not reported that.
+    pub fn fill(&self) -> Option<StoreFill> {
+        match self {
+            Self::Memory(memory) => Some(memory.fill()),
+            Self::Redis(redis) => redis.fill(),
+        }
+    }
+
+    /// Whether it may evict records when memory runs out.
+    pub fn may_evict(&self) -> bool {
+        self.unsafe_for_rights() == Some(UnsafeForRights::Evicts)
+    }
+
+    /// Whether it could be used at any time since this node started.
+    pub fn has_worked(&self) -> bool {
+        match self {
+            Self::Memory(_) => true,
+            Self::Redis(redis) => redis.has_worked(),
+        }
+    }
+
+    /// Whether the store, or a part of it, can be used at the moment.
+    pub fn is_reachable(&self) -> bool {
+        match self {
+            Self::Memory(_) => true,
+            Self::Redis(redis) => redis.is_reachable(),
+        }
+    }
+}
+
+/// An identity from what makes a store unique, as 16 hex digits.
+fn identity_of(parts: &[&str]) -> String {
+    // The key need not be secret: the identity only shows whether two stores are the same.
+    let hasher = CallerHasher::new(&Secret([0; 16])).part("store");
+    let hash = parts.iter().fold(hasher, |hasher, part| hasher.part(part)).finish();
+    format!("{:016x}", hash.0[0])
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind())
+    }
+}

@@ -1,0 +1,445 @@
+//! The embedded store: the core's tables behind sharded locks.
+//!
+//! A full store takes no new key, and never evicts a live one. Merges leave an eighth of it free, which keeps room
+//! for this region's own callers. It has one epoch for as long as the process runs.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use parking_lot::{Mutex, MutexGuard};
+use tidegate_core::{
+    PrefetchStep,
+    check::CheckLimits,
+    ids::{Key, StoreEpoch},
+    rights::{Roster, RosterChange},
+    store::{
+        Basis, IdempotencyRecord, Operation, Record, RecordPage, RecordTable, Records, RequestId,
+        RosterCall, RosterReply, StoreCommand, StoreReply, TableFull, Work, step,
+    },
+    store_guard::StoreFailure,
+    time::{IDLE_TICK, Micros, StoreTime},
+};
+use tidegate_system::clock::SystemClock;
+use tokio::{task, time};
+
+use super::{StoreError, files};
+
+/// Locks. More of them cost memory only while they are full.
+const SHARDS: usize = 64;
+/// How often expired records are removed, while records come or go.
+const SWEEP_EVERY: Micros = Micros::from_millis(100);
+/// The most table entries that one sweep visits, per shard.
+const SWEEP_PLACES: usize = 2_048;
+/// Table entries that are copied for a snapshot under one lock.
+const COPY_PLACES: u32 = 2_048;
+/// One part in this many of each shard takes no record that only a merge brings.
+const KEPT_FROM_MERGES: usize = 8;
+
+/// The regional store in this process' memory. Its clock is the machine's wall clock, as a Redis server's is.
+#[derive(Debug)]
+pub struct MemoryStore {
+    shards: Box<[Mutex<RecordTable>]>,
+    records_max: usize,
+    clock: SystemClock,
+    epoch: StoreEpoch,
+    /// The records in a shard from which merges add none.
+    merged_max: usize,
+    /// Until when a client may repeat a refund under rights that was carried out, in µs of the store's clock.
+    refunds_repeat_until: AtomicU64,
+    /// The sessions that may spend rights; each table has a copy.
+    roster: Mutex<Arc<Roster>>,
+    /// The file that marks a snapshot as complete. It is removed before anything is spent.
+    complete: Mutex<Option<PathBuf>>,
+}
+
+/// The shards that one command needs, locked in ascending order so that two commands cannot wait for
+/// each other.
+struct LockedShards<'a> {
+    tables: Vec<(usize, MutexGuard<'a, RecordTable>)>,
+    epoch: StoreEpoch,
+    roster: Arc<Roster>,
+}
+
+fn shard_of(key: &Key) -> usize {
+    (key.caller.0[1] >> 32) as usize % SHARDS
+}
+
+fn is_refund_under_rights(operation: &Operation) -> bool {
+    matches!((operation.work, &operation.basis), (Work::Refund { .. }, Basis::Rights(_)))
+}
+
+/// Splits a cursor into a shard and a place in its table. A cursor is `place * SHARDS + shard`.
+const fn split_cursor(cursor: u64) -> (usize, u64) {
+    ((cursor % SHARDS as u64) as usize, cursor / SHARDS as u64)
+}
+
+/// The cursor of the next place in a shard, or else of the next shard.
+fn next_cursor(shard: usize, place: Option<u64>) -> Option<u64> {
+    let next_shard = (shard + 1 < SHARDS).then_some(shard as u64 + 1);
+    place.map(|place| place * SHARDS as u64 + shard as u64).or(next_shard)
+}
+
+impl MemoryStore {
+    /// An empty store for at most `records_max` records. Its epoch is the time of its creation.
+    pub fn new(records_max: usize, clock: SystemClock) -> Self {
+        Self::in_epoch(StoreEpoch(clock.store_time().0), records_max, clock)
+    }
+
+    /// An empty store in an epoch.
+    pub(super) fn in_epoch(epoch: StoreEpoch, records_max: usize, clock: SystemClock) -> Self {
+        let per_shard = records_max.div_ceil(SHARDS);
+        let shards = (0..SHARDS).map(|_| Mutex::new(RecordTable::new(per_shard, epoch))).collect();
+        Self {
+            shards,
+            records_max,
+            clock,
+            epoch,
+            merged_max: per_shard - per_shard / KEPT_FROM_MERGES,
+            refunds_repeat_until: AtomicU64::new(0),
+            roster: Mutex::default(),
+            complete: Mutex::default(),
+        }
+    }
+
+    /// The epoch of its records.
+    pub const fn epoch(&self) -> StoreEpoch {
+        self.epoch
+    }
+
+    /// Prefetches the records of checks whose commands follow soon.
+    pub fn prefetch(&self, checks: &[CheckLimits], step: PrefetchStep) {
+        for key in checks.iter().flat_map(CheckLimits::keys) {
+            self.shards[shard_of(key)].lock().prefetch(key, step);
+        }
+    }
+
+    /// Carries out one command.
+    pub fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        if command.operations.first().is_some_and(|first| first.work == Work::Merge) {
+            return self.merge(&command.operations);
+        }
+        if let Some(once) = command.once
+            && command.operations.iter().any(is_refund_under_rights)
+        {
+            let until = self.clock.store_time() + once.ttl;
+            self.refunds_repeat_until.fetch_max(until.0, Ordering::Relaxed);
+        }
+        let mut shards = command.operations.iter().map(|operation| shard_of(&operation.key));
+        // Nearly every check has one caller.
+        if let Some(only) = shards.next()
+            && shards.all(|shard| shard == only)
+        {
+            return self.apply_in(&mut *self.shards[only].lock(), command);
+        }
+        let mut needed: Vec<usize> = command.operations.iter().map(|o| shard_of(&o.key)).collect();
+        needed.sort_unstable();
+        needed.dedup();
+        let locked = needed.into_iter().map(|at| (at, self.shards[at].lock()));
+        let tables: Vec<_> = locked.collect();
+        let roster = Arc::clone(&self.roster.lock());
+        self.apply_in(&mut LockedShards { tables, epoch: self.epoch, roster }, command)
+    }
+
+    /// Carries out merges one by one, so that checks wait for one shard only. After an error, the earlier ones stay
+    /// merged. That does no harm, since a merge is idempotent.
+    fn merge(&self, merges: &[Operation]) -> Result<StoreReply, StoreError> {
+        let (mut operations, mut one) = (Vec::with_capacity(merges.len()), StoreCommand::default());
+        for merge in merges {
+            one.operations.clear();
+            one.operations.push(merge.clone());
+            let mut table = self.shards[shard_of(&merge.key)].lock();
+            let is_crowded = table.len() >= self.merged_max;
+            if is_crowded && table.get(&merge.key, self.clock.store_time()).is_none() {
+                return Err(StoreFailure::Full.into());
+            }
+            if let StoreReply::Done { operations: merged, .. } = self.apply_in(&mut *table, &one)? {
+                operations.extend(merged);
+            }
+        }
+        let now = self.clock.store_time();
+        Ok(StoreReply::Done { admitted: true, now, epoch: self.epoch, operations })
+    }
+
+    /// The clock is read under the lock, so that threads that race each other do not make it run backwards.
+    fn apply_in<R: Records>(
+        &self,
+        records: &mut R,
+        command: &StoreCommand,
+    ) -> Result<StoreReply, StoreError> {
+        let reply = step(records, command, self.clock.store_time());
+        reply.map_err(|TableFull| StoreFailure::Full.into())
+    }
+
+    /// Answers a call about the roster.
+    pub fn answer_roster(&self, call: &RosterCall) -> RosterReply {
+        let epoch = self.epoch;
+        let (made_for, change) = match call {
+            RosterCall::Change(made_for, change) => (made_for, change),
+            RosterCall::ReadAccounts(page) => return self.read_accounts(*page),
+        };
+        let mut shared = self.roster.lock();
+        if !matches!(change, RosterChange::Read)
+            && let Some(file) = self.complete.lock().take()
+            && files::remove(&file).is_err()
+        {
+            // The next start would find the file, and not what was spent since.
+            *shared = Arc::default();
+        }
+        let allowed = *made_for == epoch && Arc::make_mut(&mut shared).apply(change);
+        let roster = Arc::clone(&shared);
+        drop(shared);
+        self.share_roster(&roster);
+        RosterReply::Roster { epoch, allowed, roster: (*roster).clone() }
+    }
+
+    fn read_accounts(&self, cursor: u64) -> RosterReply {
+        let (shard, place) = split_cursor(cursor);
+        let mut reply = self.shards[shard].lock().answer_roster(&RosterCall::ReadAccounts(place));
+        if let RosterReply::Accounts { next, .. } = &mut reply {
+            *next = next_cursor(shard, *next);
+        }
+        reply
+    }
+
+    /// Reads a page of the records under global limits.
+    pub fn read_page(&self, cursor: u64) -> RecordPage {
+        let (mut page, mut examined) = (RecordPage { records: Vec::new(), next: Some(cursor) }, 0);
+        // Small shards share a page. Otherwise a slow sweep of a few records would take more than a minute.
+        while let Some((shard, place)) = page.next.map(split_cursor)
+            && examined < RecordPage::KEYS as usize
+        {
+            let table = self.shards[shard].lock();
+            let RecordPage { records, next } = table.read_page(place, self.clock.store_time());
+            examined += if next.is_some() { RecordPage::KEYS as usize } else { table.len() };
+            page.records.extend(records);
+            page.next = next_cursor(shard, next);
+        }
+        page
+    }
+
+    /// Whether a client may still repeat a refund under rights. Only its idempotency key prevents a second refund.
+    pub(super) fn may_repeat_refunds(&self) -> bool {
+        self.refunds_repeat_until.load(Ordering::Relaxed) > self.clock.store_time().0
+    }
+
+    fn share_roster(&self, roster: &Arc<Roster>) {
+        self.shards.iter().for_each(|shard| shard.lock().set_roster(Arc::clone(roster)));
+    }
+
+    /// The sessions that may spend rights.
+    pub(super) fn roster(&self) -> Arc<Roster> {
+        Arc::clone(&self.roster.lock())
+    }
+
+    /// Restores the roster of a complete snapshot. `file` marks the snapshot as complete.
+    pub(super) fn restore_roster(&self, roster: Roster, file: PathBuf) {
+        *self.complete.lock() = Some(file);
+        let roster = Arc::new(roster);
+        *self.roster.lock() = Arc::clone(&roster);
+        self.share_roster(&roster);
+    }
+
+    /// Passes every live record to `show`, in batches, so that checks go on meanwhile. Each record is as it was at some
+    /// instant of the copy. A key that expired and was created again may appear twice.
+    pub(super) fn copy<E>(
+        &self,
+        mut show: impl FnMut(&Key, &Record) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut copied = Vec::with_capacity(COPY_PLACES as usize);
+        for shard in &self.shards {
+            let mut from = Some(0);
+            while let Some(place) = from {
+                from = shard.lock().copy_from(place, COPY_PLACES, &mut copied);
+                let now = self.clock.store_time();
+                for (key, record) in copied.drain(..).filter(|(_, record)| record.expires > now) {
+                    show(&key, &record)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores a record from a snapshot, unless it has expired or the store has a newer one of its key. Returns
+    /// whether there was room for it.
+    pub(super) fn restore(&self, key: &Key, record: Record) -> bool {
+        let now = self.clock.store_time();
+        let mut table = self.shards[shard_of(key)].lock();
+        let here = table.get(key, now);
+        let newer = |here: &Record| here.label >= record.label;
+        if record.expires <= now || here.as_ref().is_some_and(newer) {
+            return true;
+        }
+        let has_room = here.is_some() || table.make_room(1, now);
+        if has_room {
+            table.put(key, record);
+        }
+        has_room
+    }
+
+    /// Removes expired records, for as long as it is polled.
+    pub(super) async fn keep_sweeping(&self) {
+        let mut kept_before = 0;
+        loop {
+            let (mut kept, mut dropped) = (0, 0);
+            for shard in &self.shards {
+                let records = {
+                    let mut table = shard.lock();
+                    dropped += table.sweep_lazily(self.clock.store_time(), SWEEP_PLACES);
+                    table.len()
+                };
+                kept += records;
+                // It has taken a while: checks that have come meanwhile are answered first.
+                if records >= SWEEP_PLACES {
+                    task::yield_now().await;
+                }
+            }
+            let period = if dropped == 0 && kept == kept_before { IDLE_TICK } else { SWEEP_EVERY };
+            kept_before = kept;
+            time::sleep_until(self.clock.timer_at(self.clock.now().next_tick(period))).await;
+        }
+    }
+
+    /// Records in the store, including expired ones that are not swept yet.
+    pub fn records(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().len()).sum()
+    }
+
+    /// How full it is.
+    pub(super) fn fill(&self) -> super::StoreFill {
+        super::StoreFill::Records { used: self.records() as u64, max: self.records_max as u64 }
+    }
+
+    /// Memory of all tables, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().memory_bytes()).sum()
+    }
+}
+
+impl LockedShards<'_> {
+    fn table(&self, key: &Key) -> Option<&RecordTable> {
+        let shard = shard_of(key);
+        self.tables.iter().find(|(at, _)| *at == shard).map(|(_, table)| &**table)
+    }
+}
+
+impl Records for LockedShards<'_> {
+    fn get(&self, key: &Key, now: StoreTime) -> Option<Record> {
+        self.table(key)?.get(key, now)
+    }
+
+    fn epoch(&self) -> StoreEpoch {
+        self.epoch
+    }
+
+    fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    /// Whether every shard concerned has room for all new records. Almost full, this is stricter than necessary.
+    fn make_room(&mut self, more: usize, now: StoreTime) -> bool {
+        self.tables.iter_mut().all(|(_, table)| table.make_room(more, now))
+    }
+
+    fn put(&mut self, key: &Key, record: Record) {
+        let shard = shard_of(key);
+        if let Some((_, table)) = self.tables.iter_mut().find(|(at, _)| *at == shard) {
+            table.put(key, record);
+        }
+    }
+
+    fn change<T>(
+        &mut self,
+        key: &Key,
+        now: StoreTime,
+        change: impl FnOnce(&mut Record) -> T,
+    ) -> Option<T> {
+        let shard = shard_of(key);
+        let (_, table) = self.tables.iter_mut().find(|(at, _)| *at == shard)?;
+        table.change(key, now, change)
+    }
+
+    fn recall(&self, key: &Key, id: &RequestId, now: StoreTime) -> Option<IdempotencyRecord> {
+        self.table(key)?.recall(key, id, now)
+    }
+
+    fn remember(
+        &mut self,
+        key: &Key,
+        id: RequestId,
+        until: StoreTime,
+        remembered: IdempotencyRecord,
+    ) {
+        let shard = shard_of(key);
+        if let Some((_, table)) = self.tables.iter_mut().find(|(at, _)| *at == shard) {
+            table.remember(key, id, until, remembered);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::atomic::{AtomicU64, Ordering::Relaxed},
+        time::Duration,
+    };
+
+    use rand::{SeedableRng as _, rngs::StdRng};
+    use tidegate_core::{
+        check::{CheckSubject, Purpose},
+        engine::{CheckPlan, Completion, Engine, EngineSettings},
+        ids::{Boot, NodeId, Secret, Session},
+        policy::PolicySet,
+        time::{Micros, WindowId},
+    };
+    use tidegate_system::guard::Mutexes;
+
+    use super::*;
+
+    const HOUR: u64 = 3_600;
+    const DAY: u64 = 24 * HOUR;
+    const POLICY: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n\
+        [[policy.limit]]\nname = \"daily\"\nquantity = 9\nwindow = \"day\"\n";
+
+    /// What the machine's clock shows, in seconds since 1970.
+    static WALL: AtomicU64 = AtomicU64::new(100 * DAY + 20 * HOUR);
+
+    #[test]
+    fn a_day_ends_when_the_corrected_clock_says() {
+        let clock = SystemClock::start_with(|| Duration::from_secs(WALL.load(Relaxed)));
+        let store = MemoryStore::new(64, clock);
+        let session = Session { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };
+        let random = Box::new(StdRng::seed_from_u64(1));
+        let (now, guess) = (clock.now(), clock.cluster_guess());
+        let engine =
+            Engine::<Mutexes>::new(EngineSettings::new(session), now, guess, random).unwrap();
+        let policies = PolicySet::parse(POLICY).unwrap();
+        let check = || {
+            let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 1 };
+            let now = clock.now();
+            let planned =
+                engine.plan(&policies, &Secret([7; 16]), now, &[subject], Purpose::Charge);
+            let Ok(CheckPlan::Send(mut command, mut ticket)) = planned else {
+                panic!("{planned:?}")
+            };
+            loop {
+                let reply = store.apply(&command).unwrap();
+                match engine.complete(clock.now(), ticket, Ok(reply)) {
+                    Completion::Decided(decision) => break decision.limits[0].clone(),
+                    Completion::Retry(again, with) => (command, ticket) = (again, with),
+                    Completion::IdempotencyMismatch => unreachable!("the request has no name"),
+                }
+            }
+        };
+        assert_eq!((check().label, check().used), (WindowId(100), 2));
+        // The machine's clock was 10 h late, and is corrected.
+        WALL.fetch_add(10 * HOUR, Relaxed);
+        let next = check();
+        assert_eq!((next.label, next.used), (WindowId(101), 1));
+        assert!(next.reset_after <= Micros::from_secs(18 * HOUR), "{:?}", next.reset_after);
+    }
+}

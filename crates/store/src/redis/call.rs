@@ -1,0 +1,238 @@
+//! One call of the step with several commands, and its reply. `step/arguments.lua` describes both.
+
+use redis::{Cmd, Value};
+use tidegate_core::{
+    ids::{Key, StoreEpoch},
+    store::{Operation, Record, StoreCommand, StoreReply, Work},
+    time::StoreTime,
+};
+
+use super::{
+    StoreError,
+    link::RedisLink,
+    names::{KeyNames, PartNumber},
+    pack::{Packer, Unpacker},
+    protocol::{pack_command, read_reply},
+    record::read_record,
+    scripts::{FIRST_HASH, STEP},
+    usual,
+};
+use crate::marker::Marker;
+
+/// Room for an operation, in bytes. Few need more.
+const OPERATION_BYTES: usize = 96;
+
+/// The result of each command of a call.
+pub(super) type StepResults = Vec<Result<StoreReply, StoreError>>;
+
+/// The script's ways to carry out a command, in the order of its keys and results.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Path {
+    Charges,
+    Merges,
+    General,
+}
+
+/// Commands whose records are in one bucket.
+pub(super) struct StepCall<'a> {
+    /// Each with its place among the commands that were given, ordered by path.
+    commands: Vec<(Path, usize, &'a StoreCommand)>,
+}
+
+/// The reply to a call.
+pub(super) struct StepReply {
+    /// The count of this node's writing calls, or 0 if this was none.
+    pub(super) calls: u64,
+    pub(super) epoch: StoreEpoch,
+    pub(super) results: StepResults,
+}
+
+/// Whether a command is one of merges.
+pub(super) fn has_merges(command: &StoreCommand) -> bool {
+    command.operations.first().is_some_and(|first| first.work == Work::Merge)
+}
+
+impl<'a> StepCall<'a> {
+    pub(super) fn new(commands: &[&'a StoreCommand]) -> Self {
+        let path_of = |command: &StoreCommand| {
+            // A command without operations is one of no merges, which costs the script nothing.
+            if has_merges(command) || command.operations.is_empty() {
+                Path::Merges
+            } else if usual::has_usual_charges(command) {
+                Path::Charges
+            } else {
+                Path::General
+            }
+        };
+        let commands = commands.iter().enumerate();
+        let mut commands: Vec<_> =
+            commands.map(|(at, command)| (path_of(command), at, *command)).collect();
+        commands.sort_by_key(|(path, ..)| *path);
+        Self { commands }
+    }
+
+    /// Builds the call. `node` names this node in the marker, with its [claim](super::ledger::CallLedger::claim).
+    pub(super) fn build(
+        &self,
+        names: &KeyNames,
+        link: &RedisLink,
+        node: &[u8],
+        claim: [u64; 2],
+    ) -> Cmd {
+        let operations: usize =
+            self.commands.iter().map(|(.., command)| command.operations.len()).sum();
+        let mut rest = Packer::with_capacity(OPERATION_BYTES);
+        let history = link.history.load();
+        rest.bytes(history.as_bytes());
+        rest.bytes(node);
+        rest.numbers(&claim);
+        rest.bytes(Marker::start(&history, StoreEpoch(claim[0])).as_bytes());
+        rest.list(self.commands.iter().filter(|(path, ..)| *path == Path::General).count());
+        let (mut charges, mut merges) =
+            (Packer::with_capacity(operations * OPERATION_BYTES), Packer::with_capacity(0));
+        let mut keys = Vec::with_capacity(operations);
+        let hash_of = |key: &Key| names.part(PartNumber::of(key));
+        for (path, _, command) in &self.commands {
+            let first = FIRST_HASH + keys.len() as u64;
+            match path {
+                Path::Charges => usual::pack_charges(&mut charges, &command.operations),
+                Path::Merges => {
+                    for (place, operation) in (first..).zip(&command.operations) {
+                        usual::pack_any_merge(&mut merges, place, operation);
+                    }
+                }
+                Path::General => {
+                    let records = pack_command(&mut rest, first, command);
+                    keys.extend(records.iter().map(hash_of));
+                    keys.extend(
+                        command.once.map(|once| names.request(&records[0], &once.id).into_bytes()),
+                    );
+                    continue;
+                }
+            }
+            keys.extend(command.operations.iter().map(|operation| hash_of(&operation.key)));
+        }
+        let arguments = [rest, charges, merges].map(Packer::into_bytes);
+        let count = 2 + keys.len() + usize::from(!link.has_time);
+        let bytes =
+            count * (names.marker.len() + 8) + arguments.iter().map(Vec::len).sum::<usize>();
+        let mut call = STEP.call(count, bytes);
+        call.arg(&names.marker).arg(&names.parts).arg(keys);
+        call.arg((!link.has_time).then_some(&names.clock)).arg(&arguments[..]);
+        call
+    }
+
+    /// Parses the answer. The results are in the order in which the commands were given.
+    pub(super) fn read(&self, answer: &Value) -> Result<StepReply, StoreError> {
+        let reply = match answer {
+            Value::BulkString(bytes) => self.read_values(&mut Unpacker(bytes)),
+            _ => None,
+        };
+        reply.ok_or_else(|| {
+            StoreError::unreadable(format!("no reply to {} commands", self.commands.len()))
+        })
+    }
+
+    fn read_values(&self, values: &mut Unpacker<'_>) -> Option<StepReply> {
+        values.list()?;
+        let (calls, now, epoch) =
+            (values.number()?, StoreTime(values.number()?), StoreEpoch(values.number()?));
+        let mut reader = ResultReader { values, now, epoch };
+        let mut results = Vec::with_capacity(self.commands.len());
+        for (path, at, command) in &self.commands {
+            let result = match path {
+                Path::Charges if !reader.values.is_at_list() => Ok(reader.charges(command)?),
+                Path::Merges => reader.merges(command)?,
+                Path::Charges | Path::General => reader.general(&command.operations)?,
+            };
+            results.push((*at, result));
+        }
+        results.sort_by_key(|(at, _)| *at);
+        let results = results.into_iter().map(|(_, result)| result).collect();
+        values.is_at_end().then_some(StepReply { calls, epoch, results })
+    }
+}
+
+/// Reads results one after the other. Each method returns `None` if the reply is malformed.
+struct ResultReader<'a, 'b> {
+    values: &'a mut Unpacker<'b>,
+    now: StoreTime,
+    epoch: StoreEpoch,
+}
+
+impl ResultReader<'_, '_> {
+    fn charges(&mut self, command: &StoreCommand) -> Option<StoreReply> {
+        let is_admitted = self.values.number()? == 1;
+        let found = self.found(&command.operations)?;
+        // If the core decided otherwise than the script, its reply would not show what Redis has.
+        usual::replay(command, found, self.now, self.epoch).filter(
+            |reply| matches!(reply, StoreReply::Done { admitted, .. } if *admitted == is_admitted),
+        )
+    }
+
+    /// The script carries out each merge by itself. If one fails, the others may be done, but a merge can be repeated.
+    fn merges(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
+        let (mut operations, mut failure) = (Vec::with_capacity(command.operations.len()), None);
+        for operation in command.operations.chunks(1) {
+            let result = if self.values.is_at_list() {
+                self.general(operation)?
+            } else {
+                let alone = StoreCommand::new(operation.to_vec());
+                Ok(usual::replay(&alone, self.found(operation)?, self.now, self.epoch)?)
+            };
+            match result {
+                Ok(StoreReply::Done { operations: one, .. }) => operations.extend(one),
+                Ok(_) => return None,
+                Err(error) => failure = Some(error),
+            }
+        }
+        let (now, epoch) = (self.now, self.epoch);
+        Some(failure.map_or(Ok(StoreReply::Done { admitted: true, now, epoch, operations }), Err))
+    }
+
+    /// Reads the records of some operations as the script has found them.
+    fn found(&mut self, operations: &[Operation]) -> Option<Vec<(Key, Record)>> {
+        let mut found = Vec::with_capacity(operations.len());
+        for operation in operations {
+            let bytes = self.values.bytes()?;
+            if !bytes.is_empty() {
+                found.push((operation.key, read_record(bytes)?));
+            }
+        }
+        Some(found)
+    }
+
+    /// Reads a result of the general step: its numbers and its records, or its error alone.
+    fn general(&mut self, operations: &[Operation]) -> Option<Result<StoreReply, StoreError>> {
+        Some(match self.values.list()? {
+            1 => Err(StoreError::of_message(&String::from_utf8_lossy(self.values.bytes()?))),
+            2 => Ok(read_reply(self.values, operations, self.now, self.epoch)?),
+            _ => return None,
+        })
+    }
+}
+
+/// Every answer of Redis is parsed or refused.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn fuzz_reply(bytes: &[u8]) {
+    use tidegate_core::{
+        ids::{Caller, LimitId},
+        store::Basis,
+        time::WindowId,
+    };
+
+    super::answer_limit::fuzz(bytes);
+    read_record(bytes);
+    let Ok(value) = redis::parse_redis_value(bytes) else { return };
+    let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };
+    for work in [Work::Peek, Work::Charge { cost: 1, hold: None }, Work::Merge] {
+        for expected in 0..3 {
+            let operation = Operation::new(key, WindowId(1), Basis::Count, work);
+            let command = StoreCommand::new(vec![operation; expected]);
+            let results = StepCall::new(&[&command]).read(&value).map(|reply| reply.results);
+            if let Ok([Ok(StoreReply::Done { operations, .. })]) = results.as_deref() {
+                assert_eq!(operations.len(), expected);
+            }
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Routes calls in a Redis Cluster, where each bucket of callers is on one of several servers.
+//!
+//! This module follows the slot map itself. The client library's cluster client resends a command after a connection
+//! broke, and cannot be limited to redirections. Here a command is resent only after an answer that says that it was
+//! not carried out, since its slot is elsewhere or being moved. Every other failure is returned to the caller, as by
+//! any store.
+
+use std::{sync::Arc, time::Duration};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use redis::Value;
+use tidegate_core::store_guard::StoreFailure;
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
+
+use super::{
+    ScriptCall, address::ClusterSeeds, connection::RedisConnection, probe::field, server::Server,
+};
+use crate::StoreError;
+
+use redirect::Redirect;
+pub(super) use redirect::is_redirect;
+use slot_map::{Address, SlotMap};
+pub(super) use slot_map::{SLOTS, slot_of};
+
+mod monitor;
+mod redirect;
+mod slot_map;
+
+/// Bytes of an answer, at most. The longest is `CLUSTER NODES`: a thousand servers that share single slots take less
+/// than a quarter of it.
+pub(super) const NODES_BYTES_MAX: usize = 4 << 20;
+/// How often one command is sent at most. Two redirections are usual where a slot moves; each further one follows a
+/// back-off.
+const SENT_MAX: u32 = 16;
+/// The first back-off before a command is resent whose slot is being moved; each is twice as long as the one before.
+const REST: Duration = Duration::from_millis(1);
+const REST_MAX: Duration = Duration::from_millis(16);
+
+/// The servers of a Redis Cluster, and which has which slot.
+pub(super) struct ClusterRouter {
+    seeds: ClusterSeeds,
+    routes: ArcSwap<Routes>,
+    /// Wakes the task that refreshes the slot map.
+    stale: Notify,
+    /// Why no server reports the slot map.
+    last_error: ArcSwapOption<StoreError>,
+}
+
+/// The slot map, and its primaries.
+#[derive(Default)]
+struct Routes {
+    map: SlotMap,
+    /// In the order of the map's primaries.
+    primaries: Vec<Arc<Server>>,
+}
+
+impl ClusterRouter {
+    pub(super) fn new(seeds: ClusterSeeds) -> Self {
+        let (routes, last_error) = (ArcSwap::default(), ArcSwapOption::empty());
+        Self { seeds, routes, stale: Notify::new(), last_error }
+    }
+
+    pub(super) fn primaries(&self) -> Vec<Arc<Server>> {
+        self.routes.load().primaries.clone()
+    }
+
+    /// The server that has a slot.
+    pub(super) fn owner(&self, slot: u16) -> Result<Arc<Server>, StoreError> {
+        let routes = self.routes.load();
+        self.place_of(&routes, slot).map(|place| Arc::clone(&routes.primaries[place]))
+    }
+
+    fn place_of(&self, routes: &Routes, slot: u16) -> Result<usize, StoreError> {
+        routes.map.owner(slot).ok_or_else(|| match self.last_error() {
+            Some(error) if routes.primaries.is_empty() => error,
+            _ if routes.primaries.is_empty() => StoreFailure::Unreachable.into(),
+            _ => StoreError::new(StoreFailure::Unserved, format!("no server has slot {slot}")),
+        })
+    }
+
+    /// Why no server reports the slot map, if so.
+    pub(super) fn last_error(&self) -> Option<StoreError> {
+        self.last_error.load_full().map(|error| (*error).clone())
+    }
+
+    /// Requests a new slot map.
+    pub(super) fn refresh_soon(&self) {
+        self.stale.notify_one();
+    }
+
+    /// The servers that cannot be used, and the slots without a server, a sentence for each.
+    pub(super) fn unavailable(&self) -> Vec<String> {
+        let Routes { map, primaries } = &**self.routes.load();
+        let mut sentences = Vec::new();
+        for (place, server) in primaries.iter().enumerate() {
+            if !server.is_reachable() && map.has_slots(place) {
+                let why = server.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
+                let address = &map.primaries[place].address;
+                sentences
+                    .push(format!("the server {address} of the cluster cannot be used: {why}"));
+            }
+        }
+        let uncovered = map.uncovered();
+        if uncovered > 0 && !primaries.is_empty() {
+            sentences.push(format!("{uncovered} of {SLOTS} slots of the cluster have no server"));
+        }
+        sentences
+    }
+
+    /// Sends a call to the server that has a slot, or to those that it redirects to.
+    pub(super) async fn send(
+        &self,
+        slot: u16,
+        call: &ScriptCall<'_>,
+        until: Instant,
+    ) -> Result<Value, StoreError> {
+        let (mut named, mut asking, mut rest) = (None::<Address>, false, REST);
+        let mut reason = "it is being moved from one server to another";
+        for sent in 0..SENT_MAX {
+            let routes = self.routes.load_full();
+            let found = named.take().and_then(|address| routes.map.at(&address));
+            // An unknown server is used once the slot map has it.
+            asking &= found.is_some();
+            let place = found.map_or_else(|| self.place_of(&routes, slot), Ok)?;
+            let server = &routes.primaries[place];
+            if sent > 0 && !server.is_reachable() {
+                reason = "it was moved to a server that cannot be reached";
+                break;
+            }
+            if Instant::now() >= until {
+                break;
+            }
+            let error = match call.send(server, asking, until).await {
+                Ok(Ok(value)) => return Ok(value),
+                Ok(Err(error)) => error,
+                Err(error) => {
+                    if matches!(error.kind, StoreFailure::Broken | StoreFailure::Unreachable) {
+                        self.refresh_soon();
+                    }
+                    return Err(error);
+                }
+            };
+            asking = false;
+            let is_known = |to: &Address| routes.map.at(to).is_some();
+            match Redirect::of(&error, &routes.map.primaries[place].address) {
+                Some(Redirect::Moved(to)) => {
+                    self.refresh_soon();
+                    named = to.filter(is_known);
+                }
+                Some(Redirect::Ask(to)) => {
+                    named = to.filter(is_known);
+                    asking = named.is_some();
+                }
+                Some(Redirect::TryAgain) => {}
+                Some(Redirect::Down) | None => {
+                    self.refresh_soon();
+                    reason = "its server reports that the cluster is down";
+                    break;
+                }
+            }
+            // Two servers that redirect to each other do so for a moment only.
+            if named.is_none() || sent >= 2 {
+                time::sleep_until(until.min(Instant::now() + rest)).await;
+                rest = REST_MAX.min(2 * rest);
+            }
+        }
+        Err(StoreError::new(StoreFailure::Unserved, format!("slot {slot}: {reason}")))
+    }
+}
+
+/// Checks that a server finds its cluster up.
+pub(super) async fn check_state(connection: &RedisConnection) -> Result<(), StoreError> {
+    let answer = redis::cmd("CLUSTER").arg("INFO").query_async(&mut connection.clone()).await;
+    let info: String = answer.map_err(|error| StoreError::from_redis(&error))?;
+    if field(&info, "cluster_state") == Some("ok") {
+        return Ok(());
+    }
+    let reason = "the cluster reports that it is down (CLUSTER INFO): give every slot a server, or set \
+                  `cluster-require-full-coverage no` so that the other slots are served";
+    Err(StoreError::refused(reason.into()))
+}

@@ -1,0 +1,178 @@
+//! Monitors a cluster: which server has which slot. Each primary is probed for as long as it is one.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use tidegate_core::store_guard::StoreFailure;
+use tokio::{
+    sync::mpsc,
+    time::{self, MissedTickBehavior},
+};
+use tracing::warn;
+
+use super::{
+    super::{RedisStore, address::ServerLocator, probe::PROBE_EVERY},
+    Address, ClusterRouter, RedisConnection, Routes, Server, SlotMap, StoreError,
+    slot_map::PRIMARIES_MAX,
+};
+
+/// Probes between two queries of the slot map, while all is well: about a second.
+const LOOKS_PER_QUESTION: u32 = 4;
+/// The least time between two queries of the slot map.
+const QUESTIONS_APART: Duration = Duration::from_millis(20);
+/// Servers that are queried at a time. One that was cut off reports an old map; others correct it.
+const ASKED_MAX: usize = 3;
+/// How long one server may take to connect, and to answer.
+const ASK_MAX: Duration = Duration::from_millis(500);
+
+/// A primary that needs probes.
+type NewPrimary = (Address, Arc<Server>);
+
+impl ClusterRouter {
+    /// Follows the slot map, and probes its primaries. Never returns.
+    pub(in crate::redis) async fn keep_connected(&self, store: &RedisStore) {
+        let (begin, mut begun) = mpsc::channel::<NewPrimary>(PRIMARIES_MAX);
+        let probe = async |(address, server): NewPrimary| {
+            let locator =
+                ServerLocator::At(Box::new(self.seeds.server(&address.host, address.port)));
+            store.keep_probing(&server, &locator, Some(&address.to_string())).await;
+        };
+        let probe_all = async {
+            let mut probes = FuturesUnordered::new();
+            loop {
+                tokio::select! {
+                    Some(primary) = begun.recv() => probes.push(probe(primary)),
+                    Some(()) = probes.next(), if !probes.is_empty() => {}
+                }
+            }
+        };
+        tokio::join!(self.refresh_slot_map(store, begin), probe_all);
+    }
+
+    /// Keeps the slot map up to date.
+    async fn refresh_slot_map(&self, store: &RedisStore, begin: mpsc::Sender<NewPrimary>) {
+        let mut every = time::interval(PROBE_EVERY);
+        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut looks, mut logged) = (0_u32, None);
+        loop {
+            let is_woken = tokio::select! {
+                () = self.stale.notified() => true,
+                _ = every.tick() => false,
+            };
+            looks = looks.wrapping_add(1);
+            if !is_woken && self.is_whole() && !looks.is_multiple_of(LOOKS_PER_QUESTION) {
+                continue;
+            }
+            match self.fetch_slot_map(looks as usize).await {
+                Ok(map) => {
+                    self.last_error.store(None);
+                    logged = None;
+                    self.adopt(store, map, &begin).await;
+                }
+                Err(reason) => {
+                    if logged != Some(reason.kind) {
+                        logged = Some(reason.kind);
+                        warn!(%reason, "no server of the redis cluster returned the map of slots");
+                    }
+                    self.last_error.store(Some(Arc::new(reason)));
+                }
+            }
+            time::sleep(QUESTIONS_APART).await;
+        }
+    }
+
+    fn is_whole(&self) -> bool {
+        let routes = self.routes.load();
+        routes.map.uncovered() == 0 && routes.primaries.iter().all(|p| p.is_reachable())
+    }
+
+    /// Queries a few connected servers, or if none of them answers, those that the URL names.
+    async fn fetch_slot_map(&self, turn: usize) -> Result<SlotMap, StoreError> {
+        let routes = self.routes.load_full();
+        let links =
+            routes.map.primaries.iter().zip(&routes.primaries).filter_map(|(primary, server)| {
+                Some((&primary.address, server.manager().ok()?.usable()?))
+            });
+        let links: Vec<_> = links.collect();
+        let first = turn.checked_rem(links.len()).unwrap_or(0);
+        let queries = links.iter().cycle().skip(first).take(ASKED_MAX.min(links.len()));
+        let queries: Vec<_> =
+            queries.map(|(address, link)| ask_link(address, &link.connection)).collect();
+        let words: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+        if let Some(map) = SlotMap::merged(&words, self.seeds.are_named()) {
+            return Ok(map);
+        }
+        let seeds = self.seeds.places.iter();
+        let queries: Vec<_> = seeds.map(|(host, port)| self.ask_seed(host, *port)).collect();
+        let (words, errors): (Vec<_>, Vec<_>) =
+            join_all(queries).await.into_iter().partition(Result::is_ok);
+        let words: Vec<_> = words.into_iter().flatten().collect();
+        SlotMap::merged(&words, self.seeds.are_named()).ok_or_else(|| {
+            // A server's refusal explains more than another one's silence.
+            let mut errors = errors.into_iter().filter_map(Result::err);
+            let refused = errors.find(|error| error.kind == StoreFailure::Refused);
+            refused.unwrap_or_else(|| StoreFailure::Unreachable.into())
+        })
+    }
+
+    /// Queries a server that the URL names, over a connection of its own.
+    async fn ask_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
+        let query = async {
+            let mut connection = self.seeds.server(host, port).connect(0, ASK_MAX).await?;
+            nodes(&mut connection).await
+        };
+        let answer = query.await;
+        answer.map(|nodes| (Address::new(host, port), nodes)).map_err(|mut error| {
+            if error.kind == StoreFailure::Refused {
+                let detail = &error.detail;
+                error.detail = format!(
+                    "{host}:{port} of `store.url`, queried for the cluster's slots: {detail}"
+                );
+            }
+            error
+        })
+    }
+
+    /// Replaces the slot map.
+    async fn adopt(&self, store: &RedisStore, map: SlotMap, begin: &mpsc::Sender<NewPrimary>) {
+        let before = self.routes.load_full();
+        if before.map == map {
+            return;
+        }
+        let addresses = before.map.primaries.iter().map(|primary| &primary.address);
+        let mut known: BTreeMap<_, _> = addresses.zip(&before.primaries).collect();
+        let mut come = Vec::new();
+        let primaries = map.primaries.iter().map(|primary| {
+            known.remove(&primary.address).cloned().unwrap_or_else(|| {
+                let guard = store.settings.new_guard(store.clock);
+                let server = Arc::new(Server::new(guard.of_server(primary.address.to_string())));
+                come.push((primary.address.clone(), Arc::clone(&server)));
+                server
+            })
+        });
+        let primaries = primaries.collect();
+        self.routes.store(Arc::new(Routes { map, primaries }));
+        for gone in known.into_values() {
+            gone.retire();
+        }
+        for primary in come {
+            // The receiver lives as long as this sender.
+            let _ = begin.send(primary).await;
+        }
+    }
+}
+
+/// Queries a server over an open connection.
+async fn ask_link(
+    address: &Address,
+    connection: &RedisConnection,
+) -> Result<(Address, String), StoreError> {
+    Ok((address.clone(), nodes(&mut connection.clone()).await?))
+}
+
+/// The `CLUSTER NODES` of a server.
+async fn nodes(connection: &mut RedisConnection) -> Result<String, StoreError> {
+    let mut question = redis::cmd("CLUSTER");
+    let answer = time::timeout(ASK_MAX, question.arg("NODES").query_async(connection)).await;
+    answer.map_err(|_| StoreFailure::Timeout)?.map_err(|error| StoreError::from_redis(&error))
+}

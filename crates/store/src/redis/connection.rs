@@ -1,0 +1,646 @@
+//! Connections to a server. Errors explain in terms of `store.url` why there is none.
+
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, future::select_ok};
+use redis::{
+    AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisError, RedisFuture,
+    RedisResult, Value, ValueCodec,
+    aio::{ConnectionLike, MultiplexedConnection},
+};
+use tidegate_core::store_guard::StoreFailure;
+use tidegate_system::sanitize::sanitize;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpStream, UnixStream, lookup_host},
+    task::{AbortHandle, JoinSet},
+    time,
+};
+use tokio_util::codec::FramedRead;
+
+use super::{
+    StoreError,
+    answer_limit::LimitedAnswers,
+    grouped_writes::GroupedWrites,
+    login::{Credentials, RedisLogin},
+    renewal::renew_login,
+    role::connect_to_primary,
+    tls::{RedisTlsConnector, speaks_tls},
+};
+
+/// Bytes of an answer, at most. The longest is that of a transfer command: 13,000 numbers with 32 regions.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Addresses of one host that are tried at a time.
+const ADDRESSES_MAX: usize = 16;
+
+/// The error if a server requires a password that a node does not have.
+pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `store.url` has none: \
+    write it before the host, as in redis://:password@host:port, or with a user as in \
+    redis://user:password@host:port, or set `store.password_file`";
+
+/// What is wrong with user or password, if that is why a server refused.
+pub(super) fn login_mistake(error: &RedisError) -> Option<&'static str> {
+    // Proxies use the words of Redis 5.
+    let says = |words: &str| error.to_string().contains(words);
+    if error.code() == Some("NOAUTH") {
+        Some(WANTS_PASSWORD)
+    } else if error.code() == Some("WRONGPASS") || says("invalid password") {
+        Some(
+            "the server does not accept the user or the password in `store.url`: compare them with its `requirepass` or \
+             ACL",
+        )
+    } else if says("without any password configured") || says("Client sent AUTH, but no") {
+        Some(
+            "the server has no password, and `store.url` has one: remove it there, or set `requirepass` on the server",
+        )
+    } else {
+        None
+    }
+}
+
+/// The address of a server, and how to log in there.
+#[derive(Clone)]
+pub(super) struct RedisEndpoint {
+    /// Its name or address, or the path of its Unix socket.
+    pub(super) host: String,
+    pub(super) port: u16,
+    pub(super) login: RedisLogin,
+    choice: AddressChoice,
+    tls: Option<RedisTlsConnector>,
+    answer_bytes_max: usize,
+}
+
+/// Which address a connection goes to.
+#[derive(Clone)]
+enum AddressChoice {
+    /// The address of the host that answers first.
+    Any,
+    /// An address of the host that leads to no replica.
+    Primary,
+    Socket(PathBuf),
+}
+
+/// The other end of one connection.
+pub(super) enum SocketAddress {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl RedisEndpoint {
+    /// A server; `tls` has the certificates, if connections to it are encrypted.
+    pub(super) fn new(
+        host: &str,
+        port: u16,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        let choice = AddressChoice::Any;
+        Self { host: host.into(), port, login, choice, tls, answer_bytes_max: ANSWER_BYTES_MAX }
+    }
+
+    /// The primary among the addresses of a host.
+    pub(super) fn primary_of(
+        host: &str,
+        port: u16,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        Self { choice: AddressChoice::Primary, ..Self::new(host, port, login, tls) }
+    }
+
+    /// A server that listens on a Unix socket.
+    pub(super) fn socket(path: PathBuf, login: RedisLogin) -> Self {
+        let server = Self::new(&path.to_string_lossy(), 0, login, None);
+        Self { choice: AddressChoice::Socket(path), ..server }
+    }
+
+    /// The database that the node uses there.
+    pub(super) const fn database(&self) -> i64 {
+        self.login.database
+    }
+
+    /// Sets another bound on the size of answers.
+    pub(super) fn with_answers_of(self, answer_bytes_max: usize) -> Self {
+        Self { answer_bytes_max, ..self }
+    }
+
+    /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each answer.
+    ///
+    /// If the login is in a file, the connection logs in again whenever that changes.
+    pub(super) async fn connect(
+        &self,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        let last_good = self.login.last_good();
+        let current = time::timeout(within, self.login.current()).await;
+        let mut credentials = current.unwrap_or_else(|_| last_good.clone());
+        let mut connection = match Box::pin(self.connect_as(&credentials, database, within)).await {
+            Ok(connection) if credentials == last_good => connection,
+            Ok(connection) => {
+                self.login.mark_accepted(&credentials);
+                connection
+            }
+            // The file may be half written, or ahead of the server.
+            Err(error) if error.kind == StoreFailure::Refused && credentials != last_good => {
+                let fallback = Box::pin(self.connect_as(&last_good, database, within)).await;
+                let Ok(connection) = fallback else { return Err(error) };
+                self.login.mark_failed(&credentials, &error);
+                credentials = last_good;
+                connection
+            }
+            Err(error) => return Err(error),
+        };
+        if self.login.has_files() {
+            let mut renewal = JoinSet::new();
+            renewal.spawn(renew_login(self.clone(), connection.clone(), credentials));
+            connection.renewal = Some(Arc::new(renewal));
+        }
+        Ok(connection)
+    }
+
+    /// Chooses an address, and connects to it.
+    async fn connect_as(
+        &self,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        if let AddressChoice::Socket(path) = &self.choice {
+            return self
+                .open(&SocketAddress::Unix(path.clone()), credentials, database, within)
+                .await;
+        }
+        let found = self.in_time(within, lookup_host((&*self.host, self.port))).await?;
+        let addresses: Vec<_> = found.take(ADDRESSES_MAX).collect();
+        if matches!(self.choice, AddressChoice::Primary) && addresses.len() > 1 {
+            return connect_to_primary(self, &addresses, credentials, database, within).await;
+        }
+        let stream = self.in_time(within, first_of(addresses.into_iter())).await?;
+        self.log_in_over_tcp(stream, credentials, database, within).await
+    }
+
+    /// Connects to one address, logs in, and selects a database.
+    pub(super) async fn open(
+        &self,
+        address: &SocketAddress,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        match address {
+            SocketAddress::Tcp(address) => {
+                let stream = self.in_time(within, TcpStream::connect(*address)).await?;
+                self.log_in_over_tcp(stream, credentials, database, within).await
+            }
+            SocketAddress::Unix(path) => {
+                let stream = self.in_time(within, UnixStream::connect(path)).await?;
+                let address = SocketAddress::Unix(path.clone());
+                Box::pin(self.log_in(stream, address, credentials, database, within)).await
+            }
+        }
+    }
+
+    /// Waits for a step towards a connection.
+    async fn in_time<T>(
+        &self,
+        within: Duration,
+        step: impl Future<Output = io::Result<T>>,
+    ) -> Result<T, StoreError> {
+        let done = time::timeout(within, step).await.map_err(|_| StoreFailure::Timeout)?;
+        done.map_err(|error| self.no_connection(&error))
+    }
+
+    async fn log_in_over_tcp(
+        &self,
+        stream: TcpStream,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        let address = stream.set_nodelay(true).and_then(|()| stream.peer_addr());
+        let address = SocketAddress::Tcp(address.map_err(|error| self.no_connection(&error))?);
+        let Some(tls) = &self.tls else {
+            return Box::pin(self.log_in(stream, address, credentials, database, within)).await;
+        };
+        let stream = match time::timeout(within, Box::pin(tls.handshake(&self.host, stream))).await
+        {
+            Ok(stream) => stream.map_err(|error| no_tls(&error.to_string()))?,
+            // A server without TLS waits for the end of a line.
+            Err(_) => return Err(no_tls("no answer in time")),
+        };
+        Box::pin(self.log_in(stream, address, credentials, database, within)).await
+    }
+
+    /// Sends `PING`, and if necessary `AUTH` and `SELECT`. Nothing else: twemproxy hangs up at an unknown command.
+    async fn log_in(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        address: SocketAddress,
+        credentials: &Credentials,
+        database: i64,
+        within: Duration,
+    ) -> Result<RedisConnection, StoreError> {
+        let mut stream = LimitedAnswers::new(stream, self.answer_bytes_max);
+        let greeted = time::timeout(within, greet(&mut stream)).await;
+        if let Err(error) = greeted.map_err(|_| StoreFailure::Timeout)?
+            && is_turned_away(&error, credentials)
+        {
+            return Err(Box::pin(self.no_greeting(&error, &address, within)).await);
+        }
+        // `RedisConnection` has the timeout, so that a call with its own deadline is spared a second timer.
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        // The library sends nothing itself: it does not report why a login failed, and proxies lack `CLIENT SETINFO`.
+        let silent = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let stream = GroupedWrites::new(stream);
+        let made = MultiplexedConnection::new_with_config(&silent, stream, config).await;
+        let (calls, driver) = made.map_err(|error| StoreError::from_redis(&error))?;
+        let mut drivers = JoinSet::new();
+        let driver = drivers.spawn(driver);
+        let driver = Arc::new(Driver { task: driver, _owner: drivers });
+        let address = Arc::new(address);
+        let mut connection = RedisConnection { calls, driver, renewal: None, address, within };
+
+        self.authenticate(&mut connection, credentials).await?;
+        if database != 0 {
+            let mut select = redis::cmd("SELECT");
+            let selected = select.arg(database).query_async::<Value>(&mut connection).await;
+            let remedy =
+                "if it is a proxy, it has only database 0: leave the database out of `store.url`";
+            selected.map_err(|error| no_answer(&error, "SELECT", remedy))?;
+        }
+        Ok(connection)
+    }
+
+    /// Sends `AUTH`, if there is a password.
+    pub(super) async fn authenticate(
+        &self,
+        connection: &mut RedisConnection,
+        credentials: &Credentials,
+    ) -> Result<(), StoreError> {
+        let Some(password) = &credentials.password else { return Ok(()) };
+        let mut login = redis::cmd("AUTH");
+        let login = login.arg(credentials.user.as_deref()).arg(password);
+        login.exec_async(connection).await.map_err(|error| self.no_login(&error))
+    }
+
+    /// Why a connection could not be made.
+    fn no_connection(&self, error: &io::Error) -> StoreError {
+        let kind = match error.kind() {
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => StoreFailure::Unreachable,
+            _ => StoreFailure::Broken,
+        };
+        let why = sanitize(&error.to_string());
+        let detail = match self.choice {
+            AddressChoice::Socket(_) => format!("{}: {why}", self.host),
+            _ => format!("{}:{}: {why}", self.host, self.port),
+        };
+        StoreError::new(kind, detail)
+    }
+
+    /// Why the server did not answer the first command. TLS is named as the cause only after a test for it.
+    async fn no_greeting(
+        &self,
+        error: &RedisError,
+        address: &SocketAddress,
+        within: Duration,
+    ) -> StoreError {
+        if let (None, None, SocketAddress::Tcp(address)) = (error.code(), &self.tls, address) {
+            let test = async {
+                speaks_tls(&self.host, TcpStream::connect(*address).await.ok()?).await.then_some(())
+            };
+            if time::timeout(within, test).await == Ok(Some(())) {
+                return StoreError::refused(
+                    "the server speaks TLS: begin `store.url` with rediss://, rediss-proxy://, rediss-sentinel:// or \
+                     rediss-cluster://"
+                        .into(),
+                );
+            }
+        }
+        let remedy = match &self.tls {
+            // With TLS 1.3, the server's verdict on the node's certificate comes after the handshake.
+            Some(_) if error.to_string().contains("alert") => "check `store.cert` and `store.key`",
+            Some(_) => "it may be a proxy that reaches no server, or it may require `store.cert`",
+            None => "it may be a proxy that reaches no server, or no Redis at all",
+        };
+        no_answer(error, "the first command", remedy)
+    }
+
+    /// Why the server did not accept the login. An unknown message is not repeated: a server that lacks the command
+    /// puts the password into it.
+    fn no_login(&self, error: &RedisError) -> StoreError {
+        if error.code().is_none() {
+            return no_answer(
+                error,
+                "AUTH",
+                "if it is a proxy such as twemproxy, leave the user out of `store.url`",
+            );
+        }
+        let mistake = login_mistake(error).unwrap_or(
+            "the server answers AUTH with an error, which may contain the password and is not shown: does it support \
+             the user and password in `store.url`?",
+        );
+        StoreError::refused(mistake.replace("store.url", self.login.setting()))
+    }
+}
+
+/// Whether the server rejects all commands of this node, given its answer to the first.
+fn is_turned_away(error: &RedisError, credentials: &Credentials) -> bool {
+    match error.code() {
+        Some("NOAUTH") => credentials.password.is_none(),
+        // It has no room for another client, or accepts none from other machines.
+        None | Some("ERR" | "DENIED") => true,
+        // This user may not send PING, or the server cannot write at the moment: it still reports its cluster.
+        Some(_) => false,
+    }
+}
+
+/// Why the server did not answer a command of the login as it should. `remedy` is for a closed connection.
+fn no_answer(error: &RedisError, command: &str, remedy: &str) -> StoreError {
+    if error.is_timeout() || !error.is_io_error() {
+        return StoreError::from_redis(error);
+    }
+    let why = sanitize(&error.to_string());
+    StoreError::refused(format!("the server closed the connection at {command} ({why}): {remedy}"))
+}
+
+/// Connects to the first address that answers: the others may be of servers that are gone.
+async fn first_of(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let tries: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
+    if tries.is_empty() {
+        return Err(io::Error::other("the host has no address"));
+    }
+    select_ok(tries).await.map(|(stream, _)| stream)
+}
+
+/// Sends a first command, before the client library has the stream. A server that hangs up at once says why, and the
+/// library drops that. The command is short, since a server that requires a password hangs up at a long one.
+async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResult<Value> {
+    let ping = redis::cmd("PING").get_packed_command();
+    let sent = async {
+        stream.write_all(&ping).await?;
+        stream.flush().await
+    };
+    let sent = sent.await;
+    let answer = FramedRead::new(stream, ValueCodec::default()).next().await;
+    match answer {
+        Some(answer) => answer?.extract_error(),
+        None => Err(sent.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()).into()),
+    }
+}
+
+fn no_tls(why: &str) -> StoreError {
+    let remedy = if why.contains("not valid for name") {
+        "write the host in `store.url` as the server's certificate names it, or set `store.tls_name` to that name"
+    } else if why.contains("Expired") || why.contains("expired") {
+        "renew the server's certificate"
+    } else if why.contains("invalid peer certificate") {
+        "set `store.ca` to the authority that signed the server's certificate, or to that certificate itself"
+    } else if why.contains("alert") {
+        "check `store.cert` and `store.key`"
+    } else {
+        "if the server speaks no TLS, begin `store.url` with redis:// or another scheme without rediss; if it is a \
+         proxy, it may reach no server"
+    };
+    StoreError::refused(format!("TLS with the server failed ({}): {remedy}", sanitize(why)))
+}
+
+/// A connection that many calls share (multiplexed). It closes with its last clone.
+#[derive(Clone)]
+pub(super) struct RedisConnection {
+    calls: MultiplexedConnection,
+    driver: Arc<Driver>,
+    /// The task that logs in again. It ends with the last clone, and its own clone lacks this field.
+    renewal: Option<Arc<JoinSet<()>>>,
+    pub(super) address: Arc<SocketAddress>,
+    /// How long a call through [`ConnectionLike`] waits for its answer.
+    pub(super) within: Duration,
+}
+
+/// The task that writes calls and reads answers.
+struct Driver {
+    task: AbortHandle,
+    /// Ends the task when it is dropped.
+    _owner: JoinSet<()>,
+}
+
+impl RedisConnection {
+    /// Whether the connection has ended: what is sent now does not reach the server.
+    pub(super) fn has_ended(&self) -> bool {
+        self.driver.task.is_finished()
+    }
+
+    /// Sends a command, and waits for its answer without a timeout. The caller must have a deadline.
+    pub(super) async fn send_without_timeout(&mut self, command: &Cmd) -> RedisResult<Value> {
+        self.calls.req_packed_command(command).await?.extract_error()
+    }
+}
+
+/// Fails a call with a timeout if it takes longer than `within`.
+fn with_timeout<'a, T: 'a>(within: Duration, call: RedisFuture<'a, T>) -> RedisFuture<'a, T> {
+    Box::pin(async move { time::timeout(within, call).await.map_err(io::Error::from)? })
+}
+
+impl ConnectionLike for RedisConnection {
+    fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
+        with_timeout(self.within, self.calls.req_packed_command(command))
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        commands: &'a Pipeline,
+        offset: usize,
+        count: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        with_timeout(self.within, self.calls.req_packed_commands(commands, offset, count))
+    }
+
+    fn get_db(&self) -> i64 {
+        self.calls.get_db()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidegate_core::{rights::REGIONS_MAX, store::COUNT_MAX};
+    use tokio::{
+        io::AsyncReadExt as _,
+        net::{TcpListener, TcpSocket},
+    };
+
+    use super::*;
+    use crate::redis::{ServerFindings, link::ConnectionManager};
+
+    const SOON: Duration = Duration::from_secs(10);
+    const PASSWORD: &str = "correct-horse";
+
+    fn endpoint(listener: &TcpListener, login: RedisLogin) -> RedisEndpoint {
+        let address = listener.local_addr().unwrap();
+        RedisEndpoint::new(&address.ip().to_string(), address.port(), login, None)
+    }
+
+    /// Connects to a server that gives this answer to a command of this name, and `+OK` to others.
+    async fn connect_to(
+        name: &'static str,
+        answer: &'static str,
+        hangs_up: bool,
+    ) -> Result<RedisConnection, StoreError> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let login =
+            RedisLogin::new(Credentials { user: None, password: Some(PASSWORD.into()) }, 0, false);
+        let server = endpoint(&listener, login);
+        let serve = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            let (read, mut write) = stream.into_split();
+            let mut commands = FramedRead::new(read, ValueCodec::default());
+            while let Some(Ok(command)) = commands.next().await {
+                let words: Vec<String> = redis::from_redis_value(command).unwrap();
+                let is_named = words[0] == name;
+                let answer = if is_named { answer } else { "+OK\r\n" };
+                write.write_all(answer.as_bytes()).await.unwrap();
+                if is_named && hangs_up {
+                    drop(listener);
+                    return;
+                }
+            }
+        };
+        let (connection, ()) = tokio::join!(server.connect(0, SOON), async {
+            // An open connection outlives this.
+            let _ = time::timeout(Duration::from_secs(1), serve).await;
+        });
+        connection
+    }
+
+    #[tokio::test]
+    async fn the_longest_answer_to_a_node_passes() {
+        /// Operations of a command that transfers rights or heals.
+        const OPERATIONS: usize = 64;
+        // All regions were replaced by others within the window.
+        let numbers = 7 + OPERATIONS * (8 + 6 * 2 * REGIONS_MAX);
+        let answer = format!("*{numbers}\r\n{}", format!(":{COUNT_MAX}\r\n").repeat(numbers));
+        let mut stream = LimitedAnswers::new(answer.as_bytes(), ANSWER_BYTES_MAX);
+        let mut read = Vec::new();
+        stream.read_to_end(&mut read).await.expect("it is not too long");
+        assert_eq!(read.len(), answer.len());
+    }
+
+    #[tokio::test]
+    async fn a_server_that_hangs_up_is_quoted() {
+        for answer in [
+            "-ERR max number of clients reached\r\n",
+            "-DENIED Redis is running in protected mode\r\n",
+        ] {
+            let error = connect_to("PING", answer, true).await.err().expect("refused");
+            let words = answer.trim_end().split_once(' ').unwrap().1;
+            assert!(error.to_string().contains(words), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_closed_connection_is_not_blamed_on_tls() {
+        for command in ["PING", "AUTH"] {
+            let error = connect_to(command, "", true).await.err().expect("refused").to_string();
+            assert!(error.contains("proxy") && !error.contains("TLS"), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_server_that_cannot_write_is_connected_to() {
+        let answer = "-MISCONF Redis is configured to save RDB snapshots\r\n";
+        assert!(connect_to("PING", answer, false).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_server_that_repeats_the_password_is_not_quoted() {
+        let answer = "-ERR unknown command 'AUTH', with args beginning with: 'correct-horse' \r\n";
+        let error = connect_to("AUTH", answer, false).await.err().expect("refused");
+        assert!(error.kind == StoreFailure::Refused, "{error:?}");
+        assert!(!error.to_string().contains(PASSWORD), "{error}");
+    }
+
+    #[tokio::test]
+    async fn commands_and_pipelines_time_out_if_the_server_is_silent() {
+        let server = RedisEndpoint::new("unused", 0, RedisLogin::default(), None);
+        let (stream, far_end) = tokio::io::duplex(1_024);
+        let (read, mut write) = tokio::io::split(far_end);
+        let answer_all_but_get = async {
+            let mut commands = FramedRead::new(read, ValueCodec::default());
+            while let Some(Ok(command)) = commands.next().await {
+                let words: Vec<String> = redis::from_redis_value(command).unwrap();
+                if words[0] != "GET" {
+                    write.write_all(b"+OK\r\n").await.unwrap();
+                }
+            }
+        };
+        let calls = async {
+            let (address, nobody) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let mut connection = server.log_in(stream, address, &nobody, 0, SOON).await.unwrap();
+            assert_eq!(connection.within, SOON);
+            connection.within = Duration::from_millis(10);
+            let alone = redis::cmd("GET").exec_async(&mut connection).await;
+            let together = redis::pipe().cmd("GET").exec_async(&mut connection).await;
+            [alone, together].map(|answer| StoreError::from_redis(&answer.unwrap_err()).kind)
+        };
+        tokio::select! {
+            () = answer_all_but_get => panic!("the connection has ended"),
+            failures = time::timeout(SOON, calls) => assert_eq!(failures, Ok([StoreFailure::Timeout; 2])),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_ended_while_it_was_idle_fails_no_call() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = endpoint(&listener, RedisLogin::default());
+        let (end, mut ended) = tokio::sync::mpsc::channel::<()>(1);
+        let serve = async {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                let (read, mut write) = stream.into_split();
+                let mut commands = FramedRead::new(read, ValueCodec::default());
+                loop {
+                    tokio::select! {
+                        Some(Ok(_)) = commands.next() => write.write_all(b"+OK\r\n").await.unwrap(),
+                        _ = ended.recv() => break,
+                    }
+                }
+            }
+        };
+        let calls = async {
+            let connection = server.connect(0, SOON).await.unwrap();
+            let manager =
+                ConnectionManager::new(server, ServerFindings::default(), SOON, connection);
+            for _ in 0..3 {
+                let link = manager.link().await.unwrap();
+                let mut connection = link.connection.clone();
+                redis::cmd("PING").exec_async(&mut connection).await.expect("it is a new one");
+                end.send(()).await.unwrap();
+                while !connection.has_ended() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+        tokio::select! {
+            () = serve => {}
+            done = time::timeout(SOON, calls) => done.expect("in time"),
+        }
+    }
+
+    #[tokio::test]
+    async fn an_address_that_does_not_answer_delays_no_other() {
+        let gone = TcpSocket::new_v4().unwrap();
+        gone.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        // A pending connection takes the only place in the backlog: the system drops what others send.
+        let gone = gone.listen(0).unwrap();
+        let gone = gone.local_addr().map(|address| (gone, address)).unwrap();
+        let mut waiting = Vec::new();
+        while let Ok(stream) =
+            time::timeout(Duration::from_millis(200), TcpStream::connect(gone.1)).await
+        {
+            waiting.push(stream.unwrap());
+        }
+        let alive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let alive = alive.local_addr().map(|address| (alive, address)).unwrap();
+        let found = time::timeout(SOON, first_of([gone.1, alive.1].into_iter())).await;
+        assert_eq!(found.expect("in time").unwrap().peer_addr().unwrap(), alive.1);
+    }
+}

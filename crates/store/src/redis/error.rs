@@ -1,0 +1,131 @@
+//! What the errors of Redis and of its proxies mean to a node.
+
+use redis::{ErrorKind, RedisError};
+use tidegate_core::store_guard::StoreFailure;
+use tidegate_system::sanitize::sanitize;
+
+use super::{StoreError, connection::login_mistake};
+
+/// Messages of Redis and the script for a record that cannot be used, since its key holds something else. Older servers
+/// put other words in front, and the client library separates the first word.
+const OF_ONE_RECORD: [&str; 5] = [
+    "WRONGTYPE",
+    "TIDEGATE record",
+    "\"TIDEGATE\": record",
+    "Bad data format in input",
+    "bytes in input",
+];
+
+const FULL: &str = "the server's memory is full, so raise its `maxmemory`";
+
+/// Messages of Envoy and twemproxy whose server has failed, perhaps after it ran the command.
+const OF_A_PROXY: [&str; 7] = [
+    "upstream",
+    "Connection ",
+    "Broken pipe",
+    "No route to host",
+    "Host is down",
+    "Network is unreachable",
+    "timed out",
+];
+
+/// Whether a message is a proxy's about its server. twemproxy says only `unknown` if that has closed the connection.
+pub(super) fn is_of_a_proxy(message: &str) -> bool {
+    message.ends_with(" unknown") || OF_A_PROXY.iter().any(|words| message.contains(words))
+}
+
+/// Messages of Redis if the user, or the script, lacks a permission. Servers of version 6 have other words in scripts.
+const OF_PERMISSIONS: [&str; 3] =
+    ["NOPERM", "ACL failure in script", "The user executing the script can't"];
+
+/// Whether Redis refused since the user, or the script, lacks a permission.
+pub(super) fn is_permission_denied(error: &RedisError) -> bool {
+    error.code() == Some("NOPERM") || has_any(&error.to_string(), &OF_PERMISSIONS)
+}
+
+fn has_any(message: &str, list: &[&str]) -> bool {
+    list.iter().any(|words| message.contains(words))
+}
+
+impl StoreError {
+    /// Converts an error, with the server's own text sanitized.
+    pub(super) fn from_redis(error: &RedisError) -> Self {
+        let message = error.to_string();
+        match error.kind() {
+            _ if error.is_timeout() => StoreFailure::Timeout.into(),
+            _ if error.is_connection_refusal() => StoreFailure::Unreachable.into(),
+            ErrorKind::Io => Self::new(StoreFailure::Broken, sanitize(&message)),
+            // The answer is malformed; the command may have been carried out.
+            ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
+                Self::unreadable(sanitize(&message))
+            }
+            _ if is_permission_denied(error) => Self::without_permission(&message),
+            _ if error.code() == Some("READONLY") => Self::of_replica(),
+            _ => match login_mistake(error) {
+                Some(mistake) => Self::refused(mistake.into()),
+                None => Self::of_message(&message),
+            },
+        }
+    }
+
+    /// Converts the text of a server's error. A command reads everything before its first write, and Redis refuses
+    /// only a script's first write. So nothing was written, unless a permission was revoked while the node is connected.
+    pub(super) fn of_message(message: &str) -> Self {
+        let clean = sanitize(message);
+        if has_any(message, &OF_PERMISSIONS) {
+            Self::without_permission(message)
+        } else if has_any(message, &OF_ONE_RECORD) {
+            Self::new(StoreFailure::Record, clean)
+        } else if message.contains("READONLY") {
+            Self::of_replica()
+        } else if message.contains("OOM") {
+            Self::refused(format!("{FULL}: {clean}"))
+        } else if is_of_a_proxy(message) {
+            let reason = format!("the proxy of `store.url` has no answer from its server: {clean}");
+            Self::new(StoreFailure::Broken, reason)
+        } else {
+            Self::refused(clean)
+        }
+    }
+
+    fn without_permission(message: &str) -> Self {
+        let clean = sanitize(message);
+        Self::refused(format!("the user of `store.url` lacks a permission, see its ACL: {clean}"))
+    }
+
+    /// The server is a replica.
+    pub(super) fn of_replica() -> Self {
+        let reason =
+            "the server is a read-only replica: name the primary in `store.url`, or its sentinels";
+        Self::refused(reason.into())
+    }
+
+    /// The server is part of a cluster, and `store.url` does not say so.
+    pub(super) fn of_cluster() -> Self {
+        let reason = "the server is part of a Redis Cluster: write `store.url` as redis-cluster://host:port,host:port";
+        Self::refused(reason.into())
+    }
+
+    /// Whether the next call needs another connection.
+    pub(super) fn ends_connection(&self) -> bool {
+        matches!(self.kind, StoreFailure::Broken | StoreFailure::Unreadable)
+            || *self == Self::of_replica()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_whose_server_fails_behind_a_proxy_may_have_been_carried_out() {
+        let kind = |line: &str| {
+            let value = redis::parse_redis_value(format!("-{line}\r\n").as_bytes()).expect("RESP");
+            StoreError::from_redis(&value.extract_error().expect_err("an error")).kind
+        };
+        for line in ["ERR unknown", "ERR Connection reset by peer", "upstream failure"] {
+            assert_eq!(kind(line), StoreFailure::Broken, "{line}");
+        }
+        assert_eq!(kind("ERR unknown command 'EVALSHA'"), StoreFailure::Refused);
+    }
+}

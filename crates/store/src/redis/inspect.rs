@@ -1,0 +1,247 @@
+//! Finds out what a server allows when a node connects. What Redis says later of a script that lacks a permission does
+//! not name it.
+
+use std::time::Duration;
+
+use redis::{RedisError, RedisResult, Value};
+use tidegate_core::store_guard::StoreFailure;
+use tidegate_system::sanitize::sanitize;
+
+use super::{
+    StoreError,
+    cluster::is_redirect,
+    connection::{RedisConnection, RedisEndpoint},
+    error::{is_of_a_proxy, is_permission_denied},
+    link::ConnectionManager,
+    names::KeyNames,
+    probe::field,
+    script::{LuaScript, StaticScript},
+};
+
+static INSPECT: StaticScript = StaticScript::new(|| LuaScript::new(include_str!("inspect.lua")));
+
+/// Each command that the scripts need, in a form that changes nothing.
+const NEEDED: [&str; 14] = [
+    "GET KEY",
+    "SET KEY - XX PXAT 1",
+    "DEL KEY",
+    "EXISTS KEY",
+    "EXPIRE KEY 1",
+    "PTTL KEY",
+    "HGET KEY -",
+    "HGETALL KEY",
+    "HSCAN KEY 0",
+    // Redis checks the permission before it finds the odd number of arguments.
+    "HSET KEY - - -",
+    "HDEL KEY -",
+    "ZADD KEY XX 0 -",
+    "ZRANGEBYSCORE KEY 0 0",
+    "ZREM KEY -",
+];
+
+/// What a server offers beyond the commands that every node needs.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ServerFindings {
+    /// Whether scripts may call `TIME`. Otherwise they read the clock in whole milliseconds.
+    pub has_time: bool,
+    /// Whether it answers `INFO`.
+    pub has_info: bool,
+    /// Whether `INFO` has a replication ID, which shows a failover before the first answer.
+    pub has_replication_id: bool,
+    /// Its name and version, such as `Redis 7.0.15`, if it reports them.
+    pub version: Option<String>,
+}
+
+/// How a node uses a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ServerRole {
+    /// It has all records.
+    Alone,
+    /// It is a proxy. Its `INFO`, if any, is not that of the server with the records.
+    Proxy,
+    /// It is a primary of a Redis Cluster.
+    InCluster,
+}
+
+/// Connects to a server, and checks that it allows all that a node needs. `names` are of a bucket that it has, if any.
+pub(super) async fn connect(
+    server: RedisEndpoint,
+    role: ServerRole,
+    names: Option<&KeyNames>,
+    within: Duration,
+) -> Result<ConnectionManager, StoreError> {
+    let mut connection = open(&server, within).await?;
+    let mut info = None;
+    // twemproxy hangs up at a command that it lacks. A server that has died meanwhile hangs up only once.
+    for _ in 0..if role == ServerRole::Proxy { 0 } else { 2 } {
+        match read_info(&mut connection).await {
+            Err(error) if error.is_io_error() && !error.is_timeout() => {
+                connection = open(&server, within).await?;
+                continue;
+            }
+            Err(error) if !is_forbidden(&error.to_string()) => {
+                return Err(StoreError::from_redis(&error));
+            }
+            answer => info = answer.ok(),
+        }
+        break;
+    }
+    // Envoy merges the `INFO` of its servers, and calls itself a cluster. A real cluster's server has a replication ID.
+    let info = info.filter(|info| {
+        field(info, "cluster_enabled") != Some("1") || field(info, "master_replid").is_some()
+    });
+    let reported = |name| info.as_deref().and_then(|info| field(info, name));
+    if role == ServerRole::Alone && reported("cluster_enabled") == Some("1") {
+        return Err(StoreError::of_cluster());
+    }
+    let version = [("Valkey", "valkey_version"), ("Redis", "redis_version")]
+        .into_iter()
+        .find_map(|(name, field)| Some(format!("{name} {}", sanitize(reported(field)?))));
+    let findings = ServerFindings {
+        has_time: try_commands(&mut connection, role, names).await?,
+        has_info: info.is_some(),
+        has_replication_id: reported("master_replid").is_some(),
+        version,
+    };
+    Ok(ConnectionManager::new(server, findings, within, connection))
+}
+
+/// Connects, and selects the database of `store.url`.
+async fn open(server: &RedisEndpoint, within: Duration) -> Result<RedisConnection, StoreError> {
+    let (mut connection, database) = (server.connect(0, within).await?, server.database());
+    if database == 0 {
+        return Ok(connection);
+    }
+    match redis::cmd("SELECT").arg(database).exec_async(&mut connection).await {
+        Ok(()) => Ok(connection),
+        Err(error) if is_permission_denied(&error) => Err(lacks(&["+select".into()])),
+        Err(error) if error.is_timeout() => Err(StoreFailure::Timeout.into()),
+        Err(error) => Err(StoreError::refused(format!(
+            "database {database} of `store.url` cannot be selected ({}): proxies and many hosted services have only \
+             database 0",
+            sanitize(&error.to_string())
+        ))),
+    }
+}
+
+async fn read_info(connection: &mut RedisConnection) -> RedisResult<String> {
+    // Some proxies answer with a list or a map, of several servers. That says nothing about one of them.
+    match redis::cmd("INFO").query_async(connection).await? {
+        Value::BulkString(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+        _ => Err((redis::ErrorKind::Client, "unsupported answer").into()),
+    }
+}
+
+/// Tries all commands that a node needs, and returns whether scripts may call `TIME`.
+async fn try_commands(
+    connection: &mut RedisConnection,
+    role: ServerRole,
+    names: Option<&KeyNames>,
+) -> Result<bool, StoreError> {
+    let mut missing = Vec::new();
+    if role == ServerRole::InCluster {
+        for words in [&["CLUSTER", "NODES"][..], &["CLUSTER", "INFO"], &["ASKING"]] {
+            let answer = redis::cmd(words[0]).arg(&words[1..]).exec_async(connection).await;
+            if answer.is_err_and(|error| is_permission_denied(&error)) {
+                missing.push(format!("+{}", words.join("|").to_lowercase()));
+            }
+        }
+    }
+    let answer = match run_inspection(connection, names).await {
+        // The bucket is moving, or the cluster is down. Its calls will show a missing permission.
+        Err(error) if role == ServerRole::InCluster && is_redirect(&error) => {
+            run_inspection(connection, None).await
+        }
+        answer => answer,
+    };
+    let errors = answer.map_err(|error| no_scripts(&error, names))?;
+    let Some((time, errors)) = errors.split_first() else {
+        return Err(StoreError::unreadable("a script returned nothing".into()));
+    };
+    for (command, error) in NEEDED.iter().zip(errors) {
+        if error.contains("READONLY") {
+            return Err(StoreError::of_replica());
+        } else if command.contains("PXAT") && error.contains("syntax error") {
+            let reason =
+                "the server of `store.url` does not know `SET … PXAT`: use Redis 6.2 or later";
+            return Err(StoreError::refused(reason.into()));
+        } else if is_forbidden(error) {
+            // Other errors, such as that of a full server, are not about permissions.
+            missing
+                .extend(command.split(' ').next().map(|name| format!("+{}", name.to_lowercase())));
+        }
+    }
+    if missing.is_empty() { Ok(time.is_empty()) } else { Err(lacks(&missing)) }
+}
+
+/// Returns the error of `TIME`, and with `names` those of all needed commands. No error is an empty text.
+async fn run_inspection(
+    connection: &RedisConnection,
+    names: Option<&KeyNames>,
+) -> RedisResult<Vec<String>> {
+    let mut call = INSPECT.call(if names.is_some() { 2 } else { 0 }, 0);
+    match names {
+        Some(names) => call.arg(&names.marker).arg(names.absent()).arg("TIME").arg(&NEEDED),
+        None => call.arg("TIME"),
+    };
+    // The server may have this script from another user. The text is sent all the same, to try `EVAL`.
+    INSPECT.send_text(connection, &call, false).await?;
+    Ok(redis::from_redis_value(INSPECT.send(connection, &call, false).await?)?)
+}
+
+/// Why a script could not be run at all.
+fn no_scripts(error: &RedisError, names: Option<&KeyNames>) -> StoreError {
+    let message = error.to_string();
+    if is_permission_denied(error) {
+        let keys = names.and_then(|names| names.marker.split_once(':'));
+        let on_keys = keys.map(|(namespace, _)| format!(" on keys ~{namespace}:*"));
+        lacks(&[format!("+eval and +evalsha{}", on_keys.unwrap_or_default())])
+    } else if is_forbidden(&message) {
+        StoreError::refused(format!(
+            "the server of `store.url` runs no Lua scripts (EVAL and EVALSHA), which every check needs: {}. \
+             If it is a sentinel, write redis-sentinel://",
+            sanitize(message.split(", with args").next().unwrap_or_default())
+        ))
+    } else if is_redirect(error) {
+        StoreError::of_cluster()
+    } else {
+        StoreError::from_redis(error)
+    }
+}
+
+/// Whether an error says that a command does not exist here, or is not allowed.
+fn is_forbidden(message: &str) -> bool {
+    if is_of_a_proxy(message) {
+        return false;
+    }
+    let message = message.to_lowercase();
+    let words = ["unknown", "unsupported", "not supported", "noperm", "permission", "acl failure"];
+    let in_scripts = ["not allowed from script", "can't run", "can't access"];
+    words.iter().chain(&in_scripts).any(|words| message.contains(words))
+}
+
+fn lacks(permissions: &[String]) -> StoreError {
+    StoreError::refused(format!(
+        "the user of `store.url` lacks the permissions {}: grant them with ACL SETUSER",
+        permissions.join(", ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redis::scripts::{STEP_SCRIPT, UPKEEP_SCRIPT};
+
+    #[test]
+    fn whatever_the_scripts_call_is_tried() {
+        let calls = [STEP_SCRIPT, UPKEEP_SCRIPT].map(|script| script.split("call('").skip(1));
+        let mut called: Vec<_> =
+            calls.into_iter().flatten().filter_map(|call| call.split('\'').next()).collect();
+        called.sort_unstable();
+        called.dedup();
+        let mut tried: Vec<_> = NEEDED.iter().filter_map(|words| words.split(' ').next()).collect();
+        tried.push("TIME");
+        tried.sort_unstable();
+        assert_eq!(called, tried);
+    }
+}

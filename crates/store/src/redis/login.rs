@@ -1,0 +1,280 @@
+//! User and password for a server, and the files that they are read from while the node runs.
+
+use std::{
+    fmt,
+    fs::File,
+    io::Read as _,
+    mem,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use arc_swap::ArcSwapOption;
+use tokio::task;
+use tracing::{info, warn};
+
+use super::{StoreError, url::RedisUrl};
+
+/// Bytes of a file with a URL or a password, at most. Redis accepts no longer password.
+const FILE_BYTES_MAX: usize = 16_384;
+
+/// How to log in at a server. `Debug` shows neither user nor password.
+#[derive(Clone, Default)]
+pub struct RedisLogin {
+    /// User and password at the node's start.
+    pub(super) credentials: Credentials,
+    pub(super) database: i64,
+    pub(super) has_tls: bool,
+    /// The file of the URL, and that URL without user and password.
+    url_file: Option<(PathBuf, Box<RedisUrl>)>,
+    password_file: Option<PasswordFile>,
+    history: Arc<LoginHistory>,
+}
+
+/// The arguments of `AUTH`.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Credentials {
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+}
+
+#[derive(Clone)]
+struct PasswordFile {
+    path: PathBuf,
+    /// The setting or variable that names it.
+    setting: &'static str,
+    /// Whether it may hold `user:password`.
+    may_have_user: bool,
+}
+
+/// What all connections with one login share, so that each event is logged once.
+#[derive(Default)]
+struct LoginHistory {
+    /// The last content of the files that a server has accepted.
+    accepted: ArcSwapOption<Credentials>,
+    /// The last content of the files that has failed.
+    failed: ArcSwapOption<Credentials>,
+    /// Why the files could not be used at the last reading.
+    read_error: ArcSwapOption<String>,
+}
+
+impl RedisUrl {
+    /// Reads a URL from a file. Connections take user and password from that file again.
+    pub fn read(file: &Path) -> Result<Self, String> {
+        let mut url = read_url(file)?;
+        let mut servers = url.clone();
+        servers.login_mut().credentials = Credentials::default();
+        url.login_mut().url_file = Some((file.to_owned(), Box::new(servers)));
+        Ok(url)
+    }
+
+    /// Whether the login has a password now.
+    pub const fn has_password(&self) -> bool {
+        self.login().credentials.password.is_some()
+    }
+
+    /// Takes the password from a file: now, at each connect, and when the file changes.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong with the file, or that the URL has a password too.
+    pub fn with_password_file(mut self, file: &Path) -> Result<Self, String> {
+        if self.has_password() {
+            return Err("the URL has a password too: remove one of the two".into());
+        }
+        self.login_mut().follow(file, "store.password_file", false)?;
+        Ok(self)
+    }
+
+    /// Takes `password` or `user:password` from the file of `REDIS_AUTH_FILE`.
+    pub fn follow_auth_file(&mut self, file: &Path) -> Result<(), String> {
+        self.login_mut().follow(file, "REDIS_AUTH_FILE", true)
+    }
+
+    /// Takes the sentinels' password from a file.
+    pub fn with_sentinel_password_file(mut self, file: &Path) -> Result<Self, String> {
+        let Self::Sentinel { sentinel_login, .. } = &mut self else {
+            return Err(
+                "is for sentinels: leave it out, or write a url with redis-sentinel://".into()
+            );
+        };
+        sentinel_login.follow(file, "store.sentinel_password_file", false)?;
+        Ok(self)
+    }
+
+    /// Sets the login at the sentinels, if there are some, from `password` or `user:password`.
+    pub fn set_sentinel_auth(&mut self, text: &str) {
+        if let Self::Sentinel { sentinel_login, .. } = self {
+            let credentials = Credentials::split(text);
+            **sentinel_login = RedisLogin::new(credentials, 0, sentinel_login.has_tls);
+        }
+    }
+}
+
+impl Credentials {
+    /// Parses `password` or `user:password`.
+    fn split(text: &str) -> Self {
+        let (user, password) = text.split_once(':').unwrap_or(("", text));
+        Self { user: (!user.is_empty()).then(|| user.into()), password: Some(password.into()) }
+    }
+}
+
+impl RedisLogin {
+    pub(super) fn new(credentials: Credentials, database: i64, has_tls: bool) -> Self {
+        Self { credentials, database, has_tls, ..Self::default() }
+    }
+
+    fn follow(
+        &mut self,
+        path: &Path,
+        setting: &'static str,
+        may_have_user: bool,
+    ) -> Result<(), String> {
+        self.password_file = Some(PasswordFile { path: path.into(), setting, may_have_user });
+        self.credentials = self.read_files()?;
+        Ok(())
+    }
+
+    /// Whether user or password may change while the node runs.
+    pub(super) const fn has_files(&self) -> bool {
+        self.url_file.is_some() || self.password_file.is_some()
+    }
+
+    /// The setting that has the password.
+    pub(super) const fn setting(&self) -> &'static str {
+        match (&self.password_file, &self.url_file) {
+            (Some(file), _) => file.setting,
+            (None, Some(_)) => "store.url_file",
+            (None, None) => "store.url",
+        }
+    }
+
+    /// User and password as the files have them now. If a file cannot be used: the [last good](Self::last_good) ones.
+    pub(super) async fn current(&self) -> Credentials {
+        if !self.has_files() {
+            return self.credentials.clone();
+        }
+        let login = self.clone();
+        let read = task::spawn_blocking(move || login.read_files()).await;
+        let read = read.unwrap_or_else(|error| Err(error.to_string()));
+        let before = self.history.read_error.swap(read.clone().err().map(Arc::new));
+        read.unwrap_or_else(|reason| {
+            if before.as_deref() != Some(&reason) {
+                warn!(%reason, "the file with the login for redis is ignored; the last login stays in use");
+            }
+            self.last_good()
+        })
+    }
+
+    /// The last user and password that a server has accepted, or else those of the node's start.
+    pub(super) fn last_good(&self) -> Credentials {
+        self.history.accepted.load().as_deref().unwrap_or(&self.credentials).clone()
+    }
+
+    /// Records that a server has accepted the content of the files.
+    pub(super) fn mark_accepted(&self, credentials: &Credentials) {
+        let before = self.history.accepted.swap(Some(Arc::new(credentials.clone())));
+        if before.as_deref().unwrap_or(&self.credentials) != credentials {
+            info!(setting = self.setting(), "logged in to redis again, since the file has changed");
+        }
+    }
+
+    /// Records that a login with the content of the files has failed.
+    pub(super) fn mark_failed(&self, credentials: &Credentials, reason: &StoreError) {
+        let before = self.history.failed.swap(Some(Arc::new(credentials.clone())));
+        if before.as_deref() != Some(credentials) {
+            warn!(setting = self.setting(), %reason, "the new login for redis fails; the last login stays in use");
+        }
+    }
+
+    fn read_files(&self) -> Result<Credentials, String> {
+        let mut credentials = self.credentials.clone();
+        if let Some((path, servers)) = &self.url_file {
+            let mut url = read_url(path)?;
+            credentials = mem::take(&mut url.login_mut().credentials);
+            // Half a URL may name another server too. And one server must not get the password of another.
+            if url != **servers {
+                return Err(format!(
+                    "{} differs in more than user and password: restart the node to use this `store.url_file`",
+                    path.display()
+                ));
+            }
+        }
+        if let Some(PasswordFile { path, may_have_user, .. }) = &self.password_file {
+            let text = read_text(path).map_err(|wrong| format!("{} {wrong}", path.display()))?;
+            if *may_have_user {
+                return Ok(Credentials::split(&text));
+            }
+            credentials.password = Some(text);
+        }
+        Ok(credentials)
+    }
+}
+
+/// Reads a URL from a file. The error does not repeat the URL.
+fn read_url(file: &Path) -> Result<RedisUrl, String> {
+    read_text(file).and_then(|url| RedisUrl::parse(&url).map_err(str::to_owned)).map_err(|wrong| {
+        format!("{} {wrong}: write \"redis://127.0.0.1:6379/0\" into it", file.display())
+    })
+}
+
+/// The text in a file, without the white space around it. The error is the end of a sentence.
+fn read_text(file: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    File::open(file)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| format!("cannot be read: {error}"))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("has more than {FILE_BYTES_MAX} bytes"));
+    }
+    match std::str::from_utf8(bytes.trim_ascii()) {
+        Ok("") => Err("is empty".into()),
+        Ok(text) => Ok(text.into()),
+        Err(_) => Err("is not UTF-8".into()),
+    }
+}
+
+/// Compares the login at the node's start, wherever it was read from.
+impl PartialEq for RedisLogin {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.credentials, self.database, self.has_tls)
+            == (&other.credentials, other.database, other.has_tls)
+    }
+}
+
+impl Eq for RedisLogin {}
+
+impl fmt::Debug for RedisLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisLogin")
+            .field("database", &self.database)
+            .field("has_tls", &self.has_tls)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_url_file_gives_a_new_password_only_for_the_same_server() {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("url");
+        fs::write(&file, "redis://:first@a:6379/1").unwrap();
+        let url = RedisUrl::read(&file).unwrap();
+        for (text, expected) in [
+            ("redis://:second@a:6379/1\n", "second"),
+            ("redis://:other@b:6379/1", "first"),
+            ("redis://:other@a:6379/2", "first"),
+            ("redis://:other@a:63", "first"),
+            ("redis://:oth", "first"),
+            ("", "first"),
+        ] {
+            fs::write(&file, text).unwrap();
+            assert_eq!(url.login().current().await.password.as_deref(), Some(expected), "{text}");
+        }
+    }
+}

@@ -1,0 +1,504 @@
+//! The store on Redis. Only this module and the queue of webhooks use the Redis client.
+//!
+//! A single server, the primary of sentinels, a proxy and a Redis Cluster differ only in which server has a bucket of
+//! callers. One script for all checks, one shared connection per server, a deadline on every call. A broken connection is replaced, but no
+//! command is ever sent twice. A call that may have been carried out returns [`StoreFailure::Timeout`] or
+//! [`StoreFailure::Broken`], and its caller decides.
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rand::{SeedableRng as _, rngs::StdRng};
+use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
+use tidegate_core::{
+    ids::{Caller, StoreEpoch},
+    store::{BUCKETS, CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
+    time::{MonoTime, StoreTime},
+};
+use tidegate_system::clock::{self, SystemClock};
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
+
+use super::{
+    Store, StoreError, StoreFill, UnsafeForRights,
+    guard::{self, StoreAccess, StoreGuard},
+    identity_of,
+};
+
+use address::{ClusterSeeds, ServerLocator};
+use batch::CommandQueue;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) use call::fuzz_reply;
+use call::{StepCall, StepResults};
+use cluster::ClusterRouter;
+use connection::RedisEndpoint;
+pub use inspect::ServerFindings;
+use inspect::ServerRole;
+use ledger::CallLedger;
+use link::RedisLink;
+pub use login::RedisLogin;
+use names::KeyNames;
+pub use names::hash_tag;
+use probe::PROBE_TIMEOUT;
+pub use script::{LuaScript, StaticScript};
+use scripts::{STEP, UPKEEP};
+use server::Server;
+pub use side_connection::SideConnection;
+pub use tls::RedisTlsConnector;
+pub use url::RedisUrl;
+
+mod address;
+mod answer_limit;
+mod batch;
+mod call;
+mod cluster;
+mod connection;
+mod error;
+mod grouped_writes;
+mod inspect;
+mod ledger;
+mod link;
+mod login;
+mod names;
+mod pack;
+mod page;
+mod probe;
+mod protocol;
+mod record;
+mod renewal;
+mod role;
+mod roster;
+mod script;
+mod scripts;
+mod secret;
+mod server;
+mod side_connection;
+mod tls;
+mod two_phase;
+mod url;
+mod usual;
+
+/// Where Redis is, and how it is used.
+#[derive(Clone)]
+pub struct RedisSettings {
+    /// Its servers, and how to log in there.
+    pub url: RedisUrl,
+    /// Certificates, if connections are encrypted.
+    pub tls: Option<RedisTlsConnector>,
+    /// The prefix of every key.
+    pub namespace: String,
+    /// When calls to one server are made, and how long each may take.
+    pub calls: CallAdmissionSettings,
+}
+
+impl RedisSettings {
+    /// How long a call may take before it fails with a timeout.
+    fn timeout(&self) -> Duration {
+        clock::duration(self.calls.timeout)
+    }
+
+    /// How many buckets the callers are divided into.
+    const fn buckets(&self) -> usize {
+        if self.url.is_spread() { BUCKETS } else { 1 }
+    }
+
+    /// Creates the circuit breaker and the concurrency limit of one server.
+    fn new_guard(&self, clock: SystemClock) -> StoreGuard {
+        StoreGuard::new(self.calls, clock, Box::new(StdRng::from_rng(&mut rand::rng())))
+    }
+}
+
+/// Omits the TLS keys.
+impl fmt::Debug for RedisSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisSettings")
+            .field("url", &self.url)
+            .field("namespace", &self.namespace)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Store {
+    /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it.
+    pub fn on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
+        let tls = settings.tls.clone();
+        let server = match settings.url.clone() {
+            RedisUrl::Server { host, port, login } => {
+                ServerLocator::at(RedisEndpoint::primary_of(&host, port, login, tls))
+            }
+            RedisUrl::Proxy { host, port, login } => {
+                ServerLocator::at(RedisEndpoint::new(&host, port, login, tls))
+            }
+            RedisUrl::Socket { path, login } => {
+                ServerLocator::at(RedisEndpoint::socket(path, login))
+            }
+            RedisUrl::Sentinel { sentinels, name, login, sentinel_login } => {
+                ServerLocator::through_sentinels(&sentinels, &sentinel_login, name, login, tls)
+            }
+            RedisUrl::Cluster { seeds, login } => {
+                let seeds = ClusterSeeds::new(seeds, login, tls);
+                let topology = Topology::Cluster(Box::new(ClusterRouter::new(seeds)));
+                return Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)));
+            }
+        };
+        let topology = Topology::at(server, &settings, clock);
+        Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)))
+    }
+}
+
+/// The Redis that the nodes of a region share.
+pub struct RedisStore {
+    settings: RedisSettings,
+    topology: Topology,
+    buckets: Box<[Bucket]>,
+    /// Names this run of the node in markers.
+    node: [u8; 8],
+    has_worked: AtomicBool,
+    /// Why some server is unsafe for limits under rights.
+    unsafe_for_rights: watch::Sender<Option<UnsafeForRights>>,
+    /// When the state of a proxy was last logged, and its failure if any.
+    last_logged: Mutex<Option<(MonoTime, Option<StoreFailure>)>>,
+    clock: SystemClock,
+}
+
+/// Which server has which bucket.
+enum Topology {
+    /// One address, and a connection to it for each bucket.
+    At(Box<ServerLocator>, Vec<Arc<Server>>),
+    Cluster(Box<ClusterRouter>),
+}
+
+/// A part of the callers whose keys are on one server.
+struct Bucket {
+    names: KeyNames,
+    /// Its slot in a Redis Cluster.
+    slot: u16,
+    ledger: CallLedger,
+    queue: CommandQueue,
+}
+
+/// A call of a script. It is built for the connection that it is sent over.
+struct ScriptCall<'a> {
+    script: &'a LuaScript,
+    build: &'a (dyn Fn(&RedisLink) -> Cmd + Sync),
+}
+
+impl Topology {
+    fn at(locator: ServerLocator, settings: &RedisSettings, clock: SystemClock) -> Self {
+        let server = |_| Arc::new(Server::new(settings.new_guard(clock)));
+        Self::At(Box::new(locator), (0..settings.buckets()).map(server).collect())
+    }
+}
+
+impl ScriptCall<'_> {
+    /// Sends the call to a server. The inner error is a cluster's redirection.
+    async fn send(
+        &self,
+        server: &Server,
+        asking: bool,
+        until: Instant,
+    ) -> Result<RedisResult<Value>, StoreError> {
+        let manager = server.manager()?;
+        let sending = async {
+            let link = manager.link().await?;
+            match self.script.send(&link.connection, &(self.build)(&link), asking).await {
+                Err(error) if !cluster::is_redirect(&error) => {
+                    let error = StoreError::from_redis(&error);
+                    server.handle_failure(&link, &error);
+                    Err(error)
+                }
+                answer => Ok(answer),
+            }
+        };
+        time::timeout_at(until, sending).await.unwrap_or(Err(StoreFailure::Timeout.into()))
+    }
+}
+
+impl RedisStore {
+    fn new(settings: RedisSettings, topology: Topology, clock: SystemClock) -> Self {
+        let bucket = |number| {
+            let names = KeyNames::new(&settings.namespace, CallerBucket(number as u16));
+            Bucket {
+                slot: cluster::slot_of(&names.marker),
+                names,
+                ledger: CallLedger::default(),
+                queue: CommandQueue::default(),
+            }
+        };
+        Self {
+            buckets: (0..settings.buckets()).map(bucket).collect(),
+            settings,
+            topology,
+            node: rand::random(),
+            has_worked: AtomicBool::new(false),
+            unsafe_for_rights: watch::Sender::new(Some(UnsafeForRights::NotChecked)),
+            last_logged: Mutex::new(None),
+            clock,
+        }
+    }
+
+    /// Connects to all servers, and from then on probes them. Never returns; drop it to stop.
+    pub async fn keep_connected(&self) {
+        let probes = async {
+            match &self.topology {
+                Topology::At(locator, servers) => {
+                    let name = (servers.len() > 1).then_some("behind the proxy");
+                    join_all(servers.iter().map(|server| self.keep_probing(server, locator, name)))
+                        .await;
+                }
+                Topology::Cluster(cluster) => cluster.keep_connected(self).await,
+            }
+        };
+        tokio::join!(Box::pin(probes), Box::pin(self.keep_list_short()));
+    }
+
+    // -- calls
+
+    /// Carries out one command. Callers must bound how many run at a time, by [`Store::admit`]. A command over several
+    /// buckets passes the servers' guards by itself.
+    pub async fn apply(self: &Arc<Self>, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        match self.bucket_of(command) {
+            // Checks must not wait for merges, and a reading of the clock not for checks.
+            Some(bucket) if call::has_merges(command) || command.operations.is_empty() => {
+                Box::pin(self.step(bucket, command, self.settings.timeout())).await
+            }
+            Some(bucket) => self.step_in_batch(bucket, command, self.settings.timeout()).await,
+            None => Box::pin(self.apply_two_phase(command)).await,
+        }
+    }
+
+    /// Answers a node's call about the roster of a bucket.
+    pub async fn answer_roster(
+        &self,
+        bucket: CallerBucket,
+        call: &RosterCall,
+    ) -> Result<RosterReply, StoreError> {
+        Box::pin(roster::answer(self, bucket, call)).await
+    }
+
+    /// The clock of the first server that answers its probes.
+    pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
+        let is_up = |bucket: &_| self.server_of(*bucket).is_ok_and(|server| server.is_reachable());
+        let bucket = self.all_buckets().find(is_up).unwrap_or_default();
+        Ok(self.step(bucket, &StoreCommand::default(), self.settings.timeout()).await?.now())
+    }
+
+    /// Carries out a command in a call of its own.
+    async fn step(
+        &self,
+        bucket: CallerBucket,
+        command: &StoreCommand,
+        within: Duration,
+    ) -> Result<StoreReply, StoreError> {
+        self.steps(bucket, &[command], Instant::now() + within).await?.swap_remove(0)
+    }
+
+    /// Carries out commands in one call, on the server that has their bucket.
+    async fn steps(
+        &self,
+        bucket: CallerBucket,
+        commands: &[&StoreCommand],
+        until: Instant,
+    ) -> Result<StepResults, StoreError> {
+        let steps = StepCall::new(commands);
+        let call =
+            ScriptCall { script: &STEP, build: &|link| self.step_call(bucket, &steps, link) };
+        let results = self.read_steps(bucket, &steps, &self.send(bucket, &call, until).await?)?;
+        // A command's own error may show that the server has become a replica.
+        if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
+            self.server_of(bucket).iter().for_each(|server| server.handle_command_failure(error));
+        }
+        Ok(results)
+    }
+
+    fn step_call(&self, bucket: CallerBucket, steps: &StepCall<'_>, link: &RedisLink) -> Cmd {
+        let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
+        steps.build(names, link, &self.node, ledger.claim(self.clock.now()))
+    }
+
+    fn read_steps(
+        &self,
+        bucket: CallerBucket,
+        steps: &StepCall<'_>,
+        answer: &Value,
+    ) -> Result<StepResults, StoreError> {
+        let reply = steps.read(answer)?;
+        self.buckets[bucket.index()].ledger.note(self.clock.now(), reply.epoch, reply.calls);
+        Ok(reply.results)
+    }
+
+    /// Runs an operation of `upkeep.lua` on the server that has a bucket. `keys` follow the marker.
+    async fn upkeep<T: FromRedisValue>(
+        &self,
+        bucket: CallerBucket,
+        keys: &[Vec<u8>],
+        arguments: impl ToRedisArgs + Sync,
+    ) -> Result<T, StoreError> {
+        let names = &self.buckets[bucket.index()].names;
+        let build = |link: &RedisLink| {
+            let mut call = UPKEEP.call(1 + keys.len() + usize::from(!link.has_time), 0);
+            call.arg(&names.marker).arg(keys).arg((!link.has_time).then_some(&names.clock));
+            call.arg(&arguments);
+            call
+        };
+        let (call, within) =
+            (ScriptCall { script: &UPKEEP, build: &build }, self.settings.timeout());
+        let answer = self.send(bucket, &call, Instant::now() + PROBE_TIMEOUT.max(within)).await?;
+        T::from_redis_value(answer).map_err(|error| StoreError::from_redis(&error.into()))
+    }
+
+    /// Sends a call to the server that has a bucket.
+    async fn send(
+        &self,
+        bucket: CallerBucket,
+        call: &ScriptCall<'_>,
+        until: Instant,
+    ) -> Result<Value, StoreError> {
+        match &self.topology {
+            Topology::At(_, servers) => {
+                let answer = call.send(&servers[bucket.index()], false, until).await?;
+                answer.map_err(|_| StoreError::of_cluster())
+            }
+            // Boxed, since it would make the future of every call large.
+            Topology::Cluster(cluster) => {
+                Box::pin(cluster.send(self.buckets[bucket.index()].slot, call, until)).await
+            }
+        }
+    }
+
+    // -- buckets and servers
+
+    fn all_buckets(&self) -> impl Iterator<Item = CallerBucket> + use<> {
+        (0..self.buckets.len() as u16).map(CallerBucket)
+    }
+
+    /// The bucket of all callers of a command; `None` if there are several.
+    fn bucket_of(&self, command: &StoreCommand) -> Option<CallerBucket> {
+        let count = self.buckets.len();
+        let mut buckets = command.operations.iter().map(|o| CallerBucket::of(o.key.caller, count));
+        let first = buckets.next().unwrap_or_default();
+        buckets.all(|bucket| bucket == first).then_some(first)
+    }
+
+    fn server_of(&self, bucket: CallerBucket) -> Result<Arc<Server>, StoreError> {
+        match &self.topology {
+            Topology::At(_, servers) => Ok(Arc::clone(&servers[bucket.index()])),
+            Topology::Cluster(cluster) => cluster.owner(self.buckets[bucket.index()].slot),
+        }
+    }
+
+    fn servers(&self) -> Vec<Arc<Server>> {
+        match &self.topology {
+            Topology::At(_, servers) => servers.clone(),
+            Topology::Cluster(cluster) => cluster.primaries(),
+        }
+    }
+
+    fn role(&self) -> ServerRole {
+        match &self.topology {
+            Topology::At(_, servers) if servers.len() == 1 => ServerRole::Alone,
+            Topology::At(..) => ServerRole::Proxy,
+            Topology::Cluster(_) => ServerRole::InCluster,
+        }
+    }
+
+    // -- state
+
+    /// The guard of the server that has a command's records; `None` for a command over several buckets.
+    ///
+    /// # Errors
+    ///
+    /// Why the command cannot be sent to any server.
+    pub(super) fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
+        self.bucket_of(command).map(|bucket| Ok(self.server_of(bucket)?.access())).transpose()
+    }
+
+    /// The guard of the server that has a caller's records.
+    pub(super) fn access_of(&self, caller: Caller) -> Result<StoreAccess, StoreError> {
+        Ok(self.server_of(CallerBucket::of(caller, self.buckets.len()))?.access())
+    }
+
+    /// The state of all guards together: open if one is, and the sums of their counts.
+    pub(super) fn guard_state(&self) -> CallAdmissionStatus {
+        let each =
+            self.servers().into_iter().map(|server| server.guard.state(server.is_reachable()));
+        each.reduce(guard::combined)
+            .unwrap_or_else(|| Arc::new(self.settings.new_guard(self.clock)).state(false))
+    }
+
+    /// Whether any server has answered its last probe.
+    pub fn is_reachable(&self) -> bool {
+        self.servers().iter().any(|server| server.is_reachable())
+    }
+
+    /// Whether any server has ever answered a probe.
+    pub fn has_worked(&self) -> bool {
+        self.has_worked.load(Ordering::Relaxed)
+    }
+
+    /// Why the last probe of some server failed, if one did.
+    pub fn last_error(&self) -> Option<StoreError> {
+        let of_cluster = match &self.topology {
+            Topology::At(..) => None,
+            Topology::Cluster(cluster) => cluster.last_error(),
+        };
+        of_cluster.or_else(|| self.servers().iter().find_map(|server| server.last_error()))
+    }
+
+    /// The parts of several that cannot be used, a sentence for each; empty if all callers are served.
+    pub fn unavailable(&self) -> Vec<String> {
+        let servers = match &self.topology {
+            Topology::At(_, servers) => servers,
+            Topology::Cluster(cluster) => return cluster.unavailable(),
+        };
+        let (down, all) = (servers.iter().filter(|s| !s.is_reachable()).count(), servers.len());
+        let sentence = (down > 0 && all > 1).then(|| {
+            let why = self.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
+            format!("{down} of {all} buckets of callers behind the proxy cannot be used: {why}")
+        });
+        sentence.into_iter().collect()
+    }
+
+    /// Why some server is unsafe for limits under rights, as far as was seen.
+    pub fn unsafe_for_rights(&self) -> watch::Receiver<Option<UnsafeForRights>> {
+        self.unsafe_for_rights.subscribe()
+    }
+
+    /// What the first reachable server offers; nothing while there is none.
+    pub fn findings(&self) -> ServerFindings {
+        let manager = self.servers().iter().find_map(|server| server.manager().ok());
+        manager.map(|manager| manager.findings.clone()).unwrap_or_default()
+    }
+
+    /// The newest epochs of its buckets, as far as servers have answered.
+    pub fn epochs(&self) -> impl Iterator<Item = (CallerBucket, StoreEpoch)> {
+        let buckets = self.all_buckets().zip(&self.buckets);
+        buckets.filter_map(|(number, bucket)| Some((number, bucket.ledger.epoch()?)))
+    }
+
+    /// Identifies the store by the epoch of its first bucket, which is the microsecond in which that began. `None` while
+    /// its server cannot be reached.
+    pub fn identity(&self) -> Option<String> {
+        self.server_of(CallerBucket::ALL).ok().filter(|server| server.is_reachable())?;
+        let epoch = self.buckets[0].ledger.epoch()?;
+        Some(identity_of(&[&self.settings.namespace, &epoch.0.to_string()]))
+    }
+
+    /// How full its fullest server is, as of the last ten seconds.
+    pub fn fill(&self) -> Option<StoreFill> {
+        let each =
+            self.servers().into_iter().filter_map(|server| server.status.lock().as_ref()?.fill);
+        each.max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
+    }
+}

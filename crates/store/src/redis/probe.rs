@@ -1,0 +1,270 @@
+//! Connects to a server, and probes it: whether it answers, its settings, and the epochs of its buckets.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tidegate_core::{
+    store::{CallerBucket, StoreCommand},
+    store_guard::StoreFailure,
+    time::Micros,
+};
+use tokio::time;
+use tracing::{info, warn};
+
+use super::{
+    RedisStore, StoreError, Topology,
+    address::ServerLocator,
+    call::StepCall,
+    connection::RedisConnection,
+    inspect::{self, ServerRole},
+    link::{ConnectionManager, RedisLink},
+    scripts::STEP,
+    server::{Server, ServerStatus},
+};
+use crate::{
+    StoreFill, UnsafeForRights,
+    rights_safety::{RedisStatus, ReplicaHistory},
+};
+
+/// How often an unreachable server is tried, and a reachable one probed.
+pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
+/// How long a connection or a probe may take.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it may take to connect, to inspect the server and to probe it for the first time: about ten round trips.
+const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// Probes between two readings of the server's memory and its eviction policy.
+const PROBES_PER_LOOK: u32 = 40;
+/// Probes between two queries of the sentinels: about a second.
+const PROBES_PER_QUESTION: u32 = 4;
+/// The buckets behind a proxy fail and return together. For this long, one line in the log stands for all.
+const ONE_LINE_FOR: Micros = Micros::from_secs(2);
+
+/// What is kept from one probe of a server to the next.
+#[derive(Default)]
+struct ProbeState {
+    probes: u32,
+    /// Its eviction policy, if it reports one.
+    policy: Option<String>,
+    /// The replication ID under which that was read.
+    policy_under: Arc<String>,
+    fill: Option<StoreFill>,
+    replicas: ReplicaHistory,
+    /// The replication ID under which each of its buckets was last read.
+    read_under: BTreeMap<CallerBucket, Arc<String>>,
+}
+
+impl RedisStore {
+    /// Connects to a server, and from then on probes it, until it is retired. `name` is that of one of several.
+    pub(super) async fn keep_probing(
+        &self,
+        server: &Arc<Server>,
+        locator: &ServerLocator,
+        name: Option<&str>,
+    ) {
+        let mut every = time::interval(PROBE_EVERY);
+        every.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        let (mut state, mut logged) = (ProbeState::default(), None);
+        loop {
+            tokio::select! {
+                () = server.wake.notified() => {}
+                _ = every.tick() => {}
+            }
+            if server.is_retired() {
+                return;
+            }
+            // A probe of an open connection is up to four calls.
+            let usual = PROBE_TIMEOUT.max(4 * self.settings.timeout());
+            let most = if server.is_reachable() { usual } else { CONNECT_MAX };
+            let probe = time::timeout(most, Box::pin(self.probe(server, locator, &mut state)));
+            let mut result = probe.await.unwrap_or(Err(StoreFailure::Timeout.into()));
+            if let Ok(manager) = &result
+                && state.probes.is_multiple_of(PROBES_PER_QUESTION)
+                && Box::pin(locator.has_moved(&manager.server)).await
+            {
+                let reason = "the primary has moved to another server";
+                result = Err(StoreError::new(StoreFailure::Broken, reason.into()));
+            }
+            self.has_worked.fetch_or(result.is_ok(), Ordering::Relaxed);
+            let failure = result.as_ref().err().map(|error| error.kind);
+            server.handle_probe(result);
+            // Logged once, and again if the reason changes.
+            if logged.replace(failure) != Some(failure) {
+                self.log_state(name, server.last_error());
+                if let Topology::Cluster(cluster) = &self.topology {
+                    cluster.refresh_soon();
+                }
+            }
+        }
+    }
+
+    async fn probe(
+        &self,
+        server: &Arc<Server>,
+        locator: &ServerLocator,
+        state: &mut ProbeState,
+    ) -> Result<Arc<ConnectionManager>, StoreError> {
+        let is_here = |bucket: &CallerBucket| {
+            self.server_of(*bucket).is_ok_and(|owner| Arc::ptr_eq(&owner, server))
+        };
+        let buckets: Vec<_> = self.all_buckets().filter(is_here).collect();
+        let manager = if let Ok(manager) = server.manager() {
+            manager
+        } else {
+            state.probes = 0;
+            // Calls have a deadline of their own; this one only cleans up after a dropped call.
+            let within = PROBE_TIMEOUT.max(self.settings.timeout());
+            let names = buckets.first().map(|bucket| &self.buckets[bucket.index()].names);
+            Arc::new(inspect::connect(locator.server().await?, self.role(), names, within).await?)
+        };
+        let link = manager.link().await?;
+        // Where sentinels promote replicas there are some, connected or not.
+        let status = state.read_status(&manager, &link, locator.follows()).await?;
+        *server.status.lock() = Some(status);
+        self.update_unsafe_for_rights();
+        state.probes = state.probes.wrapping_add(1);
+        if self.role() == ServerRole::InCluster {
+            super::cluster::check_state(&link.connection).await?;
+            self.read_epochs(&buckets, &link, state).await;
+        } else {
+            for bucket in buckets {
+                self.read_epoch(bucket, &link).await?;
+            }
+        }
+        Ok(manager)
+    }
+
+    /// Reads the epochs of a primary's buckets. It reads all of them if the replication ID has changed or is missing.
+    /// Each probe also reads one bucket in turn, since a wiped server keeps its ID but loses all markers.
+    ///
+    /// A bucket that fails may be moving. That says nothing about the server, and the next probe tries again.
+    async fn read_epochs(
+        &self,
+        buckets: &[CallerBucket],
+        link: &RedisLink,
+        state: &mut ProbeState,
+    ) {
+        let Some(turn) = (state.probes as usize).checked_rem(buckets.len()) else { return };
+        let (history, ledger) =
+            (link.history.load_full(), &self.buckets[buckets[turn].index()].ledger);
+        let before = ledger.epoch();
+        let has_begun =
+            self.read_epoch(buckets[turn], link).await.is_ok() && ledger.epoch() != before;
+        state.read_under.retain(|bucket, under| {
+            !has_begun && !history.is_empty() && *under == history && buckets.contains(bucket)
+        });
+        let unread = buckets.iter().filter(|bucket| !state.read_under.contains_key(bucket));
+        let read = join_all(unread.map(async |bucket| {
+            self.read_epoch(*bucket, link).await.map(|()| (*bucket, Arc::clone(&history)))
+        }));
+        let read = read.await;
+        state.read_under.extend(read.into_iter().flatten());
+    }
+
+    /// Runs an empty step, which begins an epoch if the bucket has lost anything.
+    async fn read_epoch(&self, bucket: CallerBucket, link: &RedisLink) -> Result<(), StoreError> {
+        let (command, sent_at) = (StoreCommand::default(), time::Instant::now());
+        let steps = StepCall::new(&[&command]);
+        let answer =
+            STEP.send(&link.connection, &self.step_call(bucket, &steps, link), false).await;
+        self.read_steps(bucket, &steps, &answer.map_err(|error| StoreError::from_redis(&error))?)?;
+        self.buckets[bucket.index()].queue.note_round_trip(sent_at.elapsed());
+        Ok(())
+    }
+
+    fn log_state(&self, server: Option<&str>, error: Option<StoreError>) {
+        if self.role() == ServerRole::Proxy {
+            let (now, kind) = (self.clock.now(), error.as_ref().map(|error| error.kind));
+            let mut last = self.last_logged.lock();
+            if last.is_some_and(|(at, logged)| logged == kind && now.since(at) < ONE_LINE_FOR) {
+                return;
+            }
+            *last = Some((now, kind));
+        }
+        let namespace = &self.settings.namespace;
+        match (server, error) {
+            (_, None) => info!(server, %namespace, "redis is reachable"),
+            (None, Some(reason)) => {
+                warn!(%reason, "redis cannot be used; checks are answered by on_store_failure");
+            }
+            (Some(server), Some(reason)) => warn!(
+                server, %reason,
+                "redis cannot be used; checks of this server's callers are answered by on_store_failure"
+            ),
+        }
+    }
+
+    /// Updates why some server is unsafe for rights. One that was never probed does not count: it receives no commands.
+    pub(super) fn update_unsafe_for_rights(&self) {
+        let statuses: Vec<_> = self.servers().iter().filter_map(|s| *s.status.lock()).collect();
+        let found = statuses.iter().find_map(|status| status.unsafe_for_rights);
+        let reason = if statuses.is_empty() { Some(UnsafeForRights::NotChecked) } else { found };
+        self.unsafe_for_rights.send_if_modified(|known| std::mem::replace(known, reason) != reason);
+    }
+}
+
+impl ProbeState {
+    /// Reads what `INFO` reports of a server, if anything.
+    async fn read_status(
+        &mut self,
+        manager: &ConnectionManager,
+        link: &RedisLink,
+        has_sentinels: bool,
+    ) -> Result<ServerStatus, StoreError> {
+        let findings = &manager.findings;
+        let replication = if findings.has_replication_id {
+            link.read_replication().await?
+        } else {
+            String::new()
+        };
+        let history = link.history.load_full();
+        if self.probes.is_multiple_of(PROBES_PER_LOOK) || history != self.policy_under {
+            let memory = if findings.has_info {
+                info(&link.connection, "memory").await?
+            } else {
+                String::new()
+            };
+            self.policy_under = Arc::clone(&history);
+            self.fill = StoreFill::of_redis(&memory);
+            self.policy = field(&memory, "maxmemory_policy").map(str::to_owned);
+        }
+        let unsafe_for_rights = self.replicas.unsafe_for_rights(&RedisStatus {
+            policy: self.policy.as_deref(),
+            history: &history,
+            has_replicas: has_sentinels
+                || field(&replication, "connected_slaves").is_some_and(|n| n != "0"),
+            stops_alone: field(&replication, "min_slaves_good_slaves").is_some(),
+        });
+        Ok(ServerStatus { unsafe_for_rights, fill: self.fill })
+    }
+}
+
+/// Reads a section of `INFO`.
+pub(super) async fn info(
+    connection: &RedisConnection,
+    section: &str,
+) -> Result<String, StoreError> {
+    let answer = redis::cmd("INFO").arg(section).query_async(&mut connection.clone()).await;
+    answer.map_err(|error| StoreError::from_redis(&error))
+}
+
+/// The value of a line `name:value`.
+pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    let mut lines = info.lines();
+    lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_is_found_by_its_whole_name() {
+        let info = "# Replication\r\nmaster_replid2:00\r\nmaster_replid:ab12\r\n";
+        assert_eq!(field(info, "master_replid"), Some("ab12"));
+        assert_eq!(field(info, "master"), None);
+    }
+}

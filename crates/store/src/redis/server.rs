@@ -1,0 +1,103 @@
+//! One server, as a node sees it: its connection, its guard, and what the last probe found.
+//!
+//! Behind a proxy, each bucket counts as a server. A proxy answers a connection's calls in order, so a server that
+//! hangs would otherwise delay the calls to all others.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::link::{ConnectionManager, RedisLink};
+use crate::{
+    StoreError, StoreFill, UnsafeForRights,
+    guard::{StoreAccess, StoreGuard},
+};
+
+/// A server that has, or had, records of some buckets.
+pub(super) struct Server {
+    /// Its own guard: a server that is slow or gone delays no other.
+    pub(super) guard: Arc<StoreGuard>,
+    /// Present while the last probe was answered.
+    manager: ArcSwapOption<ConnectionManager>,
+    /// Why the last probe failed.
+    last_error: ArcSwapOption<StoreError>,
+    /// What `INFO` has reported; absent before the first probe.
+    pub(super) status: Mutex<Option<ServerStatus>>,
+    /// Wakes its probes when it is retired.
+    pub(super) wake: Notify,
+    retired: AtomicBool,
+}
+
+/// The settings and the memory of a server.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ServerStatus {
+    pub(super) unsafe_for_rights: Option<UnsafeForRights>,
+    pub(super) fill: Option<StoreFill>,
+}
+
+impl Server {
+    pub(super) fn new(guard: StoreGuard) -> Self {
+        Self {
+            guard: Arc::new(guard),
+            manager: ArcSwapOption::empty(),
+            last_error: ArcSwapOption::empty(),
+            status: Mutex::new(None),
+            wake: Notify::new(),
+            retired: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn is_reachable(&self) -> bool {
+        self.manager.load().is_some()
+    }
+
+    pub(super) fn last_error(&self) -> Option<StoreError> {
+        self.last_error.load_full().map(|error| (*error).clone())
+    }
+
+    /// Its guard, and whether it accepts calls.
+    pub(super) fn access(&self) -> StoreAccess {
+        let (guard, reachable) = (Arc::clone(&self.guard), self.is_reachable());
+        StoreAccess { guard, reachable, last_error: self.last_error() }
+    }
+
+    /// Its connection, if the last probe was answered.
+    pub(super) fn manager(&self) -> Result<Arc<ConnectionManager>, StoreError> {
+        self.manager.load_full().ok_or_else(|| StoreError::without_connection(self.last_error()))
+    }
+
+    /// Records that a call over a link has failed.
+    pub(super) fn handle_failure(&self, link: &Arc<RedisLink>, error: &StoreError) {
+        if let Some(manager) = self.manager.load().as_ref().filter(|_| error.ends_connection()) {
+            manager.mark_broken(link);
+        }
+    }
+
+    /// Records that one command of a call has failed.
+    pub(super) fn handle_command_failure(&self, error: &StoreError) {
+        if let Some(link) = self.manager.load().as_ref().and_then(|manager| manager.usable()) {
+            self.handle_failure(&link, error);
+        }
+    }
+
+    /// Records the result of a probe. A connection may be dead without an error, so a failure drops it.
+    pub(super) fn handle_probe(&self, result: Result<Arc<ConnectionManager>, StoreError>) {
+        self.last_error.store(result.as_ref().err().cloned().map(Arc::new));
+        self.manager.store(result.ok());
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Relaxed)
+    }
+
+    /// Marks it as no primary of its cluster any more, which ends its probes.
+    pub(super) fn retire(&self) {
+        self.retired.store(true, Ordering::Relaxed);
+        self.wake.notify_one();
+    }
+}

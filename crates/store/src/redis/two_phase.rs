@@ -1,0 +1,92 @@
+//! Commands over callers of several buckets, by two-phase commit: a hold on each of their servers, then confirmed or
+//! rolled back.
+//!
+//! The core decides the order of the steps ([`TwoPhaseCommit`]). Here each step passes its server's guard, within the
+//! remaining time.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use tidegate_core::{
+    ids::Key,
+    store::{
+        BUCKETS, CallerBucket, HoldId, StoreCommand, StoreReply, TwoPhaseCommit, TwoPhaseStep,
+    },
+    store_guard::{CallPriority, StoreFailure},
+};
+use tidegate_system::clock;
+use tokio::time::Instant;
+
+use super::RedisStore;
+use crate::StoreError;
+
+impl RedisStore {
+    /// Carries out a command over several buckets.
+    pub(super) async fn apply_two_phase(
+        self: &Arc<Self>,
+        command: &StoreCommand,
+    ) -> Result<StoreReply, StoreError> {
+        let place = |key: &Key| u64::from(CallerBucket::of(key.caller, BUCKETS).0);
+        let id = HoldId((rand::random::<u64>() >> 11).max(1));
+        let Some(mut commit) = TwoPhaseCommit::new(command, place, id) else {
+            // The command has one bucket, and was sent there.
+            return Err(StoreError::refused("a command without places".into()));
+        };
+        let within = self.settings.timeout();
+        let until = Instant::now() + within;
+        let mut next = commit.begin();
+        loop {
+            next = match next {
+                TwoPhaseStep::Send(key, command) => {
+                    match self.at(&key, &command, until.duration_since(Instant::now())).await {
+                        Ok(reply) => commit.handle(reply),
+                        Err(error) => {
+                            let (done, undo) = commit.fail(!error.kind.was_not_applied());
+                            self.apply_to_each(&undo, within).await;
+                            // Unless everything was rolled back, the command may have been carried out.
+                            return Err(if done { StoreFailure::Timeout.into() } else { error });
+                        }
+                    }
+                }
+                TwoPhaseStep::SendAll(commands) => {
+                    let answers = self.apply_to_each(&commands, within).await;
+                    commit.handle_all(answers)
+                }
+                // A hold that is not rolled back expires by itself.
+                TwoPhaseStep::Done(reply, undo) => {
+                    self.apply_to_each(&undo, within).await;
+                    return Ok(reply);
+                }
+                TwoPhaseStep::Unknown(undo) => {
+                    self.apply_to_each(&undo, within).await;
+                    return Err(StoreFailure::Timeout.into());
+                }
+            };
+        }
+    }
+
+    /// Sends each command to its bucket's server, concurrently. Returns the answers; `None` for a failed call.
+    async fn apply_to_each(
+        self: &Arc<Self>,
+        commands: &[(Key, StoreCommand)],
+        within: Duration,
+    ) -> Vec<Option<StoreReply>> {
+        let each = commands.iter().map(|(key, command)| self.at(key, command, within));
+        join_all(each).await.into_iter().map(Result::ok).collect()
+    }
+
+    async fn at(
+        self: &Arc<Self>,
+        key: &Key,
+        command: &StoreCommand,
+        within: Duration,
+    ) -> Result<StoreReply, StoreError> {
+        let bucket = CallerBucket::of(key.caller, BUCKETS);
+        // A part that is shed would waste the calls of the other parts.
+        let mut permit = self.server_of(bucket)?.access().admit(CallPriority::FailsClosed, None)?;
+        let sent_at = clock::instant();
+        let answer = self.step_in_batch(bucket, command, within).await;
+        permit.note(clock::span(sent_at.elapsed()), &answer);
+        answer
+    }
+}

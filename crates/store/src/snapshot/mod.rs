@@ -1,0 +1,227 @@
+//! Snapshots of the memory store, from which a single node restores its records when it starts.
+//!
+//! A snapshot is one file, replaced as a whole. Checks go on while it is written; each record in it is as
+//! it was at some instant of the writing.
+//!
+//! The last snapshot is written when nothing is spent any more, and a second file marks it as complete. Then the region
+//! has lost nothing, and goes on with its limits under rights. That file is removed before anything is spent.
+//!
+//! The first start after a complete snapshot also keeps the store's epoch, so that a deploy adds no entry to any record.
+//! Every other start begins a new epoch: other regions may have larger counts of the old one.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, BufReader, BufWriter, Write as _},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+use tidegate_core::ids::Secret;
+use tidegate_system::clock::SystemClock;
+
+use super::{MemoryStore, files::directory_of, marker::Marker};
+
+use format::{SecretNote, SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter};
+
+pub use format::Owner;
+pub use lock::{Lock, LockError};
+
+/// The extension of the file beside a complete snapshot.
+const ROSTER: &str = "complete";
+/// The history in that file if the next start may keep the epoch, and if it keeps only the roster.
+const SAME_EPOCH: &str = "stopped";
+const NEW_EPOCH: &str = "snapshot";
+
+mod format;
+mod lock;
+#[cfg(test)]
+mod tests;
+
+/// What was found at the path of a snapshot.
+#[derive(Debug)]
+pub enum LoadedSnapshot {
+    /// No file.
+    Nothing,
+    /// A whole snapshot: a store with its live records.
+    Store {
+        /// The store.
+        store: MemoryStore,
+        /// The secret of its records, if the snapshot kept it.
+        secret: Option<Secret>,
+    },
+    /// A whole snapshot with more live records than the store may hold. It is left where it is.
+    TooLarge {
+        /// How many live records it has.
+        records: u64,
+    },
+    /// A file that is no snapshot, is damaged, or was written under another secret: no record was restored.
+    Unusable {
+        /// What is wrong with it.
+        reason: String,
+        /// Where it was moved, so that the next snapshot does not replace it; `None` if that was not possible.
+        kept: Option<PathBuf>,
+    },
+}
+
+/// Reads a snapshot. `cluster` is the secret that is configured, if one is.
+///
+/// # Errors
+///
+/// If the file is there and cannot be read, or the file beside a complete one cannot be changed.
+pub fn load(
+    path: &Path,
+    cluster: Option<Secret>,
+    records_max: usize,
+    clock: SystemClock,
+) -> io::Result<LoadedSnapshot> {
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(LoadedSnapshot::Nothing);
+        }
+        Err(error) => return Err(error),
+    };
+    let reason = match read(&file, cluster, records_max, clock, read_roster(path)) {
+        Ok(SnapshotContent::Fits(store, secret)) => {
+            return Ok(LoadedSnapshot::Store { store, secret });
+        }
+        Ok(SnapshotContent::TooLarge { records }) => {
+            return Ok(LoadedSnapshot::TooLarge { records });
+        }
+        Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            SnapshotError::Damaged("it ends too early").to_string()
+        }
+        Err(SnapshotError::Io(error)) => return Err(error),
+        Err(unusable) => unusable.to_string(),
+    };
+    Ok(LoadedSnapshot::Unusable { reason, kept: put_aside(path) })
+}
+
+/// Moves an unusable file to where the next snapshot does not replace it, and returns the new path. The one that was
+/// moved before is kept too; an earlier one is not.
+fn put_aside(path: &Path) -> Option<PathBuf> {
+    let aside = beside(path, "unusable");
+    if aside.exists() {
+        fs::rename(&aside, beside(path, "unusable.1")).ok()?;
+    }
+    fs::rename(path, &aside).is_ok().then_some(aside)
+}
+
+/// The content of a snapshot, once all of it was read and verified.
+enum SnapshotContent {
+    Fits(MemoryStore, Option<Secret>),
+    TooLarge { records: u64 },
+}
+
+/// Reads into a store that is not in use yet: if anything is wrong, it is dropped as a whole.
+fn read(
+    file: &File,
+    cluster: Option<Secret>,
+    records_max: usize,
+    clock: SystemClock,
+    roster: Option<(Marker, PathBuf)>,
+) -> Result<SnapshotContent, SnapshotError> {
+    let (mut reader, SnapshotHeader { epoch, secret }) = SnapshotReader::new(BufReader::new(file))?;
+    let secret = match (secret, cluster) {
+        (SecretNote::Own(secret), None) => Some(secret),
+        (note, Some(secret)) if note == Owner::Cluster(secret).note() => None,
+        _ => return Err(SnapshotError::AnotherSecret),
+    };
+    let complete = roster.filter(|(marker, _)| marker.epoch == epoch);
+    let keeps_epoch = complete.as_ref().is_some_and(|(marker, _)| marker.history == SAME_EPOCH);
+    let present = if keeps_epoch { epoch } else { epoch.next_at(clock.store_time()) };
+    let store = MemoryStore::in_epoch(present, records_max, clock);
+    let (mut live, mut left_out) = (0, 0_u64);
+    while let Some((key, record)) = reader.record()? {
+        live += u64::from(record.expires > clock.store_time());
+        left_out += u64::from(!store.restore(&key, record));
+    }
+    reader.finish()?;
+    if left_out > 0 {
+        return Ok(SnapshotContent::TooLarge { records: live });
+    }
+    if let Some((mut marker, file)) = complete {
+        if keeps_epoch {
+            // If this run is killed, the snapshot lacks what it has counted in the epoch.
+            marker.history = NEW_EPOCH.into();
+            write_roster(&file, &marker)?;
+        }
+        store.restore_roster(marker.roster, file);
+    }
+    Ok(SnapshotContent::Fits(store, secret))
+}
+
+/// Writes a snapshot in place of the old one, if any, and returns how many records it has. The old one stays until the
+/// new one is complete and on the disk. Only its owner may read the file.
+///
+/// # Errors
+///
+/// If the file cannot be written; the old one is still there then.
+pub fn save(path: &Path, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
+    let temporary = beside(path, "new");
+    // One that a killed node has left may be readable for others.
+    match fs::remove_file(&temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let written = write(file, owner, store).and_then(|records| {
+        fs::rename(&temporary, path)?;
+        // The new name must survive a loss of power too.
+        File::open(directory_of(path))?.sync_all()?;
+        Ok(records)
+    });
+    if written.is_err() {
+        // The error of the write is returned instead.
+        let _ = fs::remove_file(&temporary);
+    }
+    written
+}
+
+fn write(file: File, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
+    let header = SnapshotHeader { epoch: store.epoch(), secret: owner.note() };
+    let mut writer = SnapshotWriter::new(BufWriter::new(file), &header)?;
+    let mut records = 0;
+    store.copy(|key, record| {
+        records += 1;
+        writer.record(key, record)
+    })?;
+    let file = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
+    file.sync_all()?;
+    Ok(records)
+}
+
+/// Marks a snapshot that was just written as complete: no request spends from the store any more.
+///
+/// # Errors
+///
+/// If the file cannot be written. Then the next start begins an epoch, and closes the running windows of limits under
+/// rights.
+pub fn complete(path: &Path, store: &MemoryStore) -> io::Result<()> {
+    let roster = (*store.roster()).clone();
+    // A snapshot has no idempotency keys. Under rights, only a new epoch keeps a repeated refund from counting twice.
+    let history = if store.may_repeat_refunds() { NEW_EPOCH } else { SAME_EPOCH };
+    let marker = Marker { history: history.into(), epoch: store.epoch(), roster };
+    write_roster(&beside(path, ROSTER), &marker)
+}
+
+fn write_roster(path: &Path, marker: &Marker) -> io::Result<()> {
+    let file = File::create(path)?;
+    (&file).write_all(marker.to_text().as_bytes())?;
+    file.sync_all()
+}
+
+/// The roster of a complete snapshot, and its file. The store removes the file before it spends. Otherwise the next
+/// start would take an outdated snapshot for complete.
+fn read_roster(path: &Path) -> Option<(Marker, PathBuf)> {
+    let path = beside(path, ROSTER);
+    Some((Marker::read(&fs::read_to_string(&path).ok()?)?, path))
+}
+
+/// A path with something behind its name.
+fn beside(path: &Path, extension: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".");
+    name.push(extension);
+    name.into()
+}

@@ -1,0 +1,229 @@
+//! TLS for the connections that a node opens over TCP: to Redis, PostgreSQL and gRPC servers.
+
+use std::{
+    fmt, fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    server::ParsedCertificate,
+};
+
+use crate::certs;
+
+/// Files (PEM) for TLS with a server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientTls {
+    /// The server's authorities, or its own certificate; `None`: the system's.
+    pub ca: Option<PathBuf>,
+    /// The client's certificate and its key.
+    pub client: Option<(PathBuf, PathBuf)>,
+    /// The name that the server's certificate must have; `None`: its host.
+    pub server_name: Option<ServerName<'static>>,
+    /// The settings or variables that name the authorities, the certificate and the key.
+    pub variables: [&'static str; 3],
+}
+
+/// Reads the authorities, the certificate and the key.
+///
+/// # Errors
+///
+/// A sentence that names the setting and its file.
+pub fn tls_config(tls: &ClientTls) -> Result<ClientConfig, String> {
+    tls_config_with(tls, Arc::new(ServerVerifier::read(tls)?))
+}
+
+/// Reads the client's certificate and its key, for connections that `verifier` checks.
+pub fn tls_config_with(
+    tls: &ClientTls,
+    verifier: Arc<ServerVerifier>,
+) -> Result<ClientConfig, String> {
+    let [_, cert_name, key_name] = tls.variables;
+    let config = ClientConfig::builder_with_provider(certs::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    Ok(match &tls.client {
+        None => config.with_no_client_auth(),
+        Some((cert, key)) => {
+            let secret = PrivateKeyDer::from_pem_slice(&read(key_name, key)?);
+            let secret = secret.map_err(|error| wrong(key_name, key, &error))?;
+            let config = config.with_client_auth_cert(certificates(cert_name, cert)?, secret);
+            config.map_err(|error| wrong(key_name, key, &error))?
+        }
+    })
+}
+
+fn wrong(setting: &str, path: &Path, why: &dyn fmt::Display) -> String {
+    format!("{setting}: `{}` cannot be used: {why}", path.display())
+}
+
+fn read(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
+    fs::read(path).map_err(|error| wrong(setting, path, &error))
+}
+
+fn certificates(setting: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    certs::certificates(&read(setting, path)?).map_err(|error| wrong(setting, path, &error))
+}
+
+/// Verifies a server's certificate: an authority has signed it, or it is itself in the file of authorities (certificate
+/// pinning). Both kinds must be within their dates, and have the server's name.
+#[derive(Debug, Clone)]
+pub struct ServerVerifier {
+    authorities: RootCertStore,
+    pinned: Vec<CertificateDer<'static>>,
+    /// Further names that the certificate may have if the server is known by its IP address.
+    names_for_addresses: Vec<ServerName<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerVerifier {
+    /// Reads the authorities.
+    pub fn read(tls: &ClientTls) -> Result<Self, String> {
+        let [setting, ..] = tls.variables;
+        let (mut authorities, mut pinned) = (RootCertStore::empty(), Vec::new());
+        if let Some(path) = &tls.ca {
+            pinned = certificates(setting, path)?;
+            for authority in &pinned {
+                authorities.add(authority.clone()).map_err(|error| wrong(setting, path, &error))?;
+            }
+        } else {
+            authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let algorithms = certs::crypto_provider().signature_verification_algorithms;
+        Ok(Self { authorities, pinned, names_for_addresses: Vec::new(), algorithms })
+    }
+
+    /// A verifier that also accepts these names from a server that is known by its IP address.
+    pub fn with_names_for_addresses(&self, names: Vec<ServerName<'static>>) -> Self {
+        Self { names_for_addresses: names, ..self.clone() }
+    }
+}
+
+/// Checks the dates of a pinned certificate. Returns its common name if it has no other name, as `openssl req` makes it.
+fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<Option<String>, CertificateError> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|_| CertificateError::BadEncoding)?;
+    let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
+    if now < validity.not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > validity.not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    let has_no_names = matches!(certificate.subject_alternative_name(), Ok(None));
+    let name = certificate.subject().iter_common_name().next().filter(|_| has_no_names);
+    Ok(name.and_then(|name| name.as_str().ok()).map(Into::into))
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let common_name = if self.pinned.iter().any(|pinned| **pinned == **certificate) {
+            check_pinned(certificate, now)?
+        } else {
+            let (roots, all) = (&self.authorities, self.algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
+            None
+        };
+        let verify_name = |name: &ServerName<'_>| match &common_name {
+            Some(common) if common.eq_ignore_ascii_case(&name.to_str()) => Ok(()),
+            _ => verify_server_name(&parsed, name),
+        };
+        let has_other_name = matches!(server, ServerName::IpAddress(_))
+            && self.names_for_addresses.iter().any(|name| verify_name(name).is_ok());
+        if !has_other_name {
+            verify_name(server)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rcgen::{BasicConstraints, Certificate, CertificateParams, DnType, IsCa, KeyPair};
+
+    use super::*;
+
+    /// A certificate for 2020 to 2030 with the common name `common`, marked as an authority's as openssl does it.
+    fn self_signed(names: &[&str]) -> Certificate {
+        let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+        let mut params = CertificateParams::new(names).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "common");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_pinned_certificate_needs_its_dates_and_the_name() {
+        let (named, plain, other) = (self_signed(&["a"]), self_signed(&[]), self_signed(&["a"]));
+        let home = tempfile::tempdir().unwrap();
+        let ca = home.path().join("ca.pem");
+        fs::write(&ca, named.pem() + &plain.pem()).unwrap();
+        let tls = ClientTls { ca: Some(ca), client: None, server_name: None, variables: [""; 3] };
+        let verifier = ServerVerifier::read(&tls).unwrap();
+        let verifier = verifier.with_names_for_addresses(vec!["a".try_into().unwrap()]);
+        for (at, (certificate, server, year, is_accepted)) in [
+            (&named, "a", 2025, true),
+            (&named, "10.0.0.1", 2025, true),
+            (&plain, "common", 2025, true),
+            (&named, "a", 2019, false),
+            (&named, "a", 2031, false),
+            (&named, "b", 2025, false),
+            (&named, "common", 2025, false),
+            (&plain, "10.0.0.1", 2025, false),
+            (&other, "a", 2025, false),
+            (&other, "10.0.0.1", 2025, false),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
+            let server = server.try_into().unwrap();
+            let verified = verifier.verify_server_cert(certificate.der(), &[], &server, &[], now);
+            assert_eq!(verified.is_ok(), is_accepted, "{at}: {verified:?}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Watches files by polling, on every file system. Detects writes, renames into place, and the swapped symbolic links
+//! of a Kubernetes ConfigMap.
+
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{task, time};
+
+/// How often the files are polled.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// A file that is missing at this many polls in a row is gone, and not about to be replaced.
+const LOOKS_UNTIL_GONE: u32 = 6;
+
+/// Identifies one state of a file, behind all symbolic links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Stamp {
+    device: u64,
+    inode: u64,
+    length: u64,
+    modified: (i64, i64),
+    /// Also changes with the file's owner and permissions, and when the file is moved.
+    changed: (i64, i64),
+}
+
+/// Returns the files to watch; `None` if they cannot be listed.
+type FileList = Arc<dyn Fn() -> Option<Vec<PathBuf>> + Send + Sync>;
+
+/// The state of all files; `None` if one is not there.
+async fn stamps(list: FileList) -> Option<Vec<Stamp>> {
+    // One task for all files, since each task wakes another thread.
+    task::spawn_blocking(move || list()?.iter().map(|path| stamp(path)).collect()).await.ok()?
+}
+
+fn stamp(path: &Path) -> Option<Stamp> {
+    let file = path.metadata().ok()?;
+    Some(Stamp {
+        device: file.dev(),
+        inode: file.ino(),
+        length: file.len(),
+        modified: (file.mtime(), file.mtime_nsec()),
+        changed: (file.ctime(), file.ctime_nsec()),
+    })
+}
+
+/// Watches files that belong together.
+pub struct FileWatch {
+    list: FileList,
+    /// The last state that was reported: `Some(None)` if a file was gone. At first there is none, so that a change
+    /// during the start is not missed.
+    reported: Option<Option<Vec<Stamp>>>,
+}
+
+impl FileWatch {
+    /// Watches these files.
+    pub fn new(paths: &[&Path]) -> Self {
+        let paths: Vec<_> = paths.iter().map(|path| path.to_path_buf()).collect();
+        Self::of_list(move || Some(paths.clone()))
+    }
+
+    /// Watches files that come and go. `list` is called at each poll, and may block.
+    pub fn of_list(list: impl Fn() -> Option<Vec<PathBuf>> + Send + Sync + 'static) -> Self {
+        Self { list: Arc::new(list), reported: None }
+    }
+
+    /// Waits until a file differs from the last reported state, and no file has changed since the poll before. So a
+    /// half-done replacement of several files is seldom reported. A missing file is waited for; if it stays away, that
+    /// is a change too.
+    pub async fn changed(&mut self) {
+        let mut ticks = crate::clock::ticks(LOOK_EVERY);
+        let mut before = None;
+        let mut looks_alike = 0;
+        loop {
+            if before.is_none() || before == self.reported {
+                ticks.tick().await;
+            } else {
+                // The next tick may be near, and a change has to last for a whole period.
+                time::sleep(LOOK_EVERY).await;
+            }
+            let now = stamps(Arc::clone(&self.list)).await;
+            looks_alike = if before.as_ref() == Some(&now) { looks_alike + 1 } else { 1 };
+            let needed = if now.is_some() { 2 } else { LOOKS_UNTIL_GONE };
+            if looks_alike >= needed && self.reported.as_ref() != Some(&now) {
+                self.reported = Some(now);
+                return;
+            }
+            before = Some(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs::Permissions, os::unix::fs::PermissionsExt as _};
+
+    use tokio::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_that_can_be_read_at_last_has_changed() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("policies.toml");
+        fs::write(&path, "policy = []").await.unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o000)).await.unwrap();
+        let paths = [path.as_path()];
+        let mut watch = FileWatch::new(&paths);
+        watch.changed().await;
+        fs::set_permissions(&path, Permissions::from_mode(0o644)).await.unwrap();
+        time::timeout(Duration::from_secs(10), watch.changed()).await.expect("it is noticed");
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_gone_has_changed_and_has_again_when_it_is_back() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("policies.toml");
+        fs::write(&path, "policy = []").await.unwrap();
+        let paths = [path.as_path()];
+        let mut watch = FileWatch::new(&paths);
+        watch.changed().await;
+        fs::remove_file(&path).await.unwrap();
+        watch.changed().await;
+        let again = time::timeout(LOOK_EVERY * (LOOKS_UNTIL_GONE + 2), watch.changed()).await;
+        assert!(again.is_err(), "it is reported once");
+        fs::write(&path, "policy = []").await.unwrap();
+        watch.changed().await;
+    }
+}

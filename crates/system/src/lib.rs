@@ -1,0 +1,13 @@
+//! What Tidegate's server crates need from the operating system: clocks, locks, files, certificates and secrets.
+//!
+//! It knows no limits, no store and no protocol.
+
+pub mod certs;
+pub mod client_tls;
+pub mod clock;
+pub mod file_watch;
+pub mod guard;
+pub mod log_throttle;
+pub mod reload_state;
+pub mod sanitize;
+pub mod secret;

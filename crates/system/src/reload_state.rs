@@ -1,0 +1,84 @@
+//! Whether the last attempt to reload a file was rejected, for operators who do not read the log.
+
+use parking_lot::Mutex;
+use tokio::task;
+use tracing::{error, info};
+
+/// The result of the last reload of policies, or of certificates.
+#[derive(Debug)]
+pub struct ReloadState {
+    what: &'static str,
+    /// Why it was rejected, if it was.
+    rejected: Mutex<Option<String>>,
+}
+
+impl ReloadState {
+    /// A state without a rejection. `what` is reloaded: "policies".
+    pub const fn new(what: &'static str) -> Self {
+        Self { what, rejected: Mutex::new(None) }
+    }
+
+    /// Records that the files are valid, and in force.
+    pub fn accept(&self) {
+        if self.rejected.lock().take().is_some() {
+            info!("the files of {} are valid again, and in force", self.what);
+        }
+    }
+
+    /// Records that the files are invalid: `error` has one mistake a line.
+    pub fn reject(&self, error: &str) {
+        *self.rejected.lock() = Some(self.reason_of(error));
+    }
+
+    /// Whether the last reload was rejected for the same reason.
+    pub fn has_rejected(&self, error: &str) -> bool {
+        self.reason() == Some(self.reason_of(error))
+    }
+
+    fn reason_of(&self, error: &str) -> String {
+        let mut mistakes = error.lines();
+        let first = mistakes.next().unwrap_or_default();
+        let more = match mistakes.count() {
+            0 => String::new(),
+            more => format!(" (and {more} more, see the log)"),
+        };
+        let what = self.what;
+        format!("{what} were not reloaded, the old ones stay in force: {first}{more}")
+    }
+
+    /// Whether the last reload was accepted.
+    pub fn is_ok(&self) -> bool {
+        self.rejected.lock().is_none()
+    }
+
+    /// What is wrong, as a sentence.
+    pub fn reason(&self) -> Option<String> {
+        self.rejected.lock().clone()
+    }
+}
+
+/// Runs `work` on a thread that may block on a disk, and waits for it. Replication and upkeep continue meanwhile.
+pub async fn run_blocking(what: &str, work: impl FnOnce() + Send + 'static) {
+    if let Err(broken) = task::spawn_blocking(work).await {
+        error!(%broken, "{what} failed: this is a bug");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_mistake_is_told_until_a_reload_is_good() {
+        let state = ReloadState::new("policies");
+        assert!(state.is_ok() && state.reason().is_none());
+        state.reject("p.toml:3: one");
+        assert!(state.reason().is_some_and(|reason| reason.ends_with("force: p.toml:3: one")));
+        state.reject("p.toml:3: one\np.toml:4: two\np.toml:5: three");
+        let reason = state.reason().expect("it was rejected");
+        assert!(reason.ends_with("p.toml:3: one (and 2 more, see the log)"), "{reason}");
+        assert!(!state.is_ok());
+        state.accept();
+        assert!(state.is_ok() && state.reason().is_none());
+    }
+}

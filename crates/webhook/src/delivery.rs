@@ -1,0 +1,248 @@
+//! Passes the deliveries of one sender on to their receiver: side by side or in order, at the rate that policies allow.
+
+use std::{error::Error, time::Duration};
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header::RETRY_AFTER};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_util::client::legacy::connect::capture_connection;
+use tidegate_store::StoreError;
+use tidegate_system::{clock, sanitize::sanitize};
+use tokio::{
+    sync::{Mutex, watch},
+    time::{self, Instant},
+};
+use tracing::warn;
+
+use super::{
+    Sender, Webhooks,
+    queue::{AttemptEnd, AttemptResult, LeasedDelivery, QueueHead},
+};
+
+/// How often a node looks at a queue that another node has filled, or could not empty.
+const POLL: Duration = Duration::from_millis(500);
+/// How much longer a lease lasts than its attempt may take.
+const LEASE_MARGIN: Duration = Duration::from_secs(2);
+/// The longest wait for a policy. It may be changed meanwhile.
+const LIMITED_MAX: Duration = Duration::from_secs(5);
+/// The most attempts of one sender that a node makes at the same time.
+const WORKERS_MAX: usize = 16;
+/// The longest rest of a worker after an attempt without success.
+const REST_MAX: Duration = Duration::from_secs(1);
+/// How much of an answer is read, so that its connection can be used again.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+
+impl Webhooks {
+    /// Delivers until `stopping` is true. An attempt that has begun is finished.
+    pub(super) async fn deliver_all(&self, sender: &Sender, stopping: watch::Receiver<bool>) {
+        let count = if sender.config.ordered { 1 } else { WORKERS_MAX };
+        let (turn, mut workers) = (Mutex::new(()), Vec::new());
+        for _ in 0..count {
+            workers.push(self.work(sender, &turn, stopping.clone()));
+        }
+        join_all(workers).await;
+    }
+
+    /// Makes one attempt after another, until `stopping` is true.
+    async fn work(&self, sender: &Sender, turn: &Mutex<()>, mut stopping: watch::Receiver<bool>) {
+        loop {
+            // Only one idle worker polls Redis and checks the policies.
+            let guard = turn.lock().await;
+            let Some(leased) = self.next_delivery(sender, &mut stopping).await else { return };
+            drop(guard);
+            let end = self.attempt(sender, &leased).await;
+            self.finish(sender, &leased, &end, &stopping).await;
+            if end.result != AttemptResult::Delivered && !sender.config.ordered {
+                // The polling worker has not seen when this delivery is due again.
+                sender.arrived.notify_one();
+                // Without a rest, a long queue would flood a receiver that is down. One that rejects is not down.
+                if end.result != AttemptResult::Rejected {
+                    time::sleep(self.config.backoff.min(REST_MAX)).await;
+                }
+            }
+        }
+    }
+
+    /// Waits for a delivery that is due, and that the policies admit. Returns `None` once `stopping` is true.
+    async fn next_delivery(
+        &self,
+        sender: &Sender,
+        stopping: &mut watch::Receiver<bool>,
+    ) -> Option<LeasedDelivery> {
+        while !*stopping.borrow() {
+            let pause = match self.claim(sender, stopping).await {
+                Ok(QueueHead { leased: Some(leased), .. }) => return Some(leased),
+                Ok(QueueHead { wait, .. }) => wait,
+                Err(error) => {
+                    self.note_store_error(sender, &error);
+                    POLL
+                }
+            };
+            if !pause.is_zero() {
+                tokio::select! {
+                    () = time::sleep(pause.min(POLL)) => {}
+                    () = sender.arrived.notified() => {}
+                    _ = stopping.changed() => {}
+                }
+            }
+        }
+        None
+    }
+
+    /// Leases the next delivery, and charges it to the policies. If they have no room, it ends the lease again.
+    async fn claim(
+        &self,
+        sender: &Sender,
+        stopping: &watch::Receiver<bool>,
+    ) -> Result<QueueHead, StoreError> {
+        let name = &sender.config.name;
+        let lease = self.check_max + self.config.timeout + LEASE_MARGIN;
+        // Redis may answer late, and the attempt must end within the lease all the same.
+        let last_moment = Instant::now() + lease - LEASE_MARGIN / 2;
+        let head = self.queues.claim(&sender.config, lease, self.config.age_max).await?;
+        let expired = head.expired;
+        if expired > 0 {
+            sender.count("expired", expired);
+            warn!(
+                sender = name,
+                expired, "deliveries have waited longer than `webhook.age_max`, and have failed"
+            );
+        }
+        let Some(leased) = &head.leased else { return Ok(head) };
+        let decision = self.limiter.check_delivery(name).await;
+        if decision.allowed && Instant::now() + self.config.timeout <= last_moment {
+            return Ok(head);
+        }
+        let wait = decision.binding.and_then(|place| decision.limits[place].retry_after);
+        let wait = wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), LIMITED_MAX);
+        let end = AttemptEnd {
+            result: AttemptResult::Limited,
+            reason: String::new(),
+            pause: wait,
+            queue_pause: wait,
+        };
+        self.finish(sender, leased, &end, stopping).await;
+        Ok(QueueHead { leased: None, wait, expired })
+    }
+
+    /// Sends a delivery, and computes the pauses after it.
+    async fn attempt(&self, sender: &Sender, leased: &LeasedDelivery) -> AttemptEnd {
+        let (result, reason, asked) = self.send(sender, leased).await;
+        let config = &self.config;
+        let backoff = config.backoff.saturating_mul(2_u32.saturating_pow(leased.attempts));
+        let pause = backoff.max(asked).min(config.backoff_max);
+        // Only a receiver that is unavailable speaks for all deliveries.
+        let queue_pause =
+            if result == AttemptResult::Unavailable { asked.min(pause) } else { Duration::ZERO };
+        AttemptEnd { result, reason, pause, queue_pause }
+    }
+
+    /// Stores, counts and logs the result of an attempt.
+    async fn finish(
+        &self,
+        sender: &Sender,
+        leased: &LeasedDelivery,
+        end: &AttemptEnd,
+        stopping: &watch::Receiver<bool>,
+    ) {
+        let attempts_max = self.config.attempts_max;
+        // Without its result in Redis, the delivery would be made again.
+        let has_failed = loop {
+            match self.queues.finish(&sender.config, &leased.position, end, attempts_max).await {
+                Ok(has_failed) => break has_failed,
+                Err(error) => self.note_store_error(sender, &error),
+            }
+            if *stopping.borrow() {
+                break false;
+            }
+            time::sleep(POLL).await;
+        };
+        let result = if has_failed { AttemptResult::Failed } else { end.result };
+        sender.count(result.as_str(), 1);
+        let (name, id, reason) = (&sender.config.name, &leased.delivery.id, &end.reason);
+        if has_failed {
+            warn!(sender = name, id, "a delivery has failed, and is kept: {reason}");
+        } else if !matches!(result, AttemptResult::Delivered | AttemptResult::Limited)
+            && let Some(times) = sender.retries.take_count(self.clock.now())
+        {
+            warn!(sender = name, id, times, "a delivery will be tried again: {reason}");
+        }
+    }
+
+    /// Sends a delivery. Returns the result, its reason, and the pause that the receiver has asked for.
+    async fn send(
+        &self,
+        sender: &Sender,
+        leased: &LeasedDelivery,
+    ) -> (AttemptResult, String, Duration) {
+        let (timeout, no_pause) = (self.config.timeout, Duration::ZERO);
+        let end = Instant::now() + timeout;
+        let mut request = request(sender, leased);
+        let connection = capture_connection(&mut request);
+        let response = match time::timeout_at(end, sender.client.request(request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) if error.is_connect() => {
+                return (AttemptResult::Unavailable, root_cause(&error), no_pause);
+            }
+            Err(_) if connection.connection_metadata().is_none() => {
+                return (
+                    AttemptResult::Unavailable,
+                    format!("no connection within {timeout:?}"),
+                    no_pause,
+                );
+            }
+            // The delivery itself may be the cause.
+            Ok(Err(error)) => return (AttemptResult::Error, root_cause(&error), no_pause),
+            Err(_) => {
+                return (AttemptResult::Error, format!("no answer within {timeout:?}"), no_pause);
+            }
+        };
+        let (head, body) = response.into_parts();
+        let _read = time::timeout_at(end, Limited::new(body, ANSWER_BYTES_MAX).collect()).await;
+        let asked =
+            head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        (
+            result_of(head.status),
+            format!("the receiver has answered {}", head.status),
+            Duration::from_secs(asked.unwrap_or(0)),
+        )
+    }
+}
+
+/// What the receiver's status says about an attempt.
+fn result_of(status: StatusCode) -> AttemptResult {
+    match status.as_u16() {
+        200..=299 => AttemptResult::Delivered,
+        429 | 503 => AttemptResult::Unavailable,
+        // Some proxies answer 404 while the receiver behind them is down.
+        404 | 408 | 500..=599 => AttemptResult::Error,
+        _ => AttemptResult::Rejected,
+    }
+}
+
+fn request(sender: &Sender, leased: &LeasedDelivery) -> Request<Full<Bytes>> {
+    let delivery = &leased.delivery;
+    let mut pairs: Vec<(String, String)> =
+        serde_json::from_str(&delivery.headers).unwrap_or_default();
+    pairs.push(("tidegate-delivery".into(), delivery.id.clone()));
+    let parsed = |(name, value)| {
+        Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
+    };
+    let mut headers: HeaderMap = pairs.into_iter().filter_map(parsed).collect();
+    sender.keys.load().sign(
+        &mut headers,
+        &delivery.id,
+        &delivery.body,
+        clock::unix_time().as_secs(),
+    );
+    let request = Request::post(&sender.config.deliver_to).body(delivery.body.clone().into());
+    let mut request = request.expect("the configuration has checked the URL");
+    *request.headers_mut() = headers;
+    request
+}
+
+/// The first cause of an error. Those around it only name layers.
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| sanitize(&error.to_string()), root_cause)
+}

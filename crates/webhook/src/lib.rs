@@ -1,0 +1,295 @@
+//! Webhooks: takes every valid delivery once, and passes it on at the rate that its receiver can bear.
+//!
+//! A sender repeats what is refused, so a 429 would make a storm worse. Here each delivery goes into a queue in Redis
+//! before it is answered. A node leases it from there, and delivers it at least once.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http_body_util::Full;
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use parking_lot::Mutex;
+use tidegate_client::{Certificates, Connector};
+use tidegate_core::time::MonoTime;
+use tidegate_limiter::{
+    Limiter,
+    config::{LimiterConfig, StoreBackend},
+};
+use tidegate_store::{Store, StoreError};
+use tidegate_system::{
+    clock::{self, SystemClock},
+    file_watch::FileWatch,
+    log_throttle::LogThrottle,
+};
+use tokio::{
+    sync::{Notify, watch},
+    task,
+};
+use tracing::{error, info, warn};
+
+use queue::{Delivery, WebhookQueues};
+use signature::SenderKeys;
+
+pub use config::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
+pub use queue::{Admission, FailedDelivery, QueueStatus};
+pub use status::SenderStatus;
+
+mod config;
+mod delivery;
+mod queue;
+mod signature;
+mod status;
+
+/// The beginnings of the names of the headers that the receiver gets.
+const PASSED_HEADERS: [&str; 7] = [
+    "content-type",
+    "content-encoding",
+    "user-agent",
+    "webhook-",
+    "x-github-",
+    "x-hub-",
+    "stripe-",
+];
+
+/// The webhooks of a node.
+pub struct Webhooks {
+    config: WebhookConfig,
+    senders: Vec<Sender>,
+    store: Arc<Store>,
+    queues: WebhookQueues,
+    limiter: Limiter,
+    /// How long a check may take.
+    check_max: Duration,
+    clock: SystemClock,
+    store_errors: LogThrottle,
+}
+
+/// One sender, and its receiver.
+pub struct Sender {
+    config: SenderConfig,
+    keys: ArcSwap<SenderKeys>,
+    client: Client<Connector, Full<Bytes>>,
+    /// Wakes the task that delivers.
+    arrived: Notify,
+    /// What has happened on this node, by the name of the result.
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+    /// The last status that Redis has returned.
+    queue: Mutex<Option<QueueStatus>>,
+    /// Why the file of its secrets was rejected, if it was.
+    keys_error: Mutex<Option<String>>,
+    /// The last error of Redis, and its time.
+    store_error: Mutex<Option<(MonoTime, String)>>,
+    invalid: LogThrottle,
+    retries: LogThrottle,
+}
+
+/// Why a delivery was not taken.
+#[derive(Debug)]
+pub enum WebhookError {
+    /// Its signature, its time or its id is wrong.
+    Invalid(String),
+    /// Redis has not confirmed it.
+    StoreUnavailable,
+}
+
+impl Sender {
+    fn new(config: &SenderConfig) -> Result<Self, String> {
+        let connector =
+            Connector::new(&config.deliver_to, &Certificates { ca: None, client: None });
+        let connector = connector
+            .map_err(|error| format!("webhook.sender.{}.deliver_to: {error}", config.name))?;
+        Ok(Self {
+            config: config.clone(),
+            keys: ArcSwap::from_pointee(SenderKeys::read(config.scheme, &config.secrets_file)?),
+            client: Client::builder(TokioExecutor::new()).build(connector),
+            arrived: Notify::new(),
+            counts: Mutex::default(),
+            queue: Mutex::default(),
+            keys_error: Mutex::default(),
+            store_error: Mutex::default(),
+            invalid: LogThrottle::default(),
+            retries: LogThrottle::default(),
+        })
+    }
+
+    fn count(&self, result: &'static str, times: u64) {
+        *self.counts.lock().entry(result).or_default() += times;
+    }
+
+    /// Counts a post whose body could not be read.
+    pub fn count_unread(&self) {
+        self.count("unread", 1);
+    }
+
+    /// Reloads its secrets whenever their file changes. Never returns.
+    async fn follow_secrets(&self) {
+        let SenderConfig { name, scheme, secrets_file, .. } = &self.config;
+        let mut watch = FileWatch::new(&[secrets_file]);
+        loop {
+            watch.changed().await;
+            let (scheme, path) = (*scheme, secrets_file.clone());
+            let read = task::spawn_blocking(move || SenderKeys::read(scheme, &path)).await;
+            let stored = read.unwrap_or_else(|panic| Err(panic.to_string())).map(|keys| {
+                let count = keys.count();
+                self.keys.store(keys.into());
+                count
+            });
+            match &stored {
+                Ok(count) => info!(sender = name, count, "the secrets of a sender are loaded"),
+                Err(why) => {
+                    error!(
+                        sender = name,
+                        "secrets not reloaded, the old ones stay in force: {why}"
+                    );
+                }
+            }
+            *self.keys_error.lock() = stored.err();
+        }
+    }
+}
+
+/// Reads the files that the settings name. The error says what is wrong with the first.
+pub fn check_files(config: &WebhookConfig) -> Result<(), String> {
+    config.senders.iter().try_for_each(|sender| Sender::new(sender).map(drop))
+}
+
+/// Whether Redis keeps queues over a restart, if it reports that. It runs the script of the queues, and writes nothing.
+///
+/// # Errors
+///
+/// Why that script does not work there.
+pub async fn are_queues_durable(
+    store: &Arc<Store>,
+    namespace: &str,
+) -> Result<Option<bool>, StoreError> {
+    Ok(WebhookQueues::new(Arc::clone(store), namespace).status("trial").await?.durable)
+}
+
+impl Webhooks {
+    /// The webhooks of a node. Their queues are in the store of `limiter`, whose settings are `node`.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong with a file of secrets, or that the store is no Redis.
+    pub fn new(
+        config: &WebhookConfig,
+        node: &LimiterConfig,
+        limiter: &Limiter,
+    ) -> Result<Self, String> {
+        let StoreBackend::Redis(redis) = &node.store else {
+            return Err("webhooks wait in Redis: set `store.kind = \"redis\"`".into());
+        };
+        let (store, clock) = (limiter.store(), limiter.clock());
+        Ok(Self {
+            config: config.clone(),
+            senders: config.senders.iter().map(Sender::new).collect::<Result<_, _>>()?,
+            store: Arc::clone(store),
+            queues: WebhookQueues::new(Arc::clone(store), &redis.namespace),
+            limiter: limiter.clone(),
+            check_max: node.deadline,
+            clock,
+            store_errors: LogThrottle::default(),
+        })
+    }
+
+    /// The sender of this name.
+    pub fn sender(&self, name: &str) -> Option<&Sender> {
+        self.senders.iter().find(|sender| sender.config.name == name)
+    }
+
+    /// The largest body of a delivery.
+    pub const fn body_bytes_max(&self) -> usize {
+        self.config.body_bytes_max
+    }
+
+    /// Verifies a delivery, and puts it into its queue.
+    pub async fn accept(
+        &self,
+        sender: &Sender,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Result<Admission, WebhookError> {
+        let name = &sender.config.name;
+        let id = sender.keys.load().verify(headers, body, clock::unix_time().as_secs()).map_err(
+            |why| {
+                sender.count("invalid", 1);
+                if let Some(times) = sender.invalid.take_count(self.clock.now()) {
+                    warn!(sender = name, times, "a delivery was refused: {why}");
+                }
+                WebhookError::Invalid(why)
+            },
+        )?;
+        let delivery = Delivery {
+            id,
+            headers: passed_headers(headers),
+            body: body.into(),
+            scheme: sender.config.scheme,
+        };
+        let (admission, dropped) =
+            self.queues.add(name, &delivery, &self.config).await.map_err(|error| {
+                sender.count("store_unavailable", 1);
+                self.note_store_error(sender, &error);
+                WebhookError::StoreUnavailable
+            })?;
+        sender.count("dropped", dropped);
+        sender.count(admission.as_str(), 1);
+        if admission == Admission::Queued {
+            sender.arrived.notify_one();
+        }
+        Ok(admission)
+    }
+
+    /// Queues the failed deliveries of a sender again, or discards them. Returns how many.
+    pub async fn release_failed(&self, sender: &Sender, retries: bool) -> Result<u64, StoreError> {
+        let released = self.queues.release_failed(&sender.config.name, retries).await?;
+        info!(
+            sender = sender.config.name,
+            released, retries, "an operator has released failed deliveries"
+        );
+        sender.arrived.notify_one();
+        Ok(released)
+    }
+
+    /// Delivers the queues of all senders, until `stopping` is true and the last attempts have ended.
+    pub async fn run(&self, stopping: watch::Receiver<bool>) {
+        let deliver = self.senders.iter().map(|sender| self.deliver_all(sender, stopping.clone()));
+        let upkeep = self.senders.iter().map(async |sender| {
+            tokio::join!(sender.follow_secrets(), self.follow_queue(sender));
+        });
+        tokio::select! {
+            _ = join_all(deliver) => {}
+            _ = join_all(upkeep) => {}
+        }
+    }
+
+    fn note_store_error(&self, sender: &Sender, error: &StoreError) {
+        *sender.store_error.lock() = Some((self.clock.now(), error.to_string()));
+        if let Some(times) = self.store_errors.take_count(self.clock.now()) {
+            warn!(times, "the queues of webhooks cannot be used: {error}");
+        }
+    }
+}
+
+impl Admission {
+    /// Its name in answers and in metrics.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Repeated => "repeated",
+            Self::Full => "full",
+        }
+    }
+}
+
+/// The headers for the receiver, as JSON.
+fn passed_headers(headers: &HeaderMap) -> String {
+    let passed = headers
+        .iter()
+        .filter(|(name, _)| PASSED_HEADERS.iter().any(|start| name.as_str().starts_with(start)));
+    let pairs: Vec<_> =
+        passed.filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?))).collect();
+    serde_json::to_string(&pairs).expect("texts always become JSON")
+}

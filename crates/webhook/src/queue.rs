@@ -1,0 +1,264 @@
+//! The queues in Redis: one stream for each sender. `queue.lua` makes each operation atomic.
+
+use std::{sync::Arc, time::Duration};
+
+use redis::{FromRedisValue, ToRedisArgs};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tidegate_core::store_guard::StoreFailure;
+use tidegate_store::{SideConnection, StaticScript, Store, StoreError};
+
+use crate::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
+
+/// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
+const IDS_MAX: u64 = 1_000_000;
+/// The script's keys, after the prefix of the sender.
+const KEYS: [&str; 7] = ["waiting", "failed", "ids", "state", "reasons", "due", "progress"];
+
+static SCRIPT: StaticScript =
+    StaticScript::new(|| SideConnection::script(include_str!("queue.lua")));
+
+/// The queues of all senders.
+pub(super) struct WebhookQueues {
+    store: Arc<Store>,
+    namespace: String,
+    connection: SideConnection,
+    /// Names this process in leases.
+    node: String,
+}
+
+/// A verified delivery.
+pub(super) struct Delivery {
+    pub(super) id: String,
+    /// The headers for the receiver: a JSON list of names and values.
+    pub(super) headers: String,
+    pub(super) body: Vec<u8>,
+    pub(super) scheme: SignatureScheme,
+}
+
+impl Delivery {
+    /// A hash that only a true repeat shares. GitHub sends different bodies under one id.
+    fn fingerprint(&self) -> Vec<u8> {
+        // Stripe's id is that of the event, and the body of a repeat may differ.
+        let body = if self.scheme == SignatureScheme::Stripe { &[][..] } else { &self.body };
+        // No id contains a line break.
+        let hash = Sha256::new().chain_update(&self.id).chain_update("\n").chain_update(body);
+        hash.finalize().to_vec()
+    }
+}
+
+/// What has become of a verified delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// It is in the queue.
+    Queued,
+    /// It was taken before, with the same id and the same body.
+    Repeated,
+    /// The queue has no room.
+    Full,
+}
+
+/// A delivery that this node has leased.
+pub(super) struct LeasedDelivery {
+    /// Its id in the stream.
+    pub(super) position: String,
+    pub(super) delivery: Delivery,
+    /// How many attempts have failed.
+    pub(super) attempts: u32,
+}
+
+/// The answer to a request for the next delivery.
+pub(super) struct QueueHead {
+    pub(super) leased: Option<LeasedDelivery>,
+    /// Without a lease: when there may be one.
+    pub(super) wait: Duration,
+    /// How many deliveries have just failed by their age.
+    pub(super) expired: u64,
+}
+
+/// How an attempt has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AttemptResult {
+    /// The receiver has taken the delivery.
+    Delivered,
+    /// A policy had no room, so nothing was sent.
+    Limited,
+    /// The receiver takes no delivery at the moment.
+    Unavailable,
+    /// The receiver has failed. The cause may be an outage, or this delivery.
+    Error,
+    /// The receiver has refused this delivery.
+    Rejected,
+    /// The last rejection of a delivery. The script decides that.
+    Failed,
+}
+
+impl AttemptResult {
+    pub(super) const ALL: [Self; 6] = [
+        Self::Delivered,
+        Self::Limited,
+        Self::Unavailable,
+        Self::Error,
+        Self::Rejected,
+        Self::Failed,
+    ];
+
+    /// Its name in the script and in metrics.
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Delivered => "delivered",
+            Self::Limited => "limited",
+            Self::Unavailable => "unavailable",
+            Self::Error => "error",
+            Self::Rejected => "rejected",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// The result of an attempt, why, and the time until the next one.
+pub(super) struct AttemptEnd {
+    pub(super) result: AttemptResult,
+    pub(super) reason: String,
+    /// The pause of this delivery.
+    pub(super) pause: Duration,
+    /// The pause of all deliveries of its sender.
+    pub(super) queue_pause: Duration,
+}
+
+/// The queue of one sender, as all nodes share it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct QueueStatus {
+    /// Deliveries that wait.
+    pub waiting: u64,
+    /// Deliveries that have failed, and are kept.
+    pub failed: u64,
+    /// The bytes of both.
+    pub bytes: u64,
+    /// How long the first delivery has waited.
+    pub oldest_ms: u64,
+    /// Why the last attempt has failed, if it has.
+    pub error: Option<String>,
+    /// The 10 newest failures.
+    pub failures: Vec<FailedDelivery>,
+    /// Whether Redis writes an append-only file; `None` if it does not report that.
+    pub durable: Option<bool>,
+}
+
+/// A delivery that has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedDelivery {
+    /// The sender's id of it.
+    pub id: String,
+    /// Why it has failed.
+    pub reason: String,
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
+}
+
+impl WebhookQueues {
+    pub(super) fn new(store: Arc<Store>, namespace: &str) -> Self {
+        let (namespace, node) = (namespace.into(), format!("{:x}", rand::random::<u64>()));
+        Self { store, namespace, connection: SideConnection::new(2 * WEBHOOK_BYTES_MAX), node }
+    }
+
+    async fn run<T: FromRedisValue>(
+        &self,
+        sender: &str,
+        arguments: impl ToRedisArgs,
+    ) -> Result<T, StoreError> {
+        // The configuration allows no other store.
+        let Store::Redis(store) = &*self.store else {
+            return Err(StoreFailure::Unreachable.into());
+        };
+        let keys = KEYS.map(|key| format!("{}:webhook:{sender}:{key}", self.namespace));
+        self.connection.run(store, &SCRIPT, &keys, arguments).await
+    }
+
+    /// Takes a delivery. Also returns how many older ones were dropped for it.
+    pub(super) async fn add(
+        &self,
+        sender: &str,
+        delivery: &Delivery,
+        config: &WebhookConfig,
+    ) -> Result<(Admission, u64), StoreError> {
+        let Delivery { id, headers, body, .. } = delivery;
+        let bounds = [millis(config.remember), IDS_MAX, config.queue_max, config.queue_bytes_max];
+        let fingerprint = delivery.fingerprint();
+        let arguments = ("add", id, headers, body, &fingerprint, &bounds, config.drops_oldest);
+        let (result, dropped): (String, _) = self.run(sender, arguments).await?;
+        let admission = match result.as_str() {
+            "queued" => Admission::Queued,
+            "repeated" => Admission::Repeated,
+            _ => Admission::Full,
+        };
+        Ok((admission, dropped))
+    }
+
+    /// Leases the next delivery, if one is due.
+    pub(super) async fn claim(
+        &self,
+        sender: &SenderConfig,
+        lease: Duration,
+        age_max: Duration,
+    ) -> Result<QueueHead, StoreError> {
+        let arguments = ("claim", &self.node, millis(lease), millis(age_max), sender.ordered);
+        let (wait, expired, entry): (_, _, Option<_>) = self.run(&sender.name, arguments).await?;
+        let leased = entry.map(|(position, id, headers, body, attempts)| LeasedDelivery {
+            position,
+            delivery: Delivery { id, headers, body, scheme: sender.scheme },
+            attempts,
+        });
+        Ok(QueueHead { leased, wait: Duration::from_millis(wait), expired })
+    }
+
+    /// Ends the lease on the delivery at `position`, and returns whether it has failed for good. It is safe to repeat.
+    pub(super) async fn finish(
+        &self,
+        sender: &SenderConfig,
+        position: &str,
+        end: &AttemptEnd,
+        attempts_max: u64,
+    ) -> Result<bool, StoreError> {
+        let (result, numbers) =
+            (end.result.as_str(), [millis(end.pause), millis(end.queue_pause), attempts_max]);
+        let arguments =
+            ("finish", &self.node, position, result, &end.reason, &numbers, sender.ordered);
+        self.run(&sender.name, arguments).await
+    }
+
+    /// Queues the failed deliveries again, or discards them. Returns how many.
+    pub(super) async fn release_failed(
+        &self,
+        sender: &str,
+        retries: bool,
+    ) -> Result<u64, StoreError> {
+        // Those that fail meanwhile stay.
+        let (all, mut released) = (self.status(sender).await?.failed, 0);
+        while released < all {
+            match self.run(sender, ("release_failed", all - released, retries)).await? {
+                0_u64 => break,
+                more => released += more,
+            }
+        }
+        Ok(released)
+    }
+
+    pub(super) async fn status(&self, sender: &str) -> Result<QueueStatus, StoreError> {
+        let (waiting, failed, bytes, oldest_ms, error, failures, durable): (
+            _,
+            _,
+            _,
+            _,
+            _,
+            Vec<String>,
+            _,
+        ) = self.run(sender, "status").await?;
+        let failures = failures.iter().filter_map(|json| serde_json::from_str(json).ok()).collect();
+        Ok(QueueStatus { waiting, failed, bytes, oldest_ms, error, failures, durable })
+    }
+}

@@ -1,0 +1,354 @@
+//! Verifies the signature of a delivery, and signs it anew for the receiver.
+
+use std::{fs, path::Path};
+
+use axum::http::{HeaderMap, HeaderValue};
+use base64::{
+    Engine as _, alphabet,
+    engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD as BASE64},
+};
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use serde::Deserialize;
+use sha2::Sha256;
+
+use crate::SignatureScheme;
+
+/// By how many seconds the time of a signature may differ from the node's clock.
+const CLOCK_DIFFERENCE_MAX: u64 = 300;
+/// The most secrets of one sender.
+const SECRETS_MAX: usize = 8;
+/// The longest id of a delivery, in bytes.
+const ID_BYTES_MAX: usize = 255;
+/// The headers of Standard Webhooks with the id, the time and the signatures.
+const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];
+/// The names that Svix and its customers use for `STANDARD_HEADERS`.
+const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
+/// Decodes a secret whose padding is cut off. It ignores unused bits, as the libraries of senders do.
+const SECRET_BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
+
+/// The secrets of one sender. Each of them is valid.
+pub(super) struct SenderKeys {
+    scheme: SignatureScheme,
+    keys: Vec<Hmac<Sha256>>,
+}
+
+/// What the headers of a delivery claim.
+struct SignatureClaim {
+    /// In seconds since 1970. GitHub signs no time.
+    time: Option<u64>,
+    /// The text that is signed before the body.
+    prefix: String,
+    signatures: Vec<Vec<u8>>,
+}
+
+impl SenderKeys {
+    /// Reads a file with one secret a line. The error shows no secret.
+    pub(super) fn read(scheme: SignatureScheme, path: &Path) -> Result<Self, String> {
+        let text = fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"));
+        text.and_then(|text| Self::parse(scheme, &text))
+            .map_err(|why| format!("{} (`secrets_file`) {why}", path.display()))
+    }
+
+    fn parse(scheme: SignatureScheme, text: &str) -> Result<Self, String> {
+        let key = |secret: &str| {
+            let bytes = match scheme {
+                SignatureScheme::Standard => SECRET_BASE64
+                    .decode(secret.trim_start_matches("whsec_").trim_end_matches('='))
+                    .ok(),
+                SignatureScheme::GitHub | SignatureScheme::Stripe => Some(secret.into()),
+            };
+            let bytes = bytes
+                .filter(|bytes| !bytes.is_empty())
+                .ok_or("has a line that is not whsec_ and base64")?;
+            Ok(Hmac::new_from_slice(&bytes).expect("HMAC takes a key of any length"))
+        };
+        let secrets = text.lines().map(str::trim).filter(|line| !line.is_empty());
+        let keys = secrets.map(key).collect::<Result<Vec<_>, String>>()?;
+        if !(1..=SECRETS_MAX).contains(&keys.len()) {
+            return Err(format!("must have 1 to {SECRETS_MAX} secrets, one a line"));
+        }
+        Ok(Self { scheme, keys })
+    }
+
+    /// How many secrets there are.
+    pub(super) fn count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Returns the id of a delivery that one of the secrets has signed, or why it is refused. `now` is in seconds since
+    /// 1970.
+    pub(super) fn verify(
+        &self,
+        headers: &HeaderMap,
+        body: &[u8],
+        now: u64,
+    ) -> Result<String, String> {
+        let SignatureClaim { time, prefix, signatures } = self.claim(headers)?;
+        // The comparison takes the same time wherever the two differ.
+        let is_valid = |mac: Hmac<Sha256>| {
+            signatures.iter().any(|given| mac.clone().verify_slice(given).is_ok())
+        };
+        if !self.macs(&prefix, body).any(is_valid) {
+            return Err("the signature fits none of the sender's secrets".into());
+        }
+        if time.is_some_and(|time| time.abs_diff(now) > CLOCK_DIFFERENCE_MAX) {
+            return Err(
+                "the time of the signature is more than five minutes from this node's clock".into(),
+            );
+        }
+        let id = match self.scheme {
+            SignatureScheme::Standard => header(headers, standard_names(headers)[0])?.to_owned(),
+            SignatureScheme::GitHub => header(headers, "x-github-delivery")?.to_owned(),
+            SignatureScheme::Stripe => {
+                stripe_id(body).ok_or("the body is no JSON object with an `id`")?
+            }
+        };
+        if !(1..=ID_BYTES_MAX).contains(&id.len())
+            || !id.bytes().all(|byte| byte.is_ascii_graphic())
+        {
+            return Err(format!("an id has 1 to {ID_BYTES_MAX} printable characters of ASCII"));
+        }
+        Ok(id)
+    }
+
+    fn claim(&self, headers: &HeaderMap) -> Result<SignatureClaim, String> {
+        let seconds = |text: &str| {
+            text.parse().map_err(|_| "the time of the signature is no number".to_owned())
+        };
+        Ok(match self.scheme {
+            SignatureScheme::Standard => {
+                let [id_name, time_name, signature_name] = standard_names(headers);
+                let (id, time) = (header(headers, id_name)?, header(headers, time_name)?);
+                // The signed text is `id.time.body`. With dots in the id, a part of an old body could pass as the time.
+                if id.contains('.') {
+                    return Err(format!("the header {id_name} must not contain a dot"));
+                }
+                let entries = header(headers, signature_name)?.split(' ');
+                let signatures =
+                    entries.filter_map(|entry| BASE64.decode(entry.strip_prefix("v1,")?).ok());
+                SignatureClaim {
+                    time: Some(seconds(time)?),
+                    prefix: format!("{id}.{time}."),
+                    signatures: signatures.collect(),
+                }
+            }
+            SignatureScheme::GitHub => {
+                let signature = header(headers, "x-hub-signature-256")?
+                    .strip_prefix("sha256=")
+                    .and_then(from_hex);
+                SignatureClaim {
+                    time: None,
+                    prefix: String::new(),
+                    signatures: signature.into_iter().collect(),
+                }
+            }
+            SignatureScheme::Stripe => {
+                let entries = header(headers, "stripe-signature")?.split(',').map(str::trim);
+                let time =
+                    entries.clone().find_map(|entry| entry.strip_prefix("t=")).unwrap_or_default();
+                let signatures = entries.filter_map(|entry| from_hex(entry.strip_prefix("v1=")?));
+                SignatureClaim {
+                    time: Some(seconds(time)?),
+                    prefix: format!("{time}."),
+                    signatures: signatures.collect(),
+                }
+            }
+        })
+    }
+
+    fn macs(&self, prefix: &str, body: &[u8]) -> impl Iterator<Item = Hmac<Sha256>> {
+        self.keys.iter().map(move |key| key.clone().chain_update(prefix).chain_update(body))
+    }
+
+    /// Signs a delivery with the time `now` and with each secret. The receiver would refuse the sender's own signature
+    /// after five minutes in the queue. That of GitHub has no time, and stays.
+    pub(super) fn sign(&self, headers: &mut HeaderMap, id: &str, body: &[u8], now: u64) {
+        let signatures = |prefix: String, write: fn(&[u8]) -> String| {
+            self.macs(&prefix, body)
+                .map(|mac| write(&mac.finalize().into_bytes()))
+                .collect::<Vec<_>>()
+        };
+        let value = |text: &str| HeaderValue::from_str(text).expect("it is ASCII");
+        match self.scheme {
+            SignatureScheme::GitHub => {}
+            SignatureScheme::Standard => {
+                let entries =
+                    signatures(format!("{id}.{now}."), |mac| format!("v1,{}", BASE64.encode(mac)));
+                // The receiver may read either set, so neither may keep a value that was not verified.
+                for [id_name, time_name, signature_name] in [STANDARD_HEADERS, SVIX_HEADERS] {
+                    headers.insert(id_name, value(id));
+                    headers.insert(time_name, now.into());
+                    headers.insert(signature_name, value(&entries.join(" ")));
+                }
+            }
+            SignatureScheme::Stripe => {
+                let entries = signatures(format!("{now}."), |mac| format!("v1={}", to_hex(mac)));
+                headers
+                    .insert("stripe-signature", value(&format!("t={now},{}", entries.join(","))));
+            }
+        }
+    }
+}
+
+/// The names under which a delivery has the headers of Standard Webhooks.
+fn standard_names(headers: &HeaderMap) -> [&'static str; 3] {
+    let has_all = |names: [&str; 3]| names.iter().all(|name| headers.contains_key(*name));
+    if has_all(SVIX_HEADERS) && !has_all(STANDARD_HEADERS) {
+        SVIX_HEADERS
+    } else {
+        STANDARD_HEADERS
+    }
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, String> {
+    let value = headers.get(name).and_then(|value| value.to_str().ok());
+    value.ok_or_else(|| format!("the header {name} is missing"))
+}
+
+fn stripe_id(body: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct StripeEvent {
+        id: String,
+    }
+    serde_json::from_slice(body).ok().map(|StripeEvent { id }| id)
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
+        .collect()
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIME: u64 = 1_614_265_330;
+
+    struct Example {
+        scheme: SignatureScheme,
+        secret: &'static str,
+        headers: &'static [(&'static str, &'static str)],
+        body: &'static str,
+        id: &'static str,
+    }
+
+    /// The first two are the test vectors of Standard Webhooks and of GitHub. Stripe's library has signed the third.
+    const EXAMPLES: [Example; 3] = [
+        Example {
+            scheme: SignatureScheme::Standard,
+            secret: "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw",
+            headers: &[
+                ("webhook-id", "msg_p5jXN8AQM9LWM0D4loKWxJek"),
+                ("webhook-timestamp", "1614265330"),
+                ("webhook-signature", "v1a,other v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="),
+            ],
+            body: r#"{"test": 2432232314}"#,
+            id: "msg_p5jXN8AQM9LWM0D4loKWxJek",
+        },
+        Example {
+            scheme: SignatureScheme::GitHub,
+            secret: "It's a Secret to Everybody",
+            headers: &[
+                ("x-github-delivery", "72d3162e"),
+                (
+                    "x-hub-signature-256",
+                    "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17",
+                ),
+            ],
+            body: "Hello, World!",
+            id: "72d3162e",
+        },
+        Example {
+            scheme: SignatureScheme::Stripe,
+            secret: "whsec_test",
+            headers: &[(
+                "stripe-signature",
+                "t=1614265330,v0=00,v1=dda3a55922d6b5ee6dc63508ae417655989b5944a6288e0d777461e16d018165",
+            )],
+            body: r#"{"id": "evt_1"}"#,
+            id: "evt_1",
+        },
+    ];
+
+    #[test]
+    fn a_signature_holds_for_its_body_its_secret_and_five_minutes() {
+        for Example { scheme, secret, headers, body, id } in EXAMPLES {
+            let parse = |text: &str| SenderKeys::parse(scheme, text).unwrap();
+            let (own, other, both) =
+                (parse(secret), parse("b3RoZXI="), parse(&format!("b3RoZXI=\n\n{secret}\r\n")));
+            let pairs =
+                headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let (mut headers, body): (HeaderMap, _) = (pairs.collect(), body.as_bytes());
+            assert_eq!(both.verify(&headers, body, TIME + 300).as_deref(), Ok(id));
+            assert!(other.verify(&headers, body, TIME).is_err());
+            assert!(own.verify(&headers, &[body, b" "].concat(), TIME).is_err());
+            assert!(own.verify(&HeaderMap::new(), body, TIME).unwrap_err().contains("is missing"));
+            for now in [TIME - 301, TIME + 301] {
+                assert_eq!(
+                    own.verify(&headers, body, now).is_ok(),
+                    scheme == SignatureScheme::GitHub
+                );
+            }
+            both.sign(&mut headers, id, body, TIME + 9_000);
+            assert_eq!(own.verify(&headers, body, TIME + 9_000).as_deref(), Ok(id));
+        }
+    }
+
+    fn standard_headers(names: [&'static str; 3], values: [&str; 3]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in names.into_iter().zip(values) {
+            headers.insert(name, value.parse().unwrap());
+        }
+        headers
+    }
+
+    #[test]
+    fn the_headers_of_svix_are_verified_and_signed_anew() {
+        let Example { scheme, secret, headers, body, id } = EXAMPLES[0];
+        let (keys, body) = (SenderKeys::parse(scheme, secret).unwrap(), body.as_bytes());
+        let mut headers = standard_headers(SVIX_HEADERS, [id, headers[1].1, headers[2].1]);
+        headers.insert("webhook-id", HeaderValue::from_static("unsigned"));
+        assert_eq!(keys.verify(&headers, body, TIME).as_deref(), Ok(id));
+
+        keys.sign(&mut headers, id, body, TIME + 9_000);
+        assert_eq!(headers["webhook-id"], id);
+        headers.remove("webhook-signature");
+        assert_eq!(keys.verify(&headers, body, TIME + 9_000).as_deref(), Ok(id));
+    }
+
+    #[test]
+    fn an_id_with_dots_cannot_shift_what_was_signed() {
+        let keys = SenderKeys::parse(SignatureScheme::Standard, "b3RoZXI=").unwrap();
+        let mut original = HeaderMap::new();
+        keys.sign(&mut original, "m1", b"start.9000.rest", 5);
+        let signature = original["webhook-signature"].to_str().unwrap();
+        for names in [STANDARD_HEADERS, SVIX_HEADERS] {
+            let shifted = standard_headers(names, ["m1.5.start", "9000", signature]);
+            assert!(keys.verify(&shifted, b"rest", 9_000).unwrap_err().contains("a dot"));
+        }
+    }
+
+    #[test]
+    fn padding_and_unused_bits_do_not_change_a_secret() {
+        let parse = |text: &str| SenderKeys::parse(SignatureScheme::Standard, text).unwrap();
+        let mut headers = HeaderMap::new();
+        parse("whsec_b3RoZXI=").sign(&mut headers, "m1", b"{}", TIME);
+        for text in ["whsec_b3RoZXI", "b3RoZXI", "whsec_b3RoZXI==", "whsec_b3RoZXJ"] {
+            assert_eq!(parse(text).verify(&headers, b"{}", TIME).as_deref(), Ok("m1"), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_empty_secret_is_refused() {
+        for text in ["", "\n", "whsec_", "whsec_!"] {
+            assert!(SenderKeys::parse(SignatureScheme::Standard, text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! The queues for operators: in the console, in `/readyz` and in metrics.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tidegate_core::time::Micros;
+use tidegate_limiter::telemetry::MetricsSample;
+use tidegate_system::clock;
+
+use super::{
+    Sender, Webhooks,
+    queue::{AttemptResult, QueueStatus},
+};
+
+/// How often the status of a queue is read.
+const READ_EVERY: Duration = Duration::from_secs(1);
+/// How long an error of Redis is reported.
+const ERROR_SHOWN: Micros = Micros::from_secs(5);
+/// What can become of a delivery that a sender posts.
+const RECEIVED: [&str; 6] =
+    ["queued", "repeated", "invalid", "unread", "full", "store_unavailable"];
+
+/// One sender, for operators.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct SenderStatus {
+    /// Its name.
+    pub sender: String,
+    /// Its queue; `None` while Redis does not answer.
+    pub queue: Option<QueueStatus>,
+    /// How full the queue is, by number or by bytes: 0 to 1.
+    pub fullness: f64,
+}
+
+impl Webhooks {
+    /// Reads the status of a queue again and again. Never returns.
+    pub(super) async fn follow_queue(&self, sender: &Sender) {
+        let mut ticks = clock::ticks(READ_EVERY);
+        loop {
+            ticks.tick().await;
+            let status = self.queues.status(&sender.config.name).await;
+            *sender.queue.lock() =
+                status.inspect_err(|error| self.note_store_error(sender, error)).ok();
+        }
+    }
+
+    /// All senders, as of the last second.
+    pub fn status(&self) -> Vec<SenderStatus> {
+        let fullness = |queue: &QueueStatus| {
+            let by_number = (queue.waiting + queue.failed) as f64 / self.config.queue_max as f64;
+            by_number.max(queue.bytes as f64 / self.config.queue_bytes_max as f64).min(1.0)
+        };
+        let status = |sender: &Sender| {
+            let queue = sender.queue.lock().clone();
+            SenderStatus {
+                sender: sender.config.name.clone(),
+                fullness: queue.as_ref().map_or(0.0, fullness),
+                queue,
+            }
+        };
+        self.senders.iter().map(status).collect()
+    }
+
+    /// What needs an operator, as sentences that end with what to do.
+    pub fn problems(&self) -> Vec<String> {
+        const NEARLY_FULL: f64 = 0.9;
+        let all = self.status();
+        let mut problems = Vec::new();
+        for SenderStatus { sender, queue, fullness } in &all {
+            let Some(queue) = queue else { continue };
+            if let Some(error) = &queue.error {
+                problems.push(format!(
+                    "deliveries of {sender} wait ({error}): check the receiver in `deliver_to`"
+                ));
+            }
+            if *fullness >= NEARLY_FULL {
+                problems.push(format!(
+                    "the queue of {sender} is nearly full: raise its limit, or the queue's bounds"
+                ));
+            }
+            if queue.failed > 0 {
+                let failed = queue.failed;
+                problems.push(format!(
+                    "deliveries of {sender} have failed ({failed}): send `POST /v1/webhooks/{sender}/retry` to queue them again"
+                ));
+            }
+        }
+        if all.iter().filter_map(|one| one.queue.as_ref()).any(|queue| queue.durable == Some(false))
+        {
+            problems.push(
+                "a restart of Redis would lose queued deliveries: set `appendonly yes` there"
+                    .into(),
+            );
+        }
+        if self.store.may_evict() {
+            problems.push(
+                "Redis may evict queued deliveries: set `maxmemory-policy noeviction` there".into(),
+            );
+        }
+        let errors = self.senders.iter().filter_map(|sender| sender.store_error.lock().clone());
+        let newest = errors.max().filter(|(at, _)| self.clock.now().since(*at) < ERROR_SHOWN);
+        problems.extend(newest.map(|(_, error)| {
+            format!("the queues of webhooks do not work ({error}): check Redis")
+        }));
+        let rejected = self.senders.iter().filter_map(|sender| sender.keys_error.lock().clone());
+        problems
+            .extend(rejected.map(|why| {
+                format!("the old secrets stay in force, since {why}: correct the file")
+            }));
+        problems
+    }
+
+    /// Adds the metrics of all senders.
+    pub fn add_metrics(&self, out: &mut MetricsSample) {
+        let counts = |results: &[&'static str]| {
+            let mut series = Vec::new();
+            for sender in &self.senders {
+                let (name, counts) = (sender.config.name.as_str(), sender.counts.lock());
+                let count = |result| {
+                    (
+                        [("sender", name), ("result", result)],
+                        counts.get(result).copied().unwrap_or(0),
+                    )
+                };
+                series.extend(results.iter().copied().map(count));
+            }
+            series
+        };
+        out.counters(
+            "tidegate_webhook_received",
+            "Deliveries that senders have posted to this node",
+            counts(&RECEIVED),
+        );
+        out.counters(
+            "tidegate_webhook_attempts",
+            "Attempts of this node to pass a delivery on",
+            counts(&AttemptResult::ALL.map(AttemptResult::as_str)),
+        );
+        out.counters(
+            "tidegate_webhook_removed",
+            "Deliveries that have left a queue without an attempt",
+            counts(&["expired", "dropped"]),
+        );
+        let all = self.status();
+        let each = |value: fn(&QueueStatus) -> f64| {
+            all.iter().filter_map(move |one| {
+                Some(([("sender", one.sender.as_str())], value(one.queue.as_ref()?)))
+            })
+        };
+        out.gauges(
+            "tidegate_webhook_waiting",
+            "Deliveries that wait in the queue",
+            each(|queue| queue.waiting as f64),
+        );
+        out.gauges(
+            "tidegate_webhook_failed",
+            "Deliveries that have failed, and are kept",
+            each(|queue| queue.failed as f64),
+        );
+        out.gauges(
+            "tidegate_webhook_queue_bytes",
+            "Bytes of waiting and failed deliveries",
+            each(|queue| queue.bytes as f64),
+        );
+        out.gauges(
+            "tidegate_webhook_oldest_seconds",
+            "How long the first delivery of the queue has waited",
+            each(|queue| queue.oldest_ms as f64 / 1e3),
+        );
+    }
+}

@@ -1,0 +1,126 @@
+//! The limiter inside a service, beside ordinary nodes.
+
+use std::process::Command;
+
+use hyper::Method;
+use tidegate_limiter::{CheckRequest, Limiter, LimiterConfig, RateLimiter as _, Reason};
+use tidegate_tests::{
+    SOON, ensure, eventually,
+    http::HttpClient,
+    redis_server::RedisServer,
+    site::{Site, store_with_long_timeout},
+};
+use tokio::net::TcpListener;
+
+#[path = "../../crates/limiter/examples/axum_service.rs"]
+#[expect(dead_code, reason = "the test serves its router on a port that the system gives")]
+mod example;
+
+const POLICIES: &str = "[[policy]]\nname = 'api'\nkey = ['api_key']\n\
+    limit = [{ name = 'quota', quantity = 10, window = '400d', consistency = 'strict', wait = '5s' }]";
+const REGIONS: &str = "regions = { eu = 1, us = 1 }\n";
+
+/// A node's configuration without the settings that only a node has.
+fn for_limiter(node: &str) -> String {
+    let of_node = |line: &&str| {
+        ["policies", "http", "admin", "drain"].iter().any(|key| line.starts_with(key))
+    };
+    node.lines().filter(|line| !of_node(line)).flat_map(|line| [line, "\n"]).collect()
+}
+
+#[tokio::test]
+async fn a_service_shares_a_strict_limit_with_a_sibling_and_another_region() {
+    let site = Site::new(POLICIES);
+    let redis = RedisServer::start().await.unwrap();
+    let store = store_with_long_timeout(&redis.url());
+    let [own, sibling, far] = [("eu", "shop-0"), ("eu", "eu-0"), ("us", "us-0")]
+        .map(|(region, node)| site.place(region, node));
+    let us = site.serve(&far, &(site.config(&far, &[&sibling]) + REGIONS));
+    let eu = site.serve(&sibling, &(site.config_with(&sibling, &[&far], &store) + REGIONS));
+    let config = for_limiter(&site.config_with(&own, &[&sibling], &store)) + REGIONS;
+    let config = LimiterConfig::load(site.write("limiter.toml", &config)).unwrap();
+    let policies = config.read_policies(site.home().join("policies.toml")).unwrap();
+    let (limiter, tasks) =
+        Limiter::builder().config(config).policies(policies).start().await.unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, example::router(&limiter)).into_future());
+    for node in [&eu.node, &us.node] {
+        node.ready(SOON).await;
+        node.admits(&[("api_key", &node.name)], SOON).await;
+    }
+    eventually(SOON, "the service has joined, with the same policies", async || {
+        let (problems, cluster) = (tasks.control().problems(), tasks.control().cluster());
+        ensure(problems.is_empty() && cluster.nodes.len() == 1, || {
+            format!("{problems:?} {cluster:?}")
+        })
+    })
+    .await;
+
+    // The service needs more than its region's half.
+    let (http, caller) = (HttpClient::default(), [("api_key", "acme")]);
+    let get = async || http.request(Method::GET, &url, &[("x-api-key", "acme")], "").await.unwrap();
+    assert_eq!(eu.node.spend(&caller, 2).await, 2);
+    for _ in 0..8 {
+        eventually(SOON, "a request passes", async || {
+            let answer = get().await;
+            ensure(answer.status == 200, || format!("{answer:?}"))
+        })
+        .await;
+    }
+    let refusal = get().await;
+    assert!(refusal.status == 429 && refusal.header("retry-after").is_some(), "{refusal:?}");
+    let huge = limiter.check(CheckRequest::new(&caller, u64::MAX)).await.unwrap();
+    assert_eq!(huge.reason, Some(Reason::CostExceedsLimit));
+    assert!(
+        tasks
+            .control()
+            .render_metrics()
+            .contains("tidegate_peer_connected{region=\"eu\",node=\"eu-0\"} 1")
+    );
+
+    tasks.stop().await.unwrap();
+    eventually(SOON, "the other region has all counts", async || {
+        let used = us.node.used(&caller).await?;
+        ensure(used == 10, || format!("{used} are used"))
+    })
+    .await;
+    assert!(!us.node.check(&caller, 1).await.allowed);
+}
+
+#[test]
+fn a_strict_limit_without_a_list_of_regions_is_refused() {
+    let site = Site::new(POLICIES);
+    let config = for_limiter(&site.config(&site.place("eu", "shop-0"), &[]));
+    let config = LimiterConfig::parse(&config, site.home()).unwrap();
+    let error = config.read_policies(site.home().join("policies.toml")).unwrap_err().to_string();
+    assert!(
+        error.contains("policies.toml: policy \"api\"") && error.contains("cluster.regions"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_service_gets_no_allocator_database_web_server_or_command_line() {
+    let tree = Command::new(env!("CARGO"))
+        .args([
+            "tree",
+            "--locked",
+            "--offline",
+            "-p",
+            "tidegate-limiter",
+            "--edges",
+            "normal",
+            "--prefix",
+            "none",
+        ])
+        .output()
+        .unwrap();
+    let crates = String::from_utf8(tree.stdout).unwrap();
+    assert!(crates.contains("\nquinn "), "{}", String::from_utf8_lossy(&tree.stderr));
+    for unwanted in
+        ["jemalloc", "mimalloc", "postgres", "clap", "axum", "hyper", "tonic", "opentelemetry"]
+    {
+        assert!(!crates.contains(unwanted), "{unwanted}");
+    }
+}
