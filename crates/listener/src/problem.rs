@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use super::response::{HeaderLines, RawResponse};
 
 /// The most mistakes that one answer lists; the rest would only repeat them.
-pub(crate) const MISTAKES_MAX: usize = 32;
+pub const MISTAKES_MAX: usize = 32;
 
 /// One thing wrong in a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]

@@ -489,6 +489,9 @@ impl<G: GuardFamily> Engine<G> {
         let can_pass = can_pass
             && each
                 .all(|(plan, reply)| reply.passes || plan.rights.is_some() || plan.policy.shadow);
+        // If the check lacks only rights, all of its limits request them now. Otherwise each would take a round trip.
+        let refusing = || limits.iter().filter(|one| !one.allowed && !one.policy.shadow);
+        let lacks_rights = refusing().count() > 0 && refusing().all(LimitVerdict::has_room);
         let mut why = None;
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
             let is_enforced = !plan.policy.shadow;
@@ -496,7 +499,8 @@ impl<G: GuardFamily> Engine<G> {
             match access {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
                 Some(Access::Open) if fits(plan) => {
-                    let requested = || self.request_transfers(now, plan, reply, &snapshot);
+                    let requested =
+                        || self.request_transfers(now, plan, reply, lacks_rights, &snapshot);
                     let wait = can_pass.then(requested).flatten();
                     if !reply.passes {
                         self.explain_rights(plan, wait, &snapshot, verdict);

@@ -63,7 +63,7 @@ fn global_warning(limit: &Limit) -> Option<String> {
     }
     let is_guard = capacity <= GUARD.0 && limit.refill_time() >= GUARD.1;
     (limit.scope == Scope::Global && is_guard).then(|| format!(
-        "under {consistency}, an attacker who sends to all regions at once gets {capacity} in each: write consistency = \"strict\" and wait = \"500ms\""
+        "under {consistency}, an attacker who sends to all regions at once gets {capacity} in each: write consistency = \"strict\", wait = \"500ms\" and algorithm = \"sliding-window\""
     ))
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct CallerNeed {
     pub(crate) capacity: u64,
     /// Whether the limit takes longer than [`HORIZON`] to free its capacity.
     pub(crate) is_long: bool,
-    /// Whether it frees a hundred units or more within a second. Rates then predict the need better than these rules.
+    /// Whether it frees a hundred units or more within a second.
     pub(crate) is_fast: bool,
 }
 
@@ -60,7 +60,6 @@ impl CallerNeed {
     fn least(&self) -> u64 {
         let fits = |times| self.cost == 1 || self.cost <= self.capacity / times;
         match self.refused {
-            _ if self.is_fast => 0,
             0 if fits(REQUESTS_MIN) => self.cost,
             // Siblings refuse as many, and a node requests again only when its own refusals have doubled.
             refused if fits(BORROWED_PART) => {
@@ -82,7 +81,9 @@ impl CallerNeed {
         if self.is_long {
             self.keep_reserve(amounts);
         }
-        self.take_from_idle(amounts, givers)
+        // Under a fast limit, the rates of a caller who uses several regions predict its need better.
+        let has_rates = self.is_fast && givers.iter().any(|giver| !giver.is_idle);
+        !has_rates && self.take_from_idle(amounts, givers)
     }
 
     fn keep_reserve(&self, amounts: &mut Vec<(RegionNumber, u64)>) {

@@ -260,7 +260,7 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let (chosen, cut_s) = (limit.chosen(), CUT.end - CUT.start);
     if matches!(limit.take, "bounded" | "strict") {
         let mut text = format!(
-            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only its share.",
+            "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only the units that it holds.",
             advice.cut_region,
         );
         if limit.cut_share > 0 {
@@ -362,7 +362,7 @@ fn price_table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
     PageTable {
         title: "What it costs".into(),
         caption: format!(
-            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. The time of a check includes the limit's own `wait` and your clients' retries, if any.",
+            "With your {} requests a second. Refused is what customers within their limit lose in {MEASURED} s. The time of a check includes the limit's own wait and your clients' retries, if any.",
             number(limit.per_second)
         ),
         first: "Consistency",

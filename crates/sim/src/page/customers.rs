@@ -13,10 +13,10 @@ fn of(outcomes: &[Outcome], customer: Customer) -> Option<&Outcome> {
     outcomes.iter().find(|outcome| outcome.customer == customer)
 }
 
-/// `got` requests of `due`.
+/// `got` requests of `due`. It has no bar, since too many are as wrong as too few.
 fn cell(got: u64, due: u64, detail: String) -> PageCell {
     let text = format!("{} of {}", number(got as f64), number(due as f64));
-    PageCell { text, detail, value: Some(100.0 * got as f64 / due.max(1) as f64), worst: None }
+    PageCell { text, detail, value: None, worst: None }
 }
 
 fn outcome_cell(outcome: &Outcome) -> PageCell {
@@ -24,7 +24,7 @@ fn outcome_cell(outcome: &Outcome) -> PageCell {
     let detail = match outcome.most_after(2) {
         Some(later) => format!("later up to {}", number(later as f64)),
         None if outcome.retried > 0 => format!("{} after a retry", number(first as f64)),
-        None if outcome.store_refusals > 0 => "answered with 503".into(),
+        None if outcome.store_refusals > 0 => "names the store".into(),
         None => String::new(),
     };
     cell(first - outcome.retried, outcome.due, detail)

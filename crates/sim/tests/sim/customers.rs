@@ -53,6 +53,7 @@ fn a_burst_passes_under_strict_by_waiting_or_by_one_retry() {
         play(Customer::Bursts, limit, WAITING, all_at_once);
         play(Customer::Bursts, limit, STRICT, |got| got.admitted == [limit.0] && got.retried > 0);
     }
+    play(Customer::Bursts, (100, "1s"), WAITING, all_at_once);
 }
 
 #[test]

@@ -61,6 +61,20 @@ fn a_limit_that_is_used_up_explains_a_refusal_and_nothing_waits() {
 }
 
 #[test]
+fn all_limits_of_a_burst_request_their_units_together() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let mut world = sharing_sixty(&format!(
+            "[[policy.limit]]\nname = 'month'\nquantity = 80\nwindow = '30d'\nscope = 'global'\n\
+             consistency = 'strict'\nalgorithm = '{algorithm}'"
+        ));
+        // The region holds 30 of the hour, and 40 of the month.
+        assert_eq!((0..60).filter(|_| world.ask(0, "k", 1)).count(), 30);
+        world.run(200);
+        assert_eq!((0..30).filter(|_| world.ask(0, "k", 1)).count(), 30, "{algorithm}");
+    }
+}
+
+#[test]
 fn waiting_is_bounded_in_time_in_units_and_in_places() {
     let mut world = sharing_sixty("");
     let (now, mut room) = (world.now, WaitingRoom::default());

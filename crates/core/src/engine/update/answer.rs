@@ -30,7 +30,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
             if reply.rights.as_ref().is_none_or(|state| state.access == Access::Open) {
-                self.request_transfers(now, plan, reply, &peers);
+                self.request_transfers(now, plan, reply, false, &peers);
             }
             verdict.allowed =
                 reply.passes && verdict.remaining > 0 && self.can_get_rights(plan, &peers);

@@ -229,17 +229,19 @@ impl<G: GuardFamily> Engine<G> {
         sum.min(0).unsigned_abs()
     }
 
-    /// What a caller needs after a request, if the region has `left` unused units. This counts a refusal.
+    /// What a caller needs after a request, if the region has `left` unused units.
+    /// `refusing_nodes` is the number of its nodes if the request was refused. This then counts the refusal.
     fn caller_need(
         &self,
         shard: &mut Shard,
         (plan, reply): (&PlannedLimit, &OperationReply),
-        (left, nodes): (u64, u64),
+        left: u64,
+        refusing_nodes: Option<u64>,
         peers: &PeerSnapshot,
     ) -> CallerNeed {
         let (cost, limit) = (plan.needed(), plan.limit());
         let refused = match shard.hot_keys.touch(&plan.key, peers.now) {
-            _ if reply.passes => 0,
+            _ if refusing_nodes.is_none() => 0,
             Some(forecast) => forecast.handle_lack(peers.now, cost),
             // A burst has used the region's own units first.
             None => cost.max(reply.counts.net().min(UNTRACKED_BURST)),
@@ -248,21 +250,18 @@ impl<G: GuardFamily> Engine<G> {
         let (capacity, is_long) = (limit.capacity(), limit.refill_time() > HORIZON);
         let unit = shard.hot_keys.get(&plan.key).map_or(cost, |forecast| forecast.unit());
         let is_fast = capacity >= 100 && limit.refill_time() <= Micros::from_secs(1);
+        let nodes = refusing_nodes.unwrap_or(1);
         CallerNeed { left, cost, unit, refused, nodes, recent, capacity, is_long, is_fast }
     }
 
-    /// The region's nodes, if a refusal makes them matter. Most checks are spared the lock.
-    fn nodes_for(&self, reply: &OperationReply) -> u64 {
-        if reply.passes { 1 } else { self.live_nodes() }
-    }
-
     /// Requests rights from others after an answer, if those that are left do not last. Returns when a check that was
-    /// refused for lack of them may pass, if that is known.
+    /// refused for lack of them may pass, if that is known. `lacks_rights`: some limit has refused it for that alone.
     pub(in crate::engine) fn request_transfers(
         &self,
         now: MonoTime,
         plan: &PlannedLimit,
         reply: &OperationReply,
+        lacks_rights: bool,
         snapshot: &PeerSnapshot,
     ) -> Option<RightsWait> {
         // An admitted check shows that there is no debt.
@@ -270,8 +269,10 @@ impl<G: GuardFamily> Engine<G> {
         if may_owe && let Some(request) = self.collect_debt(plan, snapshot) {
             return request.room_after;
         }
+        // Admitted checks are spared this lock.
+        let nodes = (lacks_rights || !reply.passes).then(|| self.live_nodes());
         if plan.limit().renews {
-            return self.request_shares(plan, reply, snapshot);
+            return self.request_shares(plan, reply, nodes, snapshot);
         }
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
         let (key, limit, label) = (plan.key, plan.limit(), plan.label);
@@ -290,7 +291,6 @@ impl<G: GuardFamily> Engine<G> {
             return Some(RightsWait::Transfer(HANDLING));
         }
         let time_left = limit.term().end(label).since(snapshot.cluster);
-        let nodes = self.nodes_for(reply);
         let wanted = self.with_shard(key, |shard| {
             let of = LimitWindow { key, limit, label };
             let own = self.own_stock(shard, &of, left, snapshot);
@@ -298,7 +298,7 @@ impl<G: GuardFamily> Engine<G> {
             let unit =
                 forecast.map_or(plan.needed(), |forecast| forecast.unit().max(refused).max(1));
             let need = RightsNeed { refused, unit, base: request.base, time_left };
-            let caller = self.caller_need(shard, (plan, reply), (left, nodes), snapshot);
+            let caller = self.caller_need(shard, (plan, reply), left, nodes, snapshot);
             if !rights::is_low(own, &need) && !caller.is_short() {
                 return None;
             }
@@ -328,7 +328,7 @@ impl<G: GuardFamily> Engine<G> {
             (!wanted.amounts.is_empty()).then_some(wanted)
         })?;
         let after = wanted.retry_after();
-        self.send_requests(now, plan, &state.account, wanted, refused > 0);
+        self.send_requests(now, plan, &state.account, wanted, nodes.is_some());
         (refused > 0).then_some(after)
     }
 

@@ -78,6 +78,7 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         plan: &PlannedLimit,
         reply: &OperationReply,
+        nodes: Option<u64>,
         peers: &PeerSnapshot,
     ) -> Option<RightsWait> {
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
@@ -88,14 +89,13 @@ impl<G: GuardFamily> Engine<G> {
             return None;
         }
         let refused = if reply.passes { 0 } else { plan.needed() };
-        let nodes = self.nodes_for(reply);
         let (balance, shares, caller) = self.with_shard(of.key, |shard| {
             let own = self.own_share(shard, &of, (request.base, reply.counts.net()), peers);
             let unit = shard
                 .hot_keys
                 .get(&of.key)
                 .map_or(plan.needed(), |forecast| forecast.unit().max(refused));
-            let caller = self.caller_need(shard, (plan, reply), (own.left as u64, nodes), peers);
+            let caller = self.caller_need(shard, (plan, reply), own.left as u64, nodes, peers);
             let found = (refused > 0
                 || caller.is_short()
                 || own.runs_short(of.limit.refill_time(), unit))
@@ -147,7 +147,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         let (round_trip, arrival) = (wanted.arrive_after(), wanted.retry_after());
         if !wanted.amounts.is_empty() {
-            self.send_requests(peers.now, plan, &state.account, wanted, refused > 0);
+            self.send_requests(peers.now, plan, &state.account, wanted, nodes.is_some());
             if spare as u64 + untraced >= missing {
                 return Some(arrival);
             }
