@@ -8,7 +8,7 @@ use core::cmp::Reverse;
 
 use crate::{ids::RegionNumber, time::Micros};
 
-/// Of a limit that lasts longer, a region borrows only what it needs within this time.
+/// Under a limit with a longer window, a region borrows only the units that it needs within this time.
 pub(crate) const HORIZON: Micros = Micros::from_secs(300);
 /// [`CallerNeed::recent`] covers 5 s of such a limit, and so this part of the horizon.
 const RECENT_PER_HORIZON: f64 = 60.0;

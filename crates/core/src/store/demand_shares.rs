@@ -37,7 +37,7 @@ impl Record {
         // The script has only these numbers. They are exact below 2^53.
         let demand = |entry: &Entry| entry.counts.net() as f64 + entry.refused as f64;
         let all: f64 = before().map(demand).sum();
-        // With its burst, a bucket admits more than the quantity to a caller who is within the limit.
+        // A bucket's burst lets an honest caller use more than the quantity, so only refusals show excess.
         let may_be_burst = matches!(operation.basis, Basis::Meter(Rule::Bucket(..)))
             && before().all(|entry| entry.refused == 0);
         if all <= operation.quantity as f64 || may_be_burst {

@@ -274,7 +274,7 @@ fn add_peers(out: &mut MetricsSample, peers: &[PeerStatus]) {
         "Changes of counts in the frames exchanged",
         traffic(|t| t.changes),
     );
-    // Of a region's nodes the last one counts: their clocks are nearly the same.
+    // A region's nodes have nearly the same clock, so the last node stands for all.
     let clocks: BTreeMap<&str, i64> = peers
         .iter()
         .filter_map(|peer| Some((peer.session.id.region.as_str(), peer.clock_offset?)))

@@ -1,4 +1,4 @@
-//! What operators read of a running limiter, and what they change.
+//! A running limiter's status, and the changes that operators can make.
 
 use std::sync::Arc;
 

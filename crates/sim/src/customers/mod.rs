@@ -104,7 +104,7 @@ pub struct Outcome {
     pub due: u64,
     /// The admitted requests of each window.
     pub admitted: Vec<u64>,
-    /// Of all these, the ones that needed a retry.
+    /// The admitted requests that needed a retry.
     pub retried: u64,
     /// The refusals that name the store as their reason.
     pub store_refusals: u64,

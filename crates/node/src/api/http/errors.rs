@@ -5,7 +5,7 @@ use tidegate_core::check::PlanError;
 use tidegate_limiter::{BatchError, CheckError, SettleError, UsageError};
 use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
-/// An error of the limiter that a client is told about.
+/// A limiter error that becomes an HTTP answer.
 pub(crate) trait ClientError {
     fn into_problem(self) -> HttpProblem;
 }
