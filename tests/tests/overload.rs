@@ -76,7 +76,6 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     assert_eq!((shed, waited), (36, 4));
     let counted = node.metric(r#"tidegate_store_errors_total{kind="overload"}"#).await;
     assert_eq!(counted, Ok(36.0));
-    assert_eq!(node.metric("tidegate_store_calls").await, Ok(0.0));
     assert_eq!(node.metric("tidegate_breaker_state").await, Ok(0.0), "it has not failed");
     assert!(served.process.log().contains("too many calls are waiting for the store"));
     eventually(SOON, "the admissions meanwhile are charged", async || {
@@ -84,7 +83,9 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
             let used = node.used(&[("api_key", key), ("route", "/degrade")]).await?;
             ensure(used == 1, || format!("{used} of {key}"))?;
         }
-        Ok(())
+        // Those charges, and the node's upkeep, are calls too. So the gauge need not be 0 at any given moment.
+        let calls = node.metric("tidegate_store_calls").await?;
+        ensure(calls == 0.0, || format!("{calls} calls still wait for the store"))
     })
     .await;
     served.stop().await;
