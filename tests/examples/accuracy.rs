@@ -120,9 +120,9 @@ async fn main() -> Result<ExitCode, Failed> {
                 let load = CheckLoad::open_with_shares(nodes, &[flow], SEED);
                 load.wait_for_windows(arguments.labels + WARM_UP as u64 + 2).await;
                 let results = load.stop().await;
-                let shape = (spread, multiple);
-                let predicted = simulated(&sim, regions, arguments.quantity, consistency, shape)?;
-                let row = row(regions.len(), mode, shape, &results, predicted);
+                let predicted =
+                    simulated(&sim, regions, arguments.quantity, consistency, spread, multiple)?;
+                let row = row(regions.len(), mode, spread, multiple, &results, predicted);
                 writeln!(out, "{row}")?;
                 if results.errors + results.unsent + results.interrupted + results.unreachable > 0 {
                     writeln!(out, "not answered: {:?}", (results.unsent, &results.first_error))?;
@@ -211,15 +211,15 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     ];
     let (slot, mut trials) = (window.parse::<Micros>()?.divided_by(25), Vec::new());
     for (customer, home, quantity, window, first_slot) in customers {
-        for (place, (algorithm, mode)) in
+        for (index, (algorithm, mode)) in
             (first_slot..).zip(algorithms.iter().flat_map(|one| modes.map(|mode| (one, mode))))
         {
             let limit = format!(
                 "quantity = {quantity}, window = '{window}', algorithm = '{algorithm}', consistency = {mode}"
             );
             let is_at_once = matches!(customer, Customer::Sprays | Customer::Bursts);
-            let delay = if is_at_once { slot.times(place) } else { Micros::ZERO };
-            trials.push(CustomerTrial::new(trials.len(), (customer, home), &limit, delay));
+            let delay = if is_at_once { slot.times(index) } else { Micros::ZERO };
+            trials.push(CustomerTrial::new(trials.len(), customer, home, &limit, delay));
         }
     }
     let file: String = trials.iter().map(|trial| &*trial.policy).collect();
@@ -310,7 +310,8 @@ fn simulated(
     regions: &[&str],
     quantity: u64,
     consistency: &str,
-    (spread, multiple): (&str, f64),
+    spread: &str,
+    multiple: f64,
 ) -> Result<[(f64, f64); 2], Failed> {
     let mut text = String::new();
     // The default distances of the simulator are those of `--wan typical`, which also has a jitter of 20 %. Loopback
@@ -351,7 +352,8 @@ split = {spread:?}
 fn row(
     regions: usize,
     mode: &str,
-    (spread, multiple): (&str, f64),
+    spread: &str,
+    multiple: f64,
     results: &LoadResults,
     [sim_over, sim_under]: [(f64, f64); 2],
 ) -> String {

@@ -117,7 +117,7 @@ impl ClusterBuilder {
                 }
             };
             specs.extend(
-                (0..*nodes).map(|n| (site.place(name, &format!("{name}-{n}")), store.clone())),
+                (0..*nodes).map(|n| (site.spec(name, &format!("{name}-{n}")), store.clone())),
             );
         }
         let all: Vec<_> = specs.iter().map(|(spec, _)| spec).collect();

@@ -41,12 +41,7 @@ impl CustomerTrial {
     /// # Panics
     ///
     /// If the limit has a mistake.
-    pub fn new(
-        number: usize,
-        (customer, home): (Customer, u32),
-        limit: &str,
-        delay: Micros,
-    ) -> Self {
+    pub fn new(number: usize, customer: Customer, home: u32, limit: &str, delay: Micros) -> Self {
         let route = format!("/{number}");
         let policy = format!(
             "[[policy]]\nname = 'p{number}'\nmatch = {{ route = '{route}' }}\nkey = ['api_key']\n\

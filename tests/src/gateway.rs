@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// How long a gateway or a node may take to start, and a client waits at most.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The policies of all pages also count by headers that a client must not be able to set, and limit `/login` also with
 /// encoded characters after it.
@@ -162,7 +162,7 @@ pub struct GatewaySetup {
     /// The node, while it runs.
     pub node: Option<TestNode>,
     site: Site,
-    place: TestNodeSpec,
+    spec: TestNodeSpec,
     port: u16,
     /// Where the gateway sends checks.
     node_port: u16,
@@ -196,8 +196,8 @@ impl GatewaySetup {
             policies = policies.replace(from, to);
         }
         let site = Site::new(&policies);
-        let place = site.place("local", "local-0");
-        let ports = [site.port(), site.port(), place.http, place.admin, site.port(), site.port()];
+        let spec = site.spec("local", "local-0");
+        let ports = [site.port(), site.port(), spec.http, spec.admin, site.port(), site.port()];
         let mut config = with_ports(&files.remove("node.toml").expect("every page has it"), &ports);
         config.push_str("headers = { device = \"X-Device-ID\" }\n");
 
@@ -239,19 +239,19 @@ impl GatewaySetup {
         }
 
         let service = serve_echo(ports[1]).await;
-        let node = site.serve_ready(&place, &config).await;
+        let node = site.serve_ready(&spec, &config).await;
         let program = gateway.program();
         let log = site.home().join("gateway.log");
         let arguments = gateway.arguments(site.home());
         let process =
             Process::start_program(gateway.page(), &program, &arguments, &log, site.home());
-        accepts(&format!("127.0.0.1:{}", ports[0]), PATIENCE).await;
+        accepts(&format!("127.0.0.1:{}", ports[0]), TIMEOUT).await;
         Self {
             process,
             node: Some(node),
-            node_port: if gateway == Gateway::EnvoyGrpc { ports[4] } else { place.http },
+            node_port: if gateway == Gateway::EnvoyGrpc { ports[4] } else { spec.http },
             site,
-            place,
+            spec,
             port: ports[0],
             config,
             service,
@@ -270,10 +270,10 @@ impl GatewaySetup {
 
     /// Starts another node, which the page's files have in a comment.
     pub async fn start_second_node(&self) -> TestNode {
-        let mut second = self.place.clone();
+        let mut second = self.spec.clone();
         (second.node, second.http, second.admin) = ("local-1".into(), self.port + 4, self.port + 5);
-        let config = self.config.replace(&self.place.http.to_string(), &second.http.to_string());
-        let config = config.replace(&self.place.admin.to_string(), &second.admin.to_string());
+        let config = self.config.replace(&self.spec.http.to_string(), &second.http.to_string());
+        let config = config.replace(&self.spec.admin.to_string(), &second.admin.to_string());
         self.site.serve_ready(&second, &config).await
     }
 
@@ -285,7 +285,7 @@ impl GatewaySetup {
 
     /// Starts the node again.
     pub async fn restart_node(&mut self) {
-        self.node = Some(self.site.serve_ready(&self.place, &self.config).await);
+        self.node = Some(self.site.serve_ready(&self.spec, &self.config).await);
     }
 
     /// Replaces the node by one whose Redis has died, and whose policies have `on_store_failure = "closed"`.
@@ -346,7 +346,7 @@ impl GatewaySetup {
             Ok::<_, std::io::Error>(String::from_utf8_lossy(&answer).into_owned())
         };
         let text =
-            time::timeout(PATIENCE, exchange).await.expect("an answer in time").expect("an answer");
+            time::timeout(TIMEOUT, exchange).await.expect("an answer in time").expect("an answer");
         let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
         let status = status.unwrap_or_else(|| panic!("{first}: {text}"));
         ClientResponse { status, text, waited: begun.elapsed() }

@@ -117,9 +117,10 @@ impl RedisCluster {
 
     /// The URL of the cluster, for a store.
     pub fn url(&self) -> String {
-        let places = self.servers.iter().take(self.primaries);
-        let places: Vec<_> = places.map(|server| format!("127.0.0.1:{}", server.port())).collect();
-        format!("redis-cluster://{}", places.join(","))
+        let addresses = self.servers.iter().take(self.primaries);
+        let addresses: Vec<_> =
+            addresses.map(|server| format!("127.0.0.1:{}", server.port())).collect();
+        format!("redis-cluster://{}", addresses.join(","))
     }
 
     /// One of its servers: first the primaries, then the replicas of each in turn.

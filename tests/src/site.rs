@@ -143,12 +143,12 @@ impl Site {
     }
 
     /// A node to start, with a certificate of this site's authority.
-    pub fn place(&self, region: &str, node: &str) -> TestNodeSpec {
-        self.place_under("ca", region, node)
+    pub fn spec(&self, region: &str, node: &str) -> TestNodeSpec {
+        self.location_under("ca", region, node)
     }
 
     /// A node to start, with a certificate of the authority in the directory of this name.
-    pub fn place_under(&self, authority: &str, region: &str, node: &str) -> TestNodeSpec {
+    pub fn location_under(&self, authority: &str, region: &str, node: &str) -> TestNodeSpec {
         let certificate = self.home().join(format!("{authority}-{region}-{node}"));
         let ca = self.home().join(authority);
         let names = ["certs", "node", "--region", region, "--node", node];
@@ -159,18 +159,13 @@ impl Site {
     }
 
     /// The configuration of a node with the memory store.
-    pub fn config(&self, place: &TestNodeSpec, seeds: &[&TestNodeSpec]) -> String {
-        self.config_with(place, seeds, "kind = \"memory\"")
+    pub fn config(&self, spec: &TestNodeSpec, seeds: &[&TestNodeSpec]) -> String {
+        self.config_with(spec, seeds, "kind = \"memory\"")
     }
 
     /// The configuration of a node with these settings of its store.
-    pub fn config_with(
-        &self,
-        place: &TestNodeSpec,
-        seeds: &[&TestNodeSpec],
-        store: &str,
-    ) -> String {
-        let TestNodeSpec { region, node, http, admin, cluster, certificate } = place;
+    pub fn config_with(&self, spec: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str) -> String {
+        let TestNodeSpec { region, node, http, admin, cluster, certificate } = spec;
         let seeds: Vec<_> = seeds.iter().map(|s| format!("127.0.0.1:{}", s.cluster)).collect();
         let certificate = certificate.display();
         format!(
@@ -196,20 +191,20 @@ secret_file = "secret"
     }
 
     /// The configuration of a node without peers, with these settings of its store.
-    pub fn config_alone(&self, place: &TestNodeSpec, store: &str) -> String {
-        let config = self.config_with(place, &[], store);
+    pub fn config_alone(&self, spec: &TestNodeSpec, store: &str) -> String {
+        let config = self.config_with(spec, &[], store);
         config.split("[cluster]").next().expect("a split has a first part").into()
     }
 
     /// Starts a node with this configuration, without waiting. Fault injection is enabled.
-    pub fn serve(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(place, config, &["serve", "--enable-faults"], None)
+    pub fn serve(&self, spec: &TestNodeSpec, config: &str) -> TestNode {
+        self.start(spec, config, &["serve", "--enable-faults"], None)
     }
 
     /// Starts a node whose distances to other regions are in the file `wan`. Fault injection is enabled.
-    pub fn serve_in_wan(&self, place: &TestNodeSpec, config: &str, wan: &Path) -> TestNode {
+    pub fn serve_in_wan(&self, spec: &TestNodeSpec, config: &str, wan: &Path) -> TestNode {
         self.start(
-            place,
+            spec,
             config,
             &["serve", "--enable-faults", "--wan", &wan.to_string_lossy()],
             None,
@@ -217,57 +212,57 @@ secret_file = "secret"
     }
 
     /// Starts a node with this configuration and without fault injection, as in production.
-    pub fn serve_plain(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(place, config, &["serve"], None)
+    pub fn serve_plain(&self, spec: &TestNodeSpec, config: &str) -> TestNode {
+        self.start(spec, config, &["serve"], None)
     }
 
     /// Starts `tidegate webhook` with this configuration, without waiting.
-    pub fn serve_webhooks(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        self.start(place, config, &["webhook"], None)
+    pub fn serve_webhooks(&self, spec: &TestNodeSpec, config: &str) -> TestNode {
+        self.start(spec, config, &["webhook"], None)
     }
 
     /// Starts a node that logs everything.
-    pub fn serve_traced(&self, place: &TestNodeSpec, config: &str) -> TestNode {
+    pub fn serve_traced(&self, spec: &TestNodeSpec, config: &str) -> TestNode {
         // The libraries that parse input from outside log errors only, unless they are named.
         let all = "trace,h2=trace,quinn_proto=trace,rustls=trace";
-        self.start(place, config, &["serve", "--enable-faults"], Some(all))
+        self.start(spec, config, &["serve", "--enable-faults"], Some(all))
     }
 
     fn start(
         &self,
-        place: &TestNodeSpec,
+        spec: &TestNodeSpec,
         config: &str,
         command: &[&str],
         filter: Option<&str>,
     ) -> TestNode {
-        let file = self.write(&format!("{}-{}.toml", place.region, place.node), config);
+        let file = self.write(&format!("{}-{}.toml", spec.region, spec.node), config);
         let mut arguments: Vec<_> = command.iter().map(OsString::from).collect();
         arguments.extend(["--config".into(), file.into()]);
-        let log = self.log_of(place);
-        let process = Process::start_logging(&place.node, &arguments, &log, self.home(), filter);
+        let log = self.log_of(spec);
+        let process = Process::start_logging(&spec.node, &arguments, &log, self.home(), filter);
         let at = |port: u16| format!("127.0.0.1:{port}");
-        let (http, admin, cluster) = (at(place.http), at(place.admin), at(place.cluster));
+        let (http, admin, cluster) = (at(spec.http), at(spec.admin), at(spec.cluster));
         TestNode {
-            node: NodeClient::new(&place.region, &place.node, &http, &admin, &cluster),
+            node: NodeClient::new(&spec.region, &spec.node, &http, &admin, &cluster),
             process,
         }
     }
 
     /// The log file of a node. Each run appends to it.
-    pub fn log_of(&self, place: &TestNodeSpec) -> PathBuf {
-        self.home().join(format!("{}-{}.log", place.region, place.node))
+    pub fn log_of(&self, spec: &TestNodeSpec) -> PathBuf {
+        self.home().join(format!("{}-{}.log", spec.region, spec.node))
     }
 
     /// Starts a node with this configuration, and waits until it is ready.
-    pub async fn serve_ready(&self, place: &TestNodeSpec, config: &str) -> TestNode {
-        let served = self.serve(place, config);
+    pub async fn serve_ready(&self, spec: &TestNodeSpec, config: &str) -> TestNode {
+        let served = self.serve(spec, config);
         served.node.ready(SOON).await;
         served
     }
 
     /// Starts a node that must exit by itself, and returns its exit code and its log.
-    pub async fn refused(&self, place: &TestNodeSpec, config: &str) -> (Option<i32>, String) {
-        let mut served = self.serve(place, config);
+    pub async fn refused(&self, spec: &TestNodeSpec, config: &str) -> (Option<i32>, String) {
+        let mut served = self.serve(spec, config);
         let status = served.ended().await;
         (status.code(), served.process.log())
     }

@@ -56,8 +56,8 @@ fn route(name: &str) -> [(&'static str, String); 2] {
 
 async fn alone() -> (Site, TestNode) {
     let site = Site::new(&policies("burst = 5\n"));
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "kind = \"memory\"")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "kind = \"memory\"")).await;
     (site, served)
 }
 
@@ -141,8 +141,8 @@ async fn a_shaper_delays_each_request_behind_the_earlier_ones() {
     let shaper = "[[policy]]\nname = \"s\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
                   quantity = 2\nwindow = \"1s\"\nalgorithm = \"leaky-bucket\"\nburst = 4\nshaper = true\n";
     let site = Site::new(shaper);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "kind = \"memory\"")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "kind = \"memory\"")).await;
     let attributes = [("api_key", "k")];
     let begun = Instant::now();
     let mut delays = Vec::new();

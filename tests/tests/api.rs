@@ -87,8 +87,8 @@ const LIMIT: [&str; 14] = [
 /// One node on its own, in a site that must outlive it.
 async fn alone() -> (Site, TestNode) {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;
     (site, served)
 }
 
@@ -348,8 +348,8 @@ async fn operators_see_the_cluster_metrics_and_faults() {
 #[tokio::test]
 async fn faults_can_be_injected_only_where_that_is_enabled() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_plain(&place, &site.config_alone(&place, ""));
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_plain(&spec, &site.config_alone(&spec, ""));
     served.node.ready(SOON).await;
     let answer = served.node.request_admin(Method::GET, "/v1/faults", "").await.unwrap();
     assert_eq!(answer.status, 404, "{}", answer.text());

@@ -44,8 +44,8 @@ async fn every_mistake_in_a_policy_file_is_reported_at_once() {
         "{text}"
     );
 
-    let place = site.place("eu", "eu-0");
-    let (code, log) = site.refused(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let (code, log) = site.refused(&spec, &site.config_alone(&spec, "")).await;
     assert_eq!(code, Some(2), "{log}");
     assert_eq!(reported(&log), [1; 5], "{log}");
 
@@ -79,10 +79,10 @@ async fn limits_that_cannot_work_are_refused_by_name() {
 #[tokio::test]
 async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let good = site.config(&place, &[]);
-    let admin = format!("admin = \"127.0.0.1:{}\"", place.admin);
-    let same = format!("admin = \"127.0.0.1:{}\"", place.http);
+    let spec = site.spec("eu", "eu-0");
+    let good = site.config(&spec, &[]);
+    let admin = format!("admin = \"127.0.0.1:{}\"", spec.admin);
+    let same = format!("admin = \"127.0.0.1:{}\"", spec.http);
     for (from, to, named) in [
         (&*admin, &*same, &["listen.admin", "listen.http"][..]),
         ("[store]", "grpc = \"nowhere\"\n[store]", &["listen.grpc", "an IP address and a port"]),
@@ -100,14 +100,14 @@ async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
         ("policies.toml", "no-such.toml", &["no-such.toml"]),
     ] {
         assert!(good.contains(from), "{from}");
-        let (code, log) = site.refused(&place, &good.replacen(from, to, 1)).await;
+        let (code, log) = site.refused(&spec, &good.replacen(from, to, 1)).await;
         assert_eq!(code, Some(2), "{to}: {log}");
         assert!(named.iter().all(|name| log.contains(name)), "{to}: {log}");
     }
     // Two mistakes at once are both reported.
     let two =
         good.replace("kind = \"memory\"", "kind = \"paper\"").replace("region = \"eu\"\n", "");
-    let (code, log) = site.refused(&place, &two).await;
+    let (code, log) = site.refused(&spec, &two).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("store.kind") && log.contains("region"), "{log}");
 }
@@ -115,8 +115,8 @@ async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
 #[tokio::test]
 async fn malformed_and_oversized_requests_charge_nothing() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;
     let node = &served.node;
     let many: Value = (0..33).map(|n| (format!("a{n}"), json!("v"))).collect();
     let attributes = |attributes: Value| json!({ "attributes": attributes }).to_string();
@@ -182,8 +182,8 @@ async fn malformed_and_oversized_requests_charge_nothing() {
 #[tokio::test]
 async fn check_reports_its_result_by_its_exit_code() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;
     let url = format!("http://{}", served.node.http);
     let check = |url: &str, rest: &[&str]| binary::run([&["check", "--url", url], rest].concat());
 

@@ -50,7 +50,7 @@ struct Pair {
 impl Pair {
     async fn start() -> Self {
         let site = Site::new(POLICIES);
-        let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+        let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
         let (port, ca) = (eu.cluster, site.home().join("ca/ca.pem"));
         let us_config = site.config(&us, &[&eu]);
         let (eu, us) = (site.serve(&eu, &site.config(&eu, &[&us])), site.serve(&us, &us_config));
@@ -114,10 +114,10 @@ async fn a_peer_without_a_certificate_is_refused() {
 async fn a_node_of_another_authority_is_refused() {
     let pair = Pair::start().await;
     pair.site.authority("foreign");
-    let place = pair.site.place_under("foreign", "ap", "ap-0");
-    let config = pair.site.config(&place, &[]).replace("ca/ca.pem", "foreign/ca.pem");
+    let spec = pair.site.location_under("foreign", "ap", "ap-0");
+    let config = pair.site.config(&spec, &[]).replace("ca/ca.pem", "foreign/ca.pem");
     let seed = format!(r#"seeds = ["127.0.0.1:{}"]"#, pair.port);
-    let ap = pair.site.serve_ready(&place, &config.replace("seeds = []", &seed)).await;
+    let ap = pair.site.serve_ready(&spec, &config.replace("seeds = []", &seed)).await;
     // It refuses the certificate of `eu` and reports that. `eu` counts the refusal, or refuses the other certificate
     // itself.
     eventually(SOON, "ap has refused eu's certificate", async || {
@@ -127,7 +127,7 @@ async fn a_node_of_another_authority_is_refused() {
     })
     .await;
     // A client that trusts our authority, but has a certificate of another one.
-    let client = RawClient::with_certificate(&pair.ca, &place.certificate);
+    let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     client.wait_for_refusal(pair.port, &hello("ap", "ap-0")).await;
     pair.refused("foreign_certificate").await;
     assert_eq!(ap.node.state_of("eu").await.unwrap(), Value::Null);
@@ -139,15 +139,15 @@ async fn a_node_of_another_authority_is_refused() {
 async fn a_peer_with_another_regions_name_is_refused() {
     let pair = Pair::start().await;
     // Its certificate is of `us`, and its hello names `ap`.
-    let place = pair.site.place("us", "us-1");
-    let client = RawClient::with_certificate(&pair.ca, &place.certificate);
+    let spec = pair.site.spec("us", "us-1");
+    let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     let why = client.wait_for_refusal(pair.port, &hello("ap", "ap-0")).await;
     assert!(why.contains("ap/ap-0") && why.contains("us/us-1"), "{why}");
     pair.refused("identity_mismatch").await;
 
     // A node with such a configuration does not even start.
-    let config = pair.site.config(&place, &[]).replace(r#"region = "us""#, r#"region = "ap""#);
-    let (code, log) = pair.site.refused(&place, &config).await;
+    let config = pair.site.config(&spec, &[]).replace(r#"region = "us""#, r#"region = "ap""#);
+    let (code, log) = pair.site.refused(&spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cluster.cert") && log.contains("us/us-1"), "{log}");
     pair.assert_works().await;
@@ -156,8 +156,8 @@ async fn a_peer_with_another_regions_name_is_refused() {
 #[tokio::test]
 async fn a_peer_that_reports_impossible_values_is_quarantined() {
     let pair = Pair::start().await;
-    let place = pair.site.place("us", "us-1");
-    let client = RawClient::with_certificate(&pair.ca, &place.certificate);
+    let spec = pair.site.spec("us", "us-1");
+    let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     let connection = client.connect(pair.port).await.unwrap();
     let _hello = introduce(&connection, "us", "us-1").await;
     let frame = [vec![FRAME], misdirected_frame()].concat();
@@ -222,8 +222,8 @@ async fn random_bytes_of_a_peer_break_nothing() {
         random.fill_bytes(&mut bytes);
         bytes
     };
-    let place = pair.site.place("us", "us-1");
-    let client = RawClient::with_certificate(&pair.ca, &place.certificate);
+    let spec = pair.site.spec("us", "us-1");
+    let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     // Random bytes in place of a hello, whole or cut short.
     for length in [0, 1, 2, 30, 600] {
         client.wait_for_refusal(pair.port, &bytes(length)).await;
@@ -240,8 +240,8 @@ async fn random_bytes_of_a_peer_break_nothing() {
     let frame = misdirected_frame();
     for name in 0..NAMES {
         let node = format!("us-{}", 10 + name);
-        let place = pair.site.place("us", &node);
-        let client = RawClient::with_certificate(&pair.ca, &place.certificate);
+        let spec = pair.site.spec("us", &node);
+        let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
         let connection = client.connect(pair.port).await.unwrap();
         let _hello = introduce(&connection, "us", &node).await;
         let cut_short = &frame[..frame.len() * name / NAMES];

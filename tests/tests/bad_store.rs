@@ -79,12 +79,12 @@ async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_i
     let store =
         format!("kind = 'redis'\nurl = '{}'\ntimeout = '2s'\nbreaker.p95 = 'off'", redis.url());
     let start = async |name| {
-        let place = site.place("eu", name);
+        let spec = site.spec("eu", name);
         let cluster =
             format!("[cluster]\nregions = {{ eu = 1 }}\nreclaim_after = '{RECLAIM_AFTER:?}'\n");
         site.serve_ready(
-            &place,
-            &site.config_with(&place, &[], &store).replace("[cluster]\n", &cluster),
+            &spec,
+            &site.config_with(&spec, &[], &store).replace("[cluster]\n", &cluster),
         )
         .await
     };
@@ -105,15 +105,15 @@ async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_i
     .await;
     let mut turn = tokio::time::interval(RECLAIM_AFTER / 10);
     // A member reads the roster every 10 s. The other node waits for twice the time between two removals.
-    let patience = 2 * (RECLAIM_AFTER + Duration::from_secs(10));
-    let end = turn.tick().await + patience + RECLAIM_AFTER;
+    let wait_max = 2 * (RECLAIM_AFTER + Duration::from_secs(10));
+    let end = turn.tick().await + wait_max + RECLAIM_AFTER;
     while turn.tick().await < end {
         let check = open.node.check(&[], 1).await;
         assert!(check.allowed, "{check:?}");
     }
 
     child::kill(open.process.pid());
-    shut_out.node.admits(&[], 2 * patience).await;
+    shut_out.node.admits(&[], 2 * wait_max).await;
     shut_out.node.ready(SOON).await;
 }
 
@@ -121,10 +121,10 @@ async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_i
 #[tokio::test]
 async fn readyz_names_a_redis_that_is_out_of_memory() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = store_with_long_timeout(&redis.url());
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
     let is_shown = async || {
         let (_, body) = served.node.readyz().await?;
@@ -148,11 +148,11 @@ async fn readyz_names_a_redis_that_is_out_of_memory() {
 #[tokio::test]
 async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let mut redis = RedisServer::start().await.unwrap();
     redis.kill().unwrap();
     let store = store_with_long_timeout(&redis.url());
-    let served = site.serve(&place, &site.config_with(&place, &[], &store));
+    let served = site.serve(&spec, &site.config_with(&spec, &[], &store));
     let node = &served.node;
     eventually(SOON, "the node reports why it is not ready", async || {
         let (status, body) = node.readyz().await?;
@@ -194,10 +194,10 @@ async fn an_unreachable_redis_is_answered_by_on_store_failure_until_it_appears()
 #[tokio::test]
 async fn redis_errors_about_a_record_are_logged_and_hidden_from_callers() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = store_with_long_timeout(&redis.url());
-    let served = site.serve_ready(&place, &site.config_with(&place, &[], &store)).await;
+    let served = site.serve_ready(&spec, &site.config_with(&spec, &[], &store)).await;
     let node = &served.node;
     assert_eq!(node.spend(&[("api_key", "k"), ("route", "/closed")], 1).await, 1);
     let hash = redis.records().await.remove(0).hash;
@@ -234,7 +234,7 @@ scope = "global"
 consistency = "strict"
 "#;
     let site = Site::new(rights);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let set_policy = async |policy: &str| {
         redis.command::<()>(&["CONFIG", "SET", "maxmemory-policy", policy]).await.unwrap();
@@ -242,10 +242,10 @@ consistency = "strict"
     // No other server needs time to notice a replacement: the fence is as short as possible.
     let url = redis.url();
     let store = redis_store(&url, "timeout = '1s'\nfence = '1s'\nbreaker.p95 = 'off'");
-    let config = site.config_with(&place, &[], &store);
+    let config = site.config_with(&spec, &[], &store);
     let config = config.replace("[cluster]\n", "[cluster]\nregions = { eu = 1 }\n");
     set_policy("allkeys-lru").await;
-    let served = site.serve_ready(&place, &config).await;
+    let served = site.serve_ready(&spec, &config).await;
     let node = &served.node;
     let key = [("api_key", "k")];
     let until_evictable = async |expected: f64| {
@@ -337,18 +337,18 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
     .into_iter()
     .enumerate()
     {
-        let place = site.place("eu", &format!("eu-{at}"));
+        let spec = site.spec("eu", &format!("eu-{at}"));
         let store = format!("kind = \"redis\"\nurl = \"{url}\"");
-        let served = site.serve(&place, &site.config_alone(&place, &store));
+        let served = site.serve(&spec, &site.config_alone(&spec, &store));
         reports_reason(&served, why).await;
         if at == 0 {
             usage_refers_to_readyz(&served).await;
         }
         served.stop().await;
     }
-    let place = site.place("eu", "eu-9");
+    let spec = site.spec("eu", "eu-9");
     let store = format!("kind = \"redis\"\nurl = \"redis-cluster://:right@{of_cluster}\"");
-    site.serve_ready(&place, &site.config_alone(&place, &store)).await.stop().await;
+    site.serve_ready(&spec, &site.config_alone(&spec, &store)).await.stop().await;
 }
 
 /// A fake Redis that answers every connection with these bytes, again and again. Returns its address, and the most
@@ -393,10 +393,10 @@ async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
     {
         let (address, most) = fake_redis(answer).await;
         for (kind, scheme) in ["redis", "redis-cluster", "redis-sentinel"].into_iter().enumerate() {
-            let place = site.place("eu", &format!("eu-{at}-{kind}"));
+            let spec = site.spec("eu", &format!("eu-{at}-{kind}"));
             let name = if scheme == "redis-sentinel" { "/main" } else { "" };
             let store = format!("kind = \"redis\"\nurl = \"{scheme}://{address}{name}\"");
-            let served = site.serve(&place, &site.config_alone(&place, &store));
+            let served = site.serve(&spec, &site.config_alone(&spec, &store));
             eventually(SOON, &format!("the node reports: {why}"), async || {
                 let (status, body) = served.node.readyz().await?;
                 let reasons = body["reasons"].to_string();

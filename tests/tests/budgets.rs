@@ -60,9 +60,9 @@ async fn until_status(node: &NodeClient, check: &Value, status: u16) -> Value {
 }
 
 async fn serve(site: &Site, name: &str, store: &str) -> TestNode {
-    let (place, token) = (site.place("eu", name), site.write("token", TOKEN));
+    let (spec, token) = (site.spec("eu", name), site.write("token", TOKEN));
     let listen = format!("[listen]\ntoken_file = '{}'\n", token.display());
-    site.serve_ready(&place, &site.config_alone(&place, store).replace("[listen]\n", &listen)).await
+    site.serve_ready(&spec, &site.config_alone(&spec, store).replace("[listen]\n", &listen)).await
 }
 
 async fn cluster(policies: &str) -> Cluster {
@@ -259,8 +259,8 @@ async fn a_settlement_without_the_token_exceeds_its_reservation_by_one_limit_at_
 #[tokio::test]
 async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-1");
-    let (code, log) = site.refused(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-1");
+    let (code, log) = site.refused(&spec, &site.config_alone(&spec, "")).await;
     assert!(code == Some(2) && log.contains("listen.token_file"), "{log}");
     let served = serve(&site, "eu-0", "").await;
     let with =

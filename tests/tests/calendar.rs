@@ -80,7 +80,7 @@ fn seconds_of(date: Date) -> i64 {
 }
 
 /// The window that `now` is in, of units that begin with the dates `first` and `next`, where local clocks are `ahead`.
-fn window(number: i64, (first, next): (Date, Date), ahead: impl Fn(i64) -> i64) -> Expected {
+fn window(number: i64, first: Date, next: Date, ahead: impl Fn(i64) -> i64) -> Expected {
     // No clock is changed within some hours of these midnights.
     let local = |date: Date| seconds_of(date) - ahead(seconds_of(date));
     Expected { number, begins: local(first), ends: local(next) }
@@ -91,13 +91,13 @@ fn expected(limit: &str, now: i64) -> Expected {
         let first = date.replace_day(1).expect("there is a first");
         let next = (first + time::Duration::days(31)).replace_day(1).expect("there is a first");
         let number = i64::from(first.year() - 1970) * 12 + i64::from(u8::from(first.month())) - 1;
-        window(number, (first, next), ahead)
+        window(number, first, next, ahead)
     };
     match limit {
         "day" => {
             let today = date_of(now + zurich_ahead(now));
             let number = seconds_of(today) / DAY;
-            window(number, (today, today.next_day().expect("in range")), zurich_ahead)
+            window(number, today, today.next_day().expect("in range"), zurich_ahead)
         }
         "week" => {
             let ahead = |_| 5 * 3_600 + 45 * 60;
@@ -106,7 +106,7 @@ fn expected(limit: &str, now: i64) -> Expected {
                 today - time::Duration::days(today.weekday().number_days_from_monday().into());
             // 1970 began with a Thursday.
             let number = (seconds_of(monday) / DAY + 3) / 7;
-            window(number, (monday, monday + time::Duration::WEEK), ahead)
+            window(number, monday, monday + time::Duration::WEEK, ahead)
         }
         "month" => month_of(date_of(now + zurich_ahead(now)), zurich_ahead),
         _ => month_of(date_of(now), |_| 0),
@@ -134,8 +134,8 @@ fn assert_is(limit: &Value, name: &str, from: i64, to: i64) {
 #[tokio::test]
 async fn windows_have_the_lengths_of_the_calendar() {
     let site = Site::new(REGIONAL);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "kind = \"memory\"")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "kind = \"memory\"")).await;
     let names = ["day", "week", "month", "universal"];
     let all = |at: i64| names.map(|name| expected(name, at / 1_000));
     loop {

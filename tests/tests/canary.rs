@@ -220,11 +220,10 @@ async fn a_bucket_with_a_tenth_of_the_rate_is_rolled_back() {
         format!("[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{limit}]\n")
     };
     let site = Site::new(&bucket(10));
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let settings = "{ source = 'file:policies.toml', canary.share = '100%' }";
-    let config =
-        site.config_alone(&place, "kind = 'memory'").replace("\"policies.toml\"", settings);
-    let running = site.serve_ready(&place, &config).await;
+    let config = site.config_alone(&spec, "kind = 'memory'").replace("\"policies.toml\"", settings);
+    let running = site.serve_ready(&spec, &config).await;
     site.write("policies.toml", &bucket(1));
     eventually(SOON, "it is rolled back", async || {
         running.node.check(&[("api_key", "k")], 1).await;

@@ -52,9 +52,9 @@ async fn reports_reload(node: &NodeClient, accepted: bool) {
 }
 
 /// Replaces a certificate, as `tidegate certs node` does.
-fn renew(authority: &Path, place: &TestNodeSpec) {
-    let id = NodeId::new(&place.region, &place.node).expect("names");
-    certs::make_node(authority, &id, &place.certificate, None).expect("made");
+fn renew(authority: &Path, spec: &TestNodeSpec) {
+    let id = NodeId::new(&spec.region, &spec.node).expect("names");
+    certs::make_node(authority, &id, &spec.certificate, None).expect("made");
 }
 
 /// Waits until a node has refused another one's certificate this many times, and has lost the connection to its region.
@@ -71,11 +71,11 @@ async fn shut_out(node: &NodeClient, region: &str, times: f64) {
 #[tokio::test]
 async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     let site = Site::new(POLICIES);
-    let (eu_place, us_place) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     let authority = site.home().join("ca");
-    let eu = site.serve_ready(&eu_place, &site.config(&eu_place, &[&us_place])).await;
-    us_place.make_short_certificate(&authority, Duration::from_secs(8));
-    let us = site.serve(&us_place, &site.config(&us_place, &[&eu_place]));
+    let eu = site.serve_ready(&eu_spec, &site.config(&eu_spec, &[&us_spec])).await;
+    us_spec.make_short_certificate(&authority, Duration::from_secs(8));
+    let us = site.serve(&us_spec, &site.config(&us_spec, &[&eu_spec]));
     let nodes = [&eu.node, &us.node];
     cluster::wait_connected(nodes).await;
     assert_eq!(us.node.spend(&KEY, 2).await, 2);
@@ -89,7 +89,7 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     assert_eq!((eu.node.spend(&KEY, 3).await, us.node.spend(&KEY, 4).await), (3, 4));
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
 
-    renew(&authority, &us_place);
+    renew(&authority, &us_spec);
     cluster::wait_connected(nodes).await;
     cluster::wait_for_usage(nodes, &KEY, &[("eu", 3), ("us", 6)]).await;
     for served in [eu, us] {
@@ -102,20 +102,20 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
 async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
     let site = Site::new(POLICIES);
     site.authority("new");
-    let eu_place = site.place_under("new", "eu", "eu-0");
-    let us_place = site.place("us", "us-0");
+    let eu_spec = site.location_under("new", "eu", "eu-0");
+    let us_spec = site.spec("us", "us-0");
     let pem = |authority: &str| {
         fs::read_to_string(site.home().join(authority).join("ca.pem")).expect("it is there")
     };
     let (old, new) = (pem("ca"), pem("new"));
     site.write("eu.pem", &[&*old, &*new].concat());
     site.write("us.pem", &[&*old, &*new].concat());
-    let config = |place: &TestNodeSpec, seed: &TestNodeSpec| {
-        let trusted = format!("{}.pem", place.region);
-        site.config(place, &[seed]).replace("ca/ca.pem", &trusted)
+    let config = |spec: &TestNodeSpec, seed: &TestNodeSpec| {
+        let trusted = format!("{}.pem", spec.region);
+        site.config(spec, &[seed]).replace("ca/ca.pem", &trusted)
     };
-    let eu = site.serve(&eu_place, &config(&eu_place, &us_place));
-    let us = site.serve(&us_place, &config(&us_place, &eu_place));
+    let eu = site.serve(&eu_spec, &config(&eu_spec, &us_spec));
+    let us = site.serve(&us_spec, &config(&us_spec, &eu_spec));
     let nodes = [&eu.node, &us.node];
     cluster::wait_connected(nodes).await;
     assert_eq!(us.node.spend(&KEY, 2).await, 2);
@@ -138,7 +138,7 @@ async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
 #[tokio::test]
 async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
     let site = Site::new(POLICIES);
-    let (eu_place, us_place) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     let new = site.authority("new");
     let pem = |authority: &str| {
         fs::read_to_string(site.home().join(authority).join("ca.pem")).expect("it is there")
@@ -148,11 +148,11 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
         site.write("trusted.pem", &pems.concat());
     };
     trust(&[&old_pem]);
-    let config = |place: &TestNodeSpec, seed: &TestNodeSpec| {
-        site.config(place, &[seed]).replace("ca/ca.pem", "trusted.pem")
+    let config = |spec: &TestNodeSpec, seed: &TestNodeSpec| {
+        site.config(spec, &[seed]).replace("ca/ca.pem", "trusted.pem")
     };
-    let eu = site.serve(&eu_place, &config(&eu_place, &us_place));
-    let us = site.serve(&us_place, &config(&us_place, &eu_place));
+    let eu = site.serve(&eu_spec, &config(&eu_spec, &us_spec));
+    let us = site.serve(&us_spec, &config(&us_spec, &eu_spec));
     let nodes = [&eu.node, &us.node];
     cluster::wait_connected(nodes).await;
     let boots = [eu.node.cluster().await.unwrap(), us.node.cluster().await.unwrap()];
@@ -172,8 +172,8 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
         reloads(node, "loaded", 1.0).await;
         reports_reload(node, true).await;
     }
-    renew(&new, &eu_place);
-    renew(&new, &us_place);
+    renew(&new, &eu_spec);
+    renew(&new, &us_spec);
     for node in nodes {
         reloads(node, "loaded", 2.0).await;
     }
@@ -192,8 +192,8 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
     }
 
     // A node whose certificate is of the old authority is refused.
-    let ap_place = site.place("ap", "ap-0");
-    let ap = site.serve_ready(&ap_place, &site.config(&ap_place, &[&eu_place])).await;
+    let ap_spec = site.spec("ap", "ap-0");
+    let ap = site.serve_ready(&ap_spec, &site.config(&ap_spec, &[&eu_spec])).await;
     eventually(SOON, "ap and eu have refused each other", async || {
         let series = r#"tidegate_peer_refused_total{reason="foreign_certificate"}"#;
         let refused = ap.node.metric(series).await? + eu.node.metric(series).await?;

@@ -32,7 +32,7 @@ async fn on_redis_a_burst_waits_and_rights_follow_a_login() {
     ];
     let trial = |(number, (customer, home, limit)): (usize, &(_, _, String))| {
         let (limit, delay) = (format!("window = '100d', {limit}"), Micros::from_millis(300));
-        CustomerTrial::new(number, (*customer, *home), &limit, delay.times(number as u64))
+        CustomerTrial::new(number, *customer, *home, &limit, delay.times(number as u64))
     };
     let trials: Vec<_> = customers.iter().enumerate().map(trial).collect();
     let cluster = start(&trials).await;
@@ -77,7 +77,7 @@ async fn on_redis_a_burst_waits_and_rights_follow_a_login() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_redis_a_spray_gets_each_region_only_its_share() {
     let trials =
-        [CustomerTrial::new(0, (Customer::Sprays, 0), "quantity = 3, window = '2s'", Micros::ZERO)];
+        [CustomerTrial::new(0, Customer::Sprays, 0, "quantity = 3, window = '2s'", Micros::ZERO)];
     let cluster = start(&trials).await;
     let mut attempt = 0;
     eventually(SOON + Duration::from_secs(30), "most windows keep the limit", async || {

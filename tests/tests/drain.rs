@@ -28,10 +28,10 @@ window = "400d"
 
 /// Starts a node that drains for so long that only a signal can end it.
 async fn start(site: &Site) -> TestNode {
-    let place = site.place("eu", "eu-0");
-    let config = site.config_alone(&place, "");
+    let spec = site.spec("eu", "eu-0");
+    let config = site.config_alone(&spec, "");
     let config = config.replace("drain = \"0s\"", "drain = \"10m\"\nhealth = true");
-    site.serve_ready(&place, &config).await
+    site.serve_ready(&spec, &config).await
 }
 
 async fn connect(address: &str) -> Result<TokioIo<TcpStream>, String> {

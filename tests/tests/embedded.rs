@@ -34,7 +34,7 @@ async fn a_service_shares_a_strict_limit_with_a_sibling_and_another_region() {
     let redis = RedisServer::start().await.unwrap();
     let store = store_with_long_timeout(&redis.url());
     let [own, sibling, far] = [("eu", "shop-0"), ("eu", "eu-0"), ("us", "us-0")]
-        .map(|(region, node)| site.place(region, node));
+        .map(|(region, node)| site.spec(region, node));
     let us = site.serve(&far, &(site.config(&far, &[&sibling]) + REGIONS));
     let eu = site.serve(&sibling, &(site.config_with(&sibling, &[&far], &store) + REGIONS));
     let config = for_limiter(&site.config_with(&own, &[&sibling], &store)) + REGIONS;
@@ -91,7 +91,7 @@ async fn a_service_shares_a_strict_limit_with_a_sibling_and_another_region() {
 #[test]
 fn a_strict_limit_without_a_list_of_regions_is_refused() {
     let site = Site::new(POLICIES);
-    let config = for_limiter(&site.config(&site.place("eu", "shop-0"), &[]));
+    let config = for_limiter(&site.config(&site.spec("eu", "shop-0"), &[]));
     let config = LimiterConfig::parse(&config, site.home()).unwrap();
     let error = config.read_policies(site.home().join("policies.toml")).unwrap_err().to_string();
     assert!(

@@ -375,12 +375,12 @@ async fn the_plug_in_for_kong() {
 async fn node_understands(page: &str, path: &str, headers: &[(&str, &str)]) {
     let mut files = files_of(page);
     let site = Site::new(&files.remove("policies.toml").expect("every page has it"));
-    let place = site.place("local", "local-0");
-    let ports = [site.port(), site.port(), place.http, place.admin, site.port(), site.port()];
+    let spec = site.spec("local", "local-0");
+    let ports = [site.port(), site.port(), spec.http, spec.admin, site.port(), site.port()];
     // In a cluster of Kubernetes, the gateway is on another machine.
     let config =
         files["node.toml"].replace("10.0.0.0/8", "127.0.0.1/32").replace("0.0.0.0", "127.0.0.1");
-    let served = site.serve_ready(&place, &with_ports(&config, &ports)).await;
+    let served = site.serve_ready(&spec, &with_ports(&config, &ports)).await;
     let mut statuses = [0; 4];
     for status in &mut statuses {
         *status = served.node.request(Method::GET, path, headers, "").await.status;

@@ -119,8 +119,8 @@ async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their
 async fn a_node_without_a_cluster_admits_exactly_the_limit() {
     let policies = policies(100 * 86_400);
     let site = Site::new(&file(&policies));
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;
     for GlobalPolicy { route, .. } in &policies {
         assert_eq!(served.node.spend(&[CALLER, ("route", route)], 70).await, 60, "{route}");
     }
@@ -136,7 +136,7 @@ async fn a_default_sliding_window_admits_a_burst_counts_all_regions_and_outlives
     );
     let evicting = RedisServer::start_with(&["--maxmemory-policy", "volatile-lru"]).await;
     let mut redis = evicting.expect("redis-server");
-    let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     let config = site.config_with(&eu, &[&us], &store_with_long_timeout(&redis.url()));
     let us = site.serve(&us, &site.config(&us, &[&eu]));
     let eu = site.serve_ready(&eu, &config).await;

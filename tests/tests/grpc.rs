@@ -61,13 +61,13 @@ limit = [{ name = "trial", quantity = 1, window = "400d" }]
 
 /// Starts a node with these lines in `[listen]` and `[store]`. Returns its port for gRPC too.
 async fn serve(site: &Site, listen: &str, store: &str) -> (TestNode, u16) {
-    let (place, port) = (site.place("eu", "eu-0"), site.port());
+    let (spec, port) = (site.spec("eu", "eu-0"), site.port());
     let config = format!(
         "policies = 'policies.toml'\n[listen]\nhttp = '127.0.0.1:{}'\nadmin = '127.0.0.1:{}'\n\
          grpc = '127.0.0.1:{port}'\ndrain = '0s'\n{listen}\n[store]\n{store}",
-        place.http, place.admin
+        spec.http, spec.admin
     );
-    let node = site.serve(&place, &config);
+    let node = site.serve(&spec, &config);
     eventually(SOON, "gRPC is open", async || {
         ensure(node.process.log().contains("calls over gRPC are accepted"), || node.process.log())
     })

@@ -167,14 +167,14 @@ async fn settings_that_break_the_guarantee_are_refused_at_load() {
     let open =
         policies(QUANTITY, LONG, STRICT).replace("key =", "on_store_failure = \"open\"\nkey =");
     let site = Site::new(&open);
-    let place = site.place("eu", "eu-0");
-    let (code, log) = site.refused(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let (code, log) = site.refused(&spec, &site.config_alone(&spec, "")).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("on_store_failure") && log.contains("strict"), "{log}");
 
     let site = Site::new(&policies(QUANTITY, LONG, STRICT));
-    let place = site.place("eu", "eu-0");
-    let (code, log) = site.refused(&place, &site.config(&place, &[])).await;
+    let spec = site.spec("eu", "eu-0");
+    let (code, log) = site.refused(&spec, &site.config(&spec, &[])).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cluster.regions"), "{log}");
 }

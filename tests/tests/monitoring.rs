@@ -104,7 +104,7 @@ struct Lab {
     /// With a Redis.
     eu: TestNode,
     eu_redis: RedisServer,
-    eu_place: TestNodeSpec,
+    eu_spec: TestNodeSpec,
     /// With a Redis whose clock can be set.
     us: TestNode,
     us_redis: SkewedRedis,
@@ -123,14 +123,14 @@ struct Lab {
 /// The region `ap`, with a single node and a memory store.
 struct RegionToLose {
     node: TestNode,
-    place: TestNodeSpec,
+    spec: TestNodeSpec,
     config: String,
 }
 
 /// The configuration of a node of the cluster.
-fn config(site: &Site, place: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str) -> String {
+fn config(site: &Site, spec: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str) -> String {
     let regions = "regions = { eu = 1, us = 1, ap = 1, sa = 1 }\n";
-    site.config_with(place, seeds, store) + regions
+    site.config_with(spec, seeds, store) + regions
 }
 
 impl Lab {
@@ -140,30 +140,29 @@ impl Lab {
         let policies = POLICIES.replace("WINDOW", &window);
         let site = Site::new(&policies);
         site.write("sa.toml", &policies);
-        let [eu_place, us_place, ap_place, sa_place, alone_place] =
-            ["eu", "us", "ap", "sa", "alone"]
-                .map(|region| site.place(region, &format!("{region}-0")));
+        let [eu_spec, us_spec, ap_spec, sa_spec, alone_spec] = ["eu", "us", "ap", "sa", "alone"]
+            .map(|region| site.spec(region, &format!("{region}-0")));
         let (eu_redis, us_redis, sa_redis) =
             tokio::join!(RedisServer::start(), SkewedRedis::start(), RedisServer::start());
         let (eu_redis, us_redis) = (eu_redis.expect("it starts"), us_redis.expect("it starts"));
         let sa_redis = sa_redis.expect("it starts");
 
         let store = store_with_long_timeout(&eu_redis.url());
-        let eu = site.serve(&eu_place, &config(&site, &eu_place, &[&us_place], &store));
+        let eu = site.serve(&eu_spec, &config(&site, &eu_spec, &[&us_spec], &store));
         let store = store_with_long_timeout(&us_redis.url());
-        let us = site.serve(&us_place, &config(&site, &us_place, &[&eu_place], &store));
+        let us = site.serve(&us_spec, &config(&site, &us_spec, &[&eu_spec], &store));
         let store = store_with_long_timeout(&sa_redis.url()).replace("5s", "200ms");
-        let sa_config = config(&site, &sa_place, &[&eu_place], &store);
-        let sa = site.serve(&sa_place, &sa_config.replace("policies.toml", "sa.toml"));
-        let ap_config = config(&site, &ap_place, &[&eu_place], "kind = \"memory\"");
-        let ap = site.serve(&ap_place, &ap_config);
+        let sa_config = config(&site, &sa_spec, &[&eu_spec], &store);
+        let sa = site.serve(&sa_spec, &sa_config.replace("policies.toml", "sa.toml"));
+        let ap_config = config(&site, &ap_spec, &[&eu_spec], "kind = \"memory\"");
+        let ap = site.serve(&ap_spec, &ap_config);
         fs::create_dir(site.home().join(SNAPSHOTS)).expect("a directory can be made");
         let snapshots = format!("snapshot = \"{SNAPSHOTS}/counts\"\nsnapshot_every = \"1s\"\n");
         let store = format!("kind = \"memory\"\nrecords_max = 64\n{snapshots}");
-        let alone_config = site.config_alone(&alone_place, &store);
+        let alone_config = site.config_alone(&alone_spec, &store);
         let few = "deadline = \"10s\"\nconnections_max = 4";
         let alone_config = alone_config.replace("deadline = \"10s\"", few);
-        let alone = site.serve(&alone_place, &alone_config);
+        let alone = site.serve(&alone_spec, &alone_config);
 
         let nodes = [&eu.node, &us.node, &sa.node, &ap.node, &alone.node];
         let prometheus = Prometheus::start(site.home(), site.port(), &nodes, &rules()).await;
@@ -175,7 +174,7 @@ impl Lab {
         let lab = Self {
             eu,
             eu_redis,
-            eu_place,
+            eu_spec,
             us,
             us_redis,
             sa,
@@ -185,7 +184,7 @@ impl Lab {
             fired,
             site,
         };
-        (lab, RegionToLose { node: ap, place: ap_place, config: ap_config })
+        (lab, RegionToLose { node: ap, spec: ap_spec, config: ap_config })
     }
 
     /// Sends checks, so that all counters have values.
@@ -304,7 +303,7 @@ impl Lab {
         let since = Instant::now();
         self.site.write("sa.toml", "nonsense = ");
         let authority = self.site.home().join("ca");
-        self.eu_place.make_short_certificate(&authority, Duration::from_secs(12 * 3600));
+        self.eu_spec.make_short_certificate(&authority, Duration::from_secs(12 * 3600));
         let labels = [("tidegate_node", "sa-0"), ("file", "policies")];
         self.fires("TidegateFileRejected", &labels, "a policy file has a mistake", since).await;
         for severity in ["ticket", "page"] {
@@ -324,24 +323,24 @@ impl Lab {
     async fn a_node_is_misconfigured(&self) -> [TestNode; 2] {
         let since = Instant::now();
         self.site.write("other-secret", "ffeeddccbbaa99887766554433221100\n");
-        let place = self.site.place("us", "us-1");
+        let spec = self.site.spec("us", "us-1");
         let store = store_with_long_timeout(&self.eu_redis.url());
-        let node = self.site.serve(&place, &config(&self.site, &place, &[&self.eu_place], &store));
-        let place = self.site.place("us", "us-2");
-        let config = config(&self.site, &place, &[&self.eu_place], "kind = \"memory\"");
-        let stranger = self.site.serve(&place, &config.replace("\"secret\"", "\"other-secret\""));
+        let node = self.site.serve(&spec, &config(&self.site, &spec, &[&self.eu_spec], &store));
+        let spec = self.site.spec("us", "us-2");
+        let config = config(&self.site, &spec, &[&self.eu_spec], "kind = \"memory\"");
+        let outsider = self.site.serve(&spec, &config.replace("\"secret\"", "\"other-secret\""));
         self.fires("TidegateSecretsDiffer", &[], "a node starts with another secret", since).await;
         let fault = "a node starts with the Redis of another region";
         self.fires("TidegateWrongStore", &[("tidegate_region", "eu")], fault, since).await;
-        [node, stranger]
+        [node, outsider]
     }
 
     async fn a_peer_lies(&self) {
         let since = Instant::now();
-        let place = self.site.place("us", "us-9");
+        let spec = self.site.spec("us", "us-9");
         let client =
-            RawClient::with_certificate(&self.site.home().join("ca/ca.pem"), &place.certificate);
-        let connection = client.connect(self.eu_place.cluster).await.expect("it is accepted");
+            RawClient::with_certificate(&self.site.home().join("ca/ca.pem"), &spec.certificate);
+        let connection = client.connect(self.eu_spec.cluster).await.expect("it is accepted");
         let _hello = introduce(&connection, "us", "us-9").await;
         // Its frame refunds more than was used.
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/frame/unsound-refund");
@@ -433,7 +432,7 @@ impl Lab {
         self.fires("TidegateRegionCutOff", &seen, fault, since).await;
 
         let since = Instant::now();
-        let ap = self.site.serve_ready(&ap.place, &ap.config).await;
+        let ap = self.site.serve_ready(&ap.spec, &ap.config).await;
         let fault = "the node returns without its counts";
         self.fires("TidegateStrictLimitsClosed", &region, fault, since).await;
 

@@ -27,7 +27,7 @@ consistency = "plain"
 #[tokio::test]
 async fn a_new_node_finds_the_counts_that_another_one_restored() {
     let site = Site::new(POLICIES);
-    let (one, other) = (site.place("eu", "eu-0"), site.place("eu", "eu-1"));
+    let (one, other) = (site.spec("eu", "eu-0"), site.spec("eu", "eu-1"));
     let redis = RedisServer::start().await.unwrap();
     // Without seeds, the first node never sends anything to the second.
     let store = store_with_long_timeout(&redis.url());
@@ -81,13 +81,13 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
 #[tokio::test]
 async fn a_user_without_permissions_keeps_the_node_unready_and_they_are_named() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let user = ["ACL", "SETUSER", "gate", "on", ">word", "~tidegate:*", "+@all", "-pttl", "-hset"];
     redis.command::<()>(&user).await.unwrap();
     let url = redis.url().replace("redis://", "redis://gate:word@");
     let store = store_with_long_timeout(&url);
-    let served = site.serve(&place, &site.config_alone(&place, &store));
+    let served = site.serve(&spec, &site.config_alone(&spec, &store));
     let missing = "lacks the permissions +pttl, +hset";
     eventually(SOON, "the node names the missing permissions", async || {
         let (status, body) = served.node.readyz().await?;

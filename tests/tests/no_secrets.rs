@@ -41,11 +41,11 @@ async fn no_secret_and_no_caller_shows_anywhere() {
 
     let site = Site::new(POLICIES);
     site.write("secret", CLUSTER_SECRET);
-    let (eu_place, us_place) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     site.write("redis-url", &format!("redis://:{PASSWORD}@127.0.0.1:{}/0\n", redis.port()));
     let store = &format!("kind = 'redis'\nurl_file = 'redis-url'\n{LONG_TIMEOUT}");
-    let eu = site.serve_traced(&eu_place, &site.config_with(&eu_place, &[&us_place], store));
-    let us = site.serve_traced(&us_place, &site.config(&us_place, &[&eu_place]));
+    let eu = site.serve_traced(&eu_spec, &site.config_with(&eu_spec, &[&us_spec], store));
+    let us = site.serve_traced(&us_spec, &site.config(&us_spec, &[&eu_spec]));
     cluster::wait_connected([&eu.node, &us.node]).await;
     eu.node.ready(SOON).await;
 
@@ -99,8 +99,8 @@ async fn no_secret_and_no_caller_shows_anywhere() {
         );
         output += &log;
     }
-    let keys = [&eu_place, &us_place].map(|place| {
-        let key = fs::read_to_string(place.certificate.join("node.key")).expect("it is there");
+    let keys = [&eu_spec, &us_spec].map(|spec| {
+        let key = fs::read_to_string(spec.certificate.join("node.key")).expect("it is there");
         key.lines().filter(|line| !line.starts_with("-----")).collect::<Vec<_>>().join("\n")
     });
     let mut secrets: Vec<&str> = vec![CLUSTER_SECRET, CLUSTER_SECRET_BASE64, PASSWORD, "mallory"];

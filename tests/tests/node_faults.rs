@@ -84,17 +84,17 @@ async fn links_that_flap_lose_nothing() {
 #[tokio::test]
 async fn a_second_process_under_a_name_is_refused_until_the_first_is_gone() {
     let site = Site::new(POLICIES);
-    let (eu_place, us_place) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
-    let eu = site.serve(&eu_place, &site.config(&eu_place, &[&us_place]));
-    let first = site.serve(&us_place, &site.config(&us_place, &[&eu_place]));
+    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
+    let eu = site.serve(&eu_spec, &site.config(&eu_spec, &[&us_spec]));
+    let first = site.serve(&us_spec, &site.config(&us_spec, &[&eu_spec]));
     wait_connected([&eu.node, &first.node]).await;
     assert_eq!(first.node.spend(&KEY, 3).await, 3);
     wait_for_usage([&eu.node, &first.node], &KEY, &[("eu", 0), ("us", 3)]).await;
 
     // The same name and certificate, at another address.
     let (http, admin, cluster) = (site.port(), site.port(), site.port());
-    let again = TestNodeSpec { http, admin, cluster, ..us_place };
-    let second = site.serve(&again, &site.config(&again, &[&eu_place]));
+    let again = TestNodeSpec { http, admin, cluster, ..us_spec };
+    let second = site.serve(&again, &site.config(&again, &[&eu_spec]));
     eventually(SOON, "the second is refused, and reports that", async || {
         let series = r#"tidegate_peer_refused_total{reason="duplicate_name"}"#;
         let refused = eu.node.metric(series).await?;

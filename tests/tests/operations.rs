@@ -313,7 +313,7 @@ async fn a_new_region_receives_units_of_a_running_sliding_window() {
 }
 
 #[tokio::test]
-async fn a_new_region_says_that_it_waits_for_the_restart_of_the_others() {
+async fn a_new_region_states_that_it_waits_for_the_restart_of_the_others() {
     let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
     lab.0.set_regions("regions = { eu = 1, us = 1 }");
     (0..2).for_each(|at| lab.0.spawn(&name(at, 0)));

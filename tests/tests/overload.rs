@@ -35,13 +35,13 @@ const DEGRADE: [(&str, &str); 2] = [("api_key", "k"), ("route", "/degrade")];
 #[tokio::test]
 async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = format!(
         "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\ncalls_max = 4\n[store.breaker]\np95 = \"off\"",
         redis.url()
     );
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     assert!(!node.check(&DEGRADE, 1).await.degraded);
     redis.pause().unwrap();
@@ -108,13 +108,13 @@ async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
     const CALLS: &str = "tidegate_store_calls";
     const SHED: &str = r#"tidegate_store_errors_total{kind="overload"}"#;
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = format!(
         "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\ncalls_max = 8\n[store.breaker]\np95 = \"off\"",
         redis.url()
     );
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     assert!(!node.check(&DEGRADE, 1).await.degraded);
     let send = |route: &'static str, count: usize| -> JoinSet<_> {
@@ -178,7 +178,7 @@ async fn callers_over_their_limit_are_refused_from_memory_until_a_refund() {
 #[tokio::test]
 async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     // The breaker stays closed, so that all checks wait for the store.
     let store = format!(
@@ -186,9 +186,9 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
          calls_min = 1000000\nin_a_row = 1000000",
         redis.url()
     );
-    let config = site.config_alone(&place, &store);
+    let config = site.config_alone(&spec, &store);
     let config = config.replace("deadline = \"10s\"", "deadline = \"300ms\"");
-    let served = site.serve_ready(&place, &config).await;
+    let served = site.serve_ready(&spec, &config).await;
     let node = &served.node;
     node.admits(&[("api_key", "other"), ("route", "/degrade")], SOON).await;
     assert!(node.check(&DEGRADE, 1).await.allowed);
@@ -224,9 +224,9 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
 #[tokio::test]
 async fn a_full_memory_store_answers_new_keys_by_on_store_failure() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let config = site.config_alone(&place, "kind = \"memory\"\nrecords_max = 64");
-    let served = site.serve_ready(&place, &config).await;
+    let spec = site.spec("eu", "eu-0");
+    let config = site.config_alone(&spec, "kind = \"memory\"\nrecords_max = 64");
+    let served = site.serve_ready(&spec, &config).await;
     let node = &served.node;
     let existing = [("api_key", "existing"), ("route", "/closed")];
     assert!(node.check(&existing, 1).await.allowed);

@@ -19,9 +19,9 @@ fn policies(all: u64, search: u64, gold: u64) -> String {
 }
 
 async fn start(site: &Site, name: &str, file: &str) -> TestNode {
-    let place = site.place("eu", name);
-    let config = site.config_alone(&place, "kind = 'memory'").replace("policies.toml", file);
-    site.serve_ready(&place, &config).await
+    let spec = site.spec("eu", name);
+    let config = site.config_alone(&spec, "kind = 'memory'").replace("policies.toml", file);
+    site.serve_ready(&spec, &config).await
 }
 
 /// Runs `tidegate policy plan` from `policies.toml` to `new`, and returns its exit code and its JSON.

@@ -27,18 +27,18 @@ fn policy(name: &str, quantity: u64) -> String {
 /// A node with a source of policies.
 struct World {
     site: Site,
-    place: TestNodeSpec,
+    spec: TestNodeSpec,
     config: String,
     running: TestNode,
 }
 
 impl World {
     async fn start(site: Site, settings: &str) -> Self {
-        let place = site.place("eu", "eu-0");
-        let config = site.config_alone(&place, "kind = 'memory'");
+        let spec = site.spec("eu", "eu-0");
+        let config = site.config_alone(&spec, "kind = 'memory'");
         let config = config.replace("\"policies.toml\"", &format!("{{ {settings} }}"));
-        let running = site.serve_ready(&place, &config).await;
-        Self { site, place, config, running }
+        let running = site.serve_ready(&spec, &config).await;
+        Self { site, spec, config, running }
     }
 
     fn node(&self) -> &NodeClient {
@@ -113,11 +113,11 @@ impl World {
     /// Restarts the node while its source is gone. It has its last policies, and without its cache it does not start.
     async fn restarts_without_source(&mut self, quantity: u64) {
         self.running.process.kill().await;
-        self.running = self.site.serve_ready(&self.place, &self.config).await;
+        self.running = self.site.serve_ready(&self.spec, &self.config).await;
         self.has_quantity(quantity, "a restart without the source").await;
         self.running.process.kill().await;
         fs::remove_file(self.site.home().join("eu-0.policies.json")).expect("there is a cache");
-        let (code, log) = self.site.refused(&self.place, &self.config).await;
+        let (code, log) = self.site.refused(&self.spec, &self.config).await;
         assert!(code == Some(2) && log.contains("cannot read"), "{code:?} {log}");
     }
 }

@@ -190,16 +190,16 @@ async fn limits_under_rights_are_refused_where_regions_have_changed() {
     let cluster = RedisCluster::start(1, 0).await;
     let strict = POLICIES.replacen("scope = \"region\"", "consistency = \"strict\"", 1);
     let site = Site::new(&strict);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = store_with_long_timeout(&cluster.url());
     let regions = "regions = { eu = 1 }\nregions_before = { eu = 1, us = 1 }\nconfig_epoch = 1\n";
-    let config = site.config_with(&place, &[], &store) + regions;
-    let (code, log) = site.refused(&place, &config).await;
+    let config = site.config_with(&spec, &[], &store) + regions;
+    let (code, log) = site.refused(&spec, &config).await;
     let refusal = "policy \"all\", limit \"quota\", field \"consistency\": strict is not supported if `store.url`";
     assert!(code == Some(2) && log.contains(refusal), "{code:?} {log}");
 
     site.write("policies.toml", POLICIES);
-    let served = site.serve_ready(&place, &config).await;
+    let served = site.serve_ready(&spec, &config).await;
     assert_eq!(served.node.spend(&[("api_key", "k")], 7).await, 7);
     site.write("policies.toml", &strict);
     eventually(SOON, "the reload is refused", async || {
@@ -215,9 +215,9 @@ async fn limits_under_rights_are_refused_where_regions_have_changed() {
 async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
     let mut cluster = RedisCluster::start(3, 0).await;
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = store_with_long_timeout(&cluster.url());
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     eventually(SOON, "the store is whole", async || {
         let (_, body) = served.node.readyz().await?;
         ensure(body["store"] == "ok", || body.to_string())
@@ -290,9 +290,9 @@ async fn checks_of_several_callers_are_decided_at_all_their_servers() {
     let cluster = RedisCluster::start(3, 0).await;
     let second = "\n[[policy]]\nname = \"users\"\nmatch = { route = \"/both\" }\nkey = [\"user\"]\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"quota\"\nquantity = 3\nwindow = \"400d\"\n";
     let site = Site::new(&format!("{POLICIES}{second}"));
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = store_with_long_timeout(&cluster.url());
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     for number in 0..20 {
         let (key, user) = (format!("key-{number}"), format!("user-{number}"));
@@ -343,9 +343,9 @@ async fn an_idempotency_key_of_several_callers_is_charged_once_to_each_while_nod
 async fn a_server_that_is_no_cluster_keeps_the_node_unready() {
     let redis = RedisServer::start().await.expect("redis-server");
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = format!("kind = \"redis\"\nurl = \"redis-cluster://127.0.0.1:{}\"", redis.port());
-    let served = site.serve(&place, &site.config_alone(&place, &store));
+    let served = site.serve(&spec, &site.config_alone(&spec, &store));
     eventually(SOON, "the node reports why", async || {
         let (status, body) = served.node.readyz().await?;
         let reasons = body["reasons"].to_string();

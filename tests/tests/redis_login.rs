@@ -21,9 +21,9 @@ window = "400d"
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 
 async fn serve(site: &Site, store: &str) -> TestNode {
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = format!("kind = 'redis'\n{LONG_TIMEOUT}\n{store}");
-    site.serve_ready(&place, &site.config_alone(&place, &store)).await
+    site.serve_ready(&spec, &site.config_alone(&spec, &store)).await
 }
 
 async fn command(redis: &RedisServer, line: &str) -> u64 {

@@ -74,10 +74,10 @@ async fn server_with(folder: &Path, more: &[&str]) -> (RedisServer, RedisPort) {
 }
 
 fn serve(site: &Site, name: &str, store: &str) -> TestNode {
-    let place = site.place("eu", name);
+    let spec = site.spec("eu", name);
     site.serve(
-        &place,
-        &site.config_alone(&place, &format!("kind = \"redis\"\n{LONG_TIMEOUT}\n{store}")),
+        &spec,
+        &site.config_alone(&spec, &format!("kind = \"redis\"\n{LONG_TIMEOUT}\n{store}")),
     )
 }
 
@@ -227,16 +227,16 @@ async fn a_url_with_the_wrong_scheme_for_tls_is_reported() {
 #[tokio::test]
 async fn a_missing_or_invalid_certificate_stops_the_start() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let nowhere = "url = \"rediss://127.0.0.1:1/0\"\nca = \"nowhere.pem\"\n";
-    let config = site.config_alone(&place, &format!("kind = \"redis\"\n{nowhere}"));
-    let (code, log) = site.refused(&place, &config).await;
+    let config = site.config_alone(&spec, &format!("kind = \"redis\"\n{nowhere}"));
+    let (code, log) = site.refused(&spec, &config).await;
     assert_eq!(code, Some(2));
     assert!(log.contains("store.ca") && log.contains("nowhere.pem"), "{log}");
     fs::write(site.home().join("text.pem"), "no certificate").expect("written");
     let text = nowhere.replace("nowhere.pem", "text.pem");
-    let config = site.config_alone(&place, &format!("kind = \"redis\"\n{text}"));
-    let (code, log) = site.refused(&place, &config).await;
+    let config = site.config_alone(&spec, &format!("kind = \"redis\"\n{text}"));
+    let (code, log) = site.refused(&spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("store"), "{log}");
 }

@@ -31,10 +31,10 @@ const SECOND: &str =
 const THIRD: &str =
     "config_epoch = 2\nregions_before = { eu = 0, us = 1 }\nregions = { eu = 1, us = 0 }";
 
-fn serve(site: &Site, places: &[TestNodeSpec; 2], at: usize, regions: &str) -> TestNode {
-    let config = site.config(&places[at], &[&places[1 - at]]);
+fn serve(site: &Site, specs: &[TestNodeSpec; 2], at: usize, regions: &str) -> TestNode {
+    let config = site.config(&specs[at], &[&specs[1 - at]]);
     let config = config.replace("[cluster]\n", &format!("[cluster]\n{regions}\n"));
-    site.serve(&places[at], &config)
+    site.serve(&specs[at], &config)
 }
 
 /// Waits until a node spends all of a window by itself.
@@ -63,8 +63,8 @@ async fn wait_for_metric(node: &NodeClient, metric: &str, value: f64) {
 #[tokio::test]
 async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_disagree() {
     let site = Site::new(POLICIES);
-    let places = ["eu", "us"].map(|region| site.place(region, &format!("{region}-0")));
-    let mut nodes = [0, 1].map(|at| serve(&site, &places, at, FIRST));
+    let specs = ["eu", "us"].map(|region| site.spec(region, &format!("{region}-0")));
+    let mut nodes = [0, 1].map(|at| serve(&site, &specs, at, FIRST));
     for served in &nodes {
         served.node.ready(SOON).await;
     }
@@ -74,7 +74,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     // Only one of the two has the new weights: it waits for the other.
     let [eu, us] = nodes;
     eu.stop().await;
-    nodes = [serve(&site, &places, 0, SECOND), us];
+    nodes = [serve(&site, &specs, 0, SECOND), us];
     nodes[0].node.ready(SOON).await;
     wait_connected(nodes.iter().map(|served| &served.node)).await;
     nodes[0].node.check(&KEY, 1).await;
@@ -83,7 +83,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
 
     let [eu, us] = nodes;
     us.stop().await;
-    nodes = [eu, serve(&site, &places, 1, SECOND)];
+    nodes = [eu, serve(&site, &specs, 1, SECOND)];
     nodes[1].node.ready(SOON).await;
     for served in &nodes {
         wait_for_metric(&served.node, "tidegate_config_adopted", 1.0).await;
@@ -106,7 +106,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
     let effective = SystemTime::now() + Duration::from_secs(4);
     let effective = effective.duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
     let third = format!("{THIRD}\nconfig_effective = {effective}");
-    nodes = [0, 1].map(|at| serve(&site, &places, at, &third));
+    nodes = [0, 1].map(|at| serve(&site, &specs, at, &third));
     for served in &nodes {
         served.node.ready(SOON).await;
     }
@@ -124,7 +124,7 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
 
     // A peer with other weights under the same number stops both.
     let wrong = third.replace("regions = { eu = 1, us = 0 }", "regions = { eu = 2, us = 0 }");
-    let eu = serve(&site, &places, 0, &wrong);
+    let eu = serve(&site, &specs, 0, &wrong);
     eu.node.ready(SOON).await;
     for node in [&eu.node, &us.node] {
         wait_for_metric(node, "tidegate_rights_suspended", 1.0).await;
@@ -136,18 +136,18 @@ async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_
 }
 
 #[tokio::test]
-async fn a_removed_region_that_still_runs_says_why_it_refuses() {
+async fn a_removed_region_that_still_runs_gives_the_reason_it_refuses() {
     let site = Site::new(POLICIES);
-    let places = ["eu", "us"].map(|region| site.place(region, &format!("{region}-0")));
+    let specs = ["eu", "us"].map(|region| site.spec(region, &format!("{region}-0")));
     let removed = "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\nregions = { eu = 1 }";
-    let [eu, us] = [0, 1].map(|at| serve(&site, &places, at, removed));
-    let says_so = async |served: &TestNode| {
+    let [eu, us] = [0, 1].map(|at| serve(&site, &specs, at, removed));
+    let is_reported = async |served: &TestNode| {
         let (_, body) = served.node.readyz().await?;
         ensure(body["reasons"].to_string().contains("was removed"), || body.to_string())
     };
-    eventually(SOON, "the removed region says so", async || says_so(&us).await).await;
+    eventually(SOON, "the removed region says so", async || is_reported(&us).await).await;
     eu.node.ready(SOON).await;
-    assert!(says_so(&eu).await.is_err());
+    assert!(is_reported(&eu).await.is_err());
 }
 
 /// Whether any node dials this port within 3 s. Nodes dial a missing peer several times a second.
@@ -159,9 +159,9 @@ async fn is_dialled(port: u16) -> bool {
 #[tokio::test]
 async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_not() {
     let site = Site::new(POLICIES);
-    let [eu, us, ap] = ["eu", "us", "ap"].map(|region| site.place(region, &format!("{region}-0")));
-    let config = |place: &TestNodeSpec, seeds: &[&TestNodeSpec], regions: &str| {
-        site.config(place, seeds).replace("[cluster]\n", &format!("[cluster]\n{regions}\n"))
+    let [eu, us, ap] = ["eu", "us", "ap"].map(|region| site.spec(region, &format!("{region}-0")));
+    let config = |spec: &TestNodeSpec, seeds: &[&TestNodeSpec], regions: &str| {
+        site.config(spec, seeds).replace("[cluster]\n", &format!("[cluster]\n{regions}\n"))
     };
     let before = "regions = { eu = 1, us = 1, ap = 1 }";
     let after = "config_epoch = 1\nregions_before = { eu = 1, us = 1, ap = 1 }\n\

@@ -218,15 +218,15 @@ async fn nodes_with_other_policies_are_named_by_all_until_they_have_the_same() {
     let site = Site::new(&policies(5, "global"));
     site.write("other.toml", &policies(6, "global"));
     // One that differs has a sibling and a node of another region.
-    let places = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.place(r, n));
+    let specs = [("eu", "eu-0"), ("eu", "eu-1"), ("us", "us-0")].map(|(r, n)| site.spec(r, n));
     let mut nodes = Vec::new();
-    for place in &places {
-        let config = site.config(place, &places.each_ref());
-        let config = match &*place.node {
+    for spec in &specs {
+        let config = site.config(spec, &specs.each_ref());
+        let config = match &*spec.node {
             "eu-1" => config.replace("policies.toml", "other.toml"),
             _ => config,
         };
-        nodes.push(site.serve_ready(place, &config).await);
+        nodes.push(site.serve_ready(spec, &config).await);
     }
     let mut hashes = Vec::new();
     for served in &nodes {

@@ -154,9 +154,9 @@ async fn refunds_late_in_a_window_can_be_spent_again() {
     let redis = SkewedRedis::start().await.expect("a Redis starts");
     // The node begins in the second half of a minute.
     redis.set_ahead(40 - redis.true_time().await % 60).await;
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = store_with_long_timeout(&redis.url());
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     for algorithm in algorithms {
         let route = format!("/{algorithm}");
@@ -207,16 +207,16 @@ struct Places {
 }
 
 /// Takes a place if one is free, keeps it for a moment, and releases it. The idempotency key makes retries safe.
-async fn hold_a_place(nodes: &[NodeClient], first: usize, key: &str, places: &Places) {
+async fn hold_a_place(nodes: &[NodeClient], first: usize, key: &str, specs: &Places) {
     let request = reserving("/places", 1, 60_000);
     let answer = post_until_decided(nodes, first, "/v1/reserve", key, &request).await;
     if answer.status == 429 {
         return;
     }
-    assert!(places.held.fetch_add(1, SeqCst) < 10, "more than ten places are held");
-    places.taken.fetch_add(1, SeqCst);
+    assert!(specs.held.fetch_add(1, SeqCst) < 10, "more than ten places are held");
+    specs.taken.fetch_add(1, SeqCst);
     sleep(Duration::from_millis(30)).await;
-    places.held.fetch_sub(1, SeqCst);
+    specs.held.fetch_sub(1, SeqCst);
     let release = json!({ "reservation": answer.json()["reservation"], "actual": 0 });
     let released = post_until_decided(nodes, first + 1, "/v1/settle", key, &release).await;
     assert_eq!(released.status, 200, "{}", released.text());
@@ -226,19 +226,19 @@ async fn hold_a_place(nodes: &[NodeClient], first: usize, key: &str, places: &Pl
 async fn a_concurrency_limit_is_kept_while_nodes_are_killed() {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(4).start().await;
     let nodes: Arc<[NodeClient]> = cluster.nodes().cloned().collect();
-    let (places, mut driver) = (Arc::<Places>::default(), Driver::default());
+    let (specs, mut driver) = (Arc::<Places>::default(), Driver::default());
     for client in 0..32 {
-        let (nodes, places) = (Arc::clone(&nodes), Arc::clone(&places));
+        let (nodes, specs) = (Arc::clone(&nodes), Arc::clone(&specs));
         driver.add(Arrivals::Every(Duration::from_millis(15)), move |tick| {
-            let (nodes, places) = (Arc::clone(&nodes), Arc::clone(&places));
+            let (nodes, specs) = (Arc::clone(&nodes), Arc::clone(&specs));
             let key = format!("{client}-{}", tick.number);
-            async move { hold_a_place(&nodes, client + tick.number, &key, &places).await }
+            async move { hold_a_place(&nodes, client + tick.number, &key, &specs).await }
         });
     }
     let more_are_taken = async || {
-        let wanted = places.taken.load(SeqCst) + 100;
+        let wanted = specs.taken.load(SeqCst) + 100;
         eventually(SOON, "more places are taken", async || {
-            ensure(places.taken.load(SeqCst) >= wanted, || format!("{places:?}"))
+            ensure(specs.taken.load(SeqCst) >= wanted, || format!("{specs:?}"))
         })
         .await;
     };

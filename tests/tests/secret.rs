@@ -43,7 +43,7 @@ async fn reports(served: &TestNode, metric: &str, value: f64, reasons: usize, wo
 async fn regions_with_different_secrets_stay_apart_until_they_have_the_same() {
     let site = Site::new(POLICIES);
     site.write("other-secret", "ffeeddccbbaa99887766554433221100");
-    let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     let right = site.config(&us, &[&eu]);
     let wrong = right.replace("\"secret\"", "\"other-secret\"");
     let eu = site.serve(&eu, &site.config(&eu, &[]));
@@ -71,7 +71,7 @@ async fn regions_that_share_a_store_are_reported_until_each_has_its_own_namespac
     let store = format!("kind = \"redis\"\nurl = \"{}\"", redis.url());
     let own = format!("{store}\nnamespace = \"us\"");
     let site = Site::new(POLICIES);
-    let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     let (shared, apart) =
         (site.config_with(&us, &[&eu], &store), site.config_with(&us, &[&eu], &own));
     let eu = site.serve(&eu, &site.config_with(&eu, &[], &store));

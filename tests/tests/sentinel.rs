@@ -53,8 +53,8 @@ async fn nodes_follow_a_primary_and_count_on_where_they_were() {
     // The first sentinel does not run.
     let url = format!("redis-sentinel://127.0.0.1:{unused},127.0.0.1:{}/main/0", sentinel.port());
     let store = store_with_long_timeout(&url);
-    let place = site.place("eu", "eu-0");
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let spec = site.spec("eu", "eu-0");
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     assert_eq!(served.node.spend(&KEY, 7).await, 7);
 
     first.kill().expect("killed");
@@ -89,9 +89,9 @@ async fn nodes_leave_a_primary_that_has_become_a_replica() {
     let sentinel = Sentinel::of(first.port());
     let site = Site::new(POLICIES);
     let url = format!("redis-sentinel://127.0.0.1:{}/main", sentinel.port());
-    let place = site.place("eu", "eu-0");
-    let config = site.config_alone(&place, &store_with_long_timeout(&url));
-    let served = site.serve_ready(&place, &config).await;
+    let spec = site.spec("eu", "eu-0");
+    let config = site.config_alone(&spec, &store_with_long_timeout(&url));
+    let served = site.serve_ready(&spec, &config).await;
     assert_eq!(served.node.spend(&KEY, 7).await, 7);
     eventually(SOON, "a failover is begun", async || {
         sentinel.command::<String>(&["failover", "main"]).await.map(drop)

@@ -26,14 +26,14 @@ const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 
 struct Alone {
     site: Site,
-    place: TestNodeSpec,
+    spec: TestNodeSpec,
 }
 
 impl Alone {
     fn new() -> Self {
         let site = Site::new(POLICIES);
-        let place = site.place("eu", "eu-0");
-        Self { site, place }
+        let spec = site.spec("eu", "eu-0");
+        Self { site, spec }
     }
 
     fn file(&self) -> PathBuf {
@@ -42,12 +42,12 @@ impl Alone {
 
     fn config(&self, more: &str) -> String {
         let store = format!("kind = \"memory\"\n{more}");
-        self.site.config_alone(&self.place, &store)
+        self.site.config_alone(&self.spec, &store)
     }
 
     async fn start(&self) -> TestNode {
         let config = self.config("snapshot = \"counts\"\nsnapshot_every = \"1s\"");
-        self.site.serve_ready(&self.place, &config).await
+        self.site.serve_ready(&self.spec, &config).await
     }
 }
 
@@ -129,7 +129,7 @@ async fn a_damaged_snapshot_is_reported_renamed_and_ignored() {
 async fn a_snapshot_that_cannot_be_written_is_reported_and_checks_go_on() {
     let alone = Alone::new();
     let config = alone.config("snapshot = \"nowhere/counts\"");
-    let served = alone.site.serve_ready(&alone.place, &config).await;
+    let served = alone.site.serve_ready(&alone.spec, &config).await;
     eventually(WRITTEN, "the failure is counted", async || {
         let failed = snapshots(&served.node, "failed").await?;
         ensure(failed >= 1.0, || format!("{failed}"))
@@ -146,7 +146,7 @@ async fn a_snapshot_that_cannot_be_read_stops_the_start() {
     let alone = Alone::new();
     fs::create_dir(alone.file()).unwrap();
     let config = alone.config("snapshot = \"counts\"");
-    let (code, log) = alone.site.refused(&alone.place, &config).await;
+    let (code, log) = alone.site.refused(&alone.spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("store.snapshot"), "{log}");
 }
@@ -154,12 +154,12 @@ async fn a_snapshot_that_cannot_be_read_stops_the_start() {
 #[tokio::test]
 async fn a_node_in_a_cluster_keeps_regional_counts_over_its_own_restart() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let config = site.config_with(&place, &[], "kind = \"memory\"\nsnapshot = \"counts\"");
-    let served = site.serve_ready(&place, &config).await;
+    let spec = site.spec("eu", "eu-0");
+    let config = site.config_with(&spec, &[], "kind = \"memory\"\nsnapshot = \"counts\"");
+    let served = site.serve_ready(&spec, &config).await;
     assert_eq!(served.node.spend(&CALLER, 9).await, 9);
     served.stop().await;
-    let served = site.serve_ready(&place, &config).await;
+    let served = site.serve_ready(&spec, &config).await;
     assert_eq!(served.node.used(&CALLER).await, Ok(9));
     served.stop().await;
 }
@@ -203,7 +203,7 @@ async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
     served.stop().await;
     let before = fs::read(alone.file()).unwrap();
     let config = alone.config("snapshot = \"counts\"\nrecords_max = 64");
-    let (code, log) = alone.site.refused(&alone.place, &config).await;
+    let (code, log) = alone.site.refused(&alone.spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("300 live records") && log.contains("`store.records_max` = 64"), "{log}");
     assert!(fs::read(alone.file()).unwrap() == before, "it was touched");
@@ -217,7 +217,7 @@ async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
 async fn two_nodes_on_one_snapshot_are_one_too_many() {
     let alone = Alone::new();
     let mut served = alone.start().await;
-    let other = alone.site.place("eu", "eu-1");
+    let other = alone.site.spec("eu", "eu-1");
     let store = "kind = \"memory\"\nsnapshot = \"counts\"";
     let config = alone.site.config_alone(&other, store);
     let (code, log) = alone.site.refused(&other, &config).await;

@@ -30,14 +30,14 @@ const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 /// Starts three regions with one seed, `eu`, in this order, each when the one before is ready.
 async fn started_in_order(order: [usize; 3]) {
     let site = Site::new(POLICIES);
-    let places = ["eu", "us", "ap"].map(|region| site.place(region, &format!("{region}-0")));
-    let seed = &places[0];
+    let specs = ["eu", "us", "ap"].map(|region| site.spec(region, &format!("{region}-0")));
+    let seed = &specs[0];
     let mut served: Vec<TestNode> = Vec::new();
-    for place in order.map(|index| &places[index]) {
+    for spec in order.map(|index| &specs[index]) {
         // Names work as addresses do.
-        let advertise = format!("advertise = \"localhost:{}\"\nseeds", place.cluster);
-        let config = site.config(place, &[seed]).replace("seeds", &advertise);
-        served.push(site.serve_ready(place, &config).await);
+        let advertise = format!("advertise = \"localhost:{}\"\nseeds", spec.cluster);
+        let config = site.config(spec, &[seed]).replace("seeds", &advertise);
+        served.push(site.serve_ready(spec, &config).await);
     }
     let nodes: Vec<_> = served.iter().map(|served| &served.node).collect();
     cluster::wait_connected(nodes.clone()).await;
@@ -79,7 +79,7 @@ async fn a_node_accepts_no_connection_before_it_can_decide() {
     let redis = RedisServer::start().await.unwrap();
     let store = store_with_long_timeout(&redis.url());
     let site = Site::new(&without_store("closed"));
-    let (eu, us) = (site.place("eu", "eu-0"), site.place("us", "us-0"));
+    let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
     // Without a cluster, and with a seed that does not run.
     for config in [site.config_alone(&eu, &store), site.config_with(&eu, &[&us], &store)] {
         let served = site.serve(&eu, &config);
@@ -93,7 +93,7 @@ async fn a_node_accepts_no_connection_before_it_can_decide() {
 async fn a_node_that_starts_waits_for_all_servers_of_a_redis_cluster() {
     let redis = RedisCluster::start(3, 0).await;
     let site = Site::new(&without_store("closed"));
-    let eu = site.place("eu", "eu-0");
+    let eu = site.spec("eu", "eu-0");
     let served =
         site.serve(&eu, &site.config_with(&eu, &[], &store_with_long_timeout(&redis.url())));
     served.node.accepts(SOON).await;
@@ -108,11 +108,11 @@ async fn a_node_that_starts_waits_for_all_servers_of_a_redis_cluster() {
 #[tokio::test]
 async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
     let site = Site::new(&without_store("open"));
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = format!("kind = \"redis\"\nurl = \"redis://127.0.0.1:{}/0\"", site.port());
     // With a cluster the secret is configured, without one it is in the Redis.
-    for config in [site.config_alone(&place, &store), site.config_with(&place, &[], &store)] {
-        let served = site.serve(&place, &config);
+    for config in [site.config_alone(&spec, &store), site.config_with(&spec, &[], &store)] {
+        let served = site.serve(&spec, &config);
         let check = first_answer(&served).await;
         assert!(check.allowed && check.degraded, "{check:?}");
         let (status, body) = served.node.readyz().await.unwrap();
@@ -125,10 +125,10 @@ async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
 async fn load_balancers_use_a_node_only_after_its_store_has_worked_once() {
     let mut redis = RedisServer::start().await.unwrap();
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let url = format!("redis://limiter:word@127.0.0.1:{}", redis.port());
-    let config = site.config_with(&place, &[], &store_with_long_timeout(&url));
-    let served = site.serve(&place, &config.replace("[listen]", "[listen]\nhealth = true"));
+    let config = site.config_with(&spec, &[], &store_with_long_timeout(&url));
+    let served = site.serve(&spec, &config.replace("[listen]", "[listen]\nhealth = true"));
     let node = &served.node;
     let for_balancers = async || node.request(Method::GET, "/readyz", &[], "").await.status;
     let until_unready_by = async |why: &str| {
@@ -156,8 +156,8 @@ async fn load_balancers_use_a_node_only_after_its_store_has_worked_once() {
 #[tokio::test]
 async fn a_node_that_stops_answers_what_is_under_way() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let mut served = site.serve_ready(&place, &site.config_alone(&place, "")).await;
+    let spec = site.spec("eu", "eu-0");
+    let mut served = site.serve_ready(&spec, &site.config_alone(&spec, "")).await;
 
     let body = r#"{"attributes":{"api_key":"k"}}"#;
     let mut stream = TcpStream::connect(&served.node.http).await.unwrap();
@@ -190,8 +190,8 @@ async fn a_node_that_stops_answers_what_is_under_way() {
 }
 
 /// Checks the effect of an address in use: exit 2, and a message that names the setting and the address.
-async fn refused_for(site: &Site, place: &TestNodeSpec, field: &str, port: u16) {
-    let (code, log) = site.refused(place, &site.config(place, &[])).await;
+async fn refused_for(site: &Site, spec: &TestNodeSpec, field: &str, port: u16) {
+    let (code, log) = site.refused(spec, &site.config(spec, &[])).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains(&format!("127.0.0.1:{port} (`{field}`)")), "{log}");
     assert!(log.contains("is another process using it?"), "{log}");
@@ -200,16 +200,16 @@ async fn refused_for(site: &Site, place: &TestNodeSpec, field: &str, port: u16) 
 #[tokio::test]
 async fn an_address_in_use_is_exit_2_and_named() {
     let site = Site::new(POLICIES);
-    let place = site.place("eu", "eu-0");
-    let http = TcpListener::bind(("127.0.0.1", place.http)).unwrap();
-    refused_for(&site, &place, "listen.http", place.http).await;
+    let spec = site.spec("eu", "eu-0");
+    let http = TcpListener::bind(("127.0.0.1", spec.http)).unwrap();
+    refused_for(&site, &spec, "listen.http", spec.http).await;
     drop(http);
-    let admin = TcpListener::bind(("127.0.0.1", place.admin)).unwrap();
-    refused_for(&site, &place, "listen.admin", place.admin).await;
+    let admin = TcpListener::bind(("127.0.0.1", spec.admin)).unwrap();
+    refused_for(&site, &spec, "listen.admin", spec.admin).await;
     drop(admin);
-    let cluster = UdpSocket::bind(("127.0.0.1", place.cluster)).unwrap();
-    refused_for(&site, &place, "cluster.listen", place.cluster).await;
+    let cluster = UdpSocket::bind(("127.0.0.1", spec.cluster)).unwrap();
+    refused_for(&site, &spec, "cluster.listen", spec.cluster).await;
     drop(cluster);
     // Nothing else was wrong.
-    site.serve_ready(&place, &site.config(&place, &[])).await.stop().await;
+    site.serve_ready(&spec, &site.config(&spec, &[])).await.stop().await;
 }

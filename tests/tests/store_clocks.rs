@@ -127,19 +127,19 @@ async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
     world.spend(1, 5, label).await;
     world.spend(2, 5, label).await;
     world.agree([5, 5, 5]).await;
-    let relabelled = async |region: usize| {
+    let window_retries = async |region: usize| {
         world.node(region).metric("tidegate_checks_relabelled_total").await.expect("it is there")
     };
     let mut used = [5, 5, 5];
     for (region, step) in [(0, STEP), (2, -STEP)] {
-        let mut before = relabelled(region).await;
+        let mut before = window_retries(region).await;
         for ahead in [APART[region] + step, APART[region]] {
             world.set(region, ahead).await;
             world.spend(region, 5, label).await;
             used[region] += 5;
             world.agree(used).await;
             world.is_off(region, ahead).await;
-            let now = relabelled(region).await;
+            let now = window_retries(region).await;
             assert!(now > before, "a check has noticed the new time");
             before = now;
         }
@@ -176,9 +176,9 @@ async fn a_caller_who_keeps_the_limit_passes_while_the_stores_clock_is_set() {
     };
     let site = Site::new(&ALGORITHMS.map(policy).concat());
     let redis = SkewedRedis::start().await.expect("a Redis starts");
-    let place = site.place("eu", "eu-0");
+    let spec = site.spec("eu", "eu-0");
     let store = store_with_long_timeout(&redis.url());
-    let served = site.serve_ready(&place, &site.config_alone(&place, &store)).await;
+    let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
 
     // Half of what the limits allow.
     let mut pace = interval(Duration::from_millis(200));

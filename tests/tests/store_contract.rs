@@ -230,7 +230,7 @@ impl StoreFixture {
     /// A merge of entries, in the window of the first.
     fn merge(&self, caller: u64, entries: &[Entry]) -> Operation {
         let merge = Merge { entries: entries.to_vec(), ..Merge::default() };
-        self.charge(caller, entries[0].label.0, 0, 0).merging(merge)
+        self.charge(caller, entries[0].window_id.0, 0, 0).merging(merge)
     }
 
     /// A merge of what another region has used in window 5.
@@ -267,7 +267,7 @@ impl StoreFixture {
         CommandOutcome::of(self.apply(operations).await)
     }
 
-    fn charge(&self, caller: u64, label: u64, cost: u64, ceiling: u64) -> Operation {
+    fn charge(&self, caller: u64, window_id: u64, cost: u64, ceiling: u64) -> Operation {
         let now = self.clock.store_time();
         let work = Work::Charge { cost, hold: None };
         Operation {
@@ -275,18 +275,18 @@ impl StoreFixture {
             not_after: now + Micros::from_secs(3_600),
             max_used: ceiling,
             expires: now + Micros::from_secs(7_200),
-            ..Operation::new(self.key(caller), WindowId(label), Basis::Count, work)
+            ..Operation::new(self.key(caller), WindowId(window_id), Basis::Count, work)
         }
     }
 
     fn key(&self, caller: u64) -> Key {
-        let place = u64::from(self.bucket) << 32;
+        let index = u64::from(self.bucket) << 32;
         let limit = LimitId(caller as u32 % 3);
-        Key { caller: Caller([caller | place, caller << 32]), limit }
+        Key { caller: Caller([caller | index, caller << 32]), limit }
     }
 
-    async fn used(&self, caller: u64, label: u64) -> u64 {
-        let peek = Operation { work: Work::Peek, ..self.charge(caller, label, 1, 0) };
+    async fn used(&self, caller: u64, window_id: u64) -> u64 {
+        let peek = Operation { work: Work::Peek, ..self.charge(caller, window_id, 1, 0) };
         match self.apply(vec![peek]).await {
             StoreReply::Done { operations, .. } => operations[0].total(),
             other => panic!("{other:?}"),
@@ -371,8 +371,8 @@ async fn contract(s: &StoreFixture) {
     assert!(admitted(&s.outcome(vec![s.charge(1, 6, 2, 10)]).await));
     assert_eq!((s.used(1, 5).await, s.used(1, 6).await), (10, 2));
     assert!(!admitted(&s.outcome(vec![s.charge(1, 5, 1, 10)]).await));
-    let relabelled = s.outcome(vec![s.charge(30, 4, 1, 10), s.charge(1, 4, 1, 10)]).await;
-    assert_eq!(relabelled, CommandOutcome::Relabel(vec![WindowId(0), WindowId(6)]));
+    let window_retries = s.outcome(vec![s.charge(30, 4, 1, 10), s.charge(1, 4, 1, 10)]).await;
+    assert_eq!(window_retries, CommandOutcome::Relabel(vec![WindowId(0), WindowId(6)]));
 
     // All or nothing, over several callers.
     assert!(!admitted(&s.outcome(vec![s.charge(2, 5, 1, 10), s.charge(3, 5, 9, 8)]).await));

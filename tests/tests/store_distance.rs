@@ -27,9 +27,9 @@ async fn far_away(redis: &RedisServer) -> Forwarder {
 
 /// Starts a node with the default deadline, and these lines of `[store]`.
 fn serve(site: &Site, name: &str, forwarder: &Forwarder, settings: &str) -> TestNode {
-    let place = site.place("eu", name);
-    let config = site.config_alone(&place, &redis_store(&forwarder.url(), settings));
-    site.serve(&place, &config.replace("deadline = \"10s\"\n", ""))
+    let spec = site.spec("eu", name);
+    let config = site.config_alone(&spec, &redis_store(&forwarder.url(), settings));
+    site.serve(&spec, &config.replace("deadline = \"10s\"\n", ""))
 }
 
 /// Waits for a line of the log with this text, and checks that the `store.timeout` after it fits the round trip.

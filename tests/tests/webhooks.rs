@@ -119,7 +119,7 @@ async fn receive(
 /// One node for webhooks, with the port of its listener.
 struct WebhookNode {
     running: TestNode,
-    place: TestNodeSpec,
+    spec: TestNodeSpec,
     config: String,
 }
 
@@ -159,14 +159,14 @@ impl World {
 
     /// Starts a node with these further settings in `[webhook]`. Its port for peers is that of the listener.
     async fn start_with_order(&self, name: &str, settings: &str, ordered: bool) -> WebhookNode {
-        let place = self.site.place("eu", name);
+        let spec = self.site.spec("eu", name);
         let mut config = self
             .site
-            .config_alone(&place, &self.store)
+            .config_alone(&spec, &self.store)
             .replace("deadline = \"10s\"", "deadline = \"3s\"");
         config += &format!(
             "[webhook]\nlisten = '127.0.0.1:{}'\nbackoff = '20ms'\nbackoff_max = '200ms'\n{settings}\n",
-            place.cluster
+            spec.cluster
         );
         for sender in SENDERS {
             let url = format!("http://127.0.0.1:{}/", self.receiver_port);
@@ -174,9 +174,9 @@ impl World {
                 "sender.{sender} = {{ signature = '{sender}', secrets_file = 'secrets', deliver_to = '{url}', ordered = {ordered} }}\n"
             );
         }
-        let running = self.site.serve_webhooks(&place, &config);
+        let running = self.site.serve_webhooks(&spec, &config);
         running.node.ready(SOON).await;
-        WebhookNode { running, place, config }
+        WebhookNode { running, spec, config }
     }
 
     /// Posts the delivery with this number, and returns the status; 0 if there is no answer.
@@ -255,7 +255,7 @@ async fn storm(ordered: bool) {
     .await;
     let start = async |name| world.start_with_order(name, "timeout = '3s'", ordered).await;
     let (mut one, other) = (start("one").await, start("other").await);
-    let (ports, began) = ([one.place.cluster, other.place.cluster], Instant::now());
+    let (ports, began) = ([one.spec.cluster, other.spec.cluster], Instant::now());
     let (posted, unanswered) = (AtomicUsize::new(0), AtomicUsize::new(0));
 
     // As a real sender, each repeats a delivery until it is taken.
@@ -287,7 +287,7 @@ async fn storm(ordered: bool) {
         has_posted(all / 4).await;
         one.running.process.kill().await;
         has_posted(all / 2).await;
-        one.running = world.site.serve_webhooks(&one.place, &one.config);
+        one.running = world.site.serve_webhooks(&one.spec, &one.config);
         redis.kill().expect("killed");
         redis.restart().await.expect("restarted");
     };
@@ -329,7 +329,7 @@ async fn a_restricted_server_queues_and_retries_deliveries() {
     let (world, _redis) = World::on(redis, "").await;
     let node = world.start("one", "").await;
     *world.receiver.refuses.lock() = Some(("-0", StatusCode::SERVICE_UNAVAILABLE));
-    let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
+    let post = async |number| world.post(node.spec.cluster, "github", number, SECRET).await;
     assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
     eventually(SOON, "the first delivery is tried again", async || {
         ensure(world.receiver.attempts.load(Relaxed) >= 2, String::new)
@@ -350,7 +350,7 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
     };
     let (world, redis) = World::new(&policies(2)).await;
     let node = world.start("one", "queue_max = 3").await;
-    let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
+    let post = async |number| world.post(node.spec.cluster, "github", number, SECRET).await;
     assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
     world.has_taken(&[0, 1]).await;
     eventually(SOON, "they have left the queue", async || {
@@ -377,12 +377,12 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
     // A new secret works beside the old one, without a restart.
     world.site.write("secrets", &format!("{SECRET}\nbmV3IG9uZQ==\n"));
     eventually(SOON, "the new secret works", async || {
-        let status = world.post(node.place.cluster, "standard", 0, "bmV3IG9uZQ==").await;
+        let status = world.post(node.spec.cluster, "standard", 0, "bmV3IG9uZQ==").await;
         ensure(status == 202, || status.to_string())
     })
     .await;
-    assert_eq!(world.post(node.place.cluster, "standard", 1, SECRET).await, 202);
-    assert_eq!(world.post(node.place.cluster, "nobody", 1, SECRET).await, 404);
+    assert_eq!(world.post(node.spec.cluster, "standard", 1, SECRET).await, 202);
+    assert_eq!(world.post(node.spec.cluster, "nobody", 1, SECRET).await, 404);
     node.running.stop().await;
 }
 
@@ -391,7 +391,7 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
     let (world, _redis) = World::new("policy = []").await;
     let node = world.start("one", "attempts_max = 3").await;
     let post = async |number| {
-        assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
+        assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, 202);
     };
     *world.receiver.refuses.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
     for number in 0..3 {
@@ -430,7 +430,7 @@ async fn deliveries_run_side_by_side_and_each_arrives_once() {
     let node = world.start_with_order("one", "timeout = '10m'", false).await;
     world.receiver.answers_from.store(10, Relaxed);
     for number in 0..40 {
-        assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
+        assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, 202);
     }
     eventually(SOON, "all are delivered", async || {
         let taken = world.receiver.taken.lock().len();
@@ -449,7 +449,7 @@ async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
         let posted = AtomicUsize::new(0);
         let post_next = async || {
             let number = posted.fetch_add(1, Relaxed);
-            assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, 202);
+            assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, 202);
         };
         for status in [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::GATEWAY_TIMEOUT] {
             *world.receiver.refuses.lock() = Some(("", status));
@@ -490,7 +490,7 @@ async fn only_the_same_id_with_the_same_body_is_a_repeat() {
         ("github-1", "b", 200),
         ("github-2", "a", 202),
     ] {
-        let answer = world.post_body(node.place.cluster, "github", id, body.into(), SECRET).await;
+        let answer = world.post_body(node.spec.cluster, "github", id, body.into(), SECRET).await;
         assert_eq!(answer, status, "{id} {body}");
     }
     world.has_taken(&[1, 1, 2]).await;
@@ -507,7 +507,7 @@ async fn a_queue_is_bounded_in_number_age_and_size() {
         .await;
     *world.receiver.refuses.lock() = Some(("", StatusCode::TOO_MANY_REQUESTS));
     for (number, status) in [(0, 202), (1, 202), (2, 202), (499, 413)] {
-        assert_eq!(world.post(node.place.cluster, "github", number, SECRET).await, status);
+        assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, status);
     }
     assert!(node.has_queue(0, 2).await["failures"].to_string().contains("age_max"));
     let dropped = r#"tidegate_webhook_removed_total{sender="github",result="dropped"}"#;
@@ -520,14 +520,14 @@ async fn a_queue_is_bounded_in_number_age_and_size() {
     })
     .await;
     assert!(!world.receiver.taken.lock().contains(&"github-0".into()));
-    assert_eq!(world.post(node.place.cluster, "github", 0, SECRET).await, 202);
+    assert_eq!(world.post(node.spec.cluster, "github", 0, SECRET).await, 202);
 }
 
 #[tokio::test]
 async fn a_queue_drains_after_redis_was_full_and_its_first_entry_was_deleted() {
     let (world, redis) = World::new("policy = []").await;
     let node = world.start("one", "").await;
-    let post = async |number| world.post(node.place.cluster, "github", number, SECRET).await;
+    let post = async |number| world.post(node.spec.cluster, "github", number, SECRET).await;
     *world.receiver.refuses.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
     assert_eq!([post(0).await, post(1).await, post(2).await], [202; 3]);
     redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();

@@ -30,12 +30,12 @@ fn main() -> io::Result<()> {
         ("a month in Zurich", of(CalendarUnit::Month, "Europe/Zurich")?),
         ("a month in Casablanca", of(CalendarUnit::Month, "Africa/Casablanca")?),
     ] {
-        let label = cost(|now| window.id_at(now).0);
+        let window_id = cost(|now| window.id_at(now).0);
         let ends = cost(|now| {
-            let label = window.id_at(now);
-            window.start(label).0 ^ window.end(label).0
+            let window_id = window.id_at(now);
+            window.start(window_id).0 ^ window.end(window_id).0
         });
-        let line = format!("{what}: {label:.1} ns for a label, {ends:.1} ns with its two ends");
+        let line = format!("{what}: {window_id:.1} ns for a label, {ends:.1} ns with its two ends");
         writeln!(io::stdout(), "{line}")?;
     }
     Ok(())

@@ -304,6 +304,11 @@ impl SessionNumber {
         Self(node << 32 | run.0[0] >> 32)
     }
 
+    /// Another number of the same node, so that its siblings see which session it replaces.
+    pub(crate) const fn with_new_suffix(self, random: u64) -> Self {
+        Self(self.0 >> 32 << 32 | random >> 32)
+    }
+
     /// Whether both are sessions of one node.
     pub const fn is_of_same_node(self, other: Self) -> bool {
         self.0 >> 32 == other.0 >> 32

@@ -1,6 +1,6 @@
-//! A hash index: finds the places of a slab's values by their hashes.
+//! A hash index: finds the slots of a slab's values by their hashes.
 //!
-//! An entry has the hash beside the place, so a look-up reads no other values and mostly waits for memory once. Growing
+//! An entry has the hash beside the slot, so a look-up reads no other values and mostly waits for memory once. Growing
 //! reads no values at all. Hashes that differ only in their three lowest bits are neighbours, mostly in the same cache
 //! line.
 
@@ -14,17 +14,17 @@ use crate::{
 
 /// Entries of a cache line.
 const LINE: usize = 8;
-/// The place that marks a free entry. No slab grows so large.
+/// The slot that marks a free entry. No slab grows so large.
 const NONE: u32 = u32::MAX;
-const FREE: IndexEntry = IndexEntry { hash: 0, place: NONE };
+const FREE: IndexEntry = IndexEntry { hash: 0, slot: NONE };
 
 #[derive(Debug, Clone, Copy)]
 struct IndexEntry {
     hash: u32,
-    place: u32,
+    slot: u32,
 }
 
-/// A hash table with linear probing, in which several places may have the same hash. An entry is in its hash's line or
+/// A hash table with linear probing, in which several slots may have the same hash. An entry is in its hash's line or
 /// behind it, with no free entry in between.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Index {
@@ -51,13 +51,13 @@ impl Index {
         memory::of_vec(&self.entries)
     }
 
-    /// The place with this hash that `is_it` accepts, if there is one.
+    /// The slot with this hash that `is_it` accepts, if there is one.
     pub(crate) fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> Option<u32> {
         let at = self.position(hash, is_it)?;
-        Some(self.entries[at].place)
+        Some(self.entries[at].slot)
     }
 
-    /// Prefetches one step of a look-up. `of_entry` prefetches the entry at a place.
+    /// Prefetches one step of a look-up. `of_entry` prefetches the entry at a slot.
     #[inline]
     pub(crate) fn prefetch(&self, hash: u32, step: PrefetchStep, of_entry: impl FnOnce(u32)) {
         match step {
@@ -67,23 +67,23 @@ impl Index {
         };
     }
 
-    /// Adds a place that is not there yet.
-    pub(crate) fn insert(&mut self, hash: u32, place: u32) {
+    /// Adds a slot that is not there yet.
+    pub(crate) fn insert(&mut self, hash: u32, slot: u32) {
         // Three quarters full at most: searches are short, and there is a free entry to end each.
         if (self.len + 1) * 4 > self.entries.len() * 3 {
             self.grow();
         }
-        self.put(IndexEntry { hash, place });
+        self.put(IndexEntry { hash, slot });
         self.len += 1;
     }
 
-    /// Removes a place, if it is there.
-    pub(crate) fn remove(&mut self, hash: u32, place: u32) {
-        let Some(mut hole) = self.position(hash, |found| found == place) else { return };
+    /// Removes a slot, if it is there.
+    pub(crate) fn remove(&mut self, hash: u32, slot: u32) {
+        let Some(mut hole) = self.position(hash, |found| found == slot) else { return };
         self.len -= 1;
         // An entry that a search would no longer reach moves into the hole, and leaves the next one.
         let mut at = self.after(hole);
-        while self.entries[at].place != NONE {
+        while self.entries[at].slot != NONE {
             let strayed = self.distance(self.home(self.entries[at].hash), at);
             if strayed >= self.distance(hole, at) {
                 self.entries[hole] = self.entries[at];
@@ -101,10 +101,10 @@ impl Index {
         let mut at = self.home(hash);
         loop {
             let entry = self.entries[at];
-            if entry.place == NONE {
+            if entry.slot == NONE {
                 return None;
             }
-            if entry.hash == hash && is_it(entry.place) {
+            if entry.hash == hash && is_it(entry.slot) {
                 return Some(at);
             }
             at = self.after(at);
@@ -113,7 +113,7 @@ impl Index {
 
     fn put(&mut self, entry: IndexEntry) {
         let mut at = self.home(entry.hash);
-        while self.entries[at].place != NONE {
+        while self.entries[at].slot != NONE {
             at = self.after(at);
         }
         self.entries[at] = entry;
@@ -124,7 +124,7 @@ impl Index {
         let lines = self.entries.len() / LINE;
         let more = vec![FREE; (lines + lines / 4 + 1) * LINE];
         let before = mem::replace(&mut self.entries, more);
-        before.into_iter().filter(|entry| entry.place != NONE).for_each(|entry| self.put(entry));
+        before.into_iter().filter(|entry| entry.slot != NONE).for_each(|entry| self.put(entry));
     }
 
     /// The first position for this hash: the start of a line. All but the lowest bits choose the line, in the order of
@@ -161,17 +161,17 @@ mod tests {
             steps in prop::collection::vec((any::<bool>(), 0_u32..32, 0_u32..64), 1..400),
         ) {
             let (mut index, mut set) = (Index::new(), BTreeSet::new());
-            for (insert, hash, place) in steps {
+            for (insert, hash, slot) in steps {
                 let hash = u32::MAX - hash.wrapping_mul(spread);
                 if !insert {
-                    index.remove(hash, place);
-                    set.remove(&(hash, place));
-                } else if set.insert((hash, place)) {
-                    index.insert(hash, place);
+                    index.remove(hash, slot);
+                    set.remove(&(hash, slot));
+                } else if set.insert((hash, slot)) {
+                    index.insert(hash, slot);
                 }
                 prop_assert_eq!(index.len, set.len());
-                for (hash, place) in &set {
-                    prop_assert_eq!(index.find(*hash, |found| found == *place), Some(*place));
+                for (hash, slot) in &set {
+                    prop_assert_eq!(index.find(*hash, |found| found == *slot), Some(*slot));
                 }
                 prop_assert_eq!(index.find(hash, |found| found == 64), None);
             }
@@ -181,8 +181,8 @@ mod tests {
     #[test]
     fn it_is_full_to_three_fifths_at_least_and_three_quarters_at_most() {
         let mut index = Index::new();
-        for place in 0..50_000_u32 {
-            index.insert(place.wrapping_mul(0x9e37_79b9), place);
+        for slot in 0..50_000_u32 {
+            index.insert(slot.wrapping_mul(0x9e37_79b9), slot);
             let (full, all) = (index.len, index.entries.len());
             assert!(
                 full * 4 <= all * 3 && (full < 1_000 || full * 100 >= all * 59),

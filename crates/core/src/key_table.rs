@@ -2,8 +2,8 @@
 
 use crate::{ids::Key, index::Index, partition::key_hash, slab::Slab};
 
-/// Places that one eviction looks at.
-const EVICTION_PLACES: u32 = 64;
+/// Slots that one eviction looks at.
+const EVICTION_SLOTS: u32 = 64;
 
 /// Entries by key. A sweep goes round and removes those that are over.
 #[derive(Debug)]
@@ -27,14 +27,14 @@ impl<T> KeyTable<T> {
         self.slab.len()
     }
 
-    /// The number of places, free ones included: scans go from 0 to here.
-    pub(crate) fn places(&self) -> u32 {
-        self.slab.places()
+    /// The number of slots, free ones included: scans go from 0 to here.
+    pub(crate) fn slots(&self) -> u32 {
+        self.slab.slots()
     }
 
-    /// The entry at a place.
-    pub(crate) fn at(&self, place: u32) -> Option<&(Key, T)> {
-        self.slab.get(place)
+    /// The entry at a slot.
+    pub(crate) fn at(&self, slot: u32) -> Option<&(Key, T)> {
+        self.slab.get(slot)
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -47,7 +47,7 @@ impl<T> KeyTable<T> {
 
     /// Bytes held, with the heap bytes that each entry owns.
     pub(crate) fn memory_bytes(&self, of_entry: impl Fn(&T) -> usize) -> usize {
-        let entries = (0..self.slab.places()).filter_map(|at| self.slab.get(at));
+        let entries = (0..self.slab.slots()).filter_map(|at| self.slab.get(at));
         let owned: usize = entries.map(|(_, entry)| of_entry(entry)).sum();
         self.slab.memory_bytes() + self.index.memory_bytes() + owned
     }
@@ -83,9 +83,9 @@ impl<T> KeyTable<T> {
 
     /// Removes the next entry whose `worth` is 0, or else the least worth of the few that it was shown.
     pub(crate) fn evict(&mut self, mut worth: impl FnMut(&mut T) -> u8) {
-        let (places, mut least) = (self.slab.places(), None);
-        for _ in 0..EVICTION_PLACES.min(places) {
-            let at = self.victim % places;
+        let (slots, mut least) = (self.slab.slots(), None);
+        for _ in 0..EVICTION_SLOTS.min(slots) {
+            let at = self.victim % slots;
             self.victim = at + 1;
             let Some((_, entry)) = self.slab.get_mut(at) else { continue };
             let worth = worth(entry);
@@ -105,14 +105,14 @@ impl<T> KeyTable<T> {
 
     /// Removes the entries that are over from the next [part](Slab::sweep_length) of the table.
     pub(crate) fn sweep(&mut self, is_over: impl FnMut(&mut T) -> bool) {
-        self.sweep_places(self.slab.sweep_length(), is_over);
+        self.sweep_slots(self.slab.sweep_length(), is_over);
     }
 
-    /// Removes the entries that are over from the next `count` places.
-    pub(crate) fn sweep_places(&mut self, count: u32, mut is_over: impl FnMut(&mut T) -> bool) {
-        let places = self.slab.places();
-        for _ in 0..count.min(places) {
-            let at = self.hand % places;
+    /// Removes the entries that are over from the next `count` slots.
+    pub(crate) fn sweep_slots(&mut self, count: u32, mut is_over: impl FnMut(&mut T) -> bool) {
+        let slots = self.slab.slots();
+        for _ in 0..count.min(slots) {
+            let at = self.hand % slots;
             self.hand = at + 1;
             if self.slab.get_mut(at).is_some_and(|(_, entry)| is_over(entry))
                 && let Some((key, _)) = self.slab.remove(at)

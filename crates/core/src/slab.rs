@@ -1,4 +1,4 @@
-//! A slab: values at stable 32-bit places, in chunks, so that growing moves nothing and wastes little.
+//! A slab: values at stable 32-bit slots, in chunks, so that growing moves nothing and wastes little.
 
 use alloc::{boxed::Box, vec::Vec};
 use core::mem;
@@ -11,11 +11,11 @@ const CHUNK: usize = 64;
 #[derive(Debug, Clone)]
 enum SlabEntry<T> {
     Full(T),
-    /// Free; holds the next free place, if any.
+    /// Free; holds the next free slot, if any.
     Free(Option<u32>),
 }
 
-/// Values at stable places.
+/// Values at stable slots.
 #[derive(Debug, Clone)]
 pub(crate) struct Slab<T> {
     chunks: Vec<Box<[SlabEntry<T>]>>,
@@ -33,12 +33,12 @@ impl<T> Slab<T> {
         self.len
     }
 
-    /// The number of places, free ones included: scans go from 0 to here.
-    pub(crate) fn places(&self) -> u32 {
+    /// The number of slots, free ones included: scans go from 0 to here.
+    pub(crate) fn slots(&self) -> u32 {
         (self.chunks.len() * CHUNK) as u32
     }
 
-    fn place(&self, at: u32) -> Option<&SlabEntry<T>> {
+    fn slot(&self, at: u32) -> Option<&SlabEntry<T>> {
         self.chunks.get(at as usize / CHUNK)?.get(at as usize % CHUNK)
     }
 
@@ -46,13 +46,13 @@ impl<T> Slab<T> {
         self.chunks.get_mut(at as usize / CHUNK)?.get_mut(at as usize % CHUNK)
     }
 
-    /// How many places one sweep looks at: a hundredth, so that a round takes 10 s at ten sweeps a second.
+    /// How many slots one sweep looks at: a hundredth, so that a round takes 10 s at ten sweeps a second.
     pub(crate) fn sweep_length(&self) -> u32 {
-        (self.places() / 100).clamp(8, 4_096).min(self.places())
+        (self.slots() / 100).clamp(8, 4_096).min(self.slots())
     }
 
     pub(crate) fn get(&self, at: u32) -> Option<&T> {
-        match self.place(at)? {
+        match self.slot(at)? {
             SlabEntry::Full(value) => Some(value),
             SlabEntry::Free(_) => None,
         }
@@ -65,21 +65,21 @@ impl<T> Slab<T> {
         }
     }
 
-    /// Prefetches the value at a place.
+    /// Prefetches the value at a slot.
     pub(crate) fn prefetch(&self, at: u32) {
-        if let Some(entry) = self.place(at) {
+        if let Some(entry) = self.slot(at) {
             prefetch(entry);
         }
     }
 
-    /// Puts `value` in a free place and returns the place.
+    /// Puts `value` in a free slot and returns the slot.
     pub(crate) fn insert(&mut self, value: T) -> u32 {
         if self.free.is_none() {
             self.grow();
         }
         let at = self.free.expect("grow leaves a free place");
-        let place = self.place_mut(at).expect("the free list names places that exist");
-        let SlabEntry::Free(next) = mem::replace(place, SlabEntry::Full(value)) else {
+        let slot = self.place_mut(at).expect("the free list names places that exist");
+        let SlabEntry::Free(next) = mem::replace(slot, SlabEntry::Full(value)) else {
             unreachable!("the free list names free places only")
         };
         self.free = next;
@@ -89,22 +89,22 @@ impl<T> Slab<T> {
 
     pub(crate) fn remove(&mut self, at: u32) -> Option<T> {
         let free = self.free;
-        let place = self.place_mut(at)?;
-        match mem::replace(place, SlabEntry::Free(free)) {
+        let slot = self.place_mut(at)?;
+        match mem::replace(slot, SlabEntry::Free(free)) {
             SlabEntry::Full(value) => {
                 self.free = Some(at);
                 self.len -= 1;
                 Some(value)
             }
             already @ SlabEntry::Free(_) => {
-                *place = already;
+                *slot = already;
                 None
             }
         }
     }
 
     fn grow(&mut self) {
-        let first = self.places();
+        let first = self.slots();
         let chunk = (1..=CHUNK as u32)
             .map(|i| SlabEntry::Free((i < CHUNK as u32).then_some(first + i)))
             .collect();
@@ -138,7 +138,7 @@ mod tests {
                 }
                 prop_assert_eq!(slab.len(), map.len());
             }
-            for at in 0..slab.places() {
+            for at in 0..slab.slots() {
                 prop_assert_eq!(slab.get(at), map.get(&at));
             }
         }

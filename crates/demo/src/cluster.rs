@@ -24,8 +24,8 @@ use super::{Arguments, Store, http::Http, say};
 pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 /// Tried one after the other until all ports are free.
 const BASE_PORTS: [u16; 5] = [18000, 19000, 20000, 21000, 22000];
-const START_PATIENCE: Duration = Duration::from_secs(30);
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What `dev` says of a node that is ready.
 #[derive(Debug, Clone, Deserialize)]
@@ -132,9 +132,9 @@ impl Cluster {
 
     /// Waits for the next line that says that a node is ready.
     async fn next_ready(&mut self) -> Result<Node, String> {
-        let line = timeout(START_PATIENCE, self.lines.next_line())
+        let line = timeout(START_TIMEOUT, self.lines.next_line())
             .await
-            .map_err(|_| format!("no node became ready within {START_PATIENCE:?}"))?
+            .map_err(|_| format!("no node became ready within {START_TIMEOUT:?}"))?
             .map_err(|error| error.to_string())?
             .ok_or("`tidegate dev` ended")?;
         let node: Node =
@@ -155,10 +155,10 @@ impl Cluster {
                 }
             }
         };
-        let patience = START_PATIENCE;
-        timeout(patience, all)
+        let wait_max = START_TIMEOUT;
+        timeout(wait_max, all)
             .await
-            .map_err(|_| format!("the regions were not ready within {patience:?}"))
+            .map_err(|_| format!("the regions were not ready within {wait_max:?}"))
     }
 
     /// Whether a region admits a request under a `strict` limit: not before all regions have answered it.
@@ -228,16 +228,16 @@ impl Cluster {
         Ok(format!("killed {} with its memory store, and restarted it", node.node))
     }
 
-    /// Stops the cluster. With `tell`, shows what it logged.
-    pub(crate) async fn stop(mut self, tell: bool) -> Result<(), String> {
+    /// Stops the cluster. With `is_verbose`, shows what it logged.
+    pub(crate) async fn stop(mut self, is_verbose: bool) -> Result<(), String> {
         if let Some(pid) = self.dev.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             kill_process(pid, Signal::TERM).map_err(|error| error.to_string())?;
         }
-        let ended: ExitStatus = timeout(STOP_PATIENCE, self.dev.wait())
+        let ended: ExitStatus = timeout(STOP_TIMEOUT, self.dev.wait())
             .await
-            .map_err(|_| format!("the cluster did not stop within {STOP_PATIENCE:?}"))?
+            .map_err(|_| format!("the cluster did not stop within {STOP_TIMEOUT:?}"))?
             .map_err(|error| error.to_string())?;
-        if tell {
+        if is_verbose {
             say::line(&format!("\nWhat the cluster logged:\n{}", self.logged()));
         }
         if ended.success() { Ok(()) } else { Err(format!("the cluster ended with {ended}")) }

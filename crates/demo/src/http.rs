@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 /// Nobody waits longer for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client that keeps its connections.
 #[derive(Debug, Clone)]
@@ -47,8 +47,8 @@ impl Http {
             let body = response.into_body().collect().await.map_err(|error| wrong(&error))?;
             Ok::<_, String>((status, body.to_bytes()))
         };
-        let late = |_| format!("{method} {url}: no answer within {PATIENCE:?}");
-        let (status, body) = timeout(PATIENCE, exchange).await.map_err(late)??;
+        let late = |_| format!("{method} {url}: no answer within {TIMEOUT:?}");
+        let (status, body) = timeout(TIMEOUT, exchange).await.map_err(late)??;
         let json = if body.is_empty() {
             Value::Null
         } else {

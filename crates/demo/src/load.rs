@@ -37,12 +37,12 @@ pub(crate) struct Tally {
     pub(crate) offered: u64,
     pub(crate) admitted: u64,
     /// By label of the limit's window.
-    labels: BTreeMap<u64, LabelTally>,
+    windows: BTreeMap<u64, WindowTally>,
 }
 
 /// What one region answered in one window.
 #[derive(Debug, Clone, Default)]
-struct LabelTally {
+struct WindowTally {
     /// When each request was sent, from the start of the load.
     sent: Vec<Duration>,
     /// The same of those that were admitted, and how old the region's knowledge of others was then;
@@ -84,17 +84,19 @@ impl Load<'_> {
                 requests.spawn(async move { (index, ask.await) });
             }
             while let Some(answered) = requests.try_join_next() {
-                seen.count(answered.map_err(|error| error.to_string())?)?;
+                let (index, answer) = answered.map_err(|error| error.to_string())?;
+                seen.count(index, answer)?;
             }
         }
         while let Some(answered) = requests.join_next().await {
-            seen.count(answered.map_err(|error| error.to_string())?)?;
+            let (index, answer) = answered.map_err(|error| error.to_string())?;
+            seen.count(index, answer)?;
         }
         Ok(seen)
     }
 }
 
-impl LabelTally {
+impl WindowTally {
     /// The most requests that can have been decided within any stretch of time so long.
     fn most_within(&self, stretch: Duration) -> u64 {
         let mut sent = self.sent.clone();
@@ -123,11 +125,11 @@ impl LabelTally {
 }
 
 impl LoadCounts {
-    fn count(&mut self, (index, answer): (usize, Result<Answer, String>)) -> Result<(), String> {
+    fn count(&mut self, index: usize, answer: Result<Answer, String>) -> Result<(), String> {
         let Answer { sent, took, allowed, label, staleness } = answer?;
         let tally = &mut self.0[index];
         tally.offered += 1;
-        let in_label = tally.labels.entry(label).or_default();
+        let in_label = tally.windows.entry(label).or_default();
         in_label.sent.push(sent);
         in_label.slowest = in_label.slowest.max(took);
         if allowed {
@@ -146,9 +148,9 @@ impl LoadCounts {
     }
 
     /// The labels of which the load covered every instant: all but the first and the last.
-    pub(crate) fn whole_labels(&self) -> Vec<u64> {
-        let labels = self.0.iter().flat_map(|tally| tally.labels.keys().copied());
-        let all: std::collections::BTreeSet<u64> = labels.collect();
+    pub(crate) fn whole_windows(&self) -> Vec<u64> {
+        let windows = self.0.iter().flat_map(|tally| tally.windows.keys().copied());
+        let all: std::collections::BTreeSet<u64> = windows.collect();
         let inner = all.len().saturating_sub(2);
         all.into_iter().skip(1).take(inner).collect()
     }
@@ -176,8 +178,8 @@ impl LoadCounts {
     }
 
     /// What each region answered in one window.
-    fn in_label(&self, label: u64) -> [LabelTally; 3] {
-        [0, 1, 2].map(|index| self.0[index].labels.get(&label).cloned().unwrap_or_default())
+    fn in_label(&self, label: u64) -> [WindowTally; 3] {
+        [0, 1, 2].map(|index| self.0[index].windows.get(&label).cloned().unwrap_or_default())
     }
 }
 

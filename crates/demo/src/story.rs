@@ -96,14 +96,14 @@ impl Story {
             strict.put_on(cluster)
         )?
         .into();
-        let labels = seen[0].whole_labels();
-        if labels.is_empty() {
+        let windows = seen[0].whole_windows();
+        if windows.is_empty() {
             return Err("the load covered no whole window".into());
         }
         let rows: Vec<Row> = POLICIES
             .into_iter()
             .zip(&seen)
-            .map(|((_, name), seen)| row(name, seen, &labels))
+            .map(|((_, name), seen)| row(name, seen, &windows))
             .collect();
         say::line(&render(&rows));
 
@@ -111,11 +111,11 @@ impl Story {
         let within =
             |label: &u64| eventual.admitted_in(*label) <= eventual.bound(PER_WINDOW, *label);
         self.promise(
-            labels.iter().all(within),
+            windows.iter().all(within),
             "`eventual`: exceeded by no more than was admitted while counts were on their way"
                 .into(),
         );
-        let exact = labels.iter().all(|&label| strict.admitted_in(label) <= PER_WINDOW);
+        let exact = windows.iter().all(|&label| strict.admitted_in(label) <= PER_WINDOW);
         self.promise(exact, "`strict`: no window was over the limit".into());
         let used = rows.iter().all(|row| row.needless * 20 <= row.limit);
         self.promise(used, "every policy admitted at least 95 % of its limit".into());
@@ -220,9 +220,9 @@ impl Story {
 }
 
 /// What a limit did in these windows.
-fn row(name: &'static str, seen: &LoadCounts, labels: &[u64]) -> Row {
+fn row(name: &'static str, seen: &LoadCounts, windows: &[u64]) -> Row {
     let mut row = Row { name, ..Row::default() };
-    for &label in labels {
+    for &label in windows {
         let (requests, admitted) = (seen.offered_in(label), seen.admitted_in(label));
         row.requests += requests;
         row.limit += PER_WINDOW;

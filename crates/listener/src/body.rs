@@ -87,7 +87,7 @@ pub async fn read_webhook(
 #[derive(Debug)]
 pub struct RequestBody<'b> {
     bytes: Bytes,
-    place: BodyPermit<'b>,
+    permit: BodyPermit<'b>,
 }
 
 impl Deref for RequestBody<'_> {
@@ -131,7 +131,7 @@ impl BodyBudget {
     }
 
     /// An empty permit, for a body of which at most `bytes_max` are read.
-    fn place(&self, bytes_max: usize) -> BodyPermit<'_> {
+    fn permit(&self, bytes_max: usize) -> BodyPermit<'_> {
         let is_batch = bytes_max > MESSAGE_BYTES_MAX;
         BodyPermit {
             of_all: self.all.nothing(),
@@ -244,8 +244,8 @@ async fn read_within(
         Poll::Ready(read) => read?,
         Poll::Pending => in_time(bodies, limit, reading).await?,
     };
-    if held.place.of_batches.is_some() {
-        held.place._turn = Some(bodies.turn().await.ok_or_else(|| bodies.refuse())?);
+    if held.permit.of_batches.is_some() {
+        held.permit._turn = Some(bodies.turn().await.ok_or_else(|| bodies.refuse())?);
     }
     Ok(held)
 }
@@ -281,7 +281,7 @@ async fn whole(
     if announced > DRAINED_BYTES_MAX as u64 {
         return Err(too_large(bytes_max));
     }
-    let mut place = (announced <= bytes_max as u64).then(|| bodies.place(bytes_max));
+    let mut permit = (announced <= bytes_max as u64).then(|| bodies.permit(bytes_max));
     // Nearly every body is one frame, which is passed on without a copy. Others are copied: a frame of one byte may
     // keep the whole buffer that it was read into.
     let mut only = Bytes::new();
@@ -297,9 +297,9 @@ async fn whole(
             break;
         }
         let is_end = body.is_end_stream();
-        place = place.filter(|_| seen <= bytes_max);
-        if !place.as_mut().is_some_and(|place| place.grow(data.len(), is_end)) {
-            place = None;
+        permit = permit.filter(|_| seen <= bytes_max);
+        if !permit.as_mut().is_some_and(|permit| permit.grow(data.len(), is_end)) {
+            permit = None;
             joined = BytesMut::new();
         } else if is_end && joined.is_empty() {
             only = data;
@@ -310,10 +310,10 @@ async fn whole(
     if seen > bytes_max {
         return Err(too_large(bytes_max));
     }
-    let mut place = place.ok_or_else(|| bodies.refuse())?;
-    place.of_unfinished.release();
+    let mut permit = permit.ok_or_else(|| bodies.refuse())?;
+    permit.of_unfinished.release();
     let bytes = if joined.is_empty() { only } else { joined.freeze() };
-    Ok(RequestBody { bytes, place })
+    Ok(RequestBody { bytes, permit })
 }
 
 fn too_large(bytes_max: usize) -> HttpProblem {
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     /// Longer than anything here takes.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn begun_and_never_ended() -> Body {
         let begun = stream::once(async { Ok::<_, std::io::Error>("a") });
@@ -370,9 +370,9 @@ mod tests {
     async fn what_there_is_no_room_for_is_refused_and_finds_room_afterwards() {
         let bodies = BodyBudget::new(100, 60, 0, 2);
         let check =
-            |bytes| read_within(&bodies, PATIENCE, Body::from(vec![b'x'; bytes]), BODY_BYTES_MAX);
+            |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), BODY_BYTES_MAX);
         let batch =
-            |bytes| read_within(&bodies, PATIENCE, Body::from(vec![b'x'; bytes]), BATCH_BYTES_MAX);
+            |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), BATCH_BYTES_MAX);
         let first = batch(60).await.unwrap();
         assert_eq!(first.len(), 60);
         assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
@@ -398,7 +398,7 @@ mod tests {
     #[tokio::test]
     async fn batches_wait_for_their_turn() {
         let bodies = BodyBudget::new(100, 100, 0, 2);
-        let batch = || read_within(&bodies, PATIENCE, Body::from("x"), BATCH_BYTES_MAX);
+        let batch = || read_within(&bodies, TIMEOUT, Body::from("x"), BATCH_BYTES_MAX);
         let mut decided = vec![batch().await.unwrap(), batch().await.unwrap()];
         let mut next = pin!(batch());
         assert!(next.as_mut().now_or_never().is_none());
@@ -419,15 +419,18 @@ mod tests {
         };
         let (a, b, c, d, one_more) = tokio::join!(a, b, c, d, one_more);
         assert_eq!(one_more, StatusCode::SERVICE_UNAVAILABLE);
-        let said = [a, b, c, d].map(|late| format!("{:?}", late.unwrap_err()));
+        let message = [a, b, c, d].map(|late| format!("{:?}", late.unwrap_err()));
         let waited = ["within 100ms", "within 100ms", "within 10ms", "within 1ms"];
-        assert!(said.iter().zip(waited).all(|(said, time)| said.contains(time)), "{said:?}");
+        assert!(
+            message.iter().zip(waited).all(|(message, time)| message.contains(time)),
+            "{message:?}"
+        );
     }
 
     #[tokio::test]
     async fn only_bytes_that_have_come_take_room() {
         let bodies = BodyBudget::new(BODY_BYTES_MAX, 0, 2, 0);
-        let read = |body| read_within(&bodies, PATIENCE, body, BODY_BYTES_MAX);
+        let read = |body| read_within(&bodies, TIMEOUT, body, BODY_BYTES_MAX);
         let taken = || [&bodies.all, &bodies.unfinished].map(|room| room.taken.load(Relaxed));
         let mut announced =
             Box::pin(read(Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>())));

@@ -72,7 +72,7 @@ const ACCEPT_LOG_EVERY: Duration = Duration::from_secs(10);
 /// The connections of one listener: their bound, and their counters.
 #[derive(Debug)]
 pub struct Connections {
-    places: Semaphore,
+    permits: Semaphore,
     max: usize,
     /// For how many inspections a connection must have been idle before it makes room. A gateway may be about to use
     /// its connection again, and would lose that check.
@@ -141,7 +141,7 @@ impl Connections {
 
     fn unshared(look_every: Duration, waiting_max: u64, max: usize) -> Self {
         Self {
-            places: Semaphore::new(max),
+            permits: Semaphore::new(max),
             max,
             idle_looks_min: 1,
             age_max: None,
@@ -156,18 +156,18 @@ impl Connections {
     }
 
     /// A place for a connection: a free one, or that of an idle connection.
-    async fn take_place(self: &Arc<Self>) -> Option<ConnectionPlace> {
-        let place = match self.places.try_acquire() {
-            Ok(place) => place,
+    async fn take_permit(self: &Arc<Self>) -> Option<ConnectionPermit> {
+        let permit = match self.permits.try_acquire() {
+            Ok(permit) => permit,
             Err(_) => {
                 self.idlest()?.outbox.close();
                 self.stalled.fetch_add(1, Relaxed);
                 // The place is free once the aborted task is dropped, and its file descriptor with it.
-                time::timeout(PLACE_WAIT_MAX, self.places.acquire()).await.ok()?.ok()?
+                time::timeout(PLACE_WAIT_MAX, self.permits.acquire()).await.ok()?.ok()?
             }
         };
-        place.forget();
-        Some(ConnectionPlace(Arc::clone(self)))
+        permit.forget();
+        Some(ConnectionPermit(Arc::clone(self)))
     }
 
     /// The connection that should make room, if any may. A tie goes to the first, usually the oldest.
@@ -257,7 +257,7 @@ impl Connections {
     /// The number of open, refused and stalled connections.
     pub fn stats(&self) -> ConnectionStats {
         ConnectionStats {
-            open: (self.max - self.places.available_permits()) as u64,
+            open: (self.max - self.permits.available_permits()) as u64,
             refused: self.refused.load(Relaxed),
             stalled: self.stalled.load(Relaxed) + self.outgoing.closed(),
         }
@@ -290,19 +290,19 @@ pub async fn serve(
             }
             accepted = accept(&listener, &mut logged_at) => accepted,
         };
-        match connections.take_place().await {
-            Some(place) => {
-                let endpoints = (direct.clone(), front.for_peer(peer));
+        match connections.take_permit().await {
+            Some(permit) => {
                 let connected = connections.outgoing.connect();
                 let outbox = connected.outbox();
                 let connection = serve_connection(
                     (stream, listener.tls.clone()),
-                    endpoints,
+                    direct.clone(),
+                    front.for_peer(peer),
                     connections.clone(),
                     connected,
                     stopping.subscribe(),
                 );
-                let task = tokio::spawn(hold(place, connection));
+                let task = tokio::spawn(hold(permit, connection));
                 outbox.belongs_to(task.abort_handle());
             }
             None => {
@@ -348,17 +348,17 @@ async fn accept(listener: &Listener, logged_at: &mut Option<Instant>) -> (Accept
 }
 
 /// The place of an open connection, released on drop.
-struct ConnectionPlace(Arc<Connections>);
+struct ConnectionPermit(Arc<Connections>);
 
-impl Drop for ConnectionPlace {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.0.places.add_permits(1);
+        self.0.permits.add_permits(1);
     }
 }
 
-async fn hold(place: ConnectionPlace, connection: impl Future<Output = ()>) {
+async fn hold(permit: ConnectionPermit, connection: impl Future<Output = ()>) {
     connection.await;
-    drop(place);
+    drop(permit);
 }
 
 /// The HTTP server, with explicit bounds: its defaults change with its releases. HTTP/1 keeps its default of 100 header
@@ -379,7 +379,8 @@ fn builder() -> auto::Builder<TokioExecutor> {
 
 /// Makes the TLS handshake, if the listener has TLS. Returns `None` if the client failed, or if the node stops.
 async fn open(
-    (stream, tls): (AcceptedStream, Option<Arc<ServerTls>>),
+    stream: AcceptedStream,
+    tls: Option<Arc<ServerTls>>,
     stopping: &mut watch::Receiver<bool>,
 ) -> Option<Box<dyn ByteStream>> {
     let (stream, tls) = match (stream, tls) {
@@ -402,7 +403,8 @@ async fn open(
 /// Serves one connection's requests until it ends, stalls or has to stop.
 async fn serve_connection(
     accepted: (AcceptedStream, Option<Arc<ServerTls>>),
-    (direct, front): (impl DirectEndpoints, HttpService),
+    direct: impl DirectEndpoints,
+    front: HttpService,
     connections: Arc<Connections>,
     connected: OutboxHandle,
     mut stopping: watch::Receiver<bool>,
@@ -412,7 +414,8 @@ async fn serve_connection(
     let progress = Arc::new(Progress::new(connected.outbox(), draining, waker));
     // Before the handshake, so that one which never ends stalls, or makes room.
     connections.watch(&progress);
-    let Some(mut stream) = open(accepted, &mut stopping).await else { return };
+    let (stream, tls) = accepted;
+    let Some(mut stream) = open(stream, tls, &mut stopping).await else { return };
     // The listener may have ended all connections just before.
     if *stopping.borrow() {
         progress.end();

@@ -312,8 +312,8 @@ mod tests {
         let (honest, honest_task) = open(&outgoing);
         let mut strangers: Vec<_> = (0..7).map(|_| open(&outgoing)).collect();
         let mut waiting = Vec::new();
-        for (stranger, _) in &strangers {
-            waiting.push(answer(stranger));
+        for (outsider, _) in &strangers {
+            waiting.push(answer(outsider));
             // It reads all of its answers, and has had more than all others.
             for _ in 0..100 {
                 drop(answer(&honest));
@@ -337,16 +337,16 @@ mod tests {
         // Room for eight answers.
         let outgoing = PendingResponses::new(80_000);
         let (gateway, gateway_task) = open(&outgoing);
-        let (stranger, stranger_task) = open(&outgoing);
+        let (outsider, outsider_task) = open(&outgoing);
         let (mut on_their_way, mut unread) = (answer(&gateway), Vec::new());
         while outgoing.closed() == 0 {
-            unread.push(answer(&stranger));
+            unread.push(answer(&outsider));
             for _ in 0..20 {
                 // The next one is there before this one is written.
                 on_their_way = answer(&gateway);
             }
         }
-        assert!(stranger_task.await.unwrap_err().is_cancelled());
+        assert!(outsider_task.await.unwrap_err().is_cancelled());
         assert!(!gateway_task.is_finished());
         drop((on_their_way, unread));
     }

@@ -39,7 +39,7 @@ static ANSWER: LazyLock<String> = LazyLock::new(|| {
 /// Refuses the clients of one listener beyond its connection limit.
 #[derive(Debug, Clone)]
 pub(super) struct OverflowResponder {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     listen_max: Duration,
 }
 
@@ -49,13 +49,13 @@ impl OverflowResponder {
     }
 
     fn listening_for(listen_max: Duration) -> Self {
-        Self { places: Arc::new(Semaphore::new(TURNED_AWAY_MAX)), listen_max }
+        Self { permits: Arc::new(Semaphore::new(TURNED_AWAY_MAX)), listen_max }
     }
 
     /// Sends the reason, and closes the connection; never waits.
     pub(super) fn refuse(&self, stream: impl Into<AcceptedStream>) {
         let stream = stream.into();
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             // A fresh socket takes a short answer at once; if not, the client only sees the end.
             let _ = stream.write_at_once(ANSWER.as_bytes());
             return;
@@ -64,7 +64,7 @@ impl OverflowResponder {
         tokio::spawn(async move {
             // Errors are ignored: only the client could explain them.
             let _ = parting.await;
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -74,11 +74,11 @@ async fn part(mut stream: Box<dyn ByteStream>) -> io::Result<()> {
     stream.write_all(ANSWER.as_bytes()).await?;
     stream.shutdown().await?;
     let mut buffer = [0; 1_024];
-    let mut heard = 0;
-    while heard < BYTES_MAX {
+    let mut received = 0;
+    while received < BYTES_MAX {
         match stream.read(&mut buffer).await? {
             0 => break,
-            n => heard += n,
+            n => received += n,
         }
     }
     Ok(())
@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Both ends of a connection: the client's, the node's.
     async fn pair() -> (TcpStream, TcpStream) {
@@ -104,11 +104,11 @@ mod tests {
 
     async fn until_all_left(refusals: &OverflowResponder) {
         let left = async {
-            while refusals.places.available_permits() < TURNED_AWAY_MAX {
+            while refusals.permits.available_permits() < TURNED_AWAY_MAX {
                 yield_now().await;
             }
         };
-        time::timeout(PATIENCE, left).await.expect("all places are free in time");
+        time::timeout(TIMEOUT, left).await.expect("all places are free in time");
     }
 
     #[tokio::test]
@@ -140,24 +140,24 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_does_not_stop_is_cut_off() {
         // Longer than the test may take: what ends it is the number of bytes.
-        let refusals = OverflowResponder::listening_for(10 * PATIENCE);
+        let refusals = OverflowResponder::listening_for(10 * TIMEOUT);
         let (mut client, ours) = pair().await;
         refusals.refuse(ours);
         let talk = async { while client.write_all(&[b'x'; 4_096]).await.is_ok() {} };
-        time::timeout(PATIENCE, talk).await.expect("it is cut off");
+        time::timeout(TIMEOUT, talk).await.expect("it is cut off");
         until_all_left(&refusals).await;
     }
 
     #[tokio::test]
     async fn beyond_the_bound_they_are_answered_and_not_listened_to() {
-        let refusals = OverflowResponder::listening_for(10 * PATIENCE);
+        let refusals = OverflowResponder::listening_for(10 * TIMEOUT);
         let mut stay = Vec::new();
         for _ in 0..TURNED_AWAY_MAX {
             let (client, ours) = pair().await;
             refusals.refuse(ours);
             stay.push(client);
         }
-        assert_eq!(refusals.places.available_permits(), 0);
+        assert_eq!(refusals.permits.available_permits(), 0);
         let (mut further, ours) = pair().await;
         refusals.refuse(ours);
         let mut answer = String::new();

@@ -247,7 +247,7 @@ fn dev_refuses_a_redis_url_that_is_none_before_it_starts_anything() {
     fs::write(&policies, "").expect("writes");
     let policies = policies.display().to_string();
     // One of the ports may be in use by chance; then others are tried.
-    let said = (0..5).map(|_| {
+    let message = (0..5).map(|_| {
         let free = TcpListener::bind("127.0.0.1:0").expect("a port");
         let base = free.local_addr().expect("bound").port().min(65_000).to_string();
         drop(free);
@@ -256,8 +256,9 @@ fn dev_refuses_a_redis_url_that_is_none_before_it_starts_anything() {
         assert_eq!(code(&output), Some(2));
         stderr(&output)
     });
-    let said = said.into_iter().find(|said| !said.contains("in use")).expect("free ports");
-    assert!(said.contains("store.url") && !said.contains("started"), "{said}");
+    let message =
+        message.into_iter().find(|message| !message.contains("in use")).expect("free ports");
+    assert!(message.contains("store.url") && !message.contains("started"), "{message}");
 }
 
 /// `tidegate serve` with this limit of open files.
@@ -281,19 +282,19 @@ impl Drop for Killed {
 
 /// Waits until a node accepts checks. Returns the address for them, and the log until then.
 fn wait_accepted(log: &mut impl Iterator<Item = io::Result<String>>) -> (String, String) {
-    let mut said = String::new();
+    let mut message = String::new();
     loop {
         let line = log.next().expect("it says that it has started").expect("reads");
-        said += &line;
+        message += &line;
         let line: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         if line["message"] == "checks are accepted" {
-            return (line["http"].as_str().expect("an address").to_owned(), said);
+            return (line["http"].as_str().expect("an address").to_owned(), message);
         }
     }
 }
 
 #[test]
-fn fewer_open_files_than_connections_lower_their_number_and_are_told() {
+fn fewer_open_files_than_connections_lower_their_number_and_are_reported() {
     let home = tempfile::tempdir().expect("a directory");
     let config = home.path().join("node.toml");
     let text = "[listen]\nhttp = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\nconnections_max = 100\n";
@@ -301,14 +302,17 @@ fn fewer_open_files_than_connections_lower_their_number_and_are_told() {
     // 64 for the process, 256 for operators, 2 × 64 for connections that are refused.
     let output = serve_with_files(448, &config).output().expect("a shell starts");
     assert_eq!(code(&output), Some(2));
-    let said = stderr(&output);
-    assert!(said.contains("may open only 448 files, but a node needs at least 449"), "{said}");
+    let message = stderr(&output);
+    assert!(
+        message.contains("may open only 448 files, but a node needs at least 449"),
+        "{message}"
+    );
 
     let node = serve_with_files(451, &config).stderr(Stdio::piped()).spawn();
     let mut node = Killed(node.expect("a shell starts"));
     let mut log = BufReader::new(node.0.stderr.take().expect("it was asked for")).lines();
-    let (address, said) = wait_accepted(&mut log);
-    assert!(said.contains("`listen.connections_max` is lowered from 100 to 3"), "{said}");
+    let (address, message) = wait_accepted(&mut log);
+    assert!(message.contains("`listen.connections_max` is lowered from 100 to 3"), "{message}");
     let mut open = Vec::new();
     for _ in 0..3 {
         let mut stream = TcpStream::connect(&address).expect("accepted");
@@ -371,7 +375,7 @@ fn a_child_becomes_its_program() {
 }
 
 #[test]
-fn a_child_of_nobody_does_not_start() {
+fn a_child_without_a_parent_does_not_start() {
     // Process 1 is not the parent of this test's children.
     let output = run(&["exec-child", "--parent", "1", "--", "sh", "-c", "echo started"]);
     assert_eq!(code(&output), Some(1));

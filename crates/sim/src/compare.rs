@@ -97,7 +97,7 @@ impl fmt::Display for VariantComparison {
         for VariantReport { variant, report } in &self.variants {
             for checker in report.checkers.iter().filter(|checker| checker.violations > 0) {
                 writeln!(f, "\n{variant}, {}:", checker.name)?;
-                checker.told.iter().try_for_each(|told| writeln!(f, "- {told}"))?;
+                checker.messages.iter().try_for_each(|messages| writeln!(f, "- {messages}"))?;
             }
             report.missed.iter().try_for_each(|missed| writeln!(f, "\n- {variant}: {missed}"))?;
         }

@@ -30,7 +30,8 @@ pub struct FailedSeed {
     /// The hash of its run; null if it ended in a panic.
     pub trace_hash: Option<String>,
     /// Descriptions of the violations.
-    pub told: Vec<String>,
+    #[serde(rename = "told")]
+    pub messages: Vec<String>,
     /// The faults that it has, by kind, if they are drawn.
     pub faults: Vec<&'static str>,
     /// The smallest set of kinds found with which it still fails, if faults are drawn.
@@ -117,7 +118,7 @@ pub fn explore(
 ) -> Exploration {
     let mut sum = Exploration::default();
     let next = AtomicU64::new(seeds.start);
-    let (tell, told) = mpsc::sync_channel::<SeedResult>(64);
+    let (tell, messages) = mpsc::sync_channel::<SeedResult>(64);
     thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             let (tell, next, end) = (tell.clone(), &next, seeds.end);
@@ -136,7 +137,7 @@ pub fn explore(
             });
         }
         drop(tell);
-        for outcome in told {
+        for outcome in messages {
             sum.add(&outcome, replay);
             progress(sum.seeds, sum.failed);
         }
@@ -209,24 +210,24 @@ impl Exploration {
         for kind in &outcome.kinds {
             *self.worlds.entry(kind.name()).or_default() += 1;
         }
-        let (trace_hash, told) = match &outcome.report {
+        let (trace_hash, messages) = match &outcome.report {
             Ok(report) => {
                 self.count(report);
                 if report.holds() {
                     return;
                 }
-                let mut told = Vec::new();
+                let mut messages = Vec::new();
                 for checker in report.checkers.iter().filter(|c| c.violations > 0) {
                     *self.violations.entry(checker.name.to_owned()).or_default() +=
                         checker.violations;
-                    let first = checker.told.first().map_or("", String::as_str);
-                    told.push(format!("{} ({}): {first}", checker.name, checker.violations));
+                    let first = checker.messages.first().map_or("", String::as_str);
+                    messages.push(format!("{} ({}): {first}", checker.name, checker.violations));
                 }
                 for missed in &report.missed {
                     *self.violations.entry(format!("expect.{}", missed.key)).or_default() += 1;
-                    told.push(missed.to_string());
+                    messages.push(missed.to_string());
                 }
-                (Some(report.trace_hash.clone()), told)
+                (Some(report.trace_hash.clone()), messages)
             }
             Err(why) => {
                 *self.violations.entry("panic".to_owned()).or_default() += 1;
@@ -237,7 +238,7 @@ impl Exploration {
         self.failures.push(FailedSeed {
             seed: outcome.seed,
             trace_hash,
-            told,
+            messages,
             faults: outcome.kinds.iter().map(|kind| kind.name()).collect(),
             smallest: None,
             replay: replay(outcome.seed),
@@ -308,8 +309,8 @@ impl fmt::Display for Exploration {
                 write!(line, ", with {}", failure.faults.join(", "))?;
             }
             writeln!(f, "{line}:")?;
-            for told in &failure.told {
-                writeln!(f, "- {told}")?;
+            for messages in &failure.messages {
+                writeln!(f, "- {messages}")?;
             }
             if let Some(smallest) = &failure.smallest {
                 let kinds = if smallest.is_empty() {

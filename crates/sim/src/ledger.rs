@@ -215,7 +215,8 @@ impl AdmissionLedger {
     /// Units that all regions together have left of a key at true time; `None` in a fixed window that is not measured.
     pub fn room(
         &mut self,
-        (key, facts): (usize, &CountedKey),
+        key: usize,
+        facts: &CountedKey,
         now: ClusterTime,
         window_id: WindowId,
     ) -> Option<u64> {
@@ -227,20 +228,20 @@ impl AdmissionLedger {
         }
     }
 
-    fn place(&self, key: usize, window_id: WindowId) -> Option<usize> {
+    fn index(&self, key: usize, window_id: WindowId) -> Option<usize> {
         let row = self.rows[key];
-        let place = usize::try_from(window_id.0.checked_sub(row.first.0)?).ok()?;
-        (place < row.count).then_some(row.at + place)
+        let index = usize::try_from(window_id.0.checked_sub(row.first.0)?).ok()?;
+        (index < row.count).then_some(row.at + index)
     }
 
     fn cell(&mut self, key: usize, window_id: WindowId) -> Option<&mut WindowAdmissions> {
-        let place = self.place(key, window_id)?;
-        self.cells.get_mut(place)
+        let index = self.index(key, window_id)?;
+        self.cells.get_mut(index)
     }
 
     /// Units admitted by all regions together in a window until now, if it is measured.
     pub fn admitted_so_far(&self, key: usize, window_id: WindowId) -> Option<u64> {
-        self.place(key, window_id).map(|place| self.cells[place].admitted)
+        self.index(key, window_id).map(|index| self.cells[index].admitted)
     }
 
     /// Records a region's admission. Windows that are not measured are ignored.
@@ -364,9 +365,9 @@ pub struct WindowDeviation {
     pub mean_under_pct: f64,
 }
 
-/// The window of the ledger for a charge that a node has counted in `label`.
-pub fn window_of(facts: &CountedKey, now: ClusterTime, label: WindowId) -> WindowId {
-    if facts.renews() { facts.quantity_window().id_at(now) } else { label }
+/// The window of the ledger for a charge that a node has counted in `window_id`.
+pub fn window_of(facts: &CountedKey, now: ClusterTime, window_id: WindowId) -> WindowId {
+    if facts.renews() { facts.quantity_window().id_at(now) } else { window_id }
 }
 
 impl Deviation {
@@ -416,8 +417,9 @@ mod tests {
         let accuracy = ledger.accuracy(&subjects, |key| key == 0);
         assert_eq!(accuracy.windows, 2);
         let windows = ledger.windows(&subjects, |key| key == 0);
-        let told: Vec<_> = windows.iter().map(|w| (w.begins.0, w.over_pct, w.under_pct)).collect();
-        assert_eq!(told, [(101_000_000, 20.0, 0.0), (102_000_000, 0.0, 25.0)]);
+        let reported: Vec<_> =
+            windows.iter().map(|w| (w.begins.0, w.over_pct, w.under_pct)).collect();
+        assert_eq!(reported, [(101_000_000, 20.0, 0.0), (102_000_000, 0.0, 25.0)]);
         assert_eq!(accuracy.over, Deviation { mean_pct: 10.0, worst_pct: 20.0 });
         assert_eq!(accuracy.under, Deviation { mean_pct: 12.5, worst_pct: 25.0 });
     }

@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "the other way round")]
-    fn the_other_order_is_a_panic_although_nobody_waits() {
+    fn the_other_order_is_a_panic_although_no_thread_waits() {
         let (a, b) = (OrderCheckedCell::new(1_u8), OrderCheckedCell::new(2_u16));
         a.with(|_| b.with(|_| ()));
         b.with(|_| a.with(|_| ()));

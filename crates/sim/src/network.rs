@@ -189,8 +189,8 @@ impl SimNetwork {
             2 => mangled.extend((0..1 + random.below(20)).map(|_| random.below(256) as u8)),
             _ => {
                 for _ in 0..1 + random.below(8) {
-                    let place = random.below(mangled.len() as u64) as usize;
-                    if let Some(byte) = mangled.get_mut(place) {
+                    let index = random.below(mangled.len() as u64) as usize;
+                    if let Some(byte) = mangled.get_mut(index) {
                         *byte ^= 1 << random.below(8);
                     }
                 }

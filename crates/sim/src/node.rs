@@ -186,8 +186,8 @@ impl NodeLife {
             many = [("", ""); ATTRIBUTES_MAX];
             &mut many[..count]
         };
-        for (place, (name, value)) in attributes.iter_mut().zip(&subject.attributes) {
-            *place = (name, value);
+        for (index, (name, value)) in attributes.iter_mut().zip(&subject.attributes) {
+            *index = (name, value);
         }
         let asked = [Asked { attributes, cost }];
         self.engine

@@ -3,13 +3,13 @@
 /// A list with reusable entries.
 #[derive(Debug)]
 pub struct EntryPool<T> {
-    places: Vec<Option<T>>,
+    slots: Vec<Option<T>>,
     free: Vec<usize>,
 }
 
 impl<T> Default for EntryPool<T> {
     fn default() -> Self {
-        Self { places: Vec::new(), free: Vec::new() }
+        Self { slots: Vec::new(), free: Vec::new() }
     }
 }
 
@@ -17,21 +17,21 @@ impl<T> EntryPool<T> {
     /// Stores `value` and returns its entry's number.
     pub fn insert(&mut self, value: T) -> usize {
         if let Some(at) = self.free.pop() {
-            self.places[at] = Some(value);
+            self.slots[at] = Some(value);
             return at;
         }
-        self.places.push(Some(value));
-        self.places.len() - 1
+        self.slots.push(Some(value));
+        self.slots.len() - 1
     }
 
     /// The value of an entry.
     pub fn get_mut(&mut self, at: usize) -> Option<&mut T> {
-        self.places.get_mut(at)?.as_mut()
+        self.slots.get_mut(at)?.as_mut()
     }
 
     /// Removes a value; its entry is free.
     pub fn remove(&mut self, at: usize) -> Option<T> {
-        let value = self.places.get_mut(at)?.take()?;
+        let value = self.slots.get_mut(at)?.take()?;
         self.free.push(at);
         Some(value)
     }

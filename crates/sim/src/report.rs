@@ -46,7 +46,8 @@ pub struct CheckerReport {
     pub violations: u64,
     /// The first few, for people.
     #[serde(skip)]
-    pub told: Vec<String>,
+    #[serde(rename = "told")]
+    pub messages: Vec<String>,
 }
 
 /// A threshold of `expect` that a run has not kept.
@@ -217,8 +218,8 @@ impl RunReport {
         });
         let losses = finished.panel.losses();
         let checkers = finished.panel.results().into_iter().map(|(name, violations)| {
-            let Violations { count, told } = violations;
-            CheckerReport { name, violations: count, told }
+            let Violations { count, messages } = violations;
+            CheckerReport { name, violations: count, messages }
         });
         let keys = &finished.subjects.keys;
         let accuracy =
@@ -434,8 +435,8 @@ impl fmt::Display for RunReport {
         table(f, &["checker", "violations"], &checkers.collect::<Vec<_>>())?;
         for checker in self.checkers.iter().filter(|checker| checker.violations > 0) {
             writeln!(f, "\n{}:", checker.name)?;
-            for told in &checker.told {
-                writeln!(f, "- {told}")?;
+            for messages in &checker.messages {
+                writeln!(f, "- {messages}")?;
             }
         }
         self.missed.iter().try_for_each(|missed| writeln!(f, "\n- {missed}"))

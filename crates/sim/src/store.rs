@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_does_what_it_says() {
+    fn each_fault_does_what_it_states() {
         let fate = |fault| store(fault).draw_timing(SimTime(100));
         let late = fate(StoreFault { late: 1.0, ..FAULT });
         assert_eq!(late, CallTiming { answers: [Some(Micros::from_millis(52)), None], ..GOOD });

@@ -31,7 +31,7 @@ pub enum StoryEnd {
 
 /// When and where a request was decided.
 #[derive(Debug, Clone, Copy)]
-pub struct DecisionPlace<'a> {
+pub struct DecisionContext<'a> {
     /// Seconds since the load began.
     pub second: f64,
     /// True cluster time.
@@ -58,7 +58,7 @@ impl StoryRecorder {
     pub fn record(
         &mut self,
         subjects: &Subjects,
-        place: DecisionPlace<'_>,
+        context: DecisionContext<'_>,
         request: Arrival,
         decision: &Decision,
     ) {
@@ -77,8 +77,8 @@ impl StoryRecorder {
         let facts = &subjects.keys[key];
         let mut parts = vec![format!(
             "{:.3} s: {} {} a cost of {}",
-            place.second,
-            place.region,
+            context.second,
+            context.region,
             if decision.allowed { "admitted" } else { "refused" },
             request.cost,
         )];
@@ -96,7 +96,7 @@ impl StoryRecorder {
         self.recent.push_back(parts.join(", "));
         let is_end = match self.end {
             StoryEnd::Admission { window_id, .. } => {
-                decision.allowed && window_of(facts, place.time, verdict.label) == window_id
+                decision.allowed && window_of(facts, context.time, verdict.window_id) == window_id
             }
             StoryEnd::Refusal { .. } => !decision.allowed,
         };

@@ -203,7 +203,7 @@ impl Subjects {
             let attributes: Vec<_> = attributes.collect();
             for policy in policies.matching(&attributes) {
                 let caller = policy.caller(&SECRET, &attributes);
-                for limit in policy.limits_for(&attributes).map(|place| policy.limit(place)) {
+                for limit in policy.limits_for(&attributes).map(|position| policy.limit(position)) {
                     limits.insert(Key { caller, limit: limit.id }, limit.clone());
                 }
             }
@@ -219,7 +219,7 @@ impl Subjects {
             let identity: Vec<_> =
                 policy.identity(&attributes).iter().map(|(n, v)| format!("{n}={v}")).collect();
             let shown = if identity.is_empty() { "everyone".into() } else { identity.join(" ") };
-            for limit in policy.limits_for(&attributes).map(|place| policy.limit(place)) {
+            for limit in policy.limits_for(&attributes).map(|position| policy.limit(position)) {
                 let regional = limit.scope == Scope::Region;
                 let key = Key { caller, limit: limit.id };
                 let index = if regional { &mut self.regional } else { &mut self.global };

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_noted_of_a_permit_is_what_the_breaker_is_told() {
+    fn what_was_noted_of_a_permit_is_what_the_breaker_gets() {
         let guard = guard(2);
         let mut permit = guard.admit_after(None, FailsClosed, true).expect("it is closed");
         permit.note(Micros::from_millis(1), &Err(StoreFailure::Timeout.into()));
@@ -360,6 +360,6 @@ mod tests {
             permit.call.expect("not over").outcome(),
             breaker::CallOutcome::Answered(Micros::from_millis(2))
         );
-        assert!(permit.failure.as_deref().is_some_and(|said| said.contains("full")));
+        assert!(permit.failure.as_deref().is_some_and(|message| message.contains("full")));
     }
 }

@@ -79,9 +79,9 @@ const fn split_cursor(cursor: u64) -> (usize, u64) {
 }
 
 /// The cursor of the next place in a shard, or else of the next shard.
-fn next_cursor(shard: usize, place: Option<u64>) -> Option<u64> {
+fn next_cursor(shard: usize, slot: Option<u64>) -> Option<u64> {
     let next_shard = (shard + 1 < SHARDS).then_some(shard as u64 + 1);
-    place.map(|place| place * SHARDS as u64 + shard as u64).or(next_shard)
+    slot.map(|slot| slot * SHARDS as u64 + shard as u64).or(next_shard)
 }
 
 impl MemoryStore {
@@ -123,10 +123,10 @@ impl MemoryStore {
         if command.operations.first().is_some_and(|first| first.work == Work::Merge) {
             return self.merge(&command.operations);
         }
-        if let Some(once) = command.once
+        if let Some(idempotency) = command.idempotency
             && command.operations.iter().any(is_refund_under_rights)
         {
-            let until = self.clock.store_time() + once.ttl;
+            let until = self.clock.store_time() + idempotency.ttl;
             self.refunds_repeat_until.fetch_max(until.0, Ordering::Relaxed);
         }
         let mut shards = command.operations.iter().map(|operation| shard_of(&operation.key));
@@ -198,8 +198,8 @@ impl MemoryStore {
     }
 
     fn read_accounts(&self, cursor: u64) -> RosterReply {
-        let (shard, place) = split_cursor(cursor);
-        let mut reply = self.shards[shard].lock().answer_roster(&RosterCall::ReadAccounts(place));
+        let (shard, slot) = split_cursor(cursor);
+        let mut reply = self.shards[shard].lock().answer_roster(&RosterCall::ReadAccounts(slot));
         if let RosterReply::Accounts { next, .. } = &mut reply {
             *next = next_cursor(shard, *next);
         }
@@ -210,11 +210,11 @@ impl MemoryStore {
     pub fn read_page(&self, cursor: u64) -> RecordPage {
         let (mut page, mut examined) = (RecordPage { records: Vec::new(), next: Some(cursor) }, 0);
         // Small shards share a page. Otherwise a slow sweep of a few records would take more than a minute.
-        while let Some((shard, place)) = page.next.map(split_cursor)
+        while let Some((shard, slot)) = page.next.map(split_cursor)
             && examined < RecordPage::KEYS as usize
         {
             let table = self.shards[shard].lock();
-            let RecordPage { records, next } = table.read_page(place, self.clock.store_time());
+            let RecordPage { records, next } = table.read_page(slot, self.clock.store_time());
             examined += if next.is_some() { RecordPage::KEYS as usize } else { table.len() };
             page.records.extend(records);
             page.next = next_cursor(shard, next);
@@ -253,8 +253,8 @@ impl MemoryStore {
         let mut copied = Vec::with_capacity(COPY_PLACES as usize);
         for shard in &self.shards {
             let mut from = Some(0);
-            while let Some(place) = from {
-                from = shard.lock().copy_from(place, COPY_PLACES, &mut copied);
+            while let Some(slot) = from {
+                from = shard.lock().copy_from(slot, COPY_PLACES, &mut copied);
                 let now = self.clock.store_time();
                 for (key, record) in copied.drain(..).filter(|(_, record)| record.expires > now) {
                     show(&key, &record)?;
@@ -270,7 +270,7 @@ impl MemoryStore {
         let now = self.clock.store_time();
         let mut table = self.shards[shard_of(key)].lock();
         let here = table.get(key, now);
-        let newer = |here: &Record| here.label >= record.label;
+        let newer = |here: &Record| here.window_id >= record.window_id;
         if record.expires <= now || here.as_ref().is_some_and(newer) {
             return true;
         }
@@ -409,7 +409,7 @@ mod tests {
     static WALL: AtomicU64 = AtomicU64::new(100 * DAY + 20 * HOUR);
 
     #[test]
-    fn a_day_ends_when_the_corrected_clock_says() {
+    fn a_day_ends_when_the_corrected_clock_shows() {
         let clock = SystemClock::start_with(|| Duration::from_secs(WALL.load(Relaxed)));
         let store = MemoryStore::new(64, clock);
         let session = Session { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };
@@ -435,11 +435,11 @@ mod tests {
                 }
             }
         };
-        assert_eq!((check().label, check().used), (WindowId(100), 2));
+        assert_eq!((check().window_id, check().used), (WindowId(100), 2));
         // The machine's clock was 10 h late, and is corrected.
         WALL.fetch_add(10 * HOUR, Relaxed);
         let next = check();
-        assert_eq!((next.label, next.used), (WindowId(101), 1));
+        assert_eq!((next.window_id, next.used), (WindowId(101), 1));
         assert!(next.reset_after <= Micros::from_secs(18 * HOUR), "{:?}", next.reset_after);
     }
 }

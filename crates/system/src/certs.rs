@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_made_and_say_who_the_node_is() {
+    fn files_are_made_and_name_the_node() {
         let dir = tempfile::tempdir().unwrap();
         let (ca, out) = (dir.path().join("ca"), dir.path().join("eu-0"));
         let id = NodeId::new("eu", "eu-0").unwrap();

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_mistake_is_told_until_a_reload_is_good() {
+    fn the_first_mistake_is_reported_until_a_reload_is_good() {
         let state = ReloadState::new("policies");
         assert!(state.is_ok() && state.reason().is_none());
         state.reject("p.toml:3: one");

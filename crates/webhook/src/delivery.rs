@@ -114,7 +114,7 @@ impl Webhooks {
         if decision.allowed && Instant::now() + self.config.timeout <= last_moment {
             return Ok(head);
         }
-        let wait = decision.binding.and_then(|place| decision.limits[place].retry_after);
+        let wait = decision.binding.and_then(|index| decision.limits[index].retry_after);
         let wait = wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), LIMITED_MAX);
         let end = AttemptEnd {
             result: AttemptResult::Limited,

@@ -75,7 +75,8 @@ async fn remove_faults(nodes: &[NodeClient]) {
 }
 
 /// Sleeps for a random number of milliseconds, but not beyond `end`.
-pub(super) async fn pause(random: &mut StdRng, (least, most): (u64, u64), end: Instant) {
+pub(super) async fn pause(random: &mut StdRng, range: (u64, u64), end: Instant) {
+    let (least, most) = range;
     let length = Duration::from_millis(random.random_range(least..most));
     sleep(length.min(end.saturating_duration_since(Instant::now()))).await;
 }

@@ -23,7 +23,7 @@ const CONVERGENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct Sums {
     /// Admissions in the answers to clients.
-    pub(super) told: u64,
+    pub(super) reported: u64,
     /// Requests without an answer, which may be counted or not.
     pub(super) ambiguous: u64,
     /// The counts on the nodes.
@@ -65,7 +65,7 @@ pub(super) async fn converge(
             let (views, matched) = eventually(2 * CONVERGENCE, &what, async || {
                 let views = views(targets, route, caller, regions).await?;
                 let matched = accounts.iter().enumerate().try_for_each(|(region, account)| {
-                    agree(targets, &views, (region, regions[region]), route, *account)
+                    agree(targets, &views, region, regions[region], route, *account)
                 });
                 if begun.elapsed() < CONVERGENCE {
                     matched.clone()?;
@@ -115,7 +115,8 @@ fn used_in(node: &NodeClient, usage: &Value, region: &str) -> u64 {
 fn agree(
     targets: &[TargetNode],
     views: &[Vec<u64>],
-    (index, region): (usize, &str),
+    index: usize,
+    region: &str,
     route: Route,
     account: ClientAccount,
 ) -> Result<(), String> {
@@ -145,7 +146,7 @@ fn add(
 ) {
     let mut own = targets.iter().zip(views).filter(|(target, _)| target.region == index);
     let counted = own.next().map_or(0, |(_, view)| view[index]);
-    sums.told += account.admitted;
+    sums.reported += account.admitted;
     sums.ambiguous += account.ambiguous;
     sums.counted += counted;
     sums.at_risk += account.unreplicated;

@@ -82,14 +82,14 @@ impl WebhookLoad {
 
         let site = Site::new(POLICIES);
         site.write("secrets", SECRET);
-        let (place, port) = (site.place("eu", "webhooks"), site.port());
+        let (spec, port) = (site.spec("eu", "webhooks"), site.port());
         let store = format!("{}\nnamespace = 'webhooks'", redis_store(redis_url, REDIS_SETTINGS));
         let config = format!(
             "{}[webhook]\nlisten = '127.0.0.1:{port}'\n[webhook.sender.soak]\nsignature = 'github'\n\
              ordered = true\nsecrets_file = 'secrets'\ndeliver_to = 'http://{receiver}/'\n",
-            site.config_alone(&place, &store)
+            site.config_alone(&spec, &store)
         );
-        let running = site.serve_webhooks(&place, &config);
+        let running = site.serve_webhooks(&spec, &config);
         running.node.ready(RECOVERY).await;
         let (url, client) =
             (format!("http://127.0.0.1:{port}/webhooks/soak"), HttpClient::default());

@@ -168,8 +168,8 @@ async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
         (Channel::to(port).await, |cost| [descriptor("tokens", "ann", Some(cost))]);
     assert_eq!(channel.remaining(&tokens(90)).await, (Passes, vec![10]));
     redis.pause().unwrap();
-    let patience = Duration::from_millis(500);
-    assert!(timeout(patience, channel.remaining(&tokens(50))).await.is_err());
+    let wait_max = Duration::from_millis(500);
+    assert!(timeout(wait_max, channel.remaining(&tokens(50))).await.is_err());
     // The node has seen the reset once it has answered a later call of the same connection.
     assert_eq!(channel.remaining(&[descriptor("unknown", "x", None)]).await.0, Passes);
     redis.resume().unwrap();
@@ -228,18 +228,18 @@ async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
 async fn regions_share_the_limits_of_a_global_domain() {
     for consistency in ["eventual", "strict"] {
         let site = site_with(SHOP);
-        let places = [site.place("eu", "eu-0"), site.place("us", "us-0")];
+        let specs = [site.spec("eu", "eu-0"), site.spec("us", "us-0")];
         let (mut nodes, mut channels) = (Vec::new(), Vec::new());
-        for place in &places {
+        for spec in &specs {
             let port = site.port();
             let config = site
-                .config(place, &[&places[0], &places[1]])
+                .config(spec, &[&specs[0], &specs[1]])
                 .replace("[listen]", &format!("[listen]\ngrpc = '127.0.0.1:{port}'"));
             let domain =
                 format!("[envoy.domain.shop]\nscope = 'global'\nconsistency = '{consistency}'");
             nodes.push((
                 site.serve(
-                    place,
+                    spec,
                     &format!("{config}regions = {{ eu = 1, us = 1 }}\n{ENVOY}{domain}"),
                 ),
                 port,
@@ -288,8 +288,8 @@ async fn regions_share_the_limits_of_a_global_domain() {
 #[tokio::test]
 async fn mistakes_stop_the_start_and_the_command_line_finds_them() {
     let site = site_with(SHOP);
-    let place = site.place("eu", "eu-0");
-    let config = format!("{}{ENVOY}[envoy.domain.shop]\n", site.config(&place, &[]));
+    let spec = site.spec("eu", "eu-0");
+    let config = format!("{}{ENVOY}[envoy.domain.shop]\n", site.config(&spec, &[]));
     for (settings, expected) in [
         (
             "consistency = 'strict'",
@@ -298,7 +298,7 @@ async fn mistakes_stop_the_start_and_the_command_line_finds_them() {
         ("scope = 'global'\nconsistency = 'strict'", "strict needs a list of all regions"),
         ("scop = 'global'", r#"did you mean "scope"?"#),
     ] {
-        let (code, log) = site.refused(&place, &format!("{config}{settings}")).await;
+        let (code, log) = site.refused(&spec, &format!("{config}{settings}")).await;
         assert!(code == Some(2) && log.contains(expected), "{log}");
     }
 

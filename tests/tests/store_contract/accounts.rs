@@ -73,14 +73,14 @@ impl StoreFixture {
                 other => panic!("{other:?}"),
             }
         }
-        all.sort_by_key(|(key, label, counts, _)| (counts.used, *label, *key));
+        all.sort_by_key(|(key, window_id, counts, _)| (counts.used, *window_id, *key));
         // A page may return a record twice.
         all.dedup();
         all
     }
 
     /// A charge by the first session, on a limit under rights whose region has a base of 10.
-    fn spend(&self, caller: u64, label: u64, cost: u64, epoch: StoreEpoch) -> Operation {
+    fn spend(&self, caller: u64, window_id: u64, cost: u64, epoch: StoreEpoch) -> Operation {
         let request = RightsRequest {
             session: FIRST,
             epoch,
@@ -89,13 +89,13 @@ impl StoreFixture {
             quantity: 1_000,
             base: 10,
             allowance: 0,
-            window_start: ClusterTime(label * 10),
+            window_start: ClusterTime(window_id * 10),
             account: RightsAccount::default(),
             renewal: None,
         };
         Operation {
             basis: Basis::Rights(request.into()),
-            ..self.charge(caller, label, cost, 1_000)
+            ..self.charge(caller, window_id, cost, 1_000)
         }
     }
 }
@@ -118,11 +118,11 @@ fn changed(mut operation: Operation, change: impl Fn(&mut RightsRequest)) -> Ope
 async fn contract_of_rights(s: &StoreFixture) {
     let epoch = s.epoch().await;
     let apply = async |operation| s.outcome(vec![operation]).await;
-    let spend = |label, cost| s.spend(20, label, cost, epoch);
-    let transfer = |label, total| Operation {
+    let spend = |window_id, cost| s.spend(20, window_id, cost, epoch);
+    let transfer = |window_id, total| Operation {
         work: Work::Transfer { to: THERE, total },
         enforce: false,
-        ..spend(label, 1)
+        ..spend(window_id, 1)
     };
 
     // There is no member yet: nothing is spent.
@@ -192,9 +192,9 @@ async fn contract_of_rights(s: &StoreFixture) {
     });
     assert!(!admitted(&apply(smaller).await));
     // Refunded units may be spent again. No more is refunded than was used, and nothing in the window before.
-    let refund = |label, amount| {
+    let refund = |window_id, amount| {
         let work = Work::Refund { amount };
-        Operation { work, enforce: false, ..spend(label, 1) }
+        Operation { work, enforce: false, ..spend(window_id, 1) }
     };
     assert_eq!(apply(refund(101, 5)).await.only(), (true, Counts { used: 12, refunded: 5 }));
     assert!(admitted(&apply(spend(101, 3)).await) && !admitted(&apply(spend(101, 1)).await));
@@ -207,10 +207,10 @@ async fn contract_of_rights(s: &StoreFixture) {
     assert!(!admitted(&apply(with_floor(9, s.spend(24, 101, 3, epoch))).await));
     assert_eq!(s.used(24, 101).await, 8);
     // Healing raises a record, charges nothing, and skips windows that are over.
-    let lift = |label, used| Operation {
+    let lift = |window_id, used| Operation {
         work: Work::Lift,
         enforce: false,
-        ..with_floor(used, s.spend(24, label, 1, epoch))
+        ..with_floor(used, s.spend(24, window_id, 1, epoch))
     };
     let healed = s.outcome(vec![lift(100, 5), lift(101, 3), lift(99, 9)]).await;
     let CommandOutcome::Done { admitted: true, operations, .. } = healed else {
@@ -219,8 +219,8 @@ async fn contract_of_rights(s: &StoreFixture) {
     let results = operations.iter().map(|(passes, counts)| (*passes, counts.used));
     assert_eq!(results.collect::<Vec<_>>(), [(true, 5), (true, 9), (false, 0)]);
     // The region has one entry for all epochs, which a copy raises. No copy ends the account's window.
-    let own = |tag, label, used, refunded| {
-        Entry::new(RegionNumber::OWN, tag, WindowId(label), Counts { used, refunded })
+    let own = |tag, window_id, used, refunded| {
+        Entry::new(RegionNumber::OWN, tag, WindowId(window_id), Counts { used, refunded })
     };
     apply(s.merge(24, &[own(EpochTag(1), 101, 50, 0)])).await;
     apply(s.merge(24, &[own(EpochTag::ALL, 102, 50, 0)])).await;
@@ -273,7 +273,7 @@ async fn contract_of_overdrafts(s: &StoreFixture) {
     let epoch = s.epoch().await;
     let (bucket, sliding) = (Renewal::Bucket(Micros(10)), Renewal::SlidingWindow(Micros(10)));
     // The other region's entry is as of 2 µs into its window, and the request comes 7 µs into window 300.
-    for (caller, (rule, label, given, still_used)) in (40..).zip([
+    for (caller, (rule, window_id, given, still_used)) in (40..).zip([
         (None, 300, 0, 20),
         (None, 299, 0, 0),
         (Some(bucket), 300, 0, 10),
@@ -282,8 +282,8 @@ async fn contract_of_overdrafts(s: &StoreFixture) {
         (Some(sliding), 299, 0, 6),
     ]) {
         let counts = Counts { used: 20, refunded: 0 };
-        let there = Entry::new(THERE, EpochTag::ALL, WindowId(label), counts);
-        let there = Entry { at: ClusterTime(label * 10 + 2), given, ..there };
+        let there = Entry::new(THERE, EpochTag::ALL, WindowId(window_id), counts);
+        let there = Entry { at: ClusterTime(window_id * 10 + 2), given, ..there };
         s.apply(vec![s.merge(caller, &[there])]).await;
         let passes = async |cost, max_used| {
             let charge = Operation { max_used, ..s.spend(caller, 300, cost, epoch) };
@@ -296,8 +296,8 @@ async fn contract_of_overdrafts(s: &StoreFixture) {
             admitted(&s.outcome(vec![charge]).await)
         };
         assert!(passes(10, 0).await, "the region's own rights need no room");
-        assert!(!passes(1, 10 + still_used).await, "{rule:?} in {label}");
-        assert!(passes(1, 11 + still_used).await, "{rule:?} in {label}");
+        assert!(!passes(1, 10 + still_used).await, "{rule:?} in {window_id}");
+        assert!(passes(1, 11 + still_used).await, "{rule:?} in {window_id}");
     }
 }
 
@@ -311,7 +311,7 @@ fn random_row(random: &mut Xoshiro256PlusPlus) -> RegionTotals {
 /// A random request, mostly of a member and for the store's epoch.
 pub(super) fn random_request(
     random: &mut Xoshiro256PlusPlus,
-    label: u64,
+    window_id: u64,
     epoch: StoreEpoch,
     rule: Option<Renewal>,
 ) -> RightsRequest {
@@ -323,12 +323,12 @@ pub(super) fn random_request(
         quantity: random.random_range(0..40),
         base: random.random_range(0..20),
         allowance: random.random_range(0..3),
-        window_start: ClusterTime(label * 10),
+        window_start: ClusterTime(window_id * 10),
         account: RightsAccount { given: random_row(random), received: random_row(random) },
         renewal: rule.map(|rule| RenewalRequest {
             rule,
             term: Micros(10),
-            at: ClusterTime(label * 10 + random.random_range(0..=10)),
+            at: ClusterTime(window_id * 10 + random.random_range(0..=10)),
             kept: random.random_range(0..8_u64).saturating_sub(5),
             in_debt: random.random_bool(0.2),
         }),

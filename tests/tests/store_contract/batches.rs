@@ -26,7 +26,7 @@ fn charge(
     random: &mut Xoshiro256PlusPlus,
     caller: u64,
     limit: u32,
-    label: u64,
+    window_id: u64,
 ) -> Operation {
     let bounds = WindowBounds {
         starts: s.clock.store_time() - Micros(random.random_range(0..WINDOW.0)),
@@ -44,7 +44,7 @@ fn charge(
             quantity: QUANTITY,
             base: random.random_range(5..15),
             allowance: random.random_range(0..2),
-            window_start: ClusterTime(label),
+            window_start: ClusterTime(window_id),
             account: RightsAccount::default(),
             renewal: None,
         })),
@@ -55,7 +55,7 @@ fn charge(
     } else {
         (random.random_range(0..4), QUANTITY - random.random_range(0..3))
     };
-    let charge = s.charge(caller, label, cost, max_used);
+    let charge = s.charge(caller, window_id, cost, max_used);
     Operation {
         key: Key { limit: LimitId(limit), ..charge.key },
         basis,
@@ -68,14 +68,15 @@ fn charge(
 
 /// Turns a charge into the merge of one entry of another region, perhaps of a window beside its own.
 fn merging(random: &mut Xoshiro256PlusPlus, charge: Operation) -> Operation {
-    let label = WindowId(charge.label.0 + [2, 2, 2, 2, 1, 3, 0][random.random_range(0..7)] - 2);
+    let window_id =
+        WindowId(charge.window_id.0 + [2, 2, 2, 2, 1, 3, 0][random.random_range(0..7)] - 2);
     let counts = Counts { used: random.random_range(1..4), refunded: 0 };
-    let entry = Entry::new(RegionNumber(random.random_range(1..4)), EpochTag(1), label, counts);
+    let entry = Entry::new(RegionNumber(random.random_range(1..4)), EpochTag(1), window_id, counts);
     let Bucket { unit, .. } = bucket();
     let level = Level { units: random.random_range(0..3 * unit), unit, debt: 0 };
     let merge =
         Merge { entries: vec![entry], level: Some(level), is_recent: random.random_bool(0.7) };
-    Operation { label, ..charge }.merging(merge)
+    Operation { window_id, ..charge }.merging(merge)
 }
 
 async fn script_calls(redis: &RedisServer) -> u64 {
@@ -98,11 +99,11 @@ async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
     table.answer_roster(&RosterCall::Change(epoch, begin));
     let (mut admitted, mut refused) = (0, 0);
     for round in 0..ROUNDS {
-        let (label, has_merges) = (100 + round / 12 + round / 100, random.random_bool(0.15));
+        let (window_id, has_merges) = (100 + round / 12 + round / 100, random.random_bool(0.15));
         let mut command_of = |caller| {
             let limits = (0..4).filter(|_| random.random_bool(0.5)).collect::<Vec<_>>();
             let operation = |limit| {
-                let charge = charge(&s, &mut random, caller, limit, label);
+                let charge = charge(&s, &mut random, caller, limit, window_id);
                 if has_merges { merging(&mut random, charge) } else { charge }
             };
             StoreCommand::new(limits.into_iter().map(operation).collect())

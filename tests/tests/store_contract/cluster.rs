@@ -24,7 +24,7 @@ impl StoreFixture {
     }
 
     /// The bucket's slot, and the index of its server.
-    pub(super) async fn place(&self) -> (u16, usize) {
+    pub(super) async fn index(&self) -> (u16, usize) {
         let slot = self.servers().slot_of_bucket(self.bucket).await;
         (slot, self.servers().owner(slot).await)
     }
@@ -95,12 +95,12 @@ async fn a_command_over_several_servers_is_all_or_nothing() {
         |work| charges(&s, 1).into_iter().map(|o| Operation { work, ..o }).collect::<Vec<_>>();
     let reserve = Work::Charge { cost: 5, hold: Some(hold) };
     assert!(admitted(&s.outcome(with(reserve)).await));
-    let once = |nonce| {
+    let idempotency = |nonce| {
         let (id, kept) = (RequestId([7, 7]), Micros::from_secs(60));
         Some(Idempotency { id, fingerprint: 0, nonce, ttl: kept, refusals: false })
     };
     let settle = |keep| StoreCommand {
-        once: once(keep),
+        idempotency: idempotency(keep),
         ..StoreCommand::new(with(Work::Settle { hold, keep }))
     };
     let settled = s.store.apply(&settle(2)).await.expect("answered");
@@ -119,8 +119,8 @@ async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
     let (s, charges) = spread().await;
     let named = |key, fingerprint, nonce, operations| {
         let (id, kept) = (RequestId([8, key]), Micros::from_secs(60));
-        let once = Some(Idempotency { id, fingerprint, nonce, ttl: kept, refusals: true });
-        StoreCommand { once, ..StoreCommand::new(operations) }
+        let idempotency = Some(Idempotency { id, fingerprint, nonce, ttl: kept, refusals: true });
+        StoreCommand { idempotency, ..StoreCommand::new(operations) }
     };
     let apply = async |command| s.store.apply(&command).await.expect("answered");
     let repeats = |reply: StoreReply| match reply {
@@ -213,7 +213,7 @@ async fn records_are_on_all_servers_and_each_bucket_has_a_marker_of_its_own() {
 #[tokio::test]
 async fn a_wiped_server_begins_new_epochs_of_its_own_buckets_without_any_check() {
     let s = StoreFixture::cluster().await;
-    let (_, at) = s.place().await;
+    let (_, at) = s.index().await;
     let before = s.store.epochs();
     s.servers().command::<()>(at, &["FLUSHALL"]).await;
     let mut lost = 0;
@@ -265,7 +265,7 @@ async fn a_server_that_lacks_the_script_gets_it_again() {
 #[tokio::test]
 async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() {
     let s = StoreFixture::cluster().await;
-    let (slot, from) = s.place().await;
+    let (slot, from) = s.index().await;
     let to = (from + 1) % 3;
     for caller in [1, 2] {
         assert!(admitted(&s.outcome(vec![s.charge(caller, 5, 7, 10)]).await));
@@ -324,7 +324,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
 #[tokio::test]
 async fn a_dead_server_holds_up_no_other_and_is_named() {
     let mut s = StoreFixture::cluster().await;
-    let (_, at) = s.place().await;
+    let (_, at) = s.index().await;
     assert!(s.access().is_ok_and(|access| access.reachable));
     let mut cluster = s.cluster.take().expect("a cluster");
     cluster.server_mut(at).kill().expect("killed");

@@ -50,21 +50,22 @@ impl StoreFixture {
         .await;
     }
 
-    async fn once(
+    async fn idempotency(
         &self,
         id: u64,
         of: u64,
         refusals: bool,
         operations: Vec<Operation>,
     ) -> StoreReply {
-        let once = Idempotency {
+        let idempotency = Idempotency {
             id: RequestId([7, id]),
             fingerprint: of,
             nonce: id + 1,
             ttl: LONG,
             refusals,
         };
-        let command = StoreCommand { once: Some(once), ..StoreCommand::new(operations) };
+        let command =
+            StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(operations) };
         self.store.apply(&command).await.expect("answered")
     }
 }
@@ -190,7 +191,7 @@ async fn many_holds(s: &StoreFixture) {
 
 async fn idempotency_keys(s: &StoreFixture) {
     let repeated = async |id, of, operations| -> Box<IdempotencyRecord> {
-        match s.once(id, of, true, operations).await {
+        match s.idempotency(id, of, true, operations).await {
             StoreReply::Repeated { first, .. } => first,
             other => panic!("{other:?}"),
         }
@@ -199,7 +200,7 @@ async fn idempotency_keys(s: &StoreFixture) {
     // Admitted and refused commands are answered as the first time and charged once.
     let charge = |cost| vec![s.charge(100, 5, cost, 10), s.charge(101, 5, cost, 10)];
     s.apply(vec![s.used_elsewhere(101, 1)]).await;
-    let first = s.once(1, 4, true, charge(6)).await;
+    let first = s.idempotency(1, 4, true, charge(6)).await;
     assert!(done(&first, true));
     let now = first.now();
     let stored = |others| {
@@ -211,7 +212,7 @@ async fn idempotency_keys(s: &StoreFixture) {
         assert!(again.answer.admitted && again.at == now && again.nonce == 2);
         assert_eq!(again.answer.operations, [stored(0), stored(1)]);
     }
-    assert!(done(&s.once(2, 4, true, charge(6)).await, false));
+    assert!(done(&s.idempotency(2, 4, true, charge(6)).await, false));
     assert!(!repeated(2, 4, charge(6)).await.answer.admitted);
     assert_eq!((s.counts(100).await.used, s.counts(101).await.used), (6, 6));
     // In another window the reply is still that of the first one.
@@ -219,28 +220,31 @@ async fn idempotency_keys(s: &StoreFixture) {
     assert_eq!(repeated(1, 4, later).await.answer.operations[0].0, WindowId(5));
     assert_eq!(s.used(100, 6).await, 0);
     // An idempotency key is for one request only.
-    assert!(matches!(s.once(1, 5, true, charge(6)).await, StoreReply::IdempotencyMismatch { .. }));
+    assert!(matches!(
+        s.idempotency(1, 5, true, charge(6)).await,
+        StoreReply::IdempotencyMismatch { .. }
+    ));
     // A refusal that is not recorded may be admitted later.
-    assert!(done(&s.once(3, 4, false, charge(6)).await, false));
-    assert!(done(&s.once(3, 4, false, charge(3)).await, true));
+    assert!(done(&s.idempotency(3, 4, false, charge(6)).await, false));
+    assert!(done(&s.idempotency(3, 4, false, charge(3)).await, true));
     // A check that passes only because its limit is in shadow is not recorded either: it charges nothing.
     let shadow = || vec![Operation { enforce: false, ..s.charge(104, 5, 11, 10) }];
-    assert!(done(&s.once(5, 4, false, shadow()).await, true));
-    assert!(done(&s.once(5, 4, false, shadow()).await, true));
+    assert!(done(&s.idempotency(5, 4, false, shadow()).await, true));
+    assert!(done(&s.idempotency(5, 4, false, shadow()).await, true));
     // A command whose window did not fit was not carried out, and is not recorded.
     let early = Operation {
         not_before: s.clock.store_time() + Micros::from_secs(60),
         ..s.charge(102, 5, 1, 9)
     };
-    let early = s.once(4, 4, true, vec![early]).await;
+    let early = s.idempotency(4, 4, true, vec![early]).await;
     assert!(matches!(early, StoreReply::WrongWindow { .. }), "{early:?}");
-    assert!(done(&s.once(4, 4, true, vec![s.charge(102, 5, 1, 9)]).await, true));
+    assert!(done(&s.idempotency(4, 4, true, vec![s.charge(102, 5, 1, 9)]).await, true));
     // The record expires in time.
     let (id, kept) = (RequestId([7, 9]), Micros::from_millis(150));
-    let once = Some(Idempotency { id, fingerprint: 1, nonce: 0, ttl: kept, refusals: true });
+    let idempotency = Some(Idempotency { id, fingerprint: 1, nonce: 0, ttl: kept, refusals: true });
     eventually(Duration::from_secs(10), "it is charged again", async || {
         let operations = vec![s.charge(103, 5, 1, 10)];
-        let command = StoreCommand { once, ..StoreCommand::new(operations) };
+        let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         s.store.apply(&command).await.expect("answered");
         let used = s.counts(103).await.used;
         ensure(used >= 2, || format!("{used} are used"))
@@ -272,20 +276,20 @@ async fn every_store_holds() {
 async fn an_invalid_idempotency_record_is_an_error() {
     let s = StoreFixture::redis().await;
     let charge = || vec![s.charge(1, 5, 1, 10)];
-    s.once(1, 1, true, charge()).await;
+    s.idempotency(1, 1, true, charge()).await;
     let mut connection = s.connection().await;
     let keys: Vec<String> =
         redis::cmd("KEYS").arg("test:*once*").query_async(&mut connection).await.expect("keys");
     let [key] = &keys[..] else { panic!("{keys:?}") };
     let () = redis::cmd("SET").arg(key).arg("x").query_async(&mut connection).await.expect("set");
-    let once = Some(Idempotency {
+    let idempotency = Some(Idempotency {
         id: RequestId([7, 1]),
         fingerprint: 1,
         nonce: 2,
         ttl: LONG,
         refusals: true,
     });
-    let command = StoreCommand { once, ..StoreCommand::new(charge()) };
+    let command = StoreCommand { idempotency, ..StoreCommand::new(charge()) };
     let refused = s.store.apply(&command).await;
     assert!(refused.as_ref().is_err_and(|error| error.kind == StoreFailure::Record), "{refused:?}");
     assert_eq!(s.counts(1).await.used, 1);

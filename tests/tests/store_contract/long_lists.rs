@@ -81,9 +81,9 @@ impl Traffic {
     }
 
     fn operation(&mut self, kind: u32) -> Operation {
-        let label = self.now.0 / WINDOW.0;
+        let window_id = self.now.0 / WINDOW.0;
         let key = Key { caller: Caller([1, 0]), limit: LimitId(kind) };
-        let (basis, work) = (self.basis(kind, StoreTime(label * WINDOW.0)), self.work());
+        let (basis, work) = (self.basis(kind, StoreTime(window_id * WINDOW.0)), self.work());
         let is_large = matches!(work, Work::Charge { cost: 100.., .. });
         Operation {
             // A large charge is refused, and waits for some hold in the middle.
@@ -92,7 +92,7 @@ impl Traffic {
             quantity: 1,
             enforce: self.random.random_bool(0.005),
             expires: self.now + Micros::from_secs(100_000_000),
-            ..Operation::new(key, WindowId(label), basis, work)
+            ..Operation::new(key, WindowId(window_id), basis, work)
         }
     }
 }
@@ -120,9 +120,10 @@ async fn long_lists_are_as_in_memory() {
         let mut operations: Vec<_> = (0..count).map(|n| traffic.operation(n % 4)).collect();
         if traffic.random.random_bool(0.05) {
             let operation = traffic.operation(2);
-            let (label, merge) = (operation.label, twins.merging(&mut traffic.random, operation));
+            let (window_id, merge) =
+                (operation.window_id, twins.merging(&mut traffic.random, operation));
             // A later window would turn away all other operations for long.
-            operations = vec![Operation { label: merge.label.min(label), ..merge }];
+            operations = vec![Operation { window_id: merge.window_id.min(window_id), ..merge }];
         }
         twins.apply(&StoreCommand::new(operations)).await;
         if round % 100 == 99 {

@@ -50,7 +50,7 @@ async fn checks_decide_by_the_total(s: &StoreFixture) {
     assert_eq!(reply.epoch, EpochTag::of(s.epoch().await));
 
     // A region whose clock is ahead does not end this region's window.
-    let ahead = Entry { label: WindowId(7), ..entry(AP, 1, 2, 0) };
+    let ahead = Entry { window_id: WindowId(7), ..entry(AP, 1, 2, 0) };
     assert_eq!(s.reply(s.merge(1, &[ahead])).await.total(), 2);
     assert_eq!(s.used(1, 5).await, 10);
 
@@ -113,7 +113,7 @@ async fn meters_follow_merges(s: &StoreFixture) {
     assert_eq!(used(rule, change(900, 1, true)).await, 8, "no more than the sender's level");
 
     // A sliding window weighs the totals of two windows.
-    let before = Entry { label: WindowId(4), ..entry(US, 1, 6, 0) };
+    let before = Entry { window_id: WindowId(4), ..entry(US, 1, 6, 0) };
     s.apply(vec![s.merge(21, &[before]), s.merge(21, &[entry(AP, 1, 2, 0)])]).await;
     assert_eq!(used(Rule::SlidingWindow(window), s.charge(21, 5, 1, 10)).await, 9);
 
@@ -233,7 +233,7 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
 async fn a_record_lives_as_long_as_its_newest_window_needs() {
     for s in [StoreFixture::memory(), StoreFixture::redis().await] {
         let soon = s.clock.store_time() + Micros::from_millis(500);
-        let later = Entry { label: WindowId(6), ..entry(US, 1, 4, 0) };
+        let later = Entry { window_id: WindowId(6), ..entry(US, 1, 4, 0) };
         // A charge and a merge in the window before come last, and need the record for less time.
         s.reply(s.merge(1, &[later])).await;
         s.reply(Operation { expires: soon, ..s.charge(1, 5, 1, 10) }).await;

@@ -25,8 +25,8 @@ impl StoreFixture {
     /// A charge of caller 1 by a rule, in a window of one hour that began a minute ago.
     fn metered(&self, rule: fn(WindowBounds) -> Rule, cost: u64) -> Operation {
         let starts = self.clock.store_time() - Micros::from_secs(60);
-        let label = WindowBounds { starts, length: HOUR };
-        Operation { basis: Basis::Meter(rule(label)), ..self.charge(1, 5, cost, 10) }
+        let window_id = WindowBounds { starts, length: HOUR };
+        Operation { basis: Basis::Meter(rule(window_id)), ..self.charge(1, 5, cost, 10) }
     }
 
     async fn parts(&self, operations: Vec<Operation>) -> (bool, Vec<MeterResult>) {
@@ -47,7 +47,7 @@ const CASES: [Case; 3] = [
     // Until a tenth of an hour has passed of the next window.
     ("sliding window", Rule::SlidingWindow, 3_600 - 61 + 360, 3_600 - 60 + 361),
     ("sliding log", Rule::SlidingLog, 3_599, 3_600),
-    ("bucket", |label| Rule::Bucket(label, bucket(10, 10)), 359, 360),
+    ("bucket", |window_id| Rule::Bucket(window_id, bucket(10, 10)), 359, 360),
 ];
 
 async fn of_every_rule(s: &StoreFixture) {
@@ -84,7 +84,7 @@ async fn of_every_rule(s: &StoreFixture) {
         assert!(!apply(with(1)).await.0, "{name}");
 
         // Only a sliding window refuses a charge in an earlier window. A bucket and a log do not depend on windows.
-        let before = Operation { label: WindowId(4), ..with(1) };
+        let before = Operation { window_id: WindowId(4), ..with(1) };
         let relabels = matches!(s.outcome(vec![before]).await, CommandOutcome::Relabel(_));
         assert_eq!(relabels, name == "sliding window", "{name}");
     }
@@ -174,7 +174,7 @@ impl RandomCommands {
     }
 
     /// An idempotency key for one in five commands. There are only 200 keys, so they collide.
-    fn once(&mut self) -> Option<Idempotency> {
+    fn idempotency(&mut self) -> Option<Idempotency> {
         let random = &mut self.random;
         random.random_bool(0.2).then(|| Idempotency {
             id: RequestId([1, random.random_range(0..200)]),
@@ -227,9 +227,9 @@ impl RandomCommands {
 
     fn operation(&mut self) -> Operation {
         let (now, random) = (self.now, &mut self.random);
-        let mut label = now.0 / WINDOW.0;
-        label -= random.random_range(0..20) / 19;
-        let at = WindowBounds { starts: StoreTime(label * WINDOW.0), length: WINDOW };
+        let mut window_id = now.0 / WINDOW.0;
+        window_id -= random.random_range(0..20) / 19;
+        let at = WindowBounds { starts: StoreTime(window_id * WINDOW.0), length: WINDOW };
         let kind = random.random_range(0..6);
         let (quantity, burst) = if random.random_bool(0.9) { (20, 20) } else { (7, 30) };
         let window = Window::new(WINDOW).expect("in range");
@@ -284,7 +284,7 @@ impl RandomCommands {
             enforce: random.random_bool(0.9),
             // Longer than the test: the server forgets by its own clock.
             expires: now + Micros::from_secs(100_000_000 + u64::from(kind)),
-            ..Operation::new(key, WindowId(label), basis, work)
+            ..Operation::new(key, WindowId(window_id), basis, work)
         }
     }
 }
@@ -314,10 +314,10 @@ async fn redis_measures_as_memory_does() {
             operations =
                 operations.into_iter().map(|o| twins.merging(&mut traffic.random, o)).collect();
         }
-        let once = traffic.once();
+        let idempotency = traffic.idempotency();
         let answer = traffic.answer();
-        let progress = traffic.progress().filter(|_| once.is_some() && answer.is_none());
-        match twins.apply(&StoreCommand { once, answer, progress, operations }).await {
+        let progress = traffic.progress().filter(|_| idempotency.is_some() && answer.is_none());
+        match twins.apply(&StoreCommand { idempotency, answer, progress, operations }).await {
             StoreReply::Done { admitted: true, .. } => admitted += 1,
             StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => refused += 1,
             StoreReply::Repeated { .. } => repeated += 1,

@@ -99,8 +99,9 @@ impl<'a> Twins<'a> {
         random: &mut Xoshiro256PlusPlus,
         operation: Operation,
     ) -> Operation {
-        let label =
-            WindowId(operation.label.0 + [2, 2, 2, 2, 1, 1, 3, 0][random.random_range(0..8)] - 2);
+        let window_id = WindowId(
+            operation.window_id.0 + [2, 2, 2, 2, 1, 1, 3, 0][random.random_range(0..8)] - 2,
+        );
         let is_flood = random.random_bool(0.01);
         let count = if is_flood { ENTRIES_MAX } else { random.random_range(0..4) };
         let entries = (0..count).map(|_| {
@@ -119,11 +120,16 @@ impl<'a> Twins<'a> {
             let mut seldom = || random.random_range(0..20_u64).saturating_sub(16);
             Entry {
                 refused: seldom(),
-                at: ClusterTime(if seldom() > 0 { label.0 * 10 + 3 * seldom() } else { 0 }),
+                at: ClusterTime(if seldom() > 0 { window_id.0 * 10 + 3 * seldom() } else { 0 }),
                 given: seldom(),
                 received: seldom(),
                 rest: seldom(),
-                ..Entry::new(RegionNumber(region), epoch, WindowId(label.0 + seldom() / 3), counts)
+                ..Entry::new(
+                    RegionNumber(region),
+                    epoch,
+                    WindowId(window_id.0 + seldom() / 3),
+                    counts,
+                )
             }
         });
         let entries = entries.collect();
@@ -136,7 +142,7 @@ impl<'a> Twins<'a> {
             }
             _ => None,
         };
-        Operation { label, ..operation }.merging(Merge {
+        Operation { window_id, ..operation }.merging(Merge {
             entries,
             level,
             is_recent: random.random_bool(0.7),
@@ -163,9 +169,9 @@ fn random_command(
     let operations = random.random_range(1..=4);
     (0..operations)
         .map(|_| {
-            let label = base + random.random_range(0..4);
+            let window_id = base + random.random_range(0..4);
             let caller = random.random_range(0..9);
-            let charge = s.charge(caller, label, 1, 20);
+            let charge = s.charge(caller, window_id, 1, 20);
             let rule = match caller {
                 0 | 1 => Some(Renewal::Bucket(Micros(7))),
                 2 | 3 => Some(Renewal::SlidingWindow(Micros(5))),
@@ -198,7 +204,7 @@ fn random_command(
                     },
                 },
                 basis: if rule.is_some() || random.random_bool(0.5) {
-                    Basis::Rights(accounts::random_request(random, label, epoch, rule).into())
+                    Basis::Rights(accounts::random_request(random, window_id, epoch, rule).into())
                 } else {
                     Basis::Count
                 },
@@ -234,7 +240,7 @@ async fn redis_answers_as_memory_does() {
 #[tokio::test]
 async fn a_cluster_answers_as_memory_does() {
     let s = StoreFixture::cluster().await.in_bucket(20);
-    answers_as_memory_does(&s, s.servers().server(s.place().await.1), 5_000).await;
+    answers_as_memory_does(&s, s.servers().server(s.index().await.1), 5_000).await;
 }
 
 /// Compares the answers to this number of random commands. `server` has the records.
@@ -264,14 +270,14 @@ pub(super) async fn answers_as_memory_does(
         if random.random_bool(0.2) {
             operations = operations.into_iter().map(|o| twins.merging(&mut random, o)).collect();
         }
-        let once = random.random_bool(0.05).then(|| Idempotency {
+        let idempotency = random.random_bool(0.05).then(|| Idempotency {
             id: RequestId([1, random.random_range(0..9)]),
             fingerprint: 1,
             nonce: round,
             ttl: Micros::from_secs(3_600),
             refusals: true,
         });
-        twins.apply(&StoreCommand { once, ..StoreCommand::new(operations) }).await;
+        twins.apply(&StoreCommand { idempotency, ..StoreCommand::new(operations) }).await;
     }
 }
 

@@ -15,7 +15,7 @@ fn address(port: u16) -> SocketAddr {
 const US: u16 = 1;
 const AP: u16 = 2;
 const HOME: u16 = 3;
-const STRANGER: u16 = 4;
+const OUTSIDER: u16 = 4;
 
 /// Region `eu`, with `us` 100 ms away and `ap` beside us.
 fn faults() -> FaultInjector {
@@ -41,7 +41,7 @@ fn the_baseline_holds_without_rules() {
         };
         assert!((50..=60).contains(&delay.as_millis()), "{delay:?}");
     }
-    for port in [AP, HOME, STRANGER] {
+    for port in [AP, HOME, OUTSIDER] {
         assert_eq!(faults.action_for(address(port)), DatagramAction::Send);
     }
 }
@@ -74,7 +74,7 @@ fn a_cut_from_everyone_spares_the_own_region_only() {
     let faults = faults();
     faults.set(&request(r#"{"to":"us","delay_ms":1}"#)).unwrap();
     faults.set(&request(r#"{"to":"*","cut":true}"#)).unwrap();
-    for port in [US, AP, STRANGER] {
+    for port in [US, AP, OUTSIDER] {
         assert_eq!(faults.action_for(address(port)), DatagramAction::Drop);
     }
     assert_eq!(faults.action_for(address(HOME)), DatagramAction::Send);

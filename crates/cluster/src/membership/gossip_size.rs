@@ -75,12 +75,12 @@ impl GossipSize {
             keys += 1;
             text += key.len() + value.value.len();
         }
-        let said = text + (keys * 3 / 2).max(NODE) * size_of::<(String, VersionedValue)>();
+        let message = text + (keys * 3 / 2).max(NODE) * size_of::<(String, VersionedValue)>();
         // chitchat keeps a copy of each live run, for its watchers.
         let copies = if live { 2 } else { 1 };
         let entry = size_of::<(ChitchatId, NodeState)>() * 3 / 2;
         self.runs += 1;
-        self.bytes += copies * (said + entry) + id.node_id.len() + GAPS * size_of::<f64>();
+        self.bytes += copies * (message + entry) + id.node_id.len() + GAPS * size_of::<f64>();
         text += id.node_id.len();
         if keys > KEYS_MAX || text > TEXT_MAX {
             let name = id.node_id.chars().take(SHOWN).collect();
@@ -119,15 +119,15 @@ mod tests {
         ChitchatId::new(name, 1 << 10, ([127, 0, 0, 1], 7946).into())
     }
 
-    fn held(name: &str, says: &[(String, String)], runs: usize) -> GossipSize {
+    fn held(name: &str, contains: &[(String, String)], runs: usize) -> GossipSize {
         let mut state = NodeState::for_test();
-        says.iter().for_each(|(key, value)| state.set(key, value));
+        contains.iter().for_each(|(key, value)| state.set(key, value));
         let mut held = GossipSize::default();
         (0..runs).for_each(|_| held.add(&id(name), &state, true));
         held
     }
 
-    fn says(keys: usize, length: usize) -> Vec<(String, String)> {
+    fn contains(keys: usize, length: usize) -> Vec<(String, String)> {
         (0..keys).map(|key| (format!("{key:04}"), "v".repeat(length))).collect()
     }
 
@@ -158,15 +158,15 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_says_too_much_is_found() {
-        assert_eq!(held("eu/eu-0", &says(KEYS_MAX, 100), 1).too_much(), None);
-        let found = |name: &str, says: &[(String, String)]| held(name, says, 1).too_much();
-        let keys = found("eu/eu-0", &says(KEYS_MAX + 1, 0)).unwrap();
+    fn a_run_that_reports_too_much_is_found() {
+        assert_eq!(held("eu/eu-0", &contains(KEYS_MAX, 100), 1).too_much(), None);
+        let found = |name: &str, contains: &[(String, String)]| held(name, contains, 1).too_much();
+        let keys = found("eu/eu-0", &contains(KEYS_MAX + 1, 0)).unwrap();
         assert!(
             keys.to_string().contains("33 keys with 139 bytes for a session of \"eu/eu-0\""),
             "{keys}"
         );
-        assert!(found("eu/eu-0", &says(1, TEXT_MAX)).is_some());
+        assert!(found("eu/eu-0", &contains(1, TEXT_MAX)).is_some());
         let name = "\n".repeat(TEXT_MAX + 1);
         let by_name = found(&name, &[]).unwrap();
         assert!(
@@ -177,13 +177,16 @@ mod tests {
 
     #[test]
     fn runs_that_say_too_much_together_are_found() {
-        let says = says(KEYS_MAX, 100);
-        let one = held("eu/eu-0", &says, 1).bytes;
+        let contains = contains(KEYS_MAX, 100);
+        let one = held("eu/eu-0", &contains, 1).bytes;
         assert!(one > 2 * KEYS_MAX * 100, "{one}");
         let fit = BYTES_MAX / one;
         assert!(fit < RUNS_MAX);
-        assert_eq!(held("eu/eu-0", &says, fit).too_much(), None);
+        assert_eq!(held("eu/eu-0", &contains, fit).too_much(), None);
         let bytes = one * (fit + 1);
-        assert_eq!(held("eu/eu-0", &says, fit + 1).too_much(), Some(GossipOverflow::Bytes(bytes)));
+        assert_eq!(
+            held("eu/eu-0", &contains, fit + 1).too_much(),
+            Some(GossipOverflow::Bytes(bytes))
+        );
     }
 }

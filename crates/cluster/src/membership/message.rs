@@ -105,7 +105,7 @@ pub(super) fn edit_digest(
 
 fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
     let mut unpacker = zstd::bulk::Decompressor::new().map_err(anyhow::Error::from)?;
-    let mut place = vec![0; BLOCK_MAX];
+    let mut index = vec![0; BLOCK_MAX];
     let mut sum = 0;
     loop {
         let kind = u8::deserialize(rest)?;
@@ -119,7 +119,7 @@ fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
         *rest = after;
         sum += match kind {
             PACKED => unpacker
-                .decompress_to_buffer(block, &mut place[..])
+                .decompress_to_buffer(block, &mut index[..])
                 .map_err(|error| anyhow::anyhow!("a block cannot be unpacked: {error}"))?,
             PLAIN => length,
             _ => return Err(anyhow::anyhow!("{kind} is not a known kind of block").into()),
@@ -171,15 +171,15 @@ pub(super) mod tests {
     }
 
     /// The data of a run with one key.
-    fn told() -> Vec<u8> {
-        let mut told = vec![0];
-        ChitchatId::new("eu/eu-0", 1 << 10, ([127, 0, 0, 1], 7946).into()).serialize(&mut told);
-        [0_u64, 0].iter().for_each(|version| version.serialize(&mut told));
-        told.push(1);
-        ["region", "eu"].iter().for_each(|text| text.serialize(&mut told));
-        1_u64.serialize(&mut told);
-        told.push(0);
-        told
+    fn reported() -> Vec<u8> {
+        let mut reported = vec![0];
+        ChitchatId::new("eu/eu-0", 1 << 10, ([127, 0, 0, 1], 7946).into()).serialize(&mut reported);
+        [0_u64, 0].iter().for_each(|version| version.serialize(&mut reported));
+        reported.push(1);
+        ["region", "eu"].iter().for_each(|text| text.serialize(&mut reported));
+        1_u64.serialize(&mut reported);
+        reported.push(0);
+        reported
     }
 
     fn is_large(message: &[u8]) -> bool {
@@ -188,21 +188,26 @@ pub(super) mod tests {
 
     #[test]
     fn what_nodes_send_is_read_whether_it_is_packed_or_not() {
-        let told = told();
-        let packed = zstd::bulk::compress(&told, 0).unwrap();
-        let (begin, end) = told.split_at(20);
+        let reported = reported();
+        let packed = zstd::bulk::compress(&reported, 0).unwrap();
+        let (begin, end) = reported.split_at(20);
         let cut = [(PLAIN, begin.to_vec()), (PLAIN, end.to_vec())];
-        for blocks in [vec![], vec![(PLAIN, told.clone())], vec![(PACKED, packed)], cut.to_vec()] {
+        for blocks in
+            [vec![], vec![(PLAIN, reported.clone())], vec![(PACKED, packed)], cut.to_vec()]
+        {
             let message = ack(&blocks);
-            assert_eq!(unpacked(&message).unwrap(), if blocks.is_empty() { 0 } else { told.len() });
+            assert_eq!(
+                unpacked(&message).unwrap(),
+                if blocks.is_empty() { 0 } else { reported.len() }
+            );
             assert!(matches!(read(&message), Ok((ChitchatMessage::Ack { .. }, _))));
         }
         // The same behind a digest of one run.
         let mut message = vec![0x53, 0xB0, 0, SYN_ACK, 1, 0];
         ChitchatId::new("us/us-0", 1, "[::1]:7946".parse().unwrap()).serialize(&mut message);
         message.extend([0; DIGEST_BYTES]);
-        message.extend(&ack(&[(PLAIN, told.clone())])[4..]);
-        assert_eq!(unpacked(&message).unwrap(), told.len());
+        message.extend(&ack(&[(PLAIN, reported.clone())])[4..]);
+        assert_eq!(unpacked(&message).unwrap(), reported.len());
         assert!(matches!(read(&message), Ok((ChitchatMessage::SynAck { .. }, _))));
         let message = ChitchatMessage::BadCluster.serialize_to_vec();
         assert!(matches!(read(&message), Ok((ChitchatMessage::BadCluster, 0))));
@@ -228,9 +233,9 @@ pub(super) mod tests {
 
     #[test]
     fn what_cannot_be_read_is_found_here_as_chitchat_finds_it() {
-        let told = told();
-        let packed = zstd::bulk::compress(&told, 0).unwrap();
-        let message = ack(&[(PLAIN, told), (PACKED, packed), zeros(BLOCK_MAX)]);
+        let reported = reported();
+        let packed = zstd::bulk::compress(&reported, 0).unwrap();
+        let message = ack(&[(PLAIN, reported), (PACKED, packed), zeros(BLOCK_MAX)]);
         for length in 0..message.len() {
             assert!(
                 matches!(unpacked(&message[..length]), Err(GossipMessageError::Unreadable(_))),

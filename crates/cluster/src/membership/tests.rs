@@ -9,7 +9,7 @@ use crate::{
     faults::FaultsRequest,
     transport::{
         TransportEvent,
-        tests::{PATIENCE, TransportNode, assert_fastest_below, config, id, no_faults},
+        tests::{TIMEOUT, TransportNode, assert_fastest_below, config, id, no_faults},
     },
 };
 
@@ -44,7 +44,7 @@ impl Gossiper {
     /// Waits until the members satisfy `wanted`.
     async fn until(&self, wanted: impl Fn(&[Member]) -> bool) {
         let mut members = self.membership.watch();
-        let seen = tokio::time::timeout(PATIENCE, members.wait_for(|m| wanted(m))).await;
+        let seen = tokio::time::timeout(TIMEOUT, members.wait_for(|m| wanted(m))).await;
         assert!(seen.is_ok(), "members remain {:?}", self.membership.members());
     }
 }
@@ -291,14 +291,14 @@ fn over(node: &TransportNode, in_hand: &CurrentSender) -> GossipTransport {
 }
 
 #[tokio::test]
-async fn who_sends_what_cannot_be_parsed_or_kills_gossip_is_known() {
-    who_sends_this_is_known(vec![9, 9]).await;
+async fn a_node_that_sends_what_cannot_be_parsed_or_kills_gossip_is_known() {
+    a_node_that_sends_this_is_known(vec![9, 9]).await;
 }
 
 #[tokio::test]
-async fn who_sends_what_unpacks_to_too_much_is_known() {
+async fn a_node_that_sends_what_unpacks_to_too_much_is_known() {
     let (block, blocks) = (message::tests::zeros(65_535), message::UNPACKED_MAX / 65_535 + 1);
-    who_sends_this_is_known(message::tests::ack(&vec![block; blocks])).await;
+    a_node_that_sends_this_is_known(message::tests::ack(&vec![block; blocks])).await;
 }
 
 /// Two nodes that have met.
@@ -313,7 +313,7 @@ async fn two_connected() -> (TransportNode, TransportNode) {
 }
 
 /// Checks that this message is rejected and its sender reported, and that others are accepted.
-async fn who_sends_this_is_known(bad: Vec<u8>) {
+async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
     use chitchat::{ChitchatMessage, Serializable as _, transport::Transport as _};
     let (mut eu, us) = two_connected().await;
     let in_hand = CurrentSender::default();
@@ -333,14 +333,14 @@ async fn who_sends_this_is_known(bad: Vec<u8>) {
             }
         }
     };
-    let (from, _) = tokio::time::timeout(PATIENCE, taken).await.unwrap();
+    let (from, _) = tokio::time::timeout(TIMEOUT, taken).await.unwrap();
     assert_eq!(from, us.address());
     // If chitchat had died of it, this would be the sender: it has requested no other message.
     assert_eq!(in_hand.take(), Some(us.session()));
     assert_eq!(eu.next().await, TransportEvent::Unreadable(us.session()));
     // A request for the next message shows that chitchat has survived the one before.
     us.transport.send_membership(eu.address(), message.into()).unwrap();
-    let taken = tokio::time::timeout(PATIENCE, socket.recv()).await;
+    let taken = tokio::time::timeout(TIMEOUT, socket.recv()).await;
     assert!(taken.is_ok());
     let next = tokio::time::timeout(Duration::ZERO, socket.recv()).await;
     assert!(next.is_err() && in_hand.take().is_none());
@@ -383,12 +383,12 @@ async fn regions_that_gossip_has_forgotten_gossip_again_after_a_long_cut() {
     let task = tokio::spawn(gossip.supervise());
     let both = |members: &[Member]| live(members) == [("eu", 1), ("us", 1)];
     eu.until(both).await;
-    assert!(tokio::time::timeout(PATIENCE, members.wait_for(|m| both(m))).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, members.wait_for(|m| both(m))).await.is_ok());
     task.abort();
 }
 
 #[tokio::test]
-async fn what_a_run_says_too_much_is_not_kept() {
+async fn what_a_run_reports_too_much_is_not_kept() {
     let authority = Authority::generate().unwrap();
     let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
     eu.until(|members| live(members) == [("eu", 1)]).await;
@@ -412,7 +412,7 @@ async fn what_a_run_says_too_much_is_not_kept() {
     let again = generation(Boot(1), 1).unwrap();
     let of_eu = |id: &ChitchatId| *id.node_id == *id_of(&eu) && id.generation_id >= again;
     let restarted = seen.wait_for(|live| live.keys().any(of_eu));
-    assert!(tokio::time::timeout(PATIENCE, restarted).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, restarted).await.is_ok());
     let kept = eu.membership.memory_bytes();
     assert!(kept < 100_000, "{kept}");
     // The sender may only have passed on what it received.
@@ -444,5 +444,5 @@ async fn no_more_is_taken_than_is_looked_at() {
         () = waits => {}
     }
     network.taken.reset();
-    assert!(tokio::time::timeout(PATIENCE, socket.recv()).await.unwrap().is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, socket.recv()).await.unwrap().is_ok());
 }

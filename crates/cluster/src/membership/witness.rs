@@ -31,12 +31,12 @@ const NOT_WANTED: DigestEntry =
 #[derive(Debug, Clone, Copy)]
 enum Evidence {
     SeenAlive,
-    FirstHeardOf(Instant),
+    FirstSeen(Instant),
 }
 
 impl Evidence {
     fn is_unconfirmed(self, now: Instant) -> bool {
-        matches!(self, Self::FirstHeardOf(at) if now - at >= TRUSTED_FOR)
+        matches!(self, Self::FirstSeen(at) if now - at >= TRUSTED_FOR)
     }
 }
 
@@ -51,7 +51,7 @@ impl Witness {
         let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
         known.retain(|id, _| states.contains_key(id));
         for id in states.keys() {
-            let evidence = known.entry(id.clone()).or_insert(Evidence::FirstHeardOf(now));
+            let evidence = known.entry(id.clone()).or_insert(Evidence::FirstSeen(now));
             if live.contains(id) {
                 *evidence = Evidence::SeenAlive;
             }
@@ -111,8 +111,8 @@ mod tests {
         let witness = Witness::default();
         witness.0.lock().extend([
             (id("alive"), Evidence::SeenAlive),
-            (id("heard"), Evidence::FirstHeardOf(start)),
-            (id("new"), Evidence::FirstHeardOf(now)),
+            (id("heard"), Evidence::FirstSeen(start)),
+            (id("new"), Evidence::FirstSeen(now)),
         ]);
 
         let own = syn(&[("alive", entry(7)), ("heard", entry(7)), ("new", entry(7))]);

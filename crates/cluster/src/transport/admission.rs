@@ -56,8 +56,8 @@ impl HandshakeLimiter {
     /// Decides how a connection from `address` is answered. `proven`: whether the peer has proved that it owns it.
     pub(super) fn admit(&self, address: IpAddr, proven: bool) -> HandshakeVerdict {
         let source = proven.then(|| source(address));
-        let mut places = self.0.lock();
-        let taken = places.taken;
+        let mut permits = self.0.lock();
+        let taken = permits.taken;
         if taken >= MEETINGS_MAX {
             return HandshakeVerdict::Ignore;
         }
@@ -65,29 +65,29 @@ impl HandshakeLimiter {
             None if taken >= MEETINGS_UNPROVEN_MAX => return HandshakeVerdict::Prove,
             None => {}
             Some(source) => {
-                let from_there = places.by_source.entry(source).or_default();
+                let from_there = permits.by_source.entry(source).or_default();
                 if *from_there >= MEETINGS_PER_ADDRESS_MAX {
                     return HandshakeVerdict::Ignore;
                 }
                 *from_there += 1;
             }
         }
-        places.taken += 1;
-        drop(places);
+        permits.taken += 1;
+        drop(permits);
         HandshakeVerdict::Answer(HandshakePermit { gate: self.clone(), source })
     }
 }
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut places = self.gate.0.lock();
-        places.taken -= 1;
+        let mut permits = self.gate.0.lock();
+        permits.taken -= 1;
         if let Some(source) = self.source
-            && let Some(from_there) = places.by_source.get_mut(&source)
+            && let Some(from_there) = permits.by_source.get_mut(&source)
         {
             *from_there -= 1;
             if *from_there == 0 {
-                places.by_source.remove(&source);
+                permits.by_source.remove(&source);
             }
         }
     }
@@ -115,39 +115,39 @@ mod tests {
     #[test]
     fn the_gate_asks_for_proof_when_it_is_busy_and_closes_when_it_is_full() {
         let gate = HandshakeLimiter::new();
-        let mut places = Vec::new();
+        let mut permits = Vec::new();
         for n in 0..MEETINGS_MAX {
             if n >= MEETINGS_UNPROVEN_MAX {
                 assert!(matches!(gate.admit(from(n), false), HandshakeVerdict::Prove));
             }
-            let HandshakeVerdict::Answer(place) = gate.admit(from(n), n >= MEETINGS_UNPROVEN_MAX)
+            let HandshakeVerdict::Answer(permit) = gate.admit(from(n), n >= MEETINGS_UNPROVEN_MAX)
             else {
                 panic!("no place for the {n}th")
             };
-            places.push(place);
+            permits.push(permit);
         }
         for proven in [true, false] {
             assert!(matches!(gate.admit(from(MEETINGS_MAX), proven), HandshakeVerdict::Ignore));
         }
-        places.pop();
+        permits.pop();
         assert!(matches!(gate.admit(from(MEETINGS_MAX), true), HandshakeVerdict::Answer(_)));
     }
 
     #[test]
     fn one_address_takes_a_share_and_leaves_the_others_theirs() {
         let gate = HandshakeLimiter::new();
-        let mut places = Vec::new();
+        let mut permits = Vec::new();
         for _ in 0..1_000 {
-            if let HandshakeVerdict::Answer(place) = gate.admit(from(1), true) {
-                places.push(place);
+            if let HandshakeVerdict::Answer(permit) = gate.admit(from(1), true) {
+                permits.push(permit);
             }
         }
-        assert_eq!(places.len(), MEETINGS_PER_ADDRESS_MAX);
+        assert_eq!(permits.len(), MEETINGS_PER_ADDRESS_MAX);
         // An IPv4-mapped IPv6 address is the same one; a neighbour is another.
         let dressed = "::ffff:10.0.0.1".parse().unwrap();
         assert!(matches!(gate.admit(dressed, true), HandshakeVerdict::Ignore));
         assert!(matches!(gate.admit(from(2), true), HandshakeVerdict::Answer(_)));
-        drop(places);
+        drop(permits);
         assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));
         assert!(gate.0.lock().by_source.is_empty(), "nothing is kept of who has left");
     }
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn what_is_sent_in_somebodys_name_does_not_cost_him_his_share() {
         let gate = HandshakeLimiter::new();
-        let places: Vec<_> =
+        let permits: Vec<_> =
             (0..MEETINGS_UNPROVEN_MAX).map(|_| gate.admit(from(1), false)).collect();
-        assert!(places.iter().all(|place| matches!(place, HandshakeVerdict::Answer(_))));
+        assert!(permits.iter().all(|permit| matches!(permit, HandshakeVerdict::Answer(_))));
         assert!(matches!(gate.admit(from(1), false), HandshakeVerdict::Prove));
         assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));
     }

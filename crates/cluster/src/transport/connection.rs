@@ -82,7 +82,8 @@ impl PeerConnection {
         advertise: SocketAddr,
         connection: Connection,
         ours: bool,
-        (hello_send, hello_recv): (SendStream, RecvStream),
+        hello_send: SendStream,
+        hello_recv: RecvStream,
     ) -> (Arc<Self>, ConnectionParts) {
         let (sender, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let remote = connection.remote_address();
@@ -290,12 +291,12 @@ async fn write_message(
 
 /// Records when nothing has been received for a while.
 async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
-    let heard = || link.connection.stats().udp_rx.datagrams;
-    let (mut count, mut at, mut silent) = (heard(), Instant::now(), false);
+    let received = || link.connection.stats().udp_rx.datagrams;
+    let (mut count, mut at, mut silent) = (received(), Instant::now(), false);
     let mut every = tidegate_system::clock::ticks(SILENCE_CHECK);
     loop {
         every.tick().await;
-        let (now, latest) = (Instant::now(), heard());
+        let (now, latest) = (Instant::now(), received());
         if latest != count {
             (count, at) = (latest, now);
         }

@@ -26,13 +26,13 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
     while let Some(incoming) = inner.endpoint.accept().await {
         let peer = incoming.remote_address();
         match gate.admit(peer.ip(), incoming.remote_address_validated()) {
-            HandshakeVerdict::Answer(place) => {
+            HandshakeVerdict::Answer(permit) => {
                 let inner = inner.clone();
                 tokio::spawn(async move {
                     if let Err(failure) = answer(&inner, incoming).await {
                         inner.record_failure(peer, &failure);
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             // Fails only if the peer has proved its address already, which admission excludes.
@@ -106,13 +106,14 @@ fn conclude(
     dialled: Option<SocketAddr>,
 ) -> Result<(), ConnectError> {
     let Some(connection) = connection else { return met.map(|_| ()) };
-    let result = met.and_then(|(theirs, hello)| {
+    let result = met.and_then(|(theirs, (hello_send, hello_recv))| {
         let (link, ends) = PeerConnection::new(
             theirs.session,
             theirs.advertise,
             connection.clone(),
             dialled.is_some(),
-            hello,
+            hello_send,
+            hello_recv,
         );
         let_in(inner, link, ends, dialled)
     });

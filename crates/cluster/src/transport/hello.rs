@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_is_told_as_such_whatever_its_body() {
+    fn another_protocol_is_reported_as_such_whatever_its_body() {
         let mut bytes = packed(&hello("eu", "eu-0"))[2..].to_vec();
         bytes[0] = 9;
         let error = unpacked(&bytes).unwrap_err();

@@ -213,9 +213,9 @@ mod tests {
         let held: Vec<_> = std::iter::from_fn(|| long(&greedy)).collect();
         assert_eq!(held.len(), 3, "two, and its own");
         // Another peer is still received.
-        let heard = come(&received, &other, 10).expect("its own room");
+        let observed = come(&received, &other, 10).expect("its own room");
         assert!(long(&other).is_none(), "the longest may not fit beside it");
-        drop(heard);
+        drop(observed);
         assert!(long(&other).is_some());
 
         let mut waiting = Box::pin(received.room(&greedy));

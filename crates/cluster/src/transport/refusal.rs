@@ -286,18 +286,18 @@ mod tests {
     }
 
     #[test]
-    fn the_log_says_a_thing_once_in_a_while_and_is_bounded() {
+    fn the_log_states_a_thing_once_in_a_while_and_is_bounded() {
         let log = FailureLog::default();
         let peer = |n: u32| SocketAddr::from((n.to_be_bytes(), 1));
         assert!(log.is_due(peer(1), Some(Refusal::Version)));
         assert!(!log.is_due(peer(1), Some(Refusal::Version)));
         assert!(log.is_due(peer(1), Some(Refusal::Limit)));
-        let said = (2..10_000).filter(|n| log.is_due(peer(*n), None)).count();
-        assert_eq!(said, LOGGED_MAX - 2);
+        let message = (2..10_000).filter(|n| log.is_due(peer(*n), None)).count();
+        assert_eq!(message, LOGGED_MAX - 2);
     }
 
     #[test]
-    fn a_stranger_is_logged_once_whatever_its_ports() {
+    fn an_outsider_is_logged_once_whatever_its_ports() {
         let log = FailureLog::default();
         let peers = (1..1_000).map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
         let lines = peers.filter(|peer| log.is_due(*peer, Some(Refusal::NoCertificate))).count();

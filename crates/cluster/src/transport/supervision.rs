@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_end_and_a_panic_are_told_to_all_who_wait() {
+    async fn an_end_and_a_panic_are_reported_to_all_who_wait() {
         let ended = SupervisedTask::spawn(async {});
         assert_eq!(ended.ended().await, "it ended");
         let broken = SupervisedTask::spawn(async { panic!("for the test") });

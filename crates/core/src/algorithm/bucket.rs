@@ -278,7 +278,7 @@ mod tests {
         }
 
         #[test]
-        fn who_waits_passes_and_no_sooner(
+        fn a_client_that_waits_passes_and_no_sooner(
             quantity in 1..2_000_u64,
             micros in 1_000..100_000_000_u64,
             capacity in 1..2_000_u64,

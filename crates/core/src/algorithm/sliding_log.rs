@@ -47,10 +47,10 @@ impl SlidingLog {
 
     /// Adds what was used at an instant.
     pub(super) fn add(&mut self, at: StoreTime, cost: u64) {
-        let place = self.0.partition_point(|(used, _)| *used < at);
-        match self.0.get_mut(place) {
+        let index = self.0.partition_point(|(used, _)| *used < at);
+        match self.0.get_mut(index) {
             Some((used, known)) if *used == at => *known = known.saturating_add(cost),
-            _ => self.0.insert(place, (at, cost)),
+            _ => self.0.insert(index, (at, cost)),
         }
     }
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_passes_when_enough_is_a_window_old() {
+    fn a_client_that_waits_passes_when_enough_is_a_window_old() {
         let log = log(&[(10, 1), (20, 5), (30, 4)]);
         let wait = |cost| log.wait(StoreTime(40), LENGTH, cost, 10);
         assert_eq!([1, 2, 6, 7, 10].map(wait), [70, 80, 80, 90, 90].map(Micros));

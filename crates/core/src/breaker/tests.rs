@@ -37,7 +37,7 @@ fn opened(settings: BreakerSettings) -> (Breaker, MonoTime) {
 }
 
 #[test]
-fn before_there_is_a_connection_nothing_passes_and_nothing_is_told() {
+fn before_there_is_a_connection_nothing_passes_and_nothing_is_reported() {
     let mut breaker =
         Breaker::new(BreakerSettings::default(), Box::new(Xoshiro256PlusPlus::seed_from_u64(7)));
     assert_eq!(breaker.set_reachable(ms(1), false), None);

@@ -90,7 +90,7 @@ pub struct LimitVerdict {
     /// What the request costs.
     pub cost: u64,
     /// The window that the request counts in, or its [term](Limit::term).
-    pub label: WindowId,
+    pub window_id: WindowId,
     /// Whether this limit had room. A shadow limit without room does not refuse the request.
     pub allowed: bool,
     /// What counts as used after the check: in all regions for a global limit, in this one otherwise.
@@ -133,7 +133,7 @@ impl LimitVerdict {
 
     /// The length of the window that the request counts in; days, weeks and months differ.
     pub fn window_length(&self) -> Micros {
-        self.limit().window.length_of(self.label)
+        self.limit().window.length_of(self.window_id)
     }
 }
 

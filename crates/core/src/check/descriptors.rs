@@ -63,7 +63,7 @@ struct LimitTarget<'a> {
     /// The costs of the call's earlier descriptors on the same counter.
     cost_before: u64,
     is_refund: bool,
-    labels: [DescriptorEntry<'a>; 2],
+    metric_labels: [DescriptorEntry<'a>; 2],
 }
 
 /// The answer to a call.
@@ -145,8 +145,8 @@ impl<'a> DescriptorCall<'a> {
                             &[][..],
                         )
                     };
-                    let (caller, labels) = match found {
-                        Some(found) => (found.caller, found.labels),
+                    let (caller, metric_labels) = match found {
+                        Some(found) => (found.caller, found.metric_labels),
                         None => (domain.caller(secret, &descriptor.entries), [0, 1].map(key_at)),
                     };
                     let CallDescriptor { cost, is_refund, .. } = *descriptor;
@@ -157,7 +157,7 @@ impl<'a> DescriptorCall<'a> {
                         cost,
                         cost_before: 0,
                         is_refund,
-                        labels,
+                        metric_labels,
                     };
                     DescriptorTarget::Limit(
                         call.add(domain, caller, target).ok_or(OverrideError { index })?,
@@ -230,9 +230,9 @@ impl<'a> DescriptorCall<'a> {
     }
 
     /// The first two entries of a descriptor as metrics show them, if it has met a limit.
-    pub fn labels(&self, descriptor: usize) -> Option<[DescriptorEntry<'a>; 2]> {
+    pub fn metric_labels(&self, descriptor: usize) -> Option<[DescriptorEntry<'a>; 2]> {
         match self.targets.get(descriptor)? {
-            DescriptorTarget::Limit(target) => Some(target.labels),
+            DescriptorTarget::Limit(target) => Some(target.metric_labels),
             DescriptorTarget::Nothing | DescriptorTarget::Unlimited => None,
         }
     }
@@ -315,15 +315,15 @@ fn needs_report(decision: &Decision, verdict: &LimitVerdict, count_refused: bool
 
 /// Adds a limit, and returns its place. Costs for one key add up, and the strictest of their limits decides.
 fn merge(limits: &mut Vec<MatchedLimit>, new: MatchedLimit) -> usize {
-    let Some(place) = limits.iter().position(|known| known.key() == new.key()) else {
+    let Some(index) = limits.iter().position(|known| known.key() == new.key()) else {
         limits.push(new);
         return limits.len() - 1;
     };
-    let known = &mut limits[place];
+    let known = &mut limits[index];
     known.cost = known.cost.saturating_add(new.cost).min(COUNT_MAX - 1);
     let leniency = |limit: &MatchedLimit| (limit.policy.shadow, limit.policy.limit(0).quantity);
     if leniency(&new) < leniency(known) {
         known.policy = new.policy;
     }
-    place
+    index
 }

@@ -56,8 +56,8 @@ pub(crate) struct WindowValidity {
 }
 
 impl WindowValidity {
-    pub(crate) fn of(window: Window, label: WindowId, clock: StoreClockOffset) -> Self {
-        let (start, end) = (window.start(label), window.end(label));
+    pub(crate) fn of(window: Window, window_id: WindowId, clock: StoreClockOffset) -> Self {
+        let (start, end) = (window.start(window_id), window.end(window_id));
         let starts = clock.store_time_of(start);
         Self {
             starts,
@@ -91,7 +91,7 @@ impl WindowValidity {
     pub(crate) fn operation(
         self,
         key: Key,
-        label: WindowId,
+        window_id: WindowId,
         basis: Basis,
         work: Work,
     ) -> Operation {
@@ -101,7 +101,7 @@ impl WindowValidity {
             not_after,
             expires,
             enforce: false,
-            ..Operation::new(key, label, basis, work)
+            ..Operation::new(key, window_id, basis, work)
         }
     }
 }
@@ -147,7 +147,7 @@ impl MatchedLimit {
     }
 
     pub(crate) fn plan(&self) -> PlannedLimit {
-        PlannedLimit::new(&self.policy, 0, (self.caller, false), self.cost)
+        PlannedLimit::new(&self.policy, 0, self.caller, false, self.cost)
     }
 }
 
@@ -257,7 +257,7 @@ pub(crate) struct PlannedLimit {
     /// What is charged.
     pub(crate) cost: u64,
     pub(crate) key: Key,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     /// Under rights: the record's counts from an earlier reply.
     pub(crate) floor: Counts,
     /// The most that may count as used after the request: [`Operation::max_used`].
@@ -284,7 +284,8 @@ impl PlannedLimit {
     fn new(
         policy: &Arc<Policy>,
         index: usize,
-        (caller, is_anonymous): (Caller, bool),
+        caller: Caller,
+        is_anonymous: bool,
         cost: u64,
     ) -> Self {
         Self {
@@ -294,7 +295,7 @@ impl PlannedLimit {
             is_anonymous,
             cost,
             key: Key { caller, limit: policy.limit(index).id },
-            label: WindowId(0),
+            window_id: WindowId(0),
             floor: Counts::default(),
             ceiling: 0,
             refused: 0,
@@ -343,10 +344,10 @@ impl PlannedLimit {
             return of_subject(only);
         }
         let (mut planned, mut has_matched) = (Vec::new(), false);
-        for (place, subject) in subjects.iter().enumerate() {
+        for (position, subject) in subjects.iter().enumerate() {
             let (own, matches) = of_subject(subject)?;
             has_matched |= matches;
-            own.into_iter().for_each(|plan| plan.merge_into(&mut planned, place));
+            own.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
             Self::drop_shadow_beyond(&mut planned, CALL_LIMITS_MAX);
             if planned.len() > CALL_LIMITS_MAX {
                 return Err(PlanError::TooManyInCall);
@@ -376,7 +377,7 @@ impl PlannedLimit {
     ) -> Result<(Vec<Self>, bool), PlanError> {
         let (mut planned, mut has_matched) = (Vec::new(), false);
         let mut found = 0;
-        for policy in policies.candidates(attributes).map(|place| &policies.policies[place]) {
+        for policy in policies.candidates(attributes).map(|position| &policies.policies[position]) {
             let budget = if policy.shadow { &mut budgets.shadow } else { &mut budgets.enforced };
             if budget.is_spent() || !policy.applies_within(attributes, budget) {
                 continue;
@@ -396,9 +397,9 @@ impl PlannedLimit {
                 let has_room =
                     if policy.shadow { planned.len() < LIMITS_MAX } else { found <= LIMITS_MAX };
                 if has_room {
-                    let caller =
+                    let (caller, is_anonymous) =
                         *identity.get_or_insert_with(|| policy.identify(secret, attributes));
-                    planned.push(Self::new(policy, index, caller, cost));
+                    planned.push(Self::new(policy, index, caller, is_anonymous, cost));
                 }
             }
         }
@@ -413,7 +414,8 @@ impl PlannedLimit {
         }
         let resolved = policies.resolve_limits(attributes, of_request);
         for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
-            let plan = Self::new(&policy, 0, policy.identify(secret, attributes), cost);
+            let (caller, is_anonymous) = policy.identify(secret, attributes);
+            let plan = Self::new(&policy, 0, caller, is_anonymous, cost);
             match planned.iter_mut().find(|usual| usual.key == plan.key) {
                 Some(usual) => *usual = plan,
                 None => planned.push(plan),
@@ -444,7 +446,7 @@ impl PlannedLimit {
             let own = own.iter().find(|policy| policy.limit(0).id == key.limit);
             let (policy, index) =
                 own.map(|policy| (policy, 0)).or_else(|| policies.find(key.limit, *quantity))?;
-            Some(Self::new(policy, index, (key.caller, false), 0))
+            Some(Self::new(policy, index, key.caller, false, 0))
         };
         reservation.charged.iter().filter_map(plan).collect()
     }
@@ -470,8 +472,8 @@ impl PlannedLimit {
 
     /// What it charges, for a reservation.
     pub(crate) fn charge(&self) -> LimitCharge {
-        let (key, label, cost) = (self.key, self.label, self.cost);
-        LimitCharge { key, label, cost, quantity: self.limit().quantity }
+        let (key, window_id, cost) = (self.key, self.window_id, self.cost);
+        LimitCharge { key, window_id, cost, quantity: self.limit().quantity }
     }
 
     /// Whether it is a limit under rights.
@@ -488,7 +490,7 @@ impl PlannedLimit {
     ) -> Operation {
         let limit = self.limit();
         let bounds =
-            WindowValidity::of(limit.term(), self.label, clock).with_rights(limit.has_rights());
+            WindowValidity::of(limit.term(), self.window_id, clock).with_rights(limit.has_rights());
         let rights = self.rights.clone().filter(|_| !self.suspended);
         let basis = rights.map_or_else(|| bounds.basis(limit), Basis::Rights);
         let work = match purpose {
@@ -506,7 +508,7 @@ impl PlannedLimit {
             max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
             // A settlement without further use needs no open store.
             enforce: !self.policy.shadow && work != Work::Report { cost: 0 },
-            ..bounds.until(until).operation(self.key, self.label, basis, work)
+            ..bounds.until(until).operation(self.key, self.window_id, basis, work)
         }
     }
 
@@ -521,7 +523,7 @@ impl PlannedLimit {
     ) -> LimitVerdict {
         let limit = self.limit();
         let used = weighed.map_or(total, |weighed| weighed.used).min(COUNT_MAX);
-        let window_ends = limit.term().end(self.label).since(now);
+        let window_ends = limit.term().end(self.window_id).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = weighed.filter(|_| !by_window).map_or(window_ends, |w| w.reset);
         let retry_after = match weighed {
@@ -541,7 +543,7 @@ impl PlannedLimit {
             caller: self.key.caller,
             is_anonymous: self.is_anonymous,
             cost: self.cost,
-            label: self.label,
+            window_id: self.window_id,
             allowed,
             used,
             remaining: limit.capacity().saturating_sub(used),
@@ -563,13 +565,13 @@ impl PlannedLimit {
 pub struct CheckTicket {
     pub(crate) purpose: Purpose,
     pub(crate) planned: Vec<PlannedLimit>,
-    pub(crate) asked_at: MonoTime,
+    pub(crate) sent_at: MonoTime,
     /// Whether its command was built a second time already, such as for other windows.
-    pub(crate) relabelled: bool,
+    pub(crate) is_retry: bool,
     /// The terms of the reservation, if one was requested.
     pub(crate) reserve: Option<ReservationTerms>,
     /// Set if the check has an idempotency key.
-    pub(crate) once: Option<Idempotency>,
+    pub(crate) idempotency: Option<Idempotency>,
     /// Whether it was sent before without a reply. If the store has carried it out, no node has counted it.
     pub(crate) unanswered: bool,
     /// Set if the client may be answered before the store has replied.
@@ -584,15 +586,15 @@ impl CheckTicket {
     pub(crate) const fn new(
         purpose: Purpose,
         planned: Vec<PlannedLimit>,
-        asked_at: MonoTime,
+        sent_at: MonoTime,
     ) -> Self {
         Self {
             purpose,
             planned,
-            asked_at,
-            relabelled: false,
+            sent_at,
+            is_retry: false,
             reserve: None,
-            once: None,
+            idempotency: None,
             unanswered: false,
             early: None,
             is_derived: false,
@@ -619,7 +621,7 @@ impl CheckTicket {
     /// Marks a command without a reply as sent again. Returns whether it may be: once, only with an idempotency key, and
     /// while the client waits.
     pub fn try_resend(&mut self) -> bool {
-        let may = self.once.is_some() && !self.unanswered && !self.is_answered();
+        let may = self.idempotency.is_some() && !self.unanswered && !self.is_answered();
         self.unanswered |= may;
         may
     }

@@ -21,7 +21,7 @@ pub struct LimitCharge {
     /// The caller and the limit.
     pub key: Key,
     /// In which window.
-    pub label: WindowId,
+    pub window_id: WindowId,
     /// How much.
     pub cost: u64,
     /// The limit's quantity for this caller. With it, the store refunds into a bucket of the same size.
@@ -114,7 +114,7 @@ impl Reservation {
         for charged in &self.charged {
             bytes.extend(charged.key.caller.to_bytes());
             bytes.extend(charged.key.limit.0.to_le_bytes());
-            bytes.extend(charged.label.0.to_le_bytes());
+            bytes.extend(charged.window_id.0.to_le_bytes());
             for amount in [charged.cost, charged.quantity] {
                 bytes.extend((amount | terms << AMOUNT_BITS).to_le_bytes());
                 terms >>= u64::BITS - AMOUNT_BITS;
@@ -141,11 +141,11 @@ impl Reservation {
             u8::from_str_radix(text, 16).ok()
         };
         let bytes: Vec<u8> = digits.map(byte).collect::<Option<_>>()?;
-        let (said, shown) = bytes.split_last_chunk::<PROOF>()?;
-        if *shown != proof(secret, said) {
+        let (message, shown) = bytes.split_last_chunk::<PROOF>()?;
+        if *shown != proof(secret, message) {
             return None;
         }
-        let (&version, mut rest) = said.split_first()?;
+        let (&version, mut rest) = message.split_first()?;
         let ((settled, renewed_until, own_limits), length): (TokenPrefix, _) = match version {
             VERSION => Default::default(),
             WITH_PREFIX => decode_from_slice(rest, standard()).ok()?,
@@ -165,14 +165,14 @@ impl Reservation {
         let charged = limits.iter().map(|of| {
             let (caller, rest) = of.split_first_chunk::<16>()?;
             let (limit, rest) = rest.split_first_chunk::<4>()?;
-            let (label, rest) = rest.split_first_chunk::<8>()?;
+            let (window_id, rest) = rest.split_first_chunk::<8>()?;
             let (cost, rest) = rest.split_first_chunk::<8>()?;
             let quantity = u64::from_le_bytes(*rest.first_chunk::<8>()?);
             let (caller, limit) =
                 (Caller::from_bytes(*caller), LimitId(u32::from_le_bytes(*limit)));
-            let (label, cost) = (u64::from_le_bytes(*label), u64::from_le_bytes(*cost));
+            let (window_id, cost) = (u64::from_le_bytes(*window_id), u64::from_le_bytes(*cost));
             let key = Key { caller, limit };
-            Some(LimitCharge { key, label: WindowId(label), cost, quantity })
+            Some(LimitCharge { key, window_id: WindowId(window_id), cost, quantity })
         });
         let mut charged: Vec<_> = charged.collect::<Option<_>>()?;
         let LimitCharge { cost, quantity, .. } = charged.first_mut()?;
@@ -248,7 +248,8 @@ mod tests {
 
     fn reservation() -> Reservation {
         let key = |n| Key { caller: Caller([n, 7]), limit: LimitId(n as u32) };
-        let charged = |n| LimitCharge { key: key(n), label: WindowId(n + 5), cost: 3, quantity: 9 };
+        let charged =
+            |n| LimitCharge { key: key(n), window_id: WindowId(n + 5), cost: 3, quantity: 9 };
         Reservation::new(
             HoldId(77),
             StoreTime(1_700_000_000_000_000),
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_what_was_reserved_to_who_has_the_secret() {
+    fn a_token_states_what_was_reserved_to_a_caller_who_has_the_secret() {
         let token = reservation().to_token(&Secret([1; 16]));
         assert_eq!(Reservation::from_token(&token, &Secret([1; 16])), Some(reservation()));
         assert_eq!(Reservation::from_token(&token, &Secret([2; 16])), None);

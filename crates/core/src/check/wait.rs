@@ -53,8 +53,8 @@ impl WaitingRoom {
         let is_in_time = wait >= arrival.divided_by(2);
         // A caller gets a quarter of the free places (dynamic thresholds; Choudhury and Hahne, 1998). So floods leave
         // places for others.
-        let has_place = 4 * known.checks < WAITING_MAX - self.len;
-        if !is_in_time || !has_place || known.units + units > verdict.remaining {
+        let can_hold = 4 * known.checks < WAITING_MAX - self.len;
+        if !is_in_time || !can_hold || known.units + units > verdict.remaining {
             return None;
         }
         self.by_key

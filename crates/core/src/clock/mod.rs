@@ -175,10 +175,10 @@ impl HybridClock {
     pub(crate) fn furthest(&self, now: MonoTime, alone: bool) -> Option<ClusterTime> {
         let shown =
             (self.settled && (alone || !self.others.is_empty())).then(|| self.cluster_time(now))?;
-        let heard = self.furthest.map(|offset| ClusterTime(now.0.saturating_add_signed(offset)));
+        let received = self.furthest.map(|offset| ClusterTime(now.0.saturating_add_signed(offset)));
         // A peer that reports an impossible time closes a region for an hour at most.
-        let heard = heard.filter(|heard| heard.since(shown) <= FOLLOW_MAX);
-        Some(heard.map_or(shown, |heard| heard.max(shown)))
+        let received = received.filter(|received| received.since(shown) <= FOLLOW_MAX);
+        Some(received.map_or(shown, |received| received.max(shown)))
     }
 
     /// The clock reading to send to peers.

@@ -22,7 +22,7 @@ fn read(clock: &mut HybridClock, at_ms: u64, store_ms: i64) {
 }
 
 /// Other clocks, in ms ahead of monotonic time and `BASE`.
-fn hear(clock: &mut HybridClock, at_ms: u64, others_ms: &[i64]) {
+fn receive(clock: &mut HybridClock, at_ms: u64, others_ms: &[i64]) {
     let offset = |ms: &i64| BASE as i64 + ms * 1_000;
     clock.handle_others(mono(at_ms), others_ms.iter().map(offset).collect());
 }
@@ -45,7 +45,7 @@ fn until_it_is_in_use_it_is_a_guess_that_may_be_set_back() {
     let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
     read(&mut clock, 1_000, -60_000);
     assert_eq!(shows(&clock, 1_000), -60_000);
-    hear(&mut clock, 2_000, &[-600_000, -600_000]);
+    receive(&mut clock, 2_000, &[-600_000, -600_000]);
     assert_eq!(shows(&clock, 2_000), -598_000);
 }
 
@@ -112,7 +112,7 @@ fn a_clock_that_is_ahead_slows_down_and_never_runs_back() {
 #[test]
 fn the_own_stores_step_moves_cluster_time_only_as_far_as_the_median() {
     let mut clock = clock();
-    hear(&mut clock, 0, &[-20, 30]);
+    receive(&mut clock, 0, &[-20, 30]);
     for (at, step) in [(1_000, 300_000), (2_000, -300_000)] {
         read(&mut clock, at, at as i64 + step);
         let moved = shows(&clock, at + 200) - (at as i64 + 200);
@@ -136,7 +136,7 @@ fn the_own_stores_step_moves_cluster_time_only_as_far_as_the_median() {
 #[test]
 fn two_regions_meet_in_the_middle() {
     let mut clock = clock();
-    hear(&mut clock, 1_000, &[600]);
+    receive(&mut clock, 1_000, &[600]);
     assert_eq!(shows(&clock, 1_000), 1_300);
     assert_eq!(clock.status(mono(1_000)).error, Some(-300_000));
 }
@@ -144,10 +144,10 @@ fn two_regions_meet_in_the_middle() {
 #[test]
 fn a_clock_that_was_not_read_for_an_hour_has_no_weight() {
     let mut clock = clock();
-    hear(&mut clock, 0, &[1_000, 1_000]);
+    receive(&mut clock, 0, &[1_000, 1_000]);
     assert!(clock.status(mono(0)).alarm);
     let hour = 3_600_000;
-    hear(&mut clock, hour, &[1_000, 1_000]);
+    receive(&mut clock, hour, &[1_000, 1_000]);
     let status = ClockStatus { error: None, alarm: false, ahead: 0, regions: 2 };
     assert_eq!(clock.status(mono(hour)), status);
     assert_eq!(clock.reading(mono(hour)).store, None);
@@ -195,7 +195,7 @@ fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks(
 }
 
 #[test]
-fn who_knows_no_store_joins_a_sibling_however_far_away_it_is() {
+fn a_node_that_knows_no_store_joins_a_sibling_however_far_away_it_is() {
     for away in [-7_200_000_i64, 7_200_000] {
         let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
         clock.handle_sibling(mono(0), ClusterTime(BASE.saturating_add_signed(away * 1_000)));
@@ -282,7 +282,7 @@ proptest! {
         // The own store is one of the honest.
         read(&mut clock, 0, honest[0]);
         let others: Vec<i64> = honest[1..].iter().chain(lies).copied().collect();
-        hear(&mut clock, 0, &others);
+        receive(&mut clock, 0, &others);
         let moved = shows(&clock, 2_000) - 2_000;
         let (least, most) = (honest.iter().min(), honest.iter().max());
         prop_assert!(least <= Some(&(moved + 1)) && most >= Some(&moved), "{moved} {honest:?} {lies:?}");
@@ -315,7 +315,7 @@ fn nothing_is_forgotten_just_after_the_clock_has_stepped_far_forward() {
     let mut clock = clock();
     assert!(clock.may_forget(mono(100)));
     // Half of two clocks that are 300 s apart.
-    hear(&mut clock, 1_000, &[300_000]);
+    receive(&mut clock, 1_000, &[300_000]);
     assert_eq!(shows(&clock, 1_000), 151_000);
     assert!(!clock.may_forget(mono(1_000)) && !clock.may_forget(mono(4_000)));
     assert!(clock.may_forget(mono(4_001)));

@@ -23,7 +23,7 @@ const KEPT: Micros = Micros::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KnownAccount {
     pub(crate) key: Key,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     /// When its use no longer counts.
     ends: ClusterTime,
     pub(crate) counts: Counts,
@@ -65,8 +65,8 @@ pub(crate) struct Accounts {
     hand: u32,
 }
 
-fn hash(key: &Key, label: WindowId) -> u32 {
-    key_hash(key) ^ (label.0 as u32).wrapping_mul(0x9e37_79b8)
+fn hash(key: &Key, window_id: WindowId) -> u32 {
+    key_hash(key) ^ (window_id.0 as u32).wrapping_mul(0x9e37_79b8)
 }
 
 impl Accounts {
@@ -85,49 +85,51 @@ impl Accounts {
             let account = self.slab.get(at)?.account.as_ref()?;
             Some(size_of::<RightsAccount>() + account.memory_bytes())
         };
-        let beside: usize = (0..self.slab.places()).filter_map(of_one).sum();
+        let beside: usize = (0..self.slab.slots()).filter_map(of_one).sum();
         self.slab.memory_bytes() + self.index.memory_bytes() + beside
     }
 
-    fn find(&self, key: &Key, label: WindowId) -> Option<u32> {
-        self.index.find(hash(key, label), |at| {
-            self.slab.get(at).is_some_and(|known| known.key == *key && known.label == label)
+    fn find(&self, key: &Key, window_id: WindowId) -> Option<u32> {
+        self.index.find(hash(key, window_id), |at| {
+            self.slab.get(at).is_some_and(|known| known.key == *key && known.window_id == window_id)
         })
     }
 
     /// The account of a key in a window.
-    pub(crate) fn get(&self, key: &Key, label: WindowId) -> Option<&KnownAccount> {
-        self.slab.get(self.find(key, label)?)
+    pub(crate) fn get(&self, key: &Key, window_id: WindowId) -> Option<&KnownAccount> {
+        self.slab.get(self.find(key, window_id)?)
     }
 
     /// The transfers of a key in a window; `None` without any.
-    pub(crate) fn transfers(&self, key: &Key, label: WindowId) -> Option<RightsAccount> {
-        (self.with_transfers > 0).then(|| self.get(key, label)?.transferred())?
+    pub(crate) fn transfers(&self, key: &Key, window_id: WindowId) -> Option<RightsAccount> {
+        (self.with_transfers > 0).then(|| self.get(key, window_id)?.transferred())?
     }
 
     /// All accounts.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &KnownAccount> {
-        (0..self.slab.places()).filter_map(|at| self.slab.get(at))
+        (0..self.slab.slots()).filter_map(|at| self.slab.get(at))
     }
 
     /// Whether there is room for the account of a key in a window.
-    pub(crate) fn has_room(&self, key: &Key, label: WindowId) -> bool {
-        self.slab.len() < self.accounts_max || self.find(key, label).is_some()
+    pub(crate) fn has_room(&self, key: &Key, window_id: WindowId) -> bool {
+        self.slab.len() < self.accounts_max || self.find(key, window_id).is_some()
     }
 
     /// Merges the state from a store reply or from another region. Returns whether a transfer was new.
     pub(crate) fn merge(
         &mut self,
         key: Key,
-        (window, label): (Window, WindowId),
+        window: Window,
+        window_id: WindowId,
         counts: Counts,
         account: &RightsAccount,
     ) -> bool {
-        let at = self.find(&key, label).unwrap_or_else(|| {
-            let ends = window.end(label);
-            let known = KnownAccount { key, label, ends, counts: Counts::default(), account: None };
+        let at = self.find(&key, window_id).unwrap_or_else(|| {
+            let ends = window.end(window_id);
+            let known =
+                KnownAccount { key, window_id, ends, counts: Counts::default(), account: None };
             let at = self.slab.insert(known);
-            self.index.insert(hash(&key, label), at);
+            self.index.insert(hash(&key, window_id), at);
             at
         });
         let Some(known) = self.slab.get_mut(at) else { return false };
@@ -137,25 +139,26 @@ impl Accounts {
     }
 
     /// Keeps an account of rights that renew for one more term, into which its use is carried.
-    pub(crate) fn keep_for_next_term(&mut self, key: &Key, (term, label): (Window, WindowId)) {
-        if let Some(known) = self.find(key, label).and_then(|at| self.slab.get_mut(at)) {
-            known.ends = term.end(label.next());
+    pub(crate) fn keep_for_next_term(&mut self, key: &Key, term: Window, window_id: WindowId) {
+        if let Some(known) = self.find(key, window_id).and_then(|at| self.slab.get_mut(at)) {
+            known.ends = term.end(window_id.next());
         }
     }
 
-    /// Appends the accounts of wanted callers to `out`, from place `from` on. Stops when `out` has `full` entries or
-    /// when `places`, which is lowered by each place read, is 0. Returns where to continue, or `None` at the end.
+    /// Appends the accounts of wanted callers to `out`, from slot `from` on. Stops when `out` has `full` entries or
+    /// when `slots`, which is lowered by each slot read, is 0. Returns where to continue, or `None` at the end.
     pub(crate) fn collect(
         &self,
-        (from, places): (u32, &mut u32),
+        from: u32,
+        slots: &mut u32,
         wanted: impl Fn(Caller) -> bool,
         full: usize,
         out: &mut Vec<KnownAccount>,
     ) -> Option<u32> {
-        let end = self.slab.places();
+        let end = self.slab.slots();
         let mut at = from;
-        while at < end && *places > 0 && out.len() < full {
-            *places -= 1;
+        while at < end && *slots > 0 && out.len() < full {
+            *slots -= 1;
             out.extend(self.slab.get(at).filter(|known| wanted(known.key.caller)).cloned());
             at += 1;
         }
@@ -164,14 +167,14 @@ impl Accounts {
 
     /// Removes accounts of ended windows from the next part of the table.
     pub(crate) fn sweep(&mut self, now: ClusterTime) {
-        let places = self.slab.places();
+        let slots = self.slab.slots();
         for _ in 0..self.slab.sweep_length() {
-            let at = self.hand % places;
-            self.hand = (at + 1) % places;
+            let at = self.hand % slots;
+            self.hand = (at + 1) % slots;
             let is_over = self.slab.get(at).is_some_and(|known| known.ends + KEPT <= now);
             if is_over && let Some(known) = self.slab.remove(at) {
                 self.with_transfers -= usize::from(known.account.is_some());
-                self.index.remove(hash(&known.key, known.label), at);
+                self.index.remove(hash(&known.key, known.window_id), at);
             }
         }
     }
@@ -195,8 +198,8 @@ mod tests {
             given: RegionTotals::from_iter([(RegionNumber(1), 5)]),
             ..RightsAccount::default()
         };
-        assert!(accounts.merge(key, (window, WindowId(7)), counts(300, 0), &given));
-        assert!(!accounts.merge(key, (window, WindowId(7)), counts(260, 40), &given));
+        assert!(accounts.merge(key, window, WindowId(7), counts(300, 0), &given));
+        assert!(!accounts.merge(key, window, WindowId(7), counts(260, 40), &given));
         let known = accounts.get(&key, WindowId(7)).expect("it is known");
         assert_eq!((known.counts, known.account()), (counts(300, 40), given));
         assert!(accounts.has_room(&key, WindowId(7)) && !accounts.has_room(&key, WindowId(8)));

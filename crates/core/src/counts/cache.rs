@@ -27,13 +27,13 @@ pub struct OverAdmission {
     /// Units admitted in all regions above the quantity, summed over callers and windows.
     pub admitted: u64,
     /// Windows of a caller in which the limit was exceeded.
-    pub labels: u64,
+    pub windows: u64,
 }
 
 impl OverAdmission {
     pub(crate) fn add(&mut self, other: Self) {
         self.admitted = self.admitted.saturating_add(other.admitted);
-        self.labels = self.labels.saturating_add(other.labels);
+        self.windows = self.windows.saturating_add(other.windows);
     }
 }
 
@@ -49,28 +49,32 @@ pub(crate) enum Extent {
 }
 
 /// All entries that a reply about a window shows, the store's own ones too.
-pub(crate) fn entries_of(shape: &LimitShape, label: WindowId, reply: &OperationReply) -> Entries {
+pub(crate) fn entries_of(
+    shape: &LimitShape,
+    window_id: WindowId,
+    reply: &OperationReply,
+) -> Entries {
     let mut entries = reply.entries.clone();
-    own_entries(shape, label, reply).into_iter().for_each(|entry| entries.merge(entry));
+    own_entries(shape, window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
     entries
 }
 
 /// The store's own entries in a reply, of its window and of the one before.
 pub(crate) fn own_entries(
     shape: &LimitShape,
-    label: WindowId,
+    window_id: WindowId,
     reply: &OperationReply,
 ) -> [Entry; 2] {
     let epoch = if shape.has_rights() { EpochTag::ALL } else { reply.epoch };
-    let own = |label, counts| Entry::new(RegionNumber::OWN, epoch, label, counts);
-    let mut current = Entry { refused: reply.refused, ..own(label, reply.counts) };
+    let own = |window_id, counts| Entry::new(RegionNumber::OWN, epoch, window_id, counts);
+    let mut current = Entry { refused: reply.refused, ..own(window_id, reply.counts) };
     if let Some(rights) = &reply.rights {
         (current.given, current.received) =
             (rights.account.given.sum(), rights.account.received.sum());
         (current.at, current.rest) =
             rights.mark.map_or_else(Default::default, |mark| (mark.at, mark.rest));
     }
-    [current, own(label.previous(), reply.previous)]
+    [current, own(window_id.previous(), reply.previous)]
 }
 
 /// A record in the cache.
@@ -98,8 +102,8 @@ pub(crate) struct CachedRecord {
 
 impl CachedRecord {
     /// The own region's entry that the store charges in a window.
-    pub(crate) fn present(&self, label: WindowId) -> Option<&Entry> {
-        self.entries.of(label).find(|entry| entry.is_own() && entry.epoch == self.epoch)
+    pub(crate) fn present(&self, window_id: WindowId) -> Option<&Entry> {
+        self.entries.of(window_id).find(|entry| entry.is_own() && entry.epoch == self.epoch)
     }
 
     /// Whether a reply shows that the store has lost something that this record has. `own` is the reply's own entry.
@@ -107,24 +111,26 @@ impl CachedRecord {
         &self,
         reply: &OperationReply,
         own: &Entry,
-        asked_at: MonoTime,
+        sent_at: MonoTime,
     ) -> bool {
         // A store that has counted in a later window no longer has the one before the reply's.
-        let has_previous = self.entries.all().last().is_some_and(|last| last.label <= own.label);
+        let has_previous =
+            self.entries.all().last().is_some_and(|last| last.window_id <= own.window_id);
         let is_lost = |known: &Entry| {
             if known.is_own() && known.epoch == own.epoch {
                 // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
-                let is_comparable = own.epoch != EpochTag::ALL && self.seen_at < asked_at;
-                let stored = if known.label == own.label { own.counts } else { reply.previous };
+                let is_comparable = own.epoch != EpochTag::ALL && self.seen_at < sent_at;
+                let stored =
+                    if known.window_id == own.window_id { own.counts } else { reply.previous };
                 return is_comparable
-                    && (known.label == own.label || has_previous)
+                    && (known.window_id == own.window_id || has_previous)
                     && stored.used < known.counts.used;
             }
             let stored = reply.entries.all().iter().find(|entry| entry.name() == known.name());
             stored.is_none_or(|stored| known.is_own() && stored.counts.used < known.counts.used)
         };
-        let oldest = self.shape.oldest(own.label);
-        self.entries.all().iter().filter(|known| known.label >= oldest).any(is_lost)
+        let oldest = self.shape.oldest(own.window_id);
+        self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
     }
 
     /// Whether it may be written back now. If so, this counts as a write-back.
@@ -136,11 +142,11 @@ impl CachedRecord {
 
     /// Copies of all that still counts, for a write-back.
     pub(super) fn copies(&self, caller: Caller, now: ClusterTime) -> impl Iterator<Item = Change> {
-        Change::copies(caller, self.shape, (&self.entries, self.empty_at), now)
+        Change::copies(caller, self.shape, &self.entries, self.empty_at, now)
     }
 
-    /// Measures the windows before `label`, and drops the entries that no longer count in it.
-    fn end_windows(&mut self, label: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
+    /// Measures the windows before `window_id`, and drops the entries that no longer count in it.
+    fn end_windows(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
         let most = match self.shape.counting {
             _ if !self.shape.is_global() => None,
             Counting::Bucket { burst } => Some(self.quantity_max.saturating_add(burst)),
@@ -148,20 +154,20 @@ impl CachedRecord {
             Counting::RenewingRights => None,
             _ => Some(self.quantity_max),
         };
-        let windows = self.entries.all().chunk_by(|a, b| a.label == b.label);
+        let windows = self.entries.all().chunk_by(|a, b| a.window_id == b.window_id);
         for ended in windows
-            .map(|entries| entries[0].label)
-            .filter(|id| (self.measured_before..label).contains(id))
+            .map(|entries| entries[0].window_id)
+            .filter(|id| (self.measured_before..window_id).contains(id))
         {
             let admitted = self.entries.net(ended).saturating_sub(most.unwrap_or(u64::MAX));
             if admitted > 0 {
                 over.entry(self.shape.limit)
                     .or_default()
-                    .add(OverAdmission { admitted, labels: 1 });
+                    .add(OverAdmission { admitted, windows: 1 });
             }
         }
-        self.measured_before = self.measured_before.max(label);
-        self.entries.drop_before(self.shape.oldest(label));
+        self.measured_before = self.measured_before.max(window_id);
+        self.entries.drop_before(self.shape.oldest(window_id));
     }
 }
 
@@ -170,14 +176,15 @@ impl Change {
     pub(crate) fn copies(
         caller: Caller,
         shape: LimitShape,
-        (entries, empty_at): (&Entries, ClusterTime),
+        entries: &Entries,
+        empty_at: ClusterTime,
         now: ClusterTime,
     ) -> impl Iterator<Item = Self> {
         let current = shape.window.id_at(now);
-        let labels = (shape.oldest(current).0..=current.0).map(WindowId);
-        let copies = labels.map(move |label| Self {
-            empty_at: if label == current { empty_at } else { ClusterTime(0) },
-            ..Self::copy(caller, shape, label, entries)
+        let windows = (shape.oldest(current).0..=current.0).map(WindowId);
+        let copies = windows.map(move |window_id| Self {
+            empty_at: if window_id == current { empty_at } else { ClusterTime(0) },
+            ..Self::copy(caller, shape, window_id, entries)
         });
         copies.filter(move |change| change.is_of_use(now))
     }
@@ -223,23 +230,23 @@ impl RecordCache {
     pub(crate) fn entries(
         &self,
         key: &Key,
-        label: WindowId,
+        window_id: WindowId,
     ) -> impl Iterator<Item = &Entry> + Clone {
-        self.get(key).into_iter().flat_map(move |record| record.entries.of(label))
+        self.get(key).into_iter().flat_map(move |record| record.entries.of(window_id))
     }
 
     /// The net use of a key in a window, in all regions.
-    pub(crate) fn total(&self, key: &Key, label: WindowId) -> u64 {
-        self.get(key).map_or(0, |record| record.entries.net(label))
+    pub(crate) fn total(&self, key: &Key, window_id: WindowId) -> u64 {
+        self.get(key).map_or(0, |record| record.entries.net(window_id))
     }
 
-    /// The record of a key, about to be used in the window `label`. A new one may evict another. `None` only if the
+    /// The record of a key, about to be used in the window `window_id`. A new one may evict another. `None` only if the
     /// cache has no room at all.
     pub(super) fn entry(
         &mut self,
         key: &Key,
         shape: LimitShape,
-        label: WindowId,
+        window_id: WindowId,
     ) -> Option<&mut CachedRecord> {
         if self.table.is_full() && self.table.get(key).is_none() {
             // The loss of an unsent change costs a sweep of the whole store.
@@ -262,25 +269,25 @@ impl RecordCache {
         // A caller that comes once, such as an invented key, is evicted before those that return.
         record.was_used = !record.entries.is_empty();
         record.quantity_max = record.quantity_max.max(shape.quantity);
-        if record.measured_before < label.previous() {
-            record.end_windows(label.previous(), &mut self.over_admitted);
+        if record.measured_before < window_id.previous() {
+            record.end_windows(window_id.previous(), &mut self.over_admitted);
         }
         Some(record)
     }
 
     /// Notes that entries of a cached record are to be sent.
-    pub(super) fn mark_unsent(&mut self, key: &Key, label: WindowId, extent: Extent) {
+    pub(super) fn mark_unsent(&mut self, key: &Key, window_id: WindowId, extent: Extent) {
         let Some(record) = self.table.get_mut(key) else { return };
-        if record.unsent.is_none_or(|(known, most)| known != label || most < extent) {
-            record.unsent = Some((label, extent));
-            self.unsent.push((*key, label, extent));
+        if record.unsent.is_none_or(|(known, most)| known != window_id || most < extent) {
+            record.unsent = Some((window_id, extent));
+            self.unsent.push((*key, window_id, extent));
         }
     }
 
     /// Appends the changes that are to be sent to `out`. Returns false if one was evicted before.
     pub(super) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
         let mut is_whole = true;
-        for (key, label, extent) in self.unsent.drain(..) {
+        for (key, window_id, extent) in self.unsent.drain(..) {
             let Some(record) = self.table.get_mut(&key) else {
                 is_whole = false;
                 continue;
@@ -293,32 +300,36 @@ impl RecordCache {
             };
             out.push(Change {
                 kind: ChangeKind::Fresh,
-                entries: record.entries.of(label).filter(is_sent).copied().collect(),
-                weight: Change::weigh(Change::weighed(&record.shape, label), record.entries.all()),
+                entries: record.entries.of(window_id).filter(is_sent).copied().collect(),
+                weight: Change::weigh(
+                    Change::weighed(&record.shape, window_id),
+                    record.entries.all(),
+                ),
                 empty_at: record.empty_at,
-                ..Change::copy(key.caller, record.shape, label, &Entries::new())
+                ..Change::copy(key.caller, record.shape, window_id, &Entries::new())
             });
         }
         is_whole
     }
 
-    /// Appends copies of the records of wanted callers to `out`, from place `from` on. Stops after `full` records, or
-    /// when `places`, which is lowered by each place read, is 0. Returns where to continue, or `None` at the end.
+    /// Appends copies of the records of wanted callers to `out`, from slot `from` on. Stops after `full` records, or
+    /// when `slots`, which is lowered by each slot read, is 0. Returns where to continue, or `None` at the end.
     pub(crate) fn collect(
         &self,
-        (from, places): (u32, &mut u32),
+        from: u32,
+        slots: &mut u32,
         now: ClusterTime,
         wanted: impl Fn(Caller) -> bool,
         full: usize,
         out: &mut Vec<Vec<Change>>,
     ) -> Option<u32> {
-        let (mut at, end) = (from, self.table.places());
-        while at < end && *places > 0 && out.len() < full {
+        let (mut at, end) = (from, self.table.slots());
+        while at < end && *slots > 0 && out.len() < full {
             let record = self.table.at(at).filter(|(key, _)| wanted(key.caller));
             let copies =
                 record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
             out.extend(copies.filter(|copies| !copies.is_empty()));
-            (at, *places) = (at + 1, *places - 1);
+            (at, *slots) = (at + 1, *slots - 1);
         }
         (at < end).then_some(at)
     }

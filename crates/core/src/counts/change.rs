@@ -27,7 +27,7 @@ pub(crate) enum ChangeKind {
 pub(crate) struct Change {
     pub(crate) caller: Caller,
     pub(crate) shape: LimitShape,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     pub(crate) kind: ChangeKind,
     pub(crate) entries: Entries,
     /// The [weight](Self::weigh) of all that the sender's store has in the windows that count, for read repair.
@@ -40,22 +40,30 @@ pub(crate) struct Change {
 
 impl Change {
     /// A copy of all entries of a window.
-    pub(crate) fn copy(caller: Caller, shape: LimitShape, label: WindowId, all: &Entries) -> Self {
+    pub(crate) fn copy(
+        caller: Caller,
+        shape: LimitShape,
+        window_id: WindowId,
+        all: &Entries,
+    ) -> Self {
         Self {
             caller,
             shape,
-            label,
+            window_id,
             kind: ChangeKind::Copy,
-            entries: all.of(label).copied().collect(),
-            weight: Self::weigh(Self::weighed(&shape, label), all.all()),
+            entries: all.of(window_id).copied().collect(),
+            weight: Self::weigh(Self::weighed(&shape, window_id), all.all()),
             empty_at: ClusterTime(0),
             given: RegionTotals::default(),
         }
     }
 
-    /// The windows that the weight of a change in the window `label` is of.
-    pub(crate) const fn weighed(shape: &LimitShape, label: WindowId) -> RangeInclusive<WindowId> {
-        (if shape.has_rights() { label } else { shape.oldest(label) })..=label
+    /// The windows that the weight of a change in the window `window_id` is of.
+    pub(crate) const fn weighed(
+        shape: &LimitShape,
+        window_id: WindowId,
+    ) -> RangeInclusive<WindowId> {
+        (if shape.has_rights() { window_id } else { shape.oldest(window_id) })..=window_id
     }
 
     /// A sum that grows with each charge and each refund in some windows. A store with a smaller one lacks something.
@@ -63,7 +71,7 @@ impl Change {
         windows: RangeInclusive<WindowId>,
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> u64 {
-        let entries = entries.into_iter().filter(|entry| windows.contains(&entry.label));
+        let entries = entries.into_iter().filter(|entry| windows.contains(&entry.window_id));
         entries
             .fold(0, |sum, entry| (sum + entry.counts.used + entry.counts.refunded).min(COUNT_MAX))
     }
@@ -75,7 +83,7 @@ impl Change {
     /// Whether a receiver can still use it.
     pub(crate) fn is_of_use(&self, now: ClusterTime) -> bool {
         // The end of the last window shows by how much a limit was exceeded.
-        let is_live = self.label.next() >= self.shape.window.id_at(now);
+        let is_live = self.window_id.next() >= self.shape.window.id_at(now);
         self.empty_at > now || is_live && !self.entries.is_empty()
     }
 

@@ -50,7 +50,7 @@ struct BucketShare {
 impl BucketShare {
     /// Takes the known usage of a window and of the one before it. Returns the units that the level lacks.
     /// `undrained` is what this node has admitted and the level still has.
-    fn count(&mut self, window: WindowId, (used, before): (u64, u64), undrained: u64) -> u64 {
+    fn count(&mut self, window: WindowId, used: u64, before: u64, undrained: u64) -> u64 {
         let growth = if window < self.window {
             0
         } else if window == self.window {
@@ -80,7 +80,7 @@ impl BucketShare {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FallbackRequest {
     pub(crate) key: Key,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     pub(crate) ends: ClusterTime,
     pub(crate) cost: u64,
     /// The most that the region may have used.
@@ -98,8 +98,10 @@ impl FallbackShare {
     fn bucket_at(
         &self,
         at: MonoTime,
-        (bucket, before): (Bucket, u64),
-        (window, known_level): (WindowId, u64),
+        bucket: Bucket,
+        before: u64,
+        window: WindowId,
+        known_level: u64,
         used: u64,
     ) -> BucketShare {
         let (mut state, unseen) = match self.bucket {
@@ -108,7 +110,7 @@ impl FallbackShare {
                 // Assumed units that have drained must not hide new usage.
                 state.assumed = state.assumed.min(state.level.used(&bucket));
                 let undrained = self.taken.min(state.level.used(&bucket));
-                let unseen = state.count(window, (used, before), undrained);
+                let unseen = state.count(window, used, before, undrained);
                 (state, unseen)
             }
             None => {
@@ -142,12 +144,12 @@ impl FallbackRequest {
 
     /// The key of its share; a token bucket has one share for all windows.
     fn share_key(&self) -> (Key, WindowId) {
-        share_key(self.key, self.label, self.bucket.is_some())
+        share_key(self.key, self.window_id, self.bucket.is_some())
     }
 }
 
-fn share_key(key: Key, label: WindowId, has_bucket: bool) -> (Key, WindowId) {
-    (key, if has_bucket { WindowId(0) } else { label })
+fn share_key(key: Key, window_id: WindowId, has_bucket: bool) -> (Key, WindowId) {
+    (key, if has_bucket { WindowId(0) } else { window_id })
 }
 
 /// The node's shares of keys for which the store did not reply.
@@ -181,7 +183,7 @@ impl FallbackShares {
         let mut has_room = true;
         if let Some((bucket, before)) = bucket {
             let mut state =
-                share.bucket_at(at, (bucket, before), (wanted.label, wanted.level), used);
+                share.bucket_at(at, bucket, before, wanted.window_id, wanted.level, used);
             let is_same =
                 |old: BucketShare| (old.window, old.counted) == (state.window, state.counted);
             let is_unchanged = share.bucket.is_some_and(is_same);
@@ -231,7 +233,7 @@ impl FallbackShares {
         let Some(share) = self.shares.get_mut(&report.share_key()) else { return };
         if let Some((bucket, before)) = report.bucket {
             let mut state =
-                share.bucket_at(at, (bucket, before), (report.label, report.level), used);
+                share.bucket_at(at, bucket, before, report.window_id, report.level, used);
             state.level.report(&bucket, report.cost_for_all());
             state.note_charge(report);
             share.bucket = Some(state);
@@ -250,7 +252,7 @@ impl FallbackShares {
         let (bucket, before) = wanted.bucket?;
         let unknown = FallbackShare { base: used, taken: 0, at, ends: wanted.ends, bucket: None };
         let share = self.shares.get(&wanted.share_key()).unwrap_or(&unknown);
-        let level = share.bucket_at(at, (bucket, before), (wanted.label, wanted.level), used).level;
+        let level = share.bucket_at(at, bucket, before, wanted.window_id, wanted.level, used).level;
         Some(LimitStatus {
             used: level.used(&bucket),
             wait: level.wait(&bucket, node_time(at), wanted.room_in(&bucket)),
@@ -262,18 +264,19 @@ impl FallbackShares {
     pub(crate) fn handle_answer(
         &mut self,
         now: MonoTime,
-        (key, label): (Key, WindowId),
+        key: Key,
+        window_id: WindowId,
         has_bucket: bool,
         settle: Micros,
     ) {
         if self.shares.is_empty() {
             return;
         }
-        let (place, is_over) = (share_key(key, label, has_bucket), |share: &FallbackShare| {
+        let (record, is_over) = (share_key(key, window_id, has_bucket), |share: &FallbackShare| {
             now.since(share.at) >= settle
         });
-        if self.shares.get(&place).is_some_and(is_over) {
-            self.shares.remove(&place);
+        if self.shares.get(&record).is_some_and(is_over) {
+            self.shares.remove(&record);
         }
     }
 
@@ -309,7 +312,7 @@ mod tests {
     fn wanted(caller: u64, cost: u64, nodes: u64) -> FallbackRequest {
         FallbackRequest {
             key: Key { caller: Caller([caller, 0]), limit: LimitId(1) },
-            label: WindowId(7),
+            window_id: WindowId(7),
             ends: ClusterTime(100),
             cost,
             ceiling: 10,
@@ -331,7 +334,8 @@ mod tests {
         let key = wanted(KEY, 1, 1).key;
         degraded.handle_answer(
             MonoTime(at * 1_000_000),
-            (key, WindowId(7)),
+            key,
+            WindowId(7),
             false,
             Micros::from_secs(2),
         );
@@ -349,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_ends_when_the_store_answers_and_the_others_have_been_heard() {
+    fn a_share_ends_when_the_store_answers_and_the_others_have_reported() {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 2, 4, 2));
         for at in [0, 1] {
@@ -385,11 +389,11 @@ mod tests {
         let mut take = |millis: u64, used| {
             let wanted =
                 FallbackRequest { bucket: Some((bucket, 2)), level: 6, ..wanted(KEY, 1, 2) };
-            let label = WindowId(millis / 1_000);
+            let window_id = WindowId(millis / 1_000);
             degraded.take(
                 MonoTime(millis * 1_000),
                 ClusterTime(0),
-                &FallbackRequest { label, ..wanted },
+                &FallbackRequest { window_id, ..wanted },
                 used,
             )
         };
@@ -416,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_a_bucket_says_what_is_used_and_when_there_is_room() {
+    fn a_share_of_a_bucket_states_what_is_used_and_when_there_is_room() {
         let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
         let bucket = Bucket::new(10, window, 10).expect("it fits");
         let mut degraded = FallbackShares::new(8);

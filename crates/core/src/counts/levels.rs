@@ -16,7 +16,7 @@ use crate::{
 pub(crate) struct RegionLevel {
     pub(crate) region: RegionNumber,
     /// Its term.
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     /// Units received less units given in that term.
     pub(crate) balance: i64,
     pub(crate) level: RenewingUse,
@@ -55,8 +55,8 @@ impl Shard {
     /// Notes a region's level, unless a later one is known or there is no room.
     pub(crate) fn note_level(&mut self, key: &Key, term: Window, new: RegionLevel) {
         let Some(known) = self.levels.entry(key, RegionLevels::default) else { return };
-        known.ends = known.ends.max(term.end(new.label.next()));
-        let time = |of: &RegionLevel| (of.label, of.level.mark.at);
+        known.ends = known.ends.max(term.end(new.window_id.next()));
+        let time = |of: &RegionLevel| (of.window_id, of.level.mark.at);
         match known.levels.iter_mut().find(|level| level.region == new.region) {
             Some(level) if time(&new) >= time(level) => *level = new,
             Some(_) => {}

@@ -43,11 +43,11 @@ pub(crate) enum ReplySource {
 pub(crate) struct Observation<'a> {
     pub(crate) key: Key,
     pub(crate) shape: LimitShape,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     pub(crate) reply: &'a OperationReply,
     pub(crate) source: ReplySource,
     /// When the call began.
-    pub(crate) asked_at: MonoTime,
+    pub(crate) sent_at: MonoTime,
 }
 
 /// What follows from an observation.
@@ -98,9 +98,14 @@ impl Shard {
     }
 
     /// The entry of a region under rights, which has one for all epochs. It is empty if none is cached.
-    pub(crate) fn rights_entry(&self, key: &Key, region: RegionNumber, label: WindowId) -> Entry {
+    pub(crate) fn rights_entry(
+        &self,
+        key: &Key,
+        region: RegionNumber,
+        window_id: WindowId,
+    ) -> Entry {
         self.cache
-            .entries(key, label)
+            .entries(key, window_id)
             .find(|entry| entry.region == region)
             .copied()
             .unwrap_or_default()
@@ -111,12 +116,13 @@ impl Shard {
     pub(crate) fn observe(
         &mut self,
         seen: &Observation<'_>,
-        (now, cluster): (MonoTime, ClusterTime),
+        now: MonoTime,
+        cluster: ClusterTime,
         epoch: Option<EpochTag>,
         has_peers: bool,
     ) -> FollowUp {
-        let Observation { key, shape, label, reply, source, asked_at } = *seen;
-        let [mut own, previous] = own_entries(&shape, label, reply);
+        let Observation { key, shape, window_id, reply, source, sent_at } = *seen;
+        let [mut own, previous] = own_entries(&shape, window_id, reply);
         let is_hot = self.hot_keys.get(&key).is_some();
         let is_unused =
             reply.total() == 0 && previous.counts.net() == 0 && reply.entries.is_empty();
@@ -130,18 +136,20 @@ impl Shard {
         if !is_worth_room && self.cache.get(&key).is_none() {
             return FollowUp::default();
         }
-        let Some(record) = self.cache.entry(&key, shape, label) else { return FollowUp::default() };
+        let Some(record) = self.cache.entry(&key, shape, window_id) else {
+            return FollowUp::default();
+        };
         // A late reply of the epoch before has counts that the write-back may have passed already.
         let is_late = own.epoch != EpochTag::ALL && epoch.is_some_and(|newest| newest != own.epoch);
-        let is_lost = is_late || record.is_lost_in(reply, &own, asked_at);
+        let is_lost = is_late || record.is_lost_in(reply, &own, sent_at);
         let mut extent = if let ReplySource::Change(extent) = source { Some(extent) } else { None };
         reply.entries.all().iter().for_each(|entry| record.entries.merge(*entry));
         if source != ReplySource::Peek {
             if source == ReplySource::Refusal {
-                let known = record.present(label).map(|known| known.counts).unwrap_or_default();
+                let known = record.present(window_id).map(|known| known.counts).unwrap_or_default();
                 // A refusal also renews rights, and carries use into a new term. Another reply may have shown that first.
                 let may_have_renewed = shape.counting == Counting::RenewingRights
-                    && (own.counts.used > known.used || record.seen_at > asked_at);
+                    && (own.counts.used > known.used || record.seen_at > sent_at);
                 // Other regions forecast a hot caller by its refusals too.
                 let is_sent = is_hot || may_have_renewed || own.counts.refunded > known.refunded;
                 extent = is_sent.then_some(Extent::Present);
@@ -159,7 +167,7 @@ impl Shard {
             record.seen_at = now;
         }
         if let (Some(status), Counting::Bucket { .. }) = (reply.status, shape.counting) {
-            let empty_at = cluster - now.since(asked_at) + status.reset;
+            let empty_at = cluster - now.since(sent_at) + status.reset;
             record.empty_at = if is_lost { record.empty_at.max(empty_at) } else { empty_at };
         }
         if matches!(source, ReplySource::Change(_) | ReplySource::Refusal) {
@@ -173,7 +181,7 @@ impl Shard {
             forecast.observe(&record.entries, cluster);
         }
         if let Some(extent) = extent.filter(|_| has_peers && shape.is_global()) {
-            self.cache.mark_unsent(&key, label, extent);
+            self.cache.mark_unsent(&key, window_id, extent);
             follow_up.has_unsent = true;
         }
         if shape.counting == Counting::RenewingRights {
@@ -185,35 +193,35 @@ impl Shard {
     /// Notes the levels of other regions, from their entries of a key whose rights renew.
     fn note_levels(&mut self, key: &Key, shape: &LimitShape, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| !entry.is_own()) {
-            let Entry { region, label, counts, at, rest, given, received, .. } = *entry;
+            let Entry { region, window_id, counts, at, rest, given, received, .. } = *entry;
             let mark = RenewalMark::new(
-                at.clamp(shape.window.start(label), shape.window.end(label)),
+                at.clamp(shape.window.start(window_id), shape.window.end(window_id)),
                 rest,
             );
             let level = RenewingUse { used: counts.net(), mark };
             let balance = received as i64 - given as i64;
-            self.note_level(key, shape.window, RegionLevel { region, label, balance, level });
+            self.note_level(key, shape.window, RegionLevel { region, window_id, balance, level });
         }
     }
 
     /// Sends the own region's entry under rights again, as this node's account has it.
-    pub(crate) fn report_account(&mut self, key: &Key, shape: LimitShape, label: WindowId) {
+    pub(crate) fn report_account(&mut self, key: &Key, shape: LimitShape, window_id: WindowId) {
         let (counts, account) = self
             .accounts
-            .get(key, label)
+            .get(key, window_id)
             .map_or_else(Default::default, |known| (known.counts, known.account()));
-        let own = Entry::new(RegionNumber::OWN, EpochTag::ALL, label, counts);
+        let own = Entry::new(RegionNumber::OWN, EpochTag::ALL, window_id, counts);
         let own = Entry { given: account.given.sum(), received: account.received.sum(), ..own };
-        if let Some(record) = self.cache.entry(key, shape, label) {
+        if let Some(record) = self.cache.entry(key, shape, window_id) {
             record.entries.merge(own);
-            self.cache.mark_unsent(key, label, Extent::Present);
+            self.cache.mark_unsent(key, window_id, Extent::Present);
         }
     }
 
     /// The own region's counts under rights, by the newest reply.
-    pub(crate) fn own_counts(&self, key: &Key, label: WindowId) -> Counts {
-        let known = self.accounts.get(key, label).map(|known| known.counts).unwrap_or_default();
-        known.max(self.rights_entry(key, RegionNumber::OWN, label).counts)
+    pub(crate) fn own_counts(&self, key: &Key, window_id: WindowId) -> Counts {
+        let known = self.accounts.get(key, window_id).map(|known| known.counts).unwrap_or_default();
+        known.max(self.rights_entry(key, RegionNumber::OWN, window_id).counts)
     }
 
     /// Appends the changes that are to be sent to `out`. Returns false if one was lost.
@@ -222,7 +230,7 @@ impl Shard {
         let is_whole = self.cache.take_unsent(out);
         // Only transfers that this node's account has may leave the region: it restores them after a loss.
         for change in out[from..].iter_mut().filter(|change| change.shape.has_rights()) {
-            let account = self.accounts.transfers(&change.key(), change.label);
+            let account = self.accounts.transfers(&change.key(), change.window_id);
             change.given = account.unwrap_or_default().given;
         }
         is_whole

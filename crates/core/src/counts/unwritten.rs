@@ -16,7 +16,7 @@ use crate::{
 pub(crate) struct UnwrittenSum {
     pub(crate) key: Key,
     pub(crate) shape: LimitShape,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     pub(crate) units: u64,
     /// Of a bucket: when these units have drained, at this node's part of the rate.
     pub(crate) empty_at: ClusterTime,
@@ -31,8 +31,8 @@ impl UnwrittenSum {
         let current = self.shape.window.id_at(now);
         if !matches!(self.shape.counting, Counting::Bucket { .. }) {
             return (
-                self.label,
-                if self.label >= self.shape.oldest(current) { self.units } else { 0 },
+                self.window_id,
+                if self.window_id >= self.shape.oldest(current) { self.units } else { 0 },
             );
         }
         let left = libm::ceil(
@@ -48,13 +48,13 @@ impl UnwrittenSum {
     }
 
     /// A bucket has one sum for all windows.
-    const fn place(&self) -> (Key, WindowId) {
-        place(self.key, &self.shape, self.label)
+    const fn record(&self) -> (Key, WindowId) {
+        record(self.key, &self.shape, self.window_id)
     }
 }
 
-const fn place(key: Key, shape: &LimitShape, label: WindowId) -> (Key, WindowId) {
-    (key, if matches!(shape.counting, Counting::Bucket { .. }) { WindowId(0) } else { label })
+const fn record(key: Key, shape: &LimitShape, window_id: WindowId) -> (Key, WindowId) {
+    (key, if matches!(shape.counting, Counting::Bucket { .. }) { WindowId(0) } else { window_id })
 }
 
 #[derive(Debug)]
@@ -92,11 +92,12 @@ impl UnwrittenSums {
         &self,
         key: Key,
         shape: &LimitShape,
-        label: WindowId,
+        window_id: WindowId,
         now: ClusterTime,
     ) -> u64 {
-        let open =
-            (!self.sums.is_empty()).then(|| self.sums.get(&place(key, shape, label))).flatten();
+        let open = (!self.sums.is_empty())
+            .then(|| self.sums.get(&record(key, shape, window_id)))
+            .flatten();
         open.map_or(0, |open| open.waiting.still_counting(now).1.saturating_add(open.sending))
     }
 
@@ -108,7 +109,7 @@ impl UnwrittenSums {
         now: ClusterTime,
     ) -> bool {
         if self.sums.len() >= self.sums_max
-            && !self.sums.contains_key(&sum.place())
+            && !self.sums.contains_key(&sum.record())
             && !self.make_room(now)
         {
             return false;
@@ -116,13 +117,13 @@ impl UnwrittenSums {
         let lasts = Micros(libm::ceil(sum.drain_time(sum.units as f64)) as u64);
         sum.empty_at = now + lasts;
         let empty = UnwrittenSum { units: 0, empty_at: now, ..*sum };
-        let open = self.sums.entry(sum.place()).or_insert(OpenSum { waiting: empty, sending: 0 });
+        let open = self.sums.entry(sum.record()).or_insert(OpenSum { waiting: empty, sending: 0 });
         if is_sending {
             open.sending = open.sending.saturating_add(sum.units);
             return true;
         }
         if open.waiting.units == 0 {
-            self.order.push_back(sum.place());
+            self.order.push_back(sum.record());
             open.waiting = empty;
         }
         let units = open.waiting.units.saturating_add(sum.units);
@@ -161,10 +162,10 @@ impl UnwrittenSums {
 
     /// Forgets units that the store has now, or never will.
     pub(crate) fn finish(&mut self, sum: &UnwrittenSum) {
-        let Some(open) = self.sums.get_mut(&sum.place()) else { return };
+        let Some(open) = self.sums.get_mut(&sum.record()) else { return };
         open.sending = open.sending.saturating_sub(sum.units);
         if open.sending == 0 && open.waiting.units == 0 {
-            self.sums.remove(&sum.place());
+            self.sums.remove(&sum.record());
         }
     }
 }

@@ -9,7 +9,7 @@ const RAISE_MIN: Micros = Micros(50);
 
 /// The pace of frames to peers, by recent demand.
 #[derive(Debug, Default)]
-pub(super) struct GossipPacing {
+pub(crate) struct GossipPacing {
     /// Whether the cache may have changes that no outbox has.
     has_changed: AtomicBool,
     store_wanted: AtomicBool,
@@ -23,7 +23,7 @@ pub(super) struct GossipPacing {
 
 impl GossipPacing {
     /// Records a change that is sent at the usual pace.
-    pub(super) fn note_change(&self, now: MonoTime, gossip: Micros) {
+    pub(crate) fn note_change(&self, now: MonoTime, gossip: Micros) {
         if !self.has_changed.load(Ordering::Relaxed) {
             self.has_changed.store(true, Ordering::SeqCst);
         }
@@ -31,57 +31,57 @@ impl GossipPacing {
     }
 
     /// Records that a hot key will soon be used up, so that frames are sent more often.
-    pub(super) fn note_hurry(&self, now: MonoTime, gossip: Micros) {
+    pub(crate) fn note_urgency(&self, now: MonoTime, gossip: Micros) {
         self.raise(&self.quick_until, now + gossip);
     }
 
     /// Whether there was a change. Clears the mark.
-    pub(super) fn take_changed(&self) -> bool {
+    pub(crate) fn take_changed(&self) -> bool {
         take(&self.has_changed)
     }
 
     /// Records that a call to the store is due at once.
-    pub(super) fn want_store(&self) {
+    pub(crate) fn want_store(&self) {
         self.store_wanted.store(true, Ordering::Relaxed);
     }
 
     /// Whether a call to the store has become due. Clears the mark.
-    pub(super) fn take_store_wanted(&self) -> bool {
+    pub(crate) fn take_store_wanted(&self) -> bool {
         take(&self.store_wanted) || self.are_transfers_wanted()
     }
 
     /// Records that another region has requested rights.
-    pub(super) fn want_transfers(&self) {
+    pub(crate) fn want_transfers(&self) {
         self.transfers_wanted.store(true, Ordering::Relaxed);
     }
 
     /// Whether another region has requested rights. Clears the mark.
-    pub(super) fn take_transfers_wanted(&self) -> bool {
+    pub(crate) fn take_transfers_wanted(&self) -> bool {
         take(&self.transfers_wanted)
     }
 
     /// Whether another region has requested rights.
-    pub(super) fn are_transfers_wanted(&self) -> bool {
+    pub(crate) fn are_transfers_wanted(&self) -> bool {
         self.transfers_wanted.load(Ordering::Relaxed)
     }
 
     /// Marks a frame as due now: the task that sends frames is to be woken.
-    pub(super) fn want_frames(&self) {
+    pub(crate) fn want_frames(&self) {
         self.frames_wanted.store(true, Ordering::Relaxed);
     }
 
     /// Whether frames should be sent to peers at once.
-    pub(super) fn is_urgent(&self) -> bool {
+    pub(crate) fn is_urgent(&self) -> bool {
         take(&self.frames_wanted)
     }
 
     /// Whether the node is idle. The next change ends that, and requests a wake-up.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.idle.load(Ordering::Relaxed)
     }
 
     /// Marks the node as idle, unless it has other work or a recent change.
-    pub(super) fn update_idle(&self, now: MonoTime, has_other_work: bool) {
+    pub(crate) fn update_idle(&self, now: MonoTime, has_other_work: bool) {
         let is_active = || now.0 < self.usual_until.load(Ordering::SeqCst);
         self.idle.store(!has_other_work && !is_active(), Ordering::SeqCst);
         // A concurrent check has either seen the mark, or shows here.
@@ -101,7 +101,7 @@ impl GossipPacing {
     }
 
     /// The time between two frames to one peer now.
-    pub(super) fn interval(&self, now: MonoTime, gossip: Micros) -> Micros {
+    pub(crate) fn interval(&self, now: MonoTime, gossip: Micros) -> Micros {
         let is_quick = now.0 < self.quick_until.load(Ordering::Relaxed);
         (if is_quick { Micros(gossip.0 * 2 / 5) } else { gossip }).max(Micros::from_millis(1))
     }
@@ -118,10 +118,10 @@ mod tests {
 
     #[test]
     fn frames_are_quick_for_one_period_after_a_hot_key_has_neared_its_limit() {
-        let (pace, gossip) = (GossipPacing::default(), Micros::from_millis(50));
-        pace.note_hurry(MonoTime(0), gossip);
+        let (pacing, gossip) = (GossipPacing::default(), Micros::from_millis(50));
+        pacing.note_urgency(MonoTime(0), gossip);
         assert_eq!(
-            [1, 50_000].map(|now| pace.interval(MonoTime(now), gossip).as_millis()),
+            [1, 50_000].map(|now| pacing.interval(MonoTime(now), gossip).as_millis()),
             [20, 50]
         );
     }

@@ -5,9 +5,12 @@
 //!
 //! A refund transfers no rights: the region holds the refunded units, and has not spent them.
 
-use alloc::vec::Vec;
+use alloc::{sync::Arc, vec::Vec};
 
-use super::{Engine, StoreResult, tasks::SentCall};
+use super::{
+    Engine, Membership, Rights, StoreResult, background::SentCall, check::refusals::Refusals,
+    node::NodeState, records::Records,
+};
 use crate::{
     check::{
         CheckSubject, LimitCharge, MatchedLimit,
@@ -51,7 +54,7 @@ impl CallerRefundTicket {
 }
 
 impl<G: GuardFamily> Engine<G> {
-    /// Plans a refund of a subject's charge in the window `label`, under every limit for which that is the current or
+    /// Plans a refund of a subject's charge in the window `window_id`, under every limit for which that is the current or
     /// the previous window. `name` is the idempotency key, as in [`CheckOptions`](crate::check::CheckOptions). `None`
     /// if there is no such limit, and so nothing to refund.
     pub fn plan_caller_refund(
@@ -60,10 +63,10 @@ impl<G: GuardFamily> Engine<G> {
         secret: &Secret,
         now: MonoTime,
         subject: &CheckSubject<'_>,
-        label: WindowId,
+        window_id: WindowId,
         name: Option<(&str, Micros)>,
     ) -> Option<(StoreCommand, CallerRefundTicket)> {
-        let cluster = self.cluster_time(now);
+        let cluster = self.node.cluster_time(now);
         let cost = subject.cost;
         let (mut charged, mut shapes, mut operations) = (Vec::new(), Vec::new(), Vec::new());
         // Shadow limits come last, so that they take no enforced limit's place.
@@ -73,27 +76,27 @@ impl<G: GuardFamily> Engine<G> {
             let caller = policy.caller(secret, subject.attributes);
             for limit in policy.limits_for(subject.attributes).map(|index| policy.limit(index)) {
                 let current = limit.term().id_at(cluster);
-                let is_known = current == label || current == label.next();
+                let is_known = current == window_id || current == window_id.next();
                 if !is_known || limit.algorithm == Algorithm::Concurrency {
                     continue;
                 }
                 let key = Key { caller, limit: limit.id };
-                operations.push(self.refund_operation(now, limit, (key, label), cost));
-                charged.push(LimitCharge { key, label, cost, quantity: limit.quantity });
-                shapes.extend(self.shape_of(limit));
+                operations.push(self.refunds.operation(now, limit, key, window_id, cost));
+                charged.push(LimitCharge { key, window_id, cost, quantity: limit.quantity });
+                shapes.extend(self.node.shape_of(limit));
             }
         }
         let first = charged.first()?.key.caller;
         operations.truncate(plan::LIMITS_MAX);
         charged.truncate(plan::LIMITS_MAX);
         shapes.truncate(plan::LIMITS_MAX);
-        let once = name.map(|(name, kept)| {
+        let idempotency = name.map(|(name, kept)| {
             let hasher = CallerHasher::new(secret).part("what is given back");
-            let of = hasher.numbers(&[cost, label.0]).finish();
+            let of = hasher.numbers(&[cost, window_id.0]).finish();
             let id = RequestIdHasher::for_key(secret, name, first);
             Idempotency { id, fingerprint: of.0[0] >> 11, nonce: 0, ttl: kept, refusals: false }
         });
-        let command = StoreCommand { once, ..StoreCommand::new(operations) };
+        let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         let sent = self.sent_call(now, &command);
         Some((command, CallerRefundTicket { sent, cost, charged, shapes }))
     }
@@ -104,79 +107,19 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         limits: &[MatchedLimit],
     ) -> (StoreCommand, CallerRefundTicket) {
-        let cluster = self.cluster_time(now);
+        let cluster = self.node.cluster_time(now);
         let (mut charged, mut shapes, mut operations) = (Vec::new(), Vec::new(), Vec::new());
         for matched @ MatchedLimit { policy, cost, .. } in limits {
             let (key, limit) = (matched.key(), policy.limit(0));
-            let label = limit.term().id_at(cluster);
-            operations.push(self.refund_operation(now, limit, (key, label), *cost));
-            charged.push(LimitCharge { key, label, cost: *cost, quantity: limit.quantity });
-            shapes.extend(self.shape_of(limit));
+            let window_id = limit.term().id_at(cluster);
+            operations.push(self.refunds.operation(now, limit, key, window_id, *cost));
+            charged.push(LimitCharge { key, window_id, cost: *cost, quantity: limit.quantity });
+            shapes.extend(self.node.shape_of(limit));
         }
         let (command, cost) =
             (StoreCommand::new(operations), limits.iter().map(|limit| limit.cost).max());
         let sent = self.sent_call(now, &command);
         (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), charged, shapes })
-    }
-
-    /// The store's operation for a refund.
-    pub(super) fn refund_operation(
-        &self,
-        now: MonoTime,
-        limit: &Limit,
-        (key, label): (Key, WindowId),
-        amount: u64,
-    ) -> Operation {
-        let (clock, shows) =
-            self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
-        let mut bounds =
-            WindowValidity::of(limit.term(), label, clock).with_rights(limit.has_rights());
-        // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
-        // and would refund the entry of another request.
-        if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {
-            bounds.not_after = WindowValidity::of(limit.term(), label.next(), clock).not_after;
-        }
-        let (mut floor, mut basis) = (Counts::default(), bounds.basis(limit));
-        if limit.has_rights() && self.regions.share_limits() {
-            let (shares, cluster) = (self.shares(), self.cluster_time(now));
-            let bucket = self.bucket_of(key.caller);
-            let epoch = self.epoch_of(bucket).unwrap_or(StoreEpoch(0));
-            let is_first_epoch = self.is_first_epoch(bucket, epoch);
-            self.with_shard(key, |shard| {
-                let mut request =
-                    self.rights_request(shard, &key, limit, (label, cluster), &shares);
-                request.is_first_epoch = is_first_epoch && request.epoch == epoch;
-                let known = shard.accounts.get(&key, label);
-                floor = known.map_or(Counts::default(), |known| known.counts);
-                basis = Basis::Rights(request.into());
-            });
-        }
-        let bounds = bounds.until(self.command_deadline(shows));
-        let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
-        Operation {
-            floor,
-            quantity,
-            ..bounds.operation(key, label, basis, Work::Refund { amount })
-        }
-    }
-
-    /// Takes the reply to an operation that may have refunded something.
-    pub(super) fn observe_refund(
-        &self,
-        (asked_at, now): (MonoTime, MonoTime),
-        (key, label): (Key, WindowId),
-        shape: LimitShape,
-        reply: &OperationReply,
-    ) {
-        self.refusals.note_refund(now, &key);
-        if self.note_answer([(key, shape.window, label, reply)].into_iter()) && reply.passes {
-            let source = ReplySource::Change(Extent::Region);
-            self.observe(
-                &Observation { key, shape, label, reply, source, asked_at },
-                (now, self.cluster_time(now)),
-                None,
-            );
-        }
     }
 
     /// Handles the result of a client's refund.
@@ -190,8 +133,9 @@ impl<G: GuardFamily> Engine<G> {
         let each = || ticket.charged.iter().zip(&ticket.shapes);
         if !matches!(result, Ok(StoreReply::Done { .. })) {
             // The store may have refunded it without a reply to any node.
-            each()
-                .for_each(|(charge, shape)| self.refresh_at(now, charge.key, *shape, charge.label));
+            each().for_each(|(charge, shape)| {
+                self.records.refresh_at(now, charge.key, *shape, charge.window_id);
+            });
         }
         let Ok(reply) = result else {
             return CallerRefundResult::NoReply;
@@ -200,9 +144,11 @@ impl<G: GuardFamily> Engine<G> {
         match reply {
             StoreReply::Done { operations, .. } => {
                 for ((charge, shape), reply) in each().zip(operations) {
-                    self.observe_refund(
-                        (ticket.sent.asked_at, now),
-                        (charge.key, charge.label),
+                    self.refunds.observe(
+                        ticket.sent.sent_at,
+                        now,
+                        charge.key,
+                        charge.window_id,
                         *shape,
                         reply,
                     );
@@ -215,6 +161,93 @@ impl<G: GuardFamily> Engine<G> {
             }
             StoreReply::WrongWindow { .. } => CallerRefundResult::Unknown,
             StoreReply::IdempotencyMismatch { .. } => CallerRefundResult::IdempotencyMismatch,
+        }
+    }
+}
+
+/// Builds refunds for the store, and takes their replies.
+pub(crate) struct Refunds<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    membership: Arc<Membership<G>>,
+    rights: Arc<Rights<G>>,
+    records: Arc<Records<G>>,
+    refusals: Arc<Refusals<G>>,
+}
+
+impl<G: GuardFamily> Refunds<G> {
+    pub(crate) fn new(
+        node: Arc<NodeState<G>>,
+        membership: Arc<Membership<G>>,
+        rights: Arc<Rights<G>>,
+        records: Arc<Records<G>>,
+        refusals: Arc<Refusals<G>>,
+    ) -> Self {
+        Self { node, membership, rights, records, refusals }
+    }
+
+    /// The store's operation for a refund.
+    pub(crate) fn operation(
+        &self,
+        now: MonoTime,
+        limit: &Limit,
+        key: Key,
+        window_id: WindowId,
+        amount: u64,
+    ) -> Operation {
+        let (clock, shows) =
+            self.node.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
+        let mut bounds =
+            WindowValidity::of(limit.term(), window_id, clock).with_rights(limit.has_rights());
+        // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
+        // and would refund the entry of another request.
+        if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {
+            bounds.not_after = WindowValidity::of(limit.term(), window_id.next(), clock).not_after;
+        }
+        let (mut floor, mut basis) = (Counts::default(), bounds.basis(limit));
+        if limit.has_rights() && self.node.regions.share_limits() {
+            let (shares, cluster) = (self.membership.shares(), self.node.cluster_time(now));
+            let bucket = self.node.bucket_of(key.caller);
+            let epoch = self.node.epoch_of(bucket).unwrap_or(StoreEpoch(0));
+            let is_first_epoch = self.membership.is_first_epoch(bucket, epoch);
+            self.node.with_shard(key, |shard| {
+                let mut request =
+                    self.rights.request(shard, &key, limit, window_id, cluster, &shares);
+                request.is_first_epoch = is_first_epoch && request.epoch == epoch;
+                let known = shard.accounts.get(&key, window_id);
+                floor = known.map_or(Counts::default(), |known| known.counts);
+                basis = Basis::Rights(request.into());
+            });
+        }
+        let bounds = bounds.until(self.node.command_deadline(shows));
+        let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
+        Operation {
+            floor,
+            quantity,
+            ..bounds.operation(key, window_id, basis, Work::Refund { amount })
+        }
+    }
+
+    /// Takes the reply to an operation that may have refunded something.
+    pub(crate) fn observe(
+        &self,
+        sent_at: MonoTime,
+        now: MonoTime,
+        key: Key,
+        window_id: WindowId,
+        shape: LimitShape,
+        reply: &OperationReply,
+    ) {
+        self.refusals.validity.note_refund(now, &key);
+        if self.rights.note_answer([(key, shape.window, window_id, reply)].into_iter())
+            && reply.passes
+        {
+            let source = ReplySource::Change(Extent::Region);
+            self.records.observe(
+                &Observation { key, shape, window_id, reply, source, sent_at },
+                now,
+                self.node.cluster_time(now),
+                None,
+            );
         }
     }
 }

@@ -1,16 +1,19 @@
 //! The status of an engine, for operators, readiness and metrics.
 
 use alloc::{collections::BTreeMap, vec::Vec};
+use core::sync::atomic::Ordering;
 
 use super::{
     ConfigStatus, Engine, HealStatus, MergeStats, ReserveStats, RosterStatus, UpdateStats,
 };
 use crate::{
     clock::ClockStatus,
+    counts::{OverAdmission, Shard},
     guard::{Guard, GuardFamily},
-    ids::NodeId,
+    ids::{LimitId, NodeId},
     invariants::Invariant,
-    replication::RegionStatus,
+    memory::MemoryUsage,
+    replication::{RegionStatus, ReplicationStats},
     time::{Micros, MonoTime},
 };
 
@@ -47,30 +50,93 @@ pub struct EngineStatus {
     pub broken: BTreeMap<Invariant, u64>,
 }
 
+/// Metrics of an engine.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct EngineStats {
+    /// Records in the cache.
+    pub cached: usize,
+    /// Accounts of limits under rights.
+    pub accounts: usize,
+    /// Sums of admissions that wait for the store.
+    pub unwritten: usize,
+    /// Memory that the tables use.
+    pub memory: MemoryUsage,
+    /// Dropped frames, refused counts and resends of replication.
+    pub replication: ReplicationStats,
+    /// Checks that were sent again for another window, since the store's clock differed.
+    pub window_retries: u64,
+    /// How often there was no room for a key's forecast, so that its limit was decided as `plain`.
+    pub unforecast: u64,
+    /// By how much global limits were exceeded in windows that have ended.
+    pub over_admitted: BTreeMap<LimitId, OverAdmission>,
+}
+
 impl<G: GuardFamily> Engine<G> {
     /// The status of replication to each other region that this node has met.
     pub fn other_regions(&self, now: MonoTime) -> Vec<RegionStatus> {
-        self.exchange.with(|exchange| exchange.regions(now))
+        self.peers.replication.with(|replication| replication.regions(now))
     }
 
     /// The status of this engine. Sizes and counters of its tables are in [`stats`](Self::stats), and what each peer
     /// has sent is in [`peers`](Self::peers).
     pub fn status(&self, now: MonoTime) -> EngineStatus {
         EngineStatus {
-            clock: self.clock_status(now),
-            config: self.config_status(now),
-            heal: self.heal_status(),
-            roster: self.roster_status(),
-            reservations: self.reserve_stats(),
+            clock: self.node.clock.with(|clock| clock.status(now)),
+            config: self.membership.config_status(now),
+            heal: self.healing.status(),
+            roster: self.membership.status(),
+            reservations: self.reservations.stats(),
             updates: self.updates.with(|updates| updates.stats()),
-            merges: self.merges.with(|queue| queue.stats()),
-            unacknowledged: self.exchange.with(|exchange| exchange.unacknowledged()),
-            needs_sweep: self.exchange.with(|exchange| exchange.needs_sweep()),
-            has_unwritten: self.sums.with(|writer| writer.has_work()),
-            lost_units: self.sums.with(|writer| writer.lost()),
-            rights_suspended: self.rights_are_suspended(now),
-            quarantined: self.quarantined(now),
-            broken: self.broken(),
+            merges: self.records.merges.with(|queue| queue.stats()),
+            unacknowledged: self.peers.replication.with(|replication| replication.unacknowledged()),
+            needs_sweep: self.peers.replication.with(|replication| replication.needs_sweep()),
+            has_unwritten: self.sums.queue.with(|writer| writer.has_work()),
+            lost_units: self.sums.queue.with(|writer| writer.lost()),
+            rights_suspended: self.rights.are_suspended(now),
+            quarantined: self.peers.replication.with(|replication| replication.quarantined(now)),
+            broken: self.node.broken.with(|broken| broken.clone()),
+        }
+    }
+
+    /// Sizes and counters of the engine's tables. This locks every shard of the counts for a moment, so read it for
+    /// metrics only.
+    pub fn stats(&self) -> EngineStats {
+        let (mut cached, mut accounts, mut unwritten, mut unforecast) = (0, 0, 0, 0);
+        let mut memory = MemoryUsage::default();
+        let mut over_admitted: BTreeMap<LimitId, OverAdmission> = BTreeMap::new();
+        for shard in &self.node.shards {
+            shard.with(|shard| {
+                cached += shard.cache.len();
+                accounts += shard.accounts.len();
+                unwritten += shard.unwritten.len();
+                memory.counts += size_of::<Shard>() + shard.memory_bytes();
+                unforecast += shard.hot_keys.refused();
+                for (limit, over) in shard.cache.over_admitted() {
+                    over_admitted.entry(*limit).or_default().add(*over);
+                }
+            });
+        }
+        memory.counts += self.refusals.memory_bytes()
+            + self.sums.queue.with(|queue| queue.memory_bytes())
+            + self.records.refreshes.with(|queue| queue.memory_bytes());
+        memory.reserved = self.reservations.open.with(|open| open.memory_bytes())
+            + self.updates.with(|updates| updates.memory_bytes())
+            + self.transfers.memory_bytes()
+            + self.local_answers.memory_bytes();
+        let (replication, bytes) = self
+            .peers
+            .replication
+            .with(|replication| (replication.stats().clone(), replication.memory_bytes()));
+        memory.peers = bytes + self.records.merges.with(|queue| queue.memory_bytes());
+        EngineStats {
+            cached,
+            accounts,
+            unwritten,
+            memory,
+            replication,
+            window_retries: self.window_retries.load(Ordering::Relaxed),
+            unforecast,
+            over_admitted,
         }
     }
 }

@@ -30,15 +30,15 @@ impl RegionLink {
     }
 
     /// How long an acknowledgement may take.
-    fn patience(&self) -> Micros {
+    fn wait_max(&self) -> Micros {
         self.gossip.times(4) + Micros(self.delay.0 * 26 / 10) + Micros::from_millis(60)
     }
 
     /// Whether frames have arrived in both directions within the last gossip periods.
     pub(crate) fn is_in_touch(&self, now: MonoTime) -> bool {
-        let is_heard =
+        let is_received =
             now.since(self.as_of) <= self.gossip.times(3) + self.delay + Micros::from_millis(50);
-        is_heard && self.echoed.is_some_and(|echoed| now.since(echoed) <= self.patience())
+        is_received && self.echoed.is_some_and(|echoed| now.since(echoed) <= self.wait_max())
     }
 
     /// Whether it counts as reachable, even if there was nothing to send. Then one frame goes each way in a second.
@@ -48,6 +48,6 @@ impl RegionLink {
         };
         within(self.as_of, 1_500)
             && self.echoed.is_some_and(|echoed| within(echoed, 2_500))
-            && self.unanswered.is_none_or(|since| now.since(since) <= self.patience())
+            && self.unanswered.is_none_or(|since| now.since(since) <= self.wait_max())
     }
 }

@@ -56,7 +56,7 @@ const BUSY_PER_SECOND: f64 = 100.0;
 /// Refusals for lack of rights count as one burst for this long.
 const BURST_LASTS: Micros = Micros::from_secs(1);
 /// Entries that a full table examines for idle keys.
-const ROOM_SWEEP_PLACES: u32 = 64;
+const ROOM_SWEEP_SLOTS: u32 = 64;
 
 /// The demand of a region.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
@@ -86,7 +86,7 @@ pub(crate) struct ForecastQuery<'a> {
 #[derive(Debug, Clone, Copy)]
 struct RegionSample {
     region: RegionNumber,
-    label: WindowId,
+    window_id: WindowId,
     used: u64,
     /// Used and refused.
     offered: u64,
@@ -136,6 +136,7 @@ impl Forecast {
     pub(crate) fn handle_request(&mut self, now: MonoTime, shape: LimitShape, cost: u64) -> u64 {
         self.extend_streak(now);
         self.shape = shape;
+        // A peak that decays: among small requests, one large one is what must still fit.
         self.unit = (0.9 * self.unit).max(cost as f64).max(1.0);
         mem::take(&mut self.refused)
     }
@@ -192,17 +193,19 @@ impl Forecast {
 
     /// Takes the newest entries of the key.
     pub(crate) fn observe(&mut self, entries: &Entries, now: ClusterTime) {
-        for of_region in entries.all().chunk_by(|a, b| (a.label, a.region) == (b.label, b.region)) {
+        for of_region in
+            entries.all().chunk_by(|a, b| (a.window_id, a.region) == (b.window_id, b.region))
+        {
             self.observe_region(of_region, now);
         }
     }
 
     /// Takes the entries of one region in one window.
     fn observe_region(&mut self, entries: &[Entry], now: ClusterTime) {
-        let Entry { region, label, .. } = entries[0];
+        let Entry { region, window_id, .. } = entries[0];
         let sum = |of: fn(&Entry) -> u64| entries.iter().map(of).fold(0, u64::saturating_add);
         let (used, offered) = (sum(|e| e.counts.used), sum(|e| e.counts.used + e.refused));
-        let (start, end) = (self.shape.window.start(label), self.shape.window.end(label));
+        let (start, end) = (self.shape.window.start(window_id), self.shape.window.end(window_id));
         // A region stamps its counts only once the key is hot there.
         let (stamp, unstamped) = if region == RegionNumber::OWN {
             (None, now)
@@ -210,16 +213,17 @@ impl Forecast {
             (entries.iter().map(|entry| entry.at).max(), (now - UNSTAMPED_AGE).max(start))
         };
         // Counts of the windows between are unknown, as after a cut. So the demand is measured anew.
-        self.regions.retain(|sample| sample.region != region || sample.label >= label.previous());
-        let place =
+        self.regions
+            .retain(|sample| sample.region != region || sample.window_id >= window_id.previous());
+        let index =
             self.regions.iter().position(|sample| sample.region == region).unwrap_or_else(|| {
                 let at = stamp.filter(|at| at.0 > 0).unwrap_or(unstamped).min(now).min(end);
                 let demand = Demand::new(self.length, start.min(at - FIRST_INTERVAL_MIN));
-                self.regions.push(RegionSample { region, label, used, offered: 0, demand });
+                self.regions.push(RegionSample { region, window_id, used, offered: 0, demand });
                 self.regions.len() - 1
             });
-        let sample = &mut self.regions[place];
-        let (before, used_before) = match label.cmp(&sample.label) {
+        let sample = &mut self.regions[index];
+        let (before, used_before) = match window_id.cmp(&sample.window_id) {
             core::cmp::Ordering::Less => return,
             core::cmp::Ordering::Equal => (sample.offered, sample.used),
             // What is carried over into a new term was not requested in it.
@@ -228,17 +232,19 @@ impl Forecast {
         };
         let at = stamp.filter(|at| *at > sample.demand.at).unwrap_or(unstamped).min(now).min(end);
         let (units, more) = (offered.saturating_sub(before), used.saturating_sub(used_before));
-        let is_due =
-            at.since(sample.demand.at) >= SAMPLE_EVERY && (units > 0 || label > sample.label);
+        // Counts that arrive within moments of each other would measure the network, and not the caller.
+        let is_due = at.since(sample.demand.at) >= SAMPLE_EVERY
+            && (units > 0 || window_id > sample.window_id);
         if is_due {
             sample.demand.observe(units as f64, at);
-            (sample.label, sample.used, sample.offered) = (label, used, offered);
+            (sample.window_id, sample.used, sample.offered) = (window_id, used, offered);
         }
         if region == RegionNumber::OWN {
             self.unsampled = if is_due { 0 } else { more };
             if is_due {
                 let all = self.history.back().map_or(0, |(_, all)| *all);
                 self.history.push_back((at, all.saturating_add(more)));
+                // One sample from before the history stays, to interpolate from.
                 while self.history.get(1).is_some_and(|(at, _)| now.since(*at) > HISTORY) {
                     self.history.pop_front();
                 }
@@ -259,6 +265,7 @@ impl Forecast {
                 + (all - before) as f64 * seconds(from.since(began)) / seconds(at.since(began))
         });
         let used = (self.history.back()?.1 + self.unsampled) as f64 - then;
+        // Beyond the history, the remembered rate is taken to have held.
         Some(used * seconds(span) / seconds(remembered).max(1e-6))
     }
 
@@ -283,10 +290,10 @@ impl Forecast {
     pub(crate) fn kept(&self, query: &ForecastQuery<'_>) -> u64 {
         let ForecastQuery { now, cluster, cost, chance, .. } = *query;
         let (window, counting) = (self.shape.window, self.shape.counting);
-        let label = window.id_at(cluster);
+        let window_id = window.id_at(cluster);
         let is_fixed = matches!(counting, Counting::FixedWindow | Counting::Rights);
         // Use before a fixed window began does not count in it.
-        let span_max = if is_fixed { cluster.since(window.start(label)) } else { self.length };
+        let span_max = if is_fixed { cluster.since(window.start(window_id)) } else { self.length };
         let own = self.demand_of(RegionNumber::OWN);
         let own_rate = own.map_or(0.0, |own| own.present(cluster, self.unit));
         let mut all_rates = own_rate;
@@ -316,15 +323,17 @@ impl Forecast {
                 let ratio = if is_fixed { present } else { sample.demand.ratio_to(own, present) };
                 all.min((used + chance * cost as f64) * ratio)
             });
+            // How long it takes until a wrong forecast shows, and the other region has reacted to that.
             round = round.max(link.lag_max() + link.delay);
         }
+        // Requests are taken to arrive as a Poisson process, each with the cost `unit`.
         let deviation = libm::sqrt(expected * self.unit);
         let kept = match counting {
             // Less than one request is under way: nothing to forecast.
             _ if possible < 1.0 => 0.0,
             Counting::FixedWindow | Counting::Rights => {
                 // The margin shrinks as the time runs out in which it could still be used.
-                let correctable = seconds(window.end(label).since(cluster)) / seconds(round);
+                let correctable = seconds(window.end(window_id).since(cluster)) / seconds(round);
                 expected + MARGIN * deviation * correctable.min(1.0)
             }
             // While nearly all requests pass, a forecast that is too high by chance refuses, and a low one gains nothing.
@@ -339,6 +348,7 @@ impl Forecast {
             }
             _ => expected,
         };
+        // Rounding at random keeps the mean right, which matters where less than one unit is on the way.
         (kept + cut_off + chance) as u64
     }
 
@@ -351,9 +361,9 @@ impl Forecast {
     ) -> f64 {
         let (quantity, all) =
             (self.shape.quantity as f64, self.total_demand().max(f64::MIN_POSITIVE));
-        let label = self.shape.window.id_at(query.cluster);
-        let known = |label| {
-            let entries = query.entries.of(label).filter(|entry| entry.region == sample.region);
+        let window_id = self.shape.window.id_at(query.cluster);
+        let known = |window_id| {
+            let entries = query.entries.of(window_id).filter(|entry| entry.region == sample.region);
             entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
         };
         let counted = match self.shape.counting {
@@ -368,16 +378,17 @@ impl Forecast {
             }
             Counting::RenewingRights => return 0.0,
             Counting::SlidingWindow => {
-                known(label) + still_counts(known(label.previous()), self.length, query.cluster)
+                known(window_id)
+                    + still_counts(known(window_id.previous()), self.length, query.cluster)
             }
-            _ => known(label),
+            _ => known(window_id),
         };
         let rate = sample.demand.slow();
         // In a fixed window its share is kept from the start, or the regions that are in touch would use it first.
         let ahead = if self.shape.counting == Counting::SlidingWindow {
             Micros::ZERO
         } else {
-            self.shape.window.end(label).since(query.cluster)
+            self.shape.window.end(window_id).since(query.cluster)
         };
         (rate * seconds(span + ahead.min(query.reclaim_after)))
             .min(quantity * rate / all - counted as f64)
@@ -428,7 +439,7 @@ impl HotKeys {
     /// Makes a key hot, if there is room. `length` is that of its limit's window.
     pub(crate) fn watch(&mut self, key: &Key, shape: LimitShape, length: Micros, now: MonoTime) {
         if self.table.is_full() {
-            self.table.sweep_places(ROOM_SWEEP_PLACES, |forecast| is_idle(forecast, now));
+            self.table.sweep_slots(ROOM_SWEEP_SLOTS, |forecast| is_idle(forecast, now));
         }
         let new = || Forecast {
             shape,

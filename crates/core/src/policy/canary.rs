@@ -87,7 +87,7 @@ impl PolicySet {
         let mut replaced = None;
         // The check has tried the same candidates within its budget.
         let mut budget = MatchBudget::unlimited();
-        for policy in self.candidates(attributes).map(|place| &self.policies[place]) {
+        for policy in self.candidates(attributes).map(|index| &self.policies[index]) {
             let Some(cohort) = &policy.cohort else { continue };
             if !policy.shadow
                 && policy.fits(attributes, &mut budget)
@@ -99,14 +99,14 @@ impl PolicySet {
         replaced
     }
 
-    /// Whether a canary's change names the caller of a request, whom the limit at `place` of `new` refuses.
+    /// Whether a canary's change names the caller of a request, whom the limit at `index` of `new` refuses.
     ///
     /// It does by a new override or a new policy for this caller, by an override that blocks it, or by another quantity
     /// in its override.
     pub fn canary_names_caller(
         &self,
         new: &Policy,
-        place: usize,
+        index: usize,
         attributes: &Attributes<'_>,
     ) -> bool {
         if !new.cohort.as_ref().is_some_and(|cohort| cohort.is_new) || !new.applies_to(attributes) {
@@ -121,7 +121,7 @@ impl PolicySet {
         let Some((_, found)) = new.overrides.find(attributes) else { return false };
         let before = old.and_then(|old| old.overrides.find(attributes));
         let is_added = before.is_none_or(|(_, before)| before.matches != found.matches);
-        let limit = new.limit(place);
+        let limit = new.limit(index);
         // The overrides of a table's rows follow their tier. So a change of the tiers or limits singles out no caller.
         let is_changed_alone = |old: &Arc<Policy>| {
             old.has_same_limits_and_tiers(new)
@@ -279,8 +279,8 @@ mod tests {
             let parse = |text: &str| PolicySet::parse(text).expect("a policy file");
             let both = parse(old).with_canary(&parse(&new), SHARE_ALL, "a");
             let last = both.policies.last().expect("the new version");
-            let place = last.limits_for(&attributes).next().expect("a limit");
-            assert_eq!(both.canary_names_caller(last, place, &attributes), is_named, "{new}");
+            let index = last.limits_for(&attributes).next().expect("a limit");
+            assert_eq!(both.canary_names_caller(last, index, &attributes), is_named, "{new}");
         }
     }
 

@@ -21,7 +21,7 @@ pub struct PolicyError {
     /// Line in the file, from 1; 0 if the source is no text.
     pub line: usize,
     /// Where: `policy "public-api", limit "hourly", field "window"`; empty for the file as a whole.
-    pub place: String,
+    pub location: String,
     /// What is wrong, what was expected, and how to fix it.
     pub message: String,
 }
@@ -29,14 +29,14 @@ pub struct PolicyError {
 impl PolicyError {
     /// A mistake that belongs to no field.
     pub(super) const fn at(position: TextPosition, message: String) -> Self {
-        Self { line: position.line, place: String::new(), message }
+        Self { line: position.line, location: String::new(), message }
     }
 
     /// The mistake on one line, after the name of its file or other source.
     pub fn in_source(&self, source: impl fmt::Display) -> String {
-        match (self.line, &*self.place) {
+        match (self.line, &*self.location) {
             (0, "") => format!("{source}: {}", self.message),
-            (0, place) => format!("{source}: {place}: {}", self.message),
+            (0, location) => format!("{source}: {location}: {}", self.message),
             _ => format!("{source}:{self}"),
         }
     }
@@ -45,11 +45,11 @@ impl PolicyError {
 /// `12: policy "public-api", limit "hourly", field "window": …`, on one line.
 impl fmt::Display for PolicyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { line, place, message } = self;
-        if place.is_empty() {
+        let Self { line, location, message } = self;
+        if location.is_empty() {
             write!(f, "{line}: {message}")
         } else {
-            write!(f, "{line}: {place}: {message}")
+            write!(f, "{line}: {location}: {message}")
         }
     }
 }
@@ -68,14 +68,14 @@ impl ErrorCollector {
     }
 
     /// Notes a mistake.
-    pub(super) fn add(&self, at: TextPosition, place: &str, message: impl fmt::Display) {
+    pub(super) fn add(&self, at: TextPosition, location: &str, message: impl fmt::Display) {
         let mut found = self.found.borrow_mut();
         if found.len() == MISTAKES_MAX {
             self.untold.set(self.untold.get() + 1);
             return;
         }
         let mistake =
-            PolicyError { line: at.line, place: place.into(), message: message.to_string() };
+            PolicyError { line: at.line, location: location.into(), message: message.to_string() };
         found.push((at, mistake));
     }
 
@@ -87,7 +87,7 @@ impl ErrorCollector {
         let untold = self.untold.into_inner();
         if let (Some(last), 1..) = (mistakes.last(), untold) {
             let message = format!("and {untold} more mistakes");
-            mistakes.push(PolicyError { line: last.line, place: String::new(), message });
+            mistakes.push(PolicyError { line: last.line, location: String::new(), message });
         }
         mistakes
     }
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn a_mistake_names_source_line_and_place() {
-        let text = |line, place: &str| {
-            PolicyError { line, place: place.into(), message: "wrong".into() }.in_source("p")
+        let text = |line, location: &str| {
+            PolicyError { line, location: location.into(), message: "wrong".into() }.in_source("p")
         };
         assert_eq!([text(12, "key"), text(12, "")], ["p:12: key: wrong", "p:12: wrong"]);
         assert_eq!([text(0, "key"), text(0, "")], ["p: key: wrong", "p: wrong"]);

@@ -53,13 +53,13 @@ impl Policy {
         let failed = self.matches.iter().filter(|condition| !condition.applies_to(attributes));
         let special = self.overrides.find(attributes);
         let tier = self.tier(attributes);
-        let limits = self.limits.iter().enumerate().map(|(place, limit)| {
+        let limits = self.limits.iter().enumerate().map(|(index, limit)| {
             let by_override = special.and_then(|(at, found)| {
-                Some((found.quantities.of(place)?, QuantitySource::Override(at + 1)))
+                Some((found.quantities.of(index)?, QuantitySource::Override(at + 1)))
             });
             let by_tier = || {
                 let tier = tier?;
-                Some((tier.quantities.of(place)?, QuantitySource::Tier(&tier.name)))
+                Some((tier.quantities.of(index)?, QuantitySource::Tier(&tier.name)))
             };
             let (applied, source) = match by_override.or_else(by_tier) {
                 None => (Some(limit), QuantitySource::Limit),

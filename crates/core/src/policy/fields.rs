@@ -19,7 +19,7 @@ pub(super) struct Fields<'a> {
     /// Where the table begins, for what is missing in it.
     pub(super) at: TextPosition,
     /// How people find it: `policy "public-api", limit "hourly"`; empty for the file.
-    pub(super) place: String,
+    pub(super) location: String,
 }
 
 impl<'a> Fields<'a> {
@@ -31,7 +31,7 @@ impl<'a> Fields<'a> {
         }
         Some(Field {
             notes: self.notes,
-            place: self.field_place(name),
+            location: self.field_location(name),
             key_at: *key_at,
             at: draft.at,
             value: &draft.value,
@@ -55,7 +55,7 @@ impl<'a> Fields<'a> {
 
     /// Notes that a field is not there.
     pub(super) fn missing<T>(&self, name: &str, message: impl fmt::Display) -> Option<T> {
-        self.notes.add(self.at, &self.field_place(name), message);
+        self.notes.add(self.at, &self.field_location(name), message);
         None
     }
 
@@ -65,16 +65,16 @@ impl<'a> Fields<'a> {
             if !known.contains(&&**name) {
                 self.notes.add(
                     *at,
-                    &self.field_place(name),
+                    &self.field_location(name),
                     format_args!("unknown; {}", choices(name, known)),
                 );
             }
         }
     }
 
-    pub(super) fn field_place(&self, name: &str) -> String {
-        let comma = if self.place.is_empty() { "" } else { ", " };
-        format!("{}{comma}field {}", self.place, QuotedText(name))
+    pub(super) fn field_location(&self, name: &str) -> String {
+        let comma = if self.location.is_empty() { "" } else { ", " };
+        format!("{}{comma}field {}", self.location, QuotedText(name))
     }
 }
 
@@ -82,7 +82,7 @@ impl<'a> Fields<'a> {
 #[derive(Clone)]
 pub(super) struct Field<'a> {
     notes: &'a ErrorCollector,
-    place: String,
+    location: String,
     /// Where the key begins, or the value if it has none.
     key_at: TextPosition,
     /// Where the value begins.
@@ -92,19 +92,19 @@ pub(super) struct Field<'a> {
 
 impl<'a> Field<'a> {
     /// A value without a name: a whole draft, or an element of a list.
-    pub(super) fn new(notes: &'a ErrorCollector, place: String, draft: &'a Draft) -> Self {
-        Self { notes, place, key_at: draft.at, at: draft.at, value: &draft.value }
+    pub(super) fn new(notes: &'a ErrorCollector, location: String, draft: &'a Draft) -> Self {
+        Self { notes, location, key_at: draft.at, at: draft.at, value: &draft.value }
     }
 
     /// Notes what is wrong with the value.
     pub(super) fn refuse<T>(&self, message: impl fmt::Display) -> Option<T> {
-        self.notes.add(self.at, &self.place, message);
+        self.notes.add(self.at, &self.location, message);
         None
     }
 
     /// Notes what is wrong with the field standing here at all.
     pub(super) fn refuse_key<T>(&self, message: impl fmt::Display) -> Option<T> {
-        self.notes.add(self.key_at, &self.place, message);
+        self.notes.add(self.key_at, &self.location, message);
         None
     }
 
@@ -181,7 +181,7 @@ impl<'a> Field<'a> {
     /// The elements of a list, the first `max` of them; more are noted. `wanted` says of what.
     pub(super) fn list(&self, wanted: &str, max: usize) -> Option<Vec<Field<'a>>> {
         let DraftValue::List(elements) = self.value else { return self.wrong_type(wanted) };
-        let element = |draft| Self::new(self.notes, self.place.clone(), draft);
+        let element = |draft| Self::new(self.notes, self.location.clone(), draft);
         if let Some(excess) = elements.get(max) {
             element(excess).refuse::<()>(format_args!("has more than {max} elements"));
         }
@@ -204,13 +204,13 @@ impl<'a> Field<'a> {
     }
 
     /// The table that the value is, with its own place.
-    pub(super) fn table(&self, place: String, wanted: &str) -> Option<Fields<'a>> {
+    pub(super) fn table(&self, location: String, wanted: &str) -> Option<Fields<'a>> {
         let DraftValue::Table(table) = self.value else { return self.wrong_type(wanted) };
-        Some(Fields { notes: self.notes, table, at: self.at, place })
+        Some(Fields { notes: self.notes, table, at: self.at, location })
     }
 
     /// The place of a table that may have a name: `policy "public-api"`, or else `policy 3`.
-    pub(super) fn named_place(&self, parent: &str, kind: &str, index: usize) -> String {
+    pub(super) fn named_location(&self, parent: &str, kind: &str, index: usize) -> String {
         let comma = if parent.is_empty() { "" } else { ", " };
         match self.text_in("name") {
             Some(name) => format!("{parent}{comma}{kind} {}", QuotedText(name)),

@@ -121,13 +121,13 @@ impl Glob {
 
     /// Whether the whole of `value` fits the middle, whose places fit into `N` words.
     fn matches_middle<const N: usize>(&self, mut value: &str, budget: &mut MatchBudget) -> bool {
-        let mut places = TokenSet([0; N]);
-        self.enter(&mut places, 0);
+        let mut indices = TokenSet([0; N]);
+        self.enter(&mut indices, 0);
         loop {
-            if !budget.spend(N.max(places.count())) {
+            if !budget.spend(N.max(indices.count())) {
                 return false;
             }
-            if let Some((run, wanted)) = self.waiting_run(&places) {
+            if let Some((run, wanted)) = self.waiting_run(&indices) {
                 let (passed, rest) = value.split_at(value.find(wanted).unwrap_or(value.len()));
                 budget.spend(SEARCH_STEPS + passed.len() / SEARCHED_BYTES_PER_STEP);
                 if run == Token::Run && wanted != '/' && passed.contains('/') {
@@ -139,13 +139,13 @@ impl Glob {
             let Some(c) = chars.next() else { break };
             value = chars.as_str();
             let mut next = TokenSet([0; N]);
-            for place in places.iter() {
-                match self.middle.get(place) {
-                    Some(Token::Char(wanted)) if *wanted == c => self.enter(&mut next, place + 1),
-                    Some(Token::One) => self.enter(&mut next, place + 1),
-                    Some(Token::Run) if c != '/' => self.enter(&mut next, place),
-                    Some(Token::Any) if place + 1 == self.middle.len() => return true,
-                    Some(Token::Any) => self.enter(&mut next, place),
+            for index in indices.iter() {
+                match self.middle.get(index) {
+                    Some(Token::Char(wanted)) if *wanted == c => self.enter(&mut next, index + 1),
+                    Some(Token::One) => self.enter(&mut next, index + 1),
+                    Some(Token::Run) if c != '/' => self.enter(&mut next, index),
+                    Some(Token::Any) if index + 1 == self.middle.len() => return true,
+                    Some(Token::Any) => self.enter(&mut next, index),
                     Some(Token::Below) if c == '/' => return true,
                     _ => {}
                 }
@@ -153,18 +153,18 @@ impl Glob {
             if next.is_empty() {
                 return false;
             }
-            places = next;
+            indices = next;
         }
-        places.iter().any(|place| matches!(self.middle.get(place), None | Some(Token::Below)))
+        indices.iter().any(|index| matches!(self.middle.get(index), None | Some(Token::Below)))
     }
 
     /// The run and the character that may end it, if the places are only that run and the one behind it. Other
     /// characters of the run change no place, so a search can pass them.
-    fn waiting_run<const N: usize>(&self, places: &TokenSet<N>) -> Option<(Token, char)> {
-        let place = places.iter().next().filter(|_| places.count() == 2)?;
+    fn waiting_run<const N: usize>(&self, indices: &TokenSet<N>) -> Option<(Token, char)> {
+        let index = indices.iter().next().filter(|_| indices.count() == 2)?;
         // A run is always entered together with the place behind it, so that is the second one.
-        let run = *self.middle.get(place)?;
-        match (run, self.middle.get(place + 1)) {
+        let run = *self.middle.get(index)?;
+        match (run, self.middle.get(index + 1)) {
             // The search for a longer character stops at each byte that looks like its last one.
             (Token::Run | Token::Any, Some(Token::Char(c))) if c.is_ascii() => Some((run, *c)),
             (Token::Run | Token::Any, Some(Token::Below)) | (Token::Run, None) => Some((run, '/')),
@@ -173,10 +173,10 @@ impl Glob {
     }
 
     /// Adds a place, and the one behind it if a run there may be empty.
-    fn enter<const N: usize>(&self, places: &mut TokenSet<N>, place: usize) {
-        places.add(place);
-        if let Some(Token::Run | Token::Any) = self.middle.get(place) {
-            places.add(place + 1);
+    fn enter<const N: usize>(&self, indices: &mut TokenSet<N>, index: usize) {
+        indices.add(index);
+        if let Some(Token::Run | Token::Any) = self.middle.get(index) {
+            indices.add(index + 1);
         }
     }
 }
@@ -229,8 +229,8 @@ const WORDS: usize = GLOB_BYTES_MAX / 64 + 1;
 struct TokenSet<const N: usize>([u64; N]);
 
 impl<const N: usize> TokenSet<N> {
-    fn add(&mut self, place: usize) {
-        self.0[place / 64] |= 1 << (place % 64);
+    fn add(&mut self, index: usize) {
+        self.0[index / 64] |= 1 << (index % 64);
     }
 
     fn count(&self) -> usize {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_contract_says() {
+    fn what_the_contract_requires() {
         for (pattern, fits, fails) in [
             (
                 "/api/**",

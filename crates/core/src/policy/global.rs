@@ -20,7 +20,7 @@ const TERM_WINDOWS: u64 = 60;
 const TERM_MAX: Micros = Micros::from_secs(300);
 
 impl Limit {
-    /// The periods that its counts and transfers belong to, and that `label` numbers: usually its windows.
+    /// The periods that its counts and transfers belong to, and that `window_id` numbers: usually its windows.
     ///
     /// Where rights renew, a term has 60 windows, but lasts five minutes at most unless one window is longer. Shares
     /// stay where they were transferred to until the term ends.

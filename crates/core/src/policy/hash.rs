@@ -77,7 +77,7 @@ fn conditions(hash: CallerHasher, conditions: &[Condition]) -> CallerHasher {
 
 /// What a tier or an override makes of each limit.
 fn quantities(hash: CallerHasher, policy: &Policy, quantities: &Adjustments) -> CallerHasher {
-    (0..policy.limits.len()).fold(hash, |hash, place| match quantities.of(place) {
+    (0..policy.limits.len()).fold(hash, |hash, index| match quantities.of(index) {
         None => hash.part(""),
         Some(Adjustment::Unlimited) => hash.part("unlimited"),
         Some(Adjustment::Quantity(adjusted)) => {

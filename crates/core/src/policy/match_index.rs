@@ -46,17 +46,17 @@ impl MatchIndex {
             }
         }
         let mut index = Self::default();
-        for (place, conditions) in (0..).zip(tables) {
+        for (position, conditions) in (0..).zip(tables) {
             let with_terms = conditions.iter().filter_map(|one| Some((one, terms(one)?)));
             // The condition with the rarest terms shares its lists with the fewest tables.
             let rarest = with_terms.min_by_key(|(condition, terms)| {
                 terms.iter().map(|term| uses[&(&*condition.attribute, *term)]).max()
             });
             match rarest {
-                None => index.others.push(place),
+                None => index.others.push(position),
                 Some((condition, terms)) => {
                     let values = index.by_attribute.entry(condition.attribute.clone()).or_default();
-                    terms.into_iter().for_each(|term| values.add(term, place));
+                    terms.into_iter().for_each(|term| values.add(term, position));
                 }
             }
         }
@@ -71,7 +71,7 @@ impl MatchIndex {
             let lengths = values.prefix_lengths.iter().take_while(|length| **length <= value.len());
             let by_prefix =
                 lengths.filter_map(|length| values.by_prefix.get(value.get(..*length)?));
-            by_prefix.chain(values.by_whole.get(*value)).for_each(|places| visit(places));
+            by_prefix.chain(values.by_whole.get(*value)).for_each(|positions| visit(positions));
         }
         visit(&self.others);
     }
@@ -79,7 +79,7 @@ impl MatchIndex {
     /// The tables that may apply to a request, each once and in ascending order.
     pub(super) fn candidates(&self, attributes: &Attributes<'_>) -> Places {
         let mut candidates = Places::new();
-        self.visit(attributes, |places| candidates.extend_from_slice(places));
+        self.visit(attributes, |positions| candidates.extend_from_slice(positions));
         candidates.sort();
         candidates.dedup();
         candidates
@@ -88,8 +88,8 @@ impl MatchIndex {
 
 impl ValueIndex {
     /// Lists a table under a term. Tables are added in ascending order.
-    fn add(&mut self, term: IndexTerm<'_>, place: u32) {
-        let places = match term {
+    fn add(&mut self, term: IndexTerm<'_>, position: u32) {
+        let positions = match term {
             IndexTerm::Whole(value) => self.by_whole.entry(value.into()).or_default(),
             IndexTerm::Prefix(prefix) => {
                 if let Err(at) = self.prefix_lengths.binary_search(&prefix.len()) {
@@ -98,8 +98,8 @@ impl ValueIndex {
                 self.by_prefix.entry(prefix.into()).or_default()
             }
         };
-        if places.last() != Some(&place) {
-            places.push(place);
+        if positions.last() != Some(&position) {
+            positions.push(position);
         }
     }
 }
@@ -167,7 +167,7 @@ mod tests {
                 prop_assert!(set.matching(&attributes).eq(applying), "{attributes:?}");
                 // The overrides have the tables of the policies, but for the last policy, which has none.
                 let first = set.policies[..tables.len()].iter().position(|policy| policy.applies_to(&attributes));
-                prop_assert_eq!(overrides.find(&attributes).map(|(place, _)| place), first);
+                prop_assert_eq!(overrides.find(&attributes).map(|(position, _)| position), first);
             }
         }
     }

@@ -21,17 +21,17 @@ impl<T> Memo<T> {
 }
 
 impl Policy {
-    /// A value that depends only on the [limit](Self::limit) at `place`, such as its text in answers. The first call
+    /// A value that depends only on the [limit](Self::limit) at `index`, such as its text in answers. The first call
     /// computes it, and it lives as long as the policy.
     ///
     /// # Panics
     ///
     /// If there is no such limit, or an earlier call has stored another type.
     #[inline]
-    pub fn memo_of<T: Any + Send + Sync>(&self, place: usize, compute: impl FnOnce() -> T) -> &T {
+    pub fn memo_of<T: Any + Send + Sync>(&self, index: usize, compute: impl FnOnce() -> T) -> &T {
         let all =
             self.limit_memos.get_or_init(|| self.all_limits().map(|_| Memo::default()).collect());
-        let value = all[place].get_or_init(|| Box::new(compute()));
+        let value = all[index].get_or_init(|| Box::new(compute()));
         value.downcast_ref().expect("a program stores one type for its limits")
     }
 }
@@ -74,8 +74,8 @@ mod tests {
         let policies = PolicySet::parse(text).unwrap();
         let policy = &*policies.policies[0];
         let memo = |policy: &Policy, tier, value: u8| {
-            let place = policy.limits_for(&[("tier", tier)]).next().unwrap();
-            *policy.memo_of(place, || value)
+            let index = policy.limits_for(&[("tier", tier)]).next().unwrap();
+            *policy.memo_of(index, || value)
         };
         assert_eq!([memo(policy, "free", 1), memo(policy, "gold", 2)], [1, 2]);
         assert_eq!([memo(policy, "free", 3), memo(policy, "gold", 4)], [1, 2]);

@@ -400,10 +400,10 @@ impl Policy {
         let special =
             self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quantities);
         let tier = self.tier(attributes).map(|tier| &tier.quantities);
-        (0..self.limits.len()).filter_map(move |place| {
-            let changed = special.and_then(|quantities| quantities.of(place));
-            match changed.or_else(|| tier.and_then(|quantities| quantities.of(place))) {
-                None => Some(place),
+        (0..self.limits.len()).filter_map(move |index| {
+            let changed = special.and_then(|quantities| quantities.of(index));
+            match changed.or_else(|| tier.and_then(|quantities| quantities.of(index))) {
+                None => Some(index),
                 Some(Adjustment::Quantity(adjusted)) => Some(adjusted as usize),
                 Some(Adjustment::Unlimited) => None,
             }
@@ -411,16 +411,16 @@ impl Policy {
     }
 
     /// The limit at a place that [`limits_for`](Self::limits_for) has returned.
-    pub fn limit(&self, place: usize) -> &Limit {
-        match self.limits.get(place) {
+    pub fn limit(&self, index: usize) -> &Limit {
+        match self.limits.get(index) {
             Some(limit) => limit,
-            None => &self.adjusted[place - self.limits.len()].limit,
+            None => &self.adjusted[index - self.limits.len()].limit,
         }
     }
 
     /// The tier whose quantity the limit at a place has; empty if it has that of no tier.
-    pub fn tier_of(&self, place: usize) -> &str {
-        let adjusted = place.checked_sub(self.limits.len()).and_then(|at| self.adjusted.get(at));
+    pub fn tier_of(&self, index: usize) -> &str {
+        let adjusted = index.checked_sub(self.limits.len()).and_then(|at| self.adjusted.get(at));
         adjusted.map_or("", |adjusted| &adjusted.tier)
     }
 
@@ -473,14 +473,14 @@ pub struct PolicySet {
     /// Fingerprint of everything that decides, equal on nodes that decide alike: 16 hex digits.
     pub hash: Box<str>,
     /// Where each limit is, sorted by its number and quantity.
-    places: Box<[LimitPlace]>,
+    indices: Box<[LimitPosition]>,
     /// The index of the policies' conditions.
     index: MatchIndex,
 }
 
 /// Where one limit is in a [`PolicySet`], with the quantity of the policy, a tier or an override.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct LimitPlace {
+struct LimitPosition {
     id: LimitId,
     quantity: u64,
     /// As in [`PolicySet::with_domains`].
@@ -515,19 +515,19 @@ impl PolicySet {
 
     fn with_parts(policies: Vec<Arc<Policy>>, descriptors: Arc<Descriptors>) -> Self {
         let hash = hash::of(&policies, &descriptors);
-        let mut places = Vec::new();
+        let mut indices = Vec::new();
         for (at, policy) in policies.iter().chain(descriptors.policies()).enumerate() {
             let limits = policy.all_limits().enumerate();
-            places.extend(limits.map(|(limit, of)| LimitPlace {
+            indices.extend(limits.map(|(limit, of)| LimitPosition {
                 id: of.id,
                 quantity: of.quantity,
                 policy: at,
                 limit,
             }));
         }
-        places.sort_unstable();
+        indices.sort_unstable();
         let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
-        Self { policies, descriptors, hash, places: places.into(), index }
+        Self { policies, descriptors, hash, indices: indices.into(), index }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -553,38 +553,38 @@ impl PolicySet {
 
     /// The limit with this number and the largest quantity that any request may have.
     pub fn largest_limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
-        let after = self.places.partition_point(|place| place.id <= id);
-        let place = self.places[..after].last().filter(|place| place.id == id)?;
-        self.at(place)
+        let after = self.indices.partition_point(|index| index.id <= id);
+        let index = self.indices[..after].last().filter(|index| index.id == id)?;
+        self.at(index)
     }
 
     /// The limit with this number and quantity, if requests may have it.
     pub fn limit_with_quantity(&self, id: LimitId, quantity: u64) -> Option<(&Policy, &Limit)> {
         let found =
-            self.places.binary_search_by_key(&(id, quantity), |place| (place.id, place.quantity));
-        self.at(&self.places[found.ok()?])
+            self.indices.binary_search_by_key(&(id, quantity), |index| (index.id, index.quantity));
+        self.at(&self.indices[found.ok()?])
     }
 
     /// The policy and the place of the limit with this number: with this quantity, or else with its usual one.
     pub(crate) fn find(&self, id: LimitId, quantity: u64) -> Option<(&Arc<Policy>, usize)> {
         let place_of = |quantity| {
-            self.places
-                .binary_search_by_key(&(id, quantity), |place| (place.id, place.quantity))
+            self.indices
+                .binary_search_by_key(&(id, quantity), |index| (index.id, index.quantity))
                 .ok()
         };
-        let place =
-            self.places[place_of(quantity).or_else(|| place_of(self.limit(id)?.1.quantity))?];
-        Some((self.policy_at(&place)?, place.limit))
+        let index =
+            self.indices[place_of(quantity).or_else(|| place_of(self.limit(id)?.1.quantity))?];
+        Some((self.policy_at(&index)?, index.limit))
     }
 
-    fn at(&self, place: &LimitPlace) -> Option<(&Policy, &Limit)> {
-        let policy = self.policy_at(place)?;
-        Some((policy, policy.limit(place.limit)))
+    fn at(&self, index: &LimitPosition) -> Option<(&Policy, &Limit)> {
+        let policy = self.policy_at(index)?;
+        Some((policy, policy.limit(index.limit)))
     }
 
-    fn policy_at(&self, place: &LimitPlace) -> Option<&Arc<Policy>> {
-        let of_domain = || self.descriptors.policy(place.policy - self.policies.len());
-        self.policies.get(place.policy).or_else(of_domain)
+    fn policy_at(&self, index: &LimitPosition) -> Option<&Arc<Policy>> {
+        let of_domain = || self.descriptors.policy(index.policy - self.policies.len());
+        self.policies.get(index.policy).or_else(of_domain)
     }
 
     /// The policies that apply to a request, in file order. Those in shadow mode have a budget, as in a check.
@@ -593,7 +593,7 @@ impl PolicySet {
         &'a self,
         attributes: &'a Attributes<'_>,
     ) -> impl Iterator<Item = &'a Arc<Policy>> {
-        let candidates = self.candidates(attributes).map(move |place| &self.policies[place]);
+        let candidates = self.candidates(attributes).map(move |index| &self.policies[index]);
         let mut budget = MatchBudget::SHADOW;
         candidates.filter(move |policy| {
             if !policy.shadow {
@@ -615,6 +615,6 @@ impl PolicySet {
             few @ ..=UNINDEXED_POLICIES_MAX => (few, Vec::new()),
             _ => (0, self.index.candidates(attributes)),
         };
-        (0..few).chain(indexed.into_iter().map(|place| place as usize))
+        (0..few).chain(indexed.into_iter().map(|index| index as usize))
     }
 }

@@ -47,15 +47,15 @@ impl Overrides {
         budget: &mut MatchBudget,
     ) -> Option<(usize, &Override)> {
         let mut first: Option<u32> = None;
-        self.index.visit(attributes, |places| {
+        self.index.visit(attributes, |indices| {
             let earlier =
-                places.iter().take_while(|place| first.is_none_or(|first| **place < first));
+                indices.iter().take_while(|index| first.is_none_or(|first| **index < first));
             let found = earlier
                 .copied()
-                .find(|place| self.all[*place as usize].applies_within(attributes, budget));
+                .find(|index| self.all[*index as usize].applies_within(attributes, budget));
             first = found.or(first);
         });
-        first.map(|place| (place as usize, &self.all[place as usize]))
+        first.map(|index| (index as usize, &self.all[index as usize]))
     }
 
     /// All of them, in file order.

@@ -80,7 +80,7 @@ impl PolicySet {
             let is_overridden = policy
                 .place_of(&limit.name)
                 .zip(policy.overrides.find(attributes))
-                .is_some_and(|(place, (_, found))| found.quantities.of(place).is_some());
+                .is_some_and(|(position, (_, found))| found.quantities.of(position).is_some());
             resolved.extend((!is_overridden).then_some(own));
         }
         Ok(resolved)
@@ -136,7 +136,7 @@ impl Policy {
             return Err(("quantity", format!("must be a whole number from 0 to {QUANTITY_MAX}")));
         }
         let shape = match self.place_of(&wanted.name) {
-            Some(place) => wanted.same_shape(&self.limits[place])?,
+            Some(position) => wanted.same_shape(&self.limits[position])?,
             None => wanted.new_shape(&self.name)?,
         };
         let limit = shape.with_quantity(wanted.quantity).map_err(|wrong| ("quantity", wrong))?;

@@ -45,10 +45,10 @@ pub(super) fn similar<'n>(given: &str, known: &[&'n str]) -> Vec<&'n str> {
     let last = given.rsplit('/').next().unwrap_or_default();
     let distance = |name: &str| {
         let name = plain(name);
-        let place = name.rsplit('/').next().unwrap_or_default();
+        let index = name.rsplit('/').next().unwrap_or_default();
         let whole = edits(&given, &name);
         // The place alone, or in another part of the world.
-        let of_place = if name.contains('/') { 1 + edits(last, place) } else { whole };
+        let of_place = if name.contains('/') { 1 + edits(last, index) } else { whole };
         let near = |distance: usize, length: usize| (distance * 3 <= length).then_some(distance);
         near(whole, given.len().max(name.len())).into_iter().chain(near(of_place, last.len())).min()
     };

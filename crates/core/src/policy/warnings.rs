@@ -38,12 +38,12 @@ impl PolicySet {
     pub fn warnings(&self, has_regions: bool) -> Vec<String> {
         let mut warnings = Vec::new();
         for policy in &self.policies {
-            let place = format!("policy \"{}\"", policy.name);
+            let location = format!("policy \"{}\"", policy.name);
             warnings
-                .extend(attribute_warnings(policy).map(|warning| format!("{place}, {warning}")));
+                .extend(attribute_warnings(policy).map(|warning| format!("{location}, {warning}")));
             for limit in policy.limits.iter().filter(|_| has_regions) {
-                let place = format!("{place}, limit \"{}\"", limit.name);
-                warnings.extend(global_warning(limit).map(|text| format!("{place}: {text}")));
+                let location = format!("{location}, limit \"{}\"", limit.name);
+                warnings.extend(global_warning(limit).map(|text| format!("{location}: {text}")));
             }
         }
         let more = warnings.len().saturating_sub(WARNINGS_MAX);
@@ -75,10 +75,10 @@ fn attribute_warnings(policy: &Policy) -> impl Iterator<Item = String> {
         let warning = unusual(&condition.attribute).or_else(|| never_fits(condition))?;
         Some(format!("field \"match\": {warning}"))
     });
-    let overrides = policy.overrides.iter().enumerate().flat_map(|(place, one)| {
+    let overrides = policy.overrides.iter().enumerate().flat_map(|(location, one)| {
         one.matches.iter().filter_map(move |condition| {
             let warning = unusual(&condition.attribute).or_else(|| never_fits(condition))?;
-            Some(format!("override {}, field \"match\": {warning}", place + 1))
+            Some(format!("override {}, field \"match\": {warning}", location + 1))
         })
     });
     let all: Vec<_> = in_key.chain(in_match).chain(overrides).collect();

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_furthest_labels_that_others_use_are_remembered() {
+    fn the_furthest_windows_that_others_use_are_remembered() {
         let mut clocks = RegionClocks::default();
         let at = |cluster: u64, settled| ClockReading { cluster, settled, store: None };
         let furthest =
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sibling_is_followed_once_its_labels_are_in_use() {
+    fn a_sibling_is_followed_once_its_windows_are_in_use() {
         let mut clocks = RegionClocks::default();
         let guess = ClockReading { settled: false, cluster: 9, ..reading(5) };
         clocks.handle_reading(MonoTime(0), None, &guess, None);

@@ -39,7 +39,8 @@ impl Replication {
         &mut self,
         now: MonoTime,
         clock: ClockSnapshot,
-        (from, bytes): (&Session, &[u8]),
+        from: &Session,
+        bytes: &[u8],
         received: &mut Option<ReceivedChanges>,
     ) -> Result<(), FrameError> {
         let Frame { header, sections } = Frame::decode(bytes)?;
@@ -76,7 +77,7 @@ impl Replication {
         let is_settled = clock.settled || now.since(peer.met_at) > UNSETTLED_MAX;
         for (of, destination) in &mut self.destinations {
             if *of == region || destination.route.as_ref() == Some(&from.id) {
-                destination.outbox.handle_heard();
+                destination.outbox.handle_peer();
             }
         }
         for section in sections {
@@ -109,7 +110,7 @@ impl Replication {
             // the nodes' clocks with it.
             let current = change.shape.window.id_at(clock.cluster);
             let has_own = change.entries.all().iter().any(Entry::is_own);
-            change.label <= if has_own { current } else { current.next() }
+            change.window_id <= if has_own { current } else { current.next() }
         });
         let is_ahead = changes.len() < all;
         changes.retain(|change| change.is_of_use(clock.cluster));
@@ -123,7 +124,7 @@ impl Replication {
         for destination in self.destinations.values_mut() {
             let round = round_of(destination, &self.peers, self.gossip);
             for number in numbers {
-                destination.outbox.handle_acknowledged(now, (*number, from), round);
+                destination.outbox.handle_acknowledged(now, *number, from, round);
             }
         }
     }
@@ -142,7 +143,7 @@ impl Replication {
             return;
         }
         if let Some(adopted) = reading.adopted(clock.cluster) {
-            self.adoptions.note(region, &adopted);
+            self.configs.note(region, &adopted);
         }
         for (region, epoch) in [(region, reading.epoch), (self.own_number, reading.your_epoch)] {
             let known = self.epochs.entry(region).or_default();
@@ -182,7 +183,7 @@ impl Replication {
             let session = due.session.clone();
             let mut sections = self.reports(due, now, clock);
             let has_reports = !sections.is_empty();
-            let (changes, has_more) = self.add_changes(&session.id, (now, clock), &mut sections);
+            let (changes, has_more) = self.add_changes(&session.id, now, clock, &mut sections);
             let (number, phase) = (self.last_number, self.random.next_u64() % self.gossip.0.max(1));
             let peer = self.peers.get_mut(&session.id)?;
             let was_quiet = peer.is_quiet(now);
@@ -230,7 +231,8 @@ impl Replication {
             let known = self.epochs.get(&peer.region).copied().unwrap_or(0);
             Section::Region(self.own_region.reading(
                 &self.regions,
-                (self.own_number, peer.region),
+                self.own_number,
+                peer.region,
                 known,
             ))
         });
@@ -245,7 +247,8 @@ impl Replication {
     fn add_changes(
         &mut self,
         to: &NodeId,
-        (now, clock): (MonoTime, ClockSnapshot),
+        now: MonoTime,
+        clock: ClockSnapshot,
         sections: &mut Vec<Section>,
     ) -> (usize, bool) {
         let mut ready = self
@@ -256,7 +259,7 @@ impl Replication {
         let mut writer = ChangeWriter::new(self.own_number, *region, clock.cluster);
         self.last_number += 1;
         let changes =
-            destination.outbox.fill(&mut writer, (self.last_number, to), (now, clock.cluster));
+            destination.outbox.fill(&mut writer, self.last_number, to, now, clock.cluster);
         if changes > 0 {
             sections.push(Section::Changes(writer.into_bytes()));
         }

@@ -120,7 +120,7 @@ pub(crate) struct Replication {
     /// The regions that share limits under rights. Reports of other regions about them are ignored.
     regions: Regions,
     /// The configuration of regions that each region's store has adopted.
-    adoptions: RegionConfigs,
+    configs: RegionConfigs,
     own: Session,
     own_number: RegionNumber,
     peers: BTreeMap<NodeId, ReplicationPeer>,
@@ -141,7 +141,7 @@ pub(crate) struct Replication {
     is_report_due: bool,
     is_leaving: bool,
     /// Whether this node has announced its departure to its peers.
-    has_said_goodbye: bool,
+    has_sent_goodbye: bool,
     gossip: Micros,
     random: Box<dyn Rng + Send>,
     stats: ReplicationStats,
@@ -154,19 +154,20 @@ pub(crate) struct Replication {
     /// Other regions' requests for rights.
     requests: Vec<TransferRequest>,
     /// Quarantine notices for the driver, at most one for each peer that was connected.
-    sentenced: Vec<QuarantineNotice>,
+    notices: Vec<QuarantineNotice>,
 }
 
 impl Replication {
     pub(crate) fn new(
         own: Session,
-        (gossip, outbox_max): (Micros, usize),
+        gossip: Micros,
+        outbox_max: usize,
         regions: Regions,
         random: Box<dyn Rng + Send>,
     ) -> Self {
         Self {
             regions,
-            adoptions: RegionConfigs::default(),
+            configs: RegionConfigs::default(),
             own_number: RegionNumber::of(&own.id.region),
             own,
             peers: BTreeMap::new(),
@@ -180,7 +181,7 @@ impl Replication {
             store_epoch: StoreEpoch(0),
             is_report_due: false,
             is_leaving: false,
-            has_said_goodbye: false,
+            has_sent_goodbye: false,
             gossip,
             random,
             stats: ReplicationStats::default(),
@@ -189,7 +190,7 @@ impl Replication {
             own_region: OwnRegion::default(),
             epochs: BTreeMap::new(),
             requests: Vec::new(),
-            sentenced: Vec::new(),
+            notices: Vec::new(),
         }
     }
 
@@ -206,7 +207,7 @@ impl Replication {
             + self.destinations.values().map(|to| to.outbox.memory_bytes()).sum::<usize>()
             + self.clocks.memory_bytes()
             + self.quarantine.memory_bytes()
-            + memory::of_vec(&self.sentenced)
+            + memory::of_vec(&self.notices)
     }
 
     pub(crate) fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
@@ -249,7 +250,7 @@ impl Replication {
     pub(crate) fn unmet_regions(&self) -> usize {
         let met = |region: RegionNumber| self.destinations.contains_key(&region);
         let own = self.own_number;
-        let is_agreed = self.adoptions.agreed(&self.regions, self.regions.epoch()).is_some();
+        let is_agreed = self.configs.agreed(&self.regions, self.regions.epoch()).is_some();
         let has_left = |region: RegionNumber| is_agreed && !self.regions.has_now(region);
         let others = self.regions.iter().filter(|region| *region != own);
         others.filter(|region| !met(*region) && !has_left(*region)).count()
@@ -257,7 +258,7 @@ impl Replication {
 
     /// The configuration that each region has adopted, as far as is known.
     pub(crate) const fn region_configs(&self) -> &RegionConfigs {
-        &self.adoptions
+        &self.configs
     }
 
     /// Sets the report about the own region. All peers receive a change at once. Returns whether there was one.
@@ -266,7 +267,7 @@ impl Replication {
             return false;
         }
         if let Some(adopted) = &own.adopted {
-            self.adoptions.note(self.own_number, adopted);
+            self.configs.note(self.own_number, adopted);
         }
         self.own_region = own;
         self.is_report_due = true;
@@ -401,11 +402,11 @@ impl Replication {
     }
 
     /// Whether peers were sent the report that this node has left.
-    pub(crate) fn has_said_goodbye(&self) -> bool {
+    pub(crate) fn has_sent_goodbye(&self) -> bool {
         let is_told = |peer: &ReplicationPeer| {
             !peer.connected || peer.last_clock.is_some() || peer.newest_at().is_none()
         };
-        self.has_said_goodbye && !self.is_report_due && self.peers.values().all(is_told)
+        self.has_sent_goodbye && !self.is_report_due && self.peers.values().all(is_told)
     }
 
     /// Removes the disconnected peer that has been silent longest.
@@ -447,7 +448,7 @@ impl Replication {
         let mut received = None;
         let result = match self.quarantine.left(now, &from.id) {
             Some(_) => Err(FrameError::Quarantined),
-            None => self.receive_frame(now, clock, (from, bytes), &mut received),
+            None => self.receive_frame(now, clock, from, bytes, &mut received),
         };
         if let Err(error) = result {
             *self.stats.dropped.entry(error).or_default() += 1;
@@ -464,7 +465,7 @@ impl Replication {
         }
         if let Some(time) = self.quarantine.handle_offence(now, &from.id) {
             self.handle_disconnected(now, from);
-            self.sentenced.push(QuarantineNotice { session: from.clone(), reason: error, time });
+            self.notices.push(QuarantineNotice { session: from.clone(), reason: error, time });
         }
     }
 
@@ -475,8 +476,8 @@ impl Replication {
         });
         self.review_routes(now);
         self.is_report_due |= self.sweep_requests.poll(now);
-        if self.has_said_goodbye != self.has_left() {
-            (self.has_said_goodbye, self.is_report_due) = (self.has_left(), true);
+        if self.has_sent_goodbye != self.has_left() {
+            (self.has_sent_goodbye, self.is_report_due) = (self.has_left(), true);
         }
     }
 
@@ -489,7 +490,7 @@ impl Replication {
 
     /// The next peer whose connection is to be closed. Call until `None`.
     pub(crate) fn poll_quarantine(&mut self) -> Option<QuarantineNotice> {
-        self.sentenced.pop()
+        self.notices.pop()
     }
 
     /// Makes a frame to every peer due now, or `URGENT_INTERVAL` after the last one.
@@ -520,7 +521,8 @@ impl OwnRegion {
     fn reading(
         &self,
         regions: &Regions,
-        (own, theirs): (RegionNumber, RegionNumber),
+        own: RegionNumber,
+        theirs: RegionNumber,
         your_epoch: u64,
     ) -> RegionAnnouncement {
         let founded = |of| self.founded.get(&of).map_or(0, |epoch: &StoreEpoch| epoch.0);

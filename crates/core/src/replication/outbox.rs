@@ -107,9 +107,9 @@ impl Outbox {
 
     /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
     pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
-        let (place, is_full) =
-            ((change.key(), change.label), self.waiting.len() >= self.changes_max);
-        match self.waiting.entry(place) {
+        let (index, is_full) =
+            ((change.key(), change.window_id), self.waiting.len() >= self.changes_max);
+        match self.waiting.entry(index) {
             hash_map::Entry::Occupied(mut known) if is_older => {
                 Arc::make_mut(known.get_mut()).absorb(&change);
             }
@@ -123,7 +123,7 @@ impl Outbox {
             }
             hash_map::Entry::Vacant(free) => {
                 free.insert(change);
-                self.order.push_back(place);
+                self.order.push_back(index);
             }
         }
         true
@@ -140,15 +140,17 @@ impl Outbox {
     pub(super) fn fill(
         &mut self,
         writer: &mut ChangeWriter,
-        (number, to): (u64, &NodeId),
-        (now, cluster): (MonoTime, ClusterTime),
+        number: u64,
+        to: &NodeId,
+        now: MonoTime,
+        cluster: ClusterTime,
     ) -> usize {
         let mut changes = Vec::new();
         while writer.has_room()
-            && let Some(place) = self.order.pop_front()
+            && let Some(index) = self.order.pop_front()
         {
             if let Some(change) =
-                self.waiting.remove(&place).filter(|change| change.is_of_use(cluster))
+                self.waiting.remove(&index).filter(|change| change.is_of_use(cluster))
             {
                 writer.push(&change);
                 changes.push(change);
@@ -171,16 +173,17 @@ impl Outbox {
     pub(super) fn handle_acknowledged(
         &mut self,
         now: MonoTime,
-        (number, from): (u64, &NodeId),
+        number: u64,
+        from: &NodeId,
         round: Micros,
     ) {
         if let Some((_, sent)) = self.overdue.iter().find(|(overdue, _)| *overdue == number) {
             // Otherwise a slow receiver would get every frame again and again, and never answer in time.
             self.answer_time = self.answer_time.max(now.since(*sent).min(LATE_ANSWER_MAX));
         }
-        let place =
+        let index =
             self.frames.iter().position(|frame| frame.number == number && frame.to == *from);
-        let Some(frame) = place.and_then(|place| self.frames.remove(place)) else { return };
+        let Some(frame) = index.and_then(|index| self.frames.remove(index)) else { return };
         let (took, count) = (now.since(frame.sent), frame.changes.len());
         self.in_flight -= count;
         self.answer_time = took.max(Micros(self.answer_time.0 * 7 / 8));
@@ -199,8 +202,8 @@ impl Outbox {
         // A few losses in a row are bad luck. More are a cut, into which little should be sent.
         let backoff =
             round.times(1 << self.timeouts.saturating_sub(2).min(5)).min(RESEND_AFTER_MAX);
-        let patience = backoff.max(round).max(self.answer_time.times(2)) + Micros::from_millis(100);
-        Some(self.frames.front()?.sent + patience)
+        let wait_max = backoff.max(round).max(self.answer_time.times(2)) + Micros::from_millis(100);
+        Some(self.frames.front()?.sent + wait_max)
     }
 
     /// Takes back the frames that count as lost. Returns whether there was one.
@@ -234,7 +237,7 @@ impl Outbox {
     }
 
     /// Forgets the failures of the past, if nothing is left to show that the link works.
-    pub(super) fn handle_heard(&mut self) {
+    pub(super) fn handle_peer(&mut self) {
         if self.len() == 0 {
             (self.timeouts, self.unanswered) = (0, None);
         }
@@ -280,9 +283,9 @@ mod tests {
             let now = MonoTime(0) + round.times(step);
             outbox.handle_timeout(now, round);
             let mut writer = ChangeWriter::new(RegionNumber(1), RegionNumber(2), ClusterTime(0));
-            outbox.fill(&mut writer, (step, &to), (now, ClusterTime(0)));
+            outbox.fill(&mut writer, step, &to, now, ClusterTime(0));
             if let Some(number) = step.checked_sub(30) {
-                outbox.handle_acknowledged(now, (number, &to), round);
+                outbox.handle_acknowledged(now, number, &to, round);
             }
         }
         assert_eq!((outbox.len(), outbox.is_failing()), (0, false));

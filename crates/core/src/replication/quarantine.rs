@@ -33,7 +33,7 @@ struct OffenceRecord {
     /// The end of the quarantine; an instant in the past if there is none.
     until: MonoTime,
     /// Length of the last quarantine; zero if there was none.
-    sentence: Micros,
+    penalty: Micros,
 }
 
 impl OffenceRecord {
@@ -56,7 +56,7 @@ impl NodeQuarantine {
             self.forget_one();
         }
         let fresh =
-            OffenceRecord { offences: 0, first: now, until: MonoTime(0), sentence: Micros(0) };
+            OffenceRecord { offences: 0, first: now, until: MonoTime(0), penalty: Micros(0) };
         let record = self.records.entry(node.clone()).or_insert(fresh);
         if record.is_forgotten(now) {
             *record = fresh;
@@ -69,9 +69,9 @@ impl NodeQuarantine {
             return None;
         }
         record.offences = 0;
-        record.sentence = record.sentence.times(2).max(FIRST).min(LONGEST);
-        record.until = now + record.sentence;
-        Some(record.sentence)
+        record.penalty = record.penalty.times(2).max(FIRST).min(LONGEST);
+        record.until = now + record.penalty;
+        Some(record.penalty)
     }
 
     /// How much longer a node is quarantined; `None` if it is not.
@@ -141,12 +141,12 @@ mod tests {
         let mut now = MonoTime(1);
         let mut sentences = Vec::new();
         for _ in 0..7 {
-            let sentence = offend(&mut quarantine, now);
-            sentences.push(sentence.0 / 1_000_000);
-            assert_eq!(quarantine.left(now, &node(0)), Some(sentence));
-            assert_eq!(quarantine.all(now), [(node(0), sentence)]);
+            let penalty = offend(&mut quarantine, now);
+            sentences.push(penalty.0 / 1_000_000);
+            assert_eq!(quarantine.left(now, &node(0)), Some(penalty));
+            assert_eq!(quarantine.all(now), [(node(0), penalty)]);
             assert_eq!(quarantine.left(now, &node(1)), None, "its sibling is listened to");
-            now += sentence;
+            now += penalty;
             assert_eq!(quarantine.left(now, &node(0)), None);
         }
         assert_eq!(sentences, [30, 60, 120, 240, 480, 600, 600]);
@@ -157,12 +157,12 @@ mod tests {
     #[test]
     fn what_is_remembered_is_bounded() {
         let mut quarantine = NodeQuarantine::default();
-        let sentence = offend(&mut quarantine, MonoTime(1));
+        let penalty = offend(&mut quarantine, MonoTime(1));
         for n in 1..=RECORDS_MAX {
             let _ = quarantine.handle_offence(MonoTime(2), &node(n));
         }
         assert_eq!(quarantine.records.len(), RECORDS_MAX);
-        assert!(sentence > Micros(1));
+        assert!(penalty > Micros(1));
         assert!(
             quarantine.left(MonoTime(2), &node(0)).is_some(),
             "who is outside is not let in by it"

@@ -23,7 +23,7 @@ pub(crate) struct TransferRequest {
     pub(crate) key: Key,
     /// The limit, with the quantity that the requesting region applies to this caller.
     pub(crate) shape: LimitShape,
-    pub(crate) label: WindowId,
+    pub(crate) window_id: WindowId,
     /// The total that it requests, including units given before.
     pub(crate) total: u64,
     /// The cost of a recent large request.
@@ -43,12 +43,12 @@ impl Replication {
         if total.max(unit) > COUNT_MAX {
             return Err(FrameError::Unsound);
         }
-        let Some((shape, label)) = request.limit.read()? else { return Ok(None) };
+        let Some((shape, window_id)) = request.limit.read()? else { return Ok(None) };
         let agreed_from = self.regions.agreed_from(self.own_region.adopted);
-        let split = self.regions.window_split(shape.window.start(label), agreed_from);
+        let split = self.regions.window_split(shape.window.start(window_id), agreed_from);
         let key = Key { caller: Caller::from_bytes(caller), limit: shape.limit };
         let request =
-            TransferRequest { from, key, shape, label, total, unit: unit.max(1), refused };
+            TransferRequest { from, key, shape, window_id, total, unit: unit.max(1), refused };
         Ok((split.can_transfer(from) && from != self.own_number).then_some(request))
     }
 
@@ -83,8 +83,8 @@ impl Replication {
         else {
             return;
         };
-        let TransferRequest { key, shape, label, total, unit, refused, .. } = *request;
-        let (caller, limit) = (key.caller.to_bytes(), WireLimit::of(&shape, label));
+        let TransferRequest { key, shape, window_id, total, unit, refused, .. } = *request;
+        let (caller, limit) = (key.caller.to_bytes(), WireLimit::of(&shape, window_id));
         peer.requests.push(Section::TransferRequest(WireRequest {
             caller,
             limit,

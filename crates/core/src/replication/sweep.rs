@@ -131,6 +131,7 @@ impl Sweeps {
 
     /// Takes the sweeper's report about a region.
     pub(super) fn follow(&mut self, region: RegionNumber, is_needed: bool, now: MonoTime) {
+        // A loss that this node has just seen may be news to the sweeper. So its "no" counts only after `NOTICE`.
         if is_needed {
             self.wanted.entry(region).or_default();
         } else if self
@@ -168,6 +169,7 @@ impl Sweeps {
             regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
         };
         self.wanted.retain(|region, _| regions.contains_key(region));
+        // A fast pass interrupts a slow one, but not another fast one, which would then never reach the last records.
         if !self.is_fast() && self.wanted.keys().any(is_reached) {
             self.abandon(now);
             let regions: Vec<_> = self.wanted.keys().copied().filter(is_reached).collect();
@@ -200,6 +202,7 @@ impl Sweeps {
             return None;
         }
         self.not_before = now + if pass.is_fast { FAST_PAGE } else { SLOW_PAGE };
+        // Backpressure: a page is read only when every region has room for it, since the cursor cannot go back.
         self.is_reading =
             pass.regions.iter().all(|region| regions.get(region) == Some(&Intake::Ready));
         self.is_reading.then_some((self.number, pass.cursor))

@@ -81,12 +81,12 @@ mod tests {
     /// INV-14, the receiver's side: a repeated message adds nothing.
     #[test]
     fn what_was_received_counts_once() {
-        let told = RightsAccount {
+        let reported = RightsAccount {
             received: RegionTotals::from_iter([(A, 4)]),
             ..RightsAccount::default()
         };
         let mut account = RightsAccount::default();
-        assert!(account.merge(&told) && !account.merge(&told));
+        assert!(account.merge(&reported) && !account.merge(&reported));
         assert_eq!(account.held(3), 7);
     }
 }

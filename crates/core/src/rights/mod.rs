@@ -3,8 +3,7 @@
 //! [`RegionWeights`] divides a quantity among the configured regions, and [`RegionShares`] track how a region's part changes
 //! with them. A [`RightsAccount`] holds what a region has given to others and received from them. Only the store's
 //! atomic step changes it. The store's [`Roster`] lists the sessions that may spend. A store that has lost its data
-//! waits for these. Demand decides how much regions request from each other (`transfer.rs`,
-//! and `balance.rs` where rights renew), and `follow.rs` corrects that for callers without a steady rate. Any amounts are safe.
+//! waits for these. What a node does with them is in `engine/rights`.
 //!
 //! What must hold, checked by the tests beside the types and by model checkers (and where one node can, for every reply
 //! of the store, see [`invariants`](crate::invariants)):
@@ -14,22 +13,17 @@
 //! - INV-14 *Given first*: no region has received more than its giver has counted as given;
 //! - INV-15 *Forfeited*: nothing is spent in windows of which a store may lack use.
 //!
-//! All but the demand is integers, since the model checkers use these very types.
+//! All of it is integers, since the model checkers use these very types.
 
 pub use account::RightsAccount;
-pub(crate) use balance::{ShareBalance, ShareStock};
-pub(crate) use follow::{CallerNeed, Giver, HORIZON};
 pub(crate) use regions::WindowSplit;
 pub use regions::{ConfigFingerprints, Regions};
 pub use roster::{MemberList, RegionFacts, Roster, RosterChange, SessionSet};
 pub use row::RegionTotals;
 pub use shares::{RegionConfigs, RegionShare, RegionShares, ShareWeights, StoreConfig};
 pub use split::{REGIONS_MAX, RegionWeights, RegionWeightsError, WEIGHT_MAX};
-pub(crate) use transfer::{RightsNeed, RightsStock, is_low, units_to_request, units_to_transfer};
 
 mod account;
-mod balance;
-mod follow;
 mod regions;
 mod roster;
 #[cfg(test)]
@@ -39,4 +33,3 @@ mod shares;
 #[cfg(test)]
 mod shares_model;
 mod split;
-mod transfer;

@@ -178,6 +178,7 @@ impl Roster {
                 // A candidate has spent nothing.
                 let is_candidate = self.candidates.remove(session);
                 if self.members.remove(session) {
+                    // Only the store has what it spent last. Until a member has read that, a loss must wait for it.
                     self.unread.insert(*session);
                 } else if !is_candidate {
                     return false;
@@ -197,6 +198,7 @@ impl Roster {
             }
             RosterChange::Report { by, list, opens } => self.report(*by, list, *opens),
             RosterChange::Begin { by, stopped, founds, shares, opens } => {
+                // Of two sessions that begin at once, the second finds the first, and has to request admission.
                 if !self.members.iter().all(|member| stopped.contains(member)) {
                     return false;
                 }
@@ -234,6 +236,7 @@ impl Roster {
         if !has_left {
             self.members.insert(by);
         }
+        // Each report names further sessions that may have spent. The store waits for all of them.
         self.awaited.extend(list.known.iter().chain(&list.noted));
         self.opens.get_or_insert(opens);
         self.settle([by]);

@@ -65,7 +65,7 @@ struct World {
     /// Units that the other region has received, and spends.
     received: u64,
     /// The newest epoch that was reported to the other region.
-    heard: usize,
+    observed: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -162,7 +162,7 @@ impl Model for RosterModel {
             saved: None,
             admitted: 0,
             received: 0,
-            heard: 0,
+            observed: 0,
         }])
     }
 
@@ -321,7 +321,7 @@ impl Model for RosterModel {
                     return None;
                 }
                 it.epoch = server;
-                next.heard = next.heard.max(server);
+                next.observed = next.observed.max(server);
                 let ModelServer { image, roster } = &mut next.servers[server];
                 image.merge(it.image);
                 roster.members.iter().for_each(|member| it.list.note(*member));
@@ -330,10 +330,10 @@ impl Model for RosterModel {
             }
             RosterEvent::Begin(node, server) => {
                 // A server that was replaced may go on: the other region knows of the newer one.
-                if !world.nodes[node].list.is_empty() || server < world.heard {
+                if !world.nodes[node].list.is_empty() || server < world.observed {
                     return None;
                 }
-                next.heard = server;
+                next.observed = server;
                 let stopped = (0..self.sessions).filter(|at| world.nodes[*at].has_stopped);
                 let stopped = stopped.map(number).collect();
                 let roster = &mut next.servers[server].roster;

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_the_same_is_equal() {
+    fn what_states_the_same_is_equal() {
         let mut row = RegionTotals::new();
         row.add(B, 1);
         row.add(A, 0);

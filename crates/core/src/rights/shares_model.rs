@@ -30,7 +30,7 @@ struct ModelRegion {
     /// What a node has read of them.
     read: RegionShares,
     /// The latest reports of this region and the other one.
-    heard: [Option<StoreConfig>; 2],
+    received: [Option<StoreConfig>; 2],
     /// The most that it may have spent in each window.
     used: [u64; WINDOWS],
     /// Windows that begin then or later are open.
@@ -63,7 +63,7 @@ enum SharesEvent {
 enum ModelFault {
     None,
     /// The new part is used before the other region has adopted it.
-    NobodyIsWaitedFor,
+    NoSessionIsAwaited,
     /// Windows that were begun are split anew.
     NoFence,
     /// Nodes spend by an older configuration than their store has adopted.
@@ -112,7 +112,7 @@ impl Model for SharesModel {
             ModelRegion {
                 configured: 0,
                 read: shares.clone(),
-                heard: [Some(shares.newest()); 2],
+                received: [Some(shares.newest()); 2],
                 shares,
                 used: [0; WINDOWS],
                 opens: 0,
@@ -160,35 +160,35 @@ impl Model for SharesModel {
                 if !region.shares.adopt(&regions, number(at), unused) {
                     return None;
                 }
-                region.heard[at] = Some(region.shares.newest());
+                region.received[at] = Some(region.shares.newest());
             }
             SharesEvent::Agree(at) => {
                 let region = &mut next.regions[at];
-                let (epoch, mut adoptions) =
+                let (epoch, mut configs) =
                     (ConfigEpoch(region.configured), RegionConfigs::default());
-                for (of, adopted) in region.heard.iter().enumerate() {
+                for (of, adopted) in region.received.iter().enumerate() {
                     adopted.iter().for_each(|adopted| {
-                        adoptions.note(number(of), adopted);
+                        configs.note(number(of), adopted);
                     });
                 }
-                let agreed = adoptions.agreed(&self.regions(region.configured), epoch);
+                let agreed = configs.agreed(&self.regions(region.configured), epoch);
                 let agreed = match self.mistake {
-                    ModelFault::NobodyIsWaitedFor => Some(region.shares.newest().from),
+                    ModelFault::NoSessionIsAwaited => Some(region.shares.newest().from),
                     _ => agreed,
                 };
                 if !region.shares.agree(epoch, agreed?) {
                     return None;
                 }
-                region.heard[at] = Some(region.shares.newest());
+                region.received[at] = Some(region.shares.newest());
             }
             SharesEvent::Read(at) => next.regions[at].read = world.regions[at].shares.clone(),
             SharesEvent::Hear(at) => {
-                let told = world.regions[1 - at].heard[1 - at]?;
-                match &mut next.regions[at].heard[1 - at] {
-                    Some(heard) => {
-                        heard.merge(&told);
+                let reported = world.regions[1 - at].received[1 - at]?;
+                match &mut next.regions[at].received[1 - at] {
+                    Some(received) => {
+                        received.merge(&reported);
                     }
-                    none => *none = Some(told),
+                    none => *none = Some(reported),
                 }
             }
             SharesEvent::Spend(at, window) => {
@@ -212,8 +212,8 @@ impl Model for SharesModel {
                 let opens = ClusterTime(region.opens);
                 region.shares = RegionShares::begin(&regions, number(at), opens);
                 region.read = region.shares.clone();
-                region.heard = [None; 2];
-                region.heard[at] = Some(region.shares.newest());
+                region.received = [None; 2];
+                region.received[at] = Some(region.shares.newest());
             }
         }
         (next != *world).then_some(next)
@@ -296,7 +296,7 @@ fn a_region_is_lost_while_weights_turn_around_and_back() {
 #[test]
 fn mistakes_are_found() {
     for mistake in
-        [ModelFault::NobodyIsWaitedFor, ModelFault::NoFence, ModelFault::OutdatedNodesSpend]
+        [ModelFault::NoSessionIsAwaited, ModelFault::NoFence, ModelFault::OutdatedNodesSpend]
     {
         let weights = WEIGHTS[..2].to_vec();
         let change = SharesModel { weights, windows: 4, loses: false, mistake };

@@ -64,7 +64,7 @@ impl<T> CoalescedCommands<T> {
             first.operations.len() == command.operations.len()
                 && pairs().all(|(a, b)| {
                     a.key == b.key
-                        && a.label == b.label
+                        && a.window_id == b.window_id
                         && a.shares_last == b.shares_last
                         && is_like(a, b)
                 })
@@ -102,8 +102,8 @@ impl<T> CoalescedCommands<T> {
         self.size = self.size.clamp(1, self.waiting.len().max(1));
         let all = || self.waiting.iter().map(|(command, _)| command);
         // The last one was planned last, or nearly so.
-        let mut joint = all().take(self.size).next_back()?.clone();
-        for (at, operation) in joint.operations.iter_mut().enumerate() {
+        let mut coalesced = all().take(self.size).next_back()?.clone();
+        for (at, operation) in coalesced.operations.iter_mut().enumerate() {
             let each = || all().filter_map(|command| command.operations.get(at));
             let asked = || each().take(self.size);
             let cost = asked().map(cost_of).sum();
@@ -123,7 +123,7 @@ impl<T> CoalescedCommands<T> {
             // The command that was planned last has the latest deadline.
             operation.not_after = each().fold(operation.not_after, |at, o| at.max(o.not_after));
         }
-        Some(joint)
+        Some(coalesced)
     }
 
     /// Takes the reply to that command. Returns the commands that it answers, which wait no longer: perhaps none.
@@ -248,7 +248,7 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
     let operations = &command.operations;
     let twice =
         |(at, one): (usize, &Operation)| operations[..at].iter().any(|other| other.key == one.key);
-    command.once.is_none()
+    command.idempotency.is_none()
         && !operations.is_empty()
         && operations.iter().all(may_join)
         && !operations.iter().enumerate().any(twice)

@@ -14,18 +14,18 @@ use crate::{
 const NOW: StoreTime = StoreTime(1_700_000_000_000_000);
 const LENGTH: Micros = Micros::from_secs(60);
 
-fn label() -> WindowBounds {
+fn window_id() -> WindowBounds {
     WindowBounds { starts: NOW - Micros::from_secs(20), length: LENGTH }
 }
 
 fn basis(kind: u8) -> Basis {
     match kind {
         0 => Basis::Count,
-        1 => Basis::Meter(Rule::SlidingWindow(label())),
-        2 => Basis::Meter(Rule::SlidingLog(label())),
+        1 => Basis::Meter(Rule::SlidingWindow(window_id())),
+        2 => Basis::Meter(Rule::SlidingLog(window_id())),
         _ => {
             let bucket = Bucket { capacity: 20, unit: 1_000, drain: 2, tick: 1_000, shapes: false };
-            Basis::Meter(Rule::Bucket(label(), bucket))
+            Basis::Meter(Rule::Bucket(window_id(), bucket))
         }
     }
 }
@@ -49,21 +49,21 @@ fn ask(
     let mut answers: Vec<_> = commands.iter().map(|_| None).collect();
     let mut each = commands.iter().cloned().enumerate();
     let (first, command) = each.next().expect("one");
-    let mut joint = CoalescedCommands::new(command, first, cautious);
-    each.for_each(|(at, command)| joint.join(command, at).expect("they are alike"));
+    let mut coalesced = CoalescedCommands::new(command, first, cautious);
+    each.for_each(|(at, command)| coalesced.join(command, at).expect("they are alike"));
     let mut calls = 0;
     loop {
-        while let Some(command) = joint.next_command().filter(|_| !joint.is_empty()) {
+        while let Some(command) = coalesced.next_command().filter(|_| !coalesced.is_empty()) {
             calls += 1;
-            for (at, answer) in joint.handle(&table.apply(&command, NOW).expect("room")) {
+            for (at, answer) in coalesced.handle(&table.apply(&command, NOW).expect("room")) {
                 assert!(answers[at].replace(answer).is_none(), "{at} is answered once");
             }
         }
-        let mut rest = joint.rest();
+        let mut rest = coalesced.rest();
         let Some((command, at)) = rest.next() else { break };
         let mut next = CoalescedCommands::new(command, at, true);
         rest.for_each(|(command, at)| next.join(command, at).expect("they are alike"));
-        joint = next;
+        coalesced = next;
     }
     (answers.into_iter().map(|answer| answer.expect("answered")).collect(), calls)
 }
@@ -72,7 +72,7 @@ fn ask(
 type LimitState = (bool, Counts, Option<(u64, Micros)>);
 
 /// Whether each was admitted, and the state of its limits without the reset time.
-fn told(replies: &[StoreReply]) -> Vec<(bool, Vec<LimitState>)> {
+fn reported(replies: &[StoreReply]) -> Vec<(bool, Vec<LimitState>)> {
     let each = |reply: &StoreReply| match reply {
         StoreReply::Done { admitted, operations, .. } => {
             let weighed = |o: &OperationReply| o.status.map(|w| (w.used, w.wait));
@@ -115,8 +115,8 @@ proptest! {
         let mut alone = table(&kinds, used.min(20));
         let mut together = alone.clone();
         let (found, calls) = ask(&mut together, &commands, cautious);
-        let found = told(&found);
-        let mut apply = |at: usize| told(&[alone.apply(&command(at), NOW).expect("room")]);
+        let found = reported(&found);
+        let mut apply = |at: usize| reported(&[alone.apply(&command(at), NOW).expect("room")]);
         if same {
             let expected: Vec<_> = (0..costs.len()).flat_map(&mut apply).collect();
             prop_assert_eq!(&found, &expected);
@@ -150,7 +150,7 @@ fn equal_ones_need_few_calls() {
     let calls = |used, count, cautious| {
         let mut table = table(&[0], used);
         let (answers, calls) = ask(&mut table, &commands(count), cautious);
-        let admitted = told(&answers).iter().filter(|(admitted, _)| *admitted).count();
+        let admitted = reported(&answers).iter().filter(|(admitted, _)| *admitted).count();
         assert_eq!(admitted as u64, (100 - used).min(count as u64));
         calls
     };
@@ -171,13 +171,13 @@ fn what_differs_is_not_asked_together() {
         command
     };
     for other in [
-        with(|o| o.label = WindowId(6)),
+        with(|o| o.window_id = WindowId(6)),
         with(|o| o.key.limit = LimitId(9)),
         with(|o| o.basis = basis(1)),
         StoreCommand::new(vec![charge(0, 1, 100), charge(1, 1, 100)]),
     ] {
-        let mut joint = CoalescedCommands::new(one.clone(), 1, false);
-        assert_eq!(joint.join(other.clone(), 2), Err(Box::new((other, 2))));
+        let mut coalesced = CoalescedCommands::new(one.clone(), 1, false);
+        assert_eq!(coalesced.join(other.clone(), 2), Err(Box::new((other, 2))));
     }
     let terms = |o: &mut Operation| {
         let hold = HoldTerms { id: HoldId(1), lasts: LENGTH, on_expiry: OnExpiry::Refund };
@@ -193,15 +193,15 @@ fn what_differs_is_not_asked_together() {
     ] {
         assert!(!can_coalesce(&alone), "{alone:?}");
     }
-    let mut joint = CoalescedCommands::new(one.clone(), 0, false);
+    let mut coalesced = CoalescedCommands::new(one.clone(), 0, false);
     for tag in 1..CoalescedCommands::<usize>::COMMANDS_MAX {
-        assert_eq!(joint.join(one.clone(), tag), Ok(()));
+        assert_eq!(coalesced.join(one.clone(), tag), Ok(()));
     }
-    assert!(joint.join(one, 0).is_err());
+    assert!(coalesced.join(one, 0).is_err());
 }
 
 #[test]
-fn who_is_to_label_anew_is_so_together() {
+fn a_wrong_window_is_reported_to_all_coalesced_checks() {
     let mut table = table(&[0], 1);
     let late = Operation { not_after: NOW, ..charge(0, 1, 100) };
     let (answers, calls) = ask(&mut table, &vec![StoreCommand::new(vec![late]); 3], false);
@@ -215,20 +215,20 @@ fn calls_for_one_group_have_a_bound() {
     let mut table = table(&[3], 20);
     let commands: Vec<_> =
         (0..100).map(|n| StoreCommand::new(vec![charge(3, 1 + n % 50, 20)])).collect();
-    let mut joint = CoalescedCommands::new(commands[0].clone(), 0, true);
+    let mut coalesced = CoalescedCommands::new(commands[0].clone(), 0, true);
     for (at, command) in commands.iter().enumerate().skip(1) {
-        joint.join(command.clone(), at).expect("they are alike");
+        coalesced.join(command.clone(), at).expect("they are alike");
     }
     let (mut calls, mut answered) = (0, 0);
-    while let Some(command) = joint.next_command() {
+    while let Some(command) = coalesced.next_command() {
         calls += 1;
-        answered += joint.handle(&table.apply(&command, NOW).expect("room")).len();
+        answered += coalesced.handle(&table.apply(&command, NOW).expect("room")).len();
     }
     assert_eq!(
         (calls, answered),
         (CoalescedCommands::<usize>::CALLS_MAX, 2 * CoalescedCommands::<usize>::CALLS_MAX)
     );
-    assert_eq!(joint.rest().count(), 100 - answered);
+    assert_eq!(coalesced.rest().count(), 100 - answered);
 }
 
 #[test]
@@ -237,7 +237,8 @@ fn a_share_is_found_in_a_few_calls() {
     {
         // In the window before, this region had `share` sixtieths of the demand.
         let mut table = RecordTable::new(10, StoreEpoch(1));
-        let before = Operation { label: WindowId(4), refused: 3 * share, ..charge(kind, 0, 60) };
+        let before =
+            Operation { window_id: WindowId(4), refused: 3 * share, ..charge(kind, 0, 60) };
         let other =
             Entry::new(crate::ids::RegionNumber(1), EpochTag(1), WindowId(4), Counts::default());
         let entries = vec![Entry { refused: 3 * (60 - share), ..other }];
@@ -246,7 +247,7 @@ fn a_share_is_found_in_a_few_calls() {
         }
         let sprayed = Operation { quantity: 60, shares_last: LENGTH, ..charge(kind, 1, 60) };
         let (replies, calls) = ask(&mut table, &vec![StoreCommand::new(vec![sprayed]); 60], false);
-        let admitted = told(&replies).iter().filter(|(admitted, _)| *admitted).count();
+        let admitted = reported(&replies).iter().filter(|(admitted, _)| *admitted).count();
         assert_eq!(admitted as u64, share);
         assert!(calls <= 12, "{calls} calls for a share of {share}");
     }

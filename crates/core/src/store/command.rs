@@ -172,7 +172,7 @@ pub struct Operation {
     /// What to do.
     pub work: Work,
     /// In which window.
-    pub label: WindowId,
+    pub window_id: WindowId,
     /// The window is valid from this instant of the store's clock …
     pub not_before: StoreTime,
     /// … until just before this one, or until clients stop waiting for the reply. Outside, the reply is
@@ -199,14 +199,14 @@ pub struct Operation {
 impl Operation {
     /// An enforced operation in a window that is always valid. It has no floor, leaves no room for a charge, and does
     /// not make the record last longer.
-    pub fn new(key: Key, label: WindowId, basis: Basis, work: Work) -> Self {
+    pub fn new(key: Key, window_id: WindowId, basis: Basis, work: Work) -> Self {
         Self {
             key,
             basis,
             max_used: 0,
             max_held: COUNT_MAX,
             work,
-            label,
+            window_id,
             not_before: StoreTime(0),
             not_after: StoreTime(u64::MAX),
             floor: Counts::default(),
@@ -232,10 +232,10 @@ pub struct StoreCommand {
     pub operations: Vec<Operation>,
     /// Set if the command is carried out once only, however often it arrives (idempotency key). Its answer is stored
     /// beside the first operation's key.
-    pub once: Option<Idempotency>,
+    pub idempotency: Option<Idempotency>,
     /// The answer to store, if not its own: in a two-phase commit, that of the whole command.
     pub answer: Option<Box<CommandAnswer>>,
-    /// The progress to store with its answer. It needs `once`, no `answer`, and records in one place.
+    /// The progress to store with its answer. It needs `idempotency`, no `answer`, and records in one place.
     pub progress: Option<Box<ProgressChange>>,
 }
 

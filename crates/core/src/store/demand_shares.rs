@@ -27,13 +27,13 @@ impl Record {
     ) -> Option<Micros> {
         let has_begun = self.shares_end.0 > 0;
         if operation.shares_last == Micros::ZERO
-            || operation.label != self.label
+            || operation.window_id != self.window_id
             || has_begun && self.shares_end <= now
         {
             return None;
         }
         let [current, previous] = self.own_entries();
-        let before = || self.entries.of(previous.label).chain([&previous]);
+        let before = || self.entries.of(previous.window_id).chain([&previous]);
         // The script has only these numbers. They are exact below 2^53.
         let demand = |entry: &Entry| entry.counts.net() as f64 + entry.refused as f64;
         let all: f64 = before().map(demand).sum();
@@ -44,8 +44,9 @@ impl Record {
             return None;
         }
         let own: f64 = before().filter(|entry| entry.is_own()).map(demand).sum();
-        let room = operation.max_used.saturating_sub(used) as f64 + self.total(self.label) as f64;
-        let in_window = self.entries.of(self.label).chain([&current]);
+        let room =
+            operation.max_used.saturating_sub(used) as f64 + self.total(self.window_id) as f64;
+        let in_window = self.entries.of(self.window_id).chain([&current]);
         let own_use: u64 =
             in_window.filter(|entry| entry.is_own()).map(|entry| entry.counts.net()).sum();
         if (own_use + cost.max(1)) as f64 <= room * own / all + 0.5 {

@@ -41,7 +41,7 @@ pub struct Entry {
     /// The epoch of that region's store.
     pub epoch: EpochTag,
     /// The window.
-    pub label: WindowId,
+    pub window_id: WindowId,
     /// Units that were charged and refunded.
     pub counts: Counts,
     /// Units that were refused, under `eventual` or while the caller was hot. With `used`, they are the region's demand.
@@ -58,13 +58,13 @@ pub struct Entry {
 
 impl Entry {
     /// An entry with nothing but counts.
-    pub fn new(region: RegionNumber, epoch: EpochTag, label: WindowId, counts: Counts) -> Self {
-        Self { region, epoch, label, counts, ..Self::default() }
+    pub fn new(region: RegionNumber, epoch: EpochTag, window_id: WindowId, counts: Counts) -> Self {
+        Self { region, epoch, window_id, counts, ..Self::default() }
     }
 
     /// What names it in a record, and orders the entries there.
     pub const fn name(&self) -> (WindowId, RegionNumber, EpochTag) {
-        (self.label, self.region, self.epoch)
+        (self.window_id, self.region, self.epoch)
     }
 
     /// Whether it is of the store's own region.
@@ -121,13 +121,13 @@ impl Entries {
     }
 
     /// The entries of a window.
-    pub fn of(&self, label: WindowId) -> impl Iterator<Item = &Entry> + Clone {
-        self.0.iter().filter(move |entry| entry.label == label)
+    pub fn of(&self, window_id: WindowId) -> impl Iterator<Item = &Entry> + Clone {
+        self.0.iter().filter(move |entry| entry.window_id == window_id)
     }
 
     /// The net use of all entries in a window, at most [`COUNT_MAX`].
-    pub fn net(&self, label: WindowId) -> u64 {
-        self.of(label).fold(0, |sum, entry| (sum + entry.counts.net()).min(COUNT_MAX))
+    pub fn net(&self, window_id: WindowId) -> u64 {
+        self.of(window_id).fold(0, |sum, entry| (sum + entry.counts.net()).min(COUNT_MAX))
     }
 
     /// Merges an entry, unless it is empty. In a window with [`ENTRIES_MAX`] entries, a new one replaces the first with
@@ -136,13 +136,13 @@ impl Entries {
         match self.0.binary_search_by_key(&new.name(), Entry::name) {
             Ok(at) => self.0[at] = self.0[at].merge(new),
             Err(_) if new.is_empty() => {}
-            Err(at) if self.of(new.label).count() < ENTRIES_MAX => {
+            Err(at) if self.of(new.window_id).count() < ENTRIES_MAX => {
                 // Most records have a few entries for a long time, so spare room would be most of their memory.
                 self.0.reserve_exact(1);
                 self.0.insert(at, new);
             }
             Err(_) => {
-                let of_window = self.0.iter_mut().filter(|entry| entry.label == new.label);
+                let of_window = self.0.iter_mut().filter(|entry| entry.window_id == new.window_id);
                 let least = of_window.min_by_key(|entry| entry.counts.net());
                 if let Some(least) = least.filter(|least| least.counts.net() < new.counts.net()) {
                     *least = new;
@@ -152,15 +152,17 @@ impl Entries {
         }
     }
 
-    /// Drops the entries of windows before `label`.
-    pub(crate) fn drop_before(&mut self, label: WindowId) {
-        self.0.retain(|entry| entry.label >= label);
+    /// Drops the entries of windows before `window_id`.
+    pub(crate) fn drop_before(&mut self, window_id: WindowId) {
+        self.0.retain(|entry| entry.window_id >= window_id);
     }
 
     /// Refunds up to `amount` of the own region's entries in a window, and returns how much.
-    pub(super) fn refund_own(&mut self, label: WindowId, amount: u64) -> u64 {
+    pub(super) fn refund_own(&mut self, window_id: WindowId, amount: u64) -> u64 {
         let mut left = amount;
-        for entry in self.0.iter_mut().filter(|entry| entry.label == label && entry.is_own()) {
+        for entry in
+            self.0.iter_mut().filter(|entry| entry.window_id == window_id && entry.is_own())
+        {
             let part = left.min(entry.counts.net());
             entry.counts.refunded += part;
             left -= part;

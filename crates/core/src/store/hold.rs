@@ -54,7 +54,7 @@ pub struct Hold {
     /// When it was made.
     pub made: StoreTime,
     /// The window that it was charged in.
-    pub label: WindowId,
+    pub window_id: WindowId,
     /// How much.
     pub amount: u64,
     /// How it ends.
@@ -112,16 +112,17 @@ impl Holds {
     }
 
     /// The amount held in a window by two-phase commits that are not decided.
-    pub(super) fn undecided(&self, label: WindowId) -> u64 {
-        let of_label = |hold: &&Hold| hold.label == label && hold.on_expiry == OnExpiry::Rollback;
-        let held = self.0.iter().filter(of_label);
+    pub(super) fn undecided(&self, window_id: WindowId) -> u64 {
+        let of_window =
+            |hold: &&Hold| hold.window_id == window_id && hold.on_expiry == OnExpiry::Rollback;
+        let held = self.0.iter().filter(of_window);
         held.fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }
 
     /// Shrinks the reservations of a window to `most` units together. Those that end first shrink first.
-    pub(super) fn shrink(&mut self, label: WindowId, mut most: u64) {
+    pub(super) fn shrink(&mut self, window_id: WindowId, mut most: u64) {
         let is_reserved =
-            |hold: &&mut Hold| hold.label == label && hold.on_expiry != OnExpiry::Rollback;
+            |hold: &&mut Hold| hold.window_id == window_id && hold.on_expiry != OnExpiry::Rollback;
         for hold in self.0.iter_mut().rev().filter(is_reserved) {
             hold.amount = hold.amount.min(most);
             most -= hold.amount;
@@ -132,10 +133,13 @@ impl Holds {
     /// Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
     ///
     /// They stay until they are settled: a settlement that misses one hold would fail under its other limits too.
-    pub(super) fn empty_through(&mut self, label: WindowId) -> bool {
+    pub(super) fn empty_through(&mut self, window_id: WindowId) -> bool {
         let mut has_emptied = false;
         for hold in &mut self.0 {
-            if hold.label <= label && hold.on_expiry != OnExpiry::Rollback && hold.amount > 0 {
+            if hold.window_id <= window_id
+                && hold.on_expiry != OnExpiry::Rollback
+                && hold.amount > 0
+            {
                 (hold.amount, has_emptied) = (0, true);
             }
         }
@@ -152,8 +156,8 @@ impl Holds {
         if self.0.len() >= HOLDS_MAX {
             return false;
         }
-        let place = self.0.partition_point(|known| *known < hold);
-        self.0.insert(place, hold);
+        let index = self.0.partition_point(|known| *known < hold);
+        self.0.insert(index, hold);
         true
     }
 

@@ -65,7 +65,7 @@ proptest! {
     #[test]
     fn what_is_held_is_charged_until_it_is_settled_or_over(
         events in events(),
-        lapse in prop::sample::select(&[OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge][..]),
+        on_expiry in prop::sample::select(&[OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge][..]),
     ) {
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;
@@ -75,14 +75,14 @@ proptest! {
         for event in events {
             for hold in &mut held {
                 let expired = hold.take_if(|(ends, _)| *ends <= now);
-                kept += expired.filter(|_| lapse == OnExpiry::Charge).map_or(0, |(_, amount)| amount);
+                kept += expired.filter(|_| on_expiry == OnExpiry::Charge).map_or(0, |(_, amount)| amount);
             }
             let used = kept + held.iter().flatten().map(|(_, amount)| amount).sum::<u64>();
             match event {
                 HoldEvent::Pass(span) => now += span,
                 HoldEvent::Charge { cost, lasts } => {
                     let id = HoldId(1 + held.len() as u64);
-                    let hold = lasts.map(|lasts| HoldTerms { id, lasts, on_expiry: lapse });
+                    let hold = lasts.map(|lasts| HoldTerms { id, lasts, on_expiry });
                     let charge = operation(Work::Charge { cost, hold }, Basis::Count);
                     let (admitted, reply) = ask(&mut table, now, charge);
                     prop_assert_eq!(admitted, used + cost <= QUANTITY);
@@ -95,7 +95,7 @@ proptest! {
                 }
                 HoldEvent::Settle { which, keep } => {
                     let id = HoldId(1 + which as u64);
-                    let hold = HoldTerms { id, lasts: Micros::ZERO, on_expiry: lapse };
+                    let hold = HoldTerms { id, lasts: Micros::ZERO, on_expiry };
                     let settle = operation(Work::Settle { hold, keep }, Basis::Count);
                     let (found, _) = ask(&mut table, now, settle);
                     let hold = held.get_mut(which).and_then(Option::take);
@@ -112,15 +112,15 @@ proptest! {
     fn a_bucket_gives_back_no_more_than_it_was_charged(events in events()) {
         let window = Window::new(Micros::from_secs(10)).expect("in range");
         let bucket = Bucket::new(QUANTITY, window, QUANTITY).expect("it fits");
-        let label = WindowBounds { starts: START, length: Micros::from_secs(10) };
-        let basis = Basis::Meter(Rule::Bucket(label, bucket));
+        let window_id = WindowBounds { starts: START, length: Micros::from_secs(10) };
+        let basis = Basis::Meter(Rule::Bucket(window_id, bucket));
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;
         // When, and how much was used then; less than nothing where something came back.
         let mut uses: Vec<(StoreTime, i64)> = Vec::new();
         // What is held: until when, and how much.
         let mut held: Vec<Option<(StoreTime, i64)>> = Vec::new();
-        let lapse = OnExpiry::Refund;
+        let on_expiry = OnExpiry::Refund;
         for event in events {
             // The next step that reads the record refunds expired holds.
             if !matches!(event, HoldEvent::Pass(_)) {
@@ -134,7 +134,7 @@ proptest! {
                 HoldEvent::Pass(span) => now += span,
                 HoldEvent::Charge { cost, lasts } => {
                     let id = HoldId(1 + held.len() as u64);
-                    let hold = lasts.map(|lasts| HoldTerms { id, lasts, on_expiry: lapse });
+                    let hold = lasts.map(|lasts| HoldTerms { id, lasts, on_expiry });
                     if ask(&mut table, now, operation(Work::Charge { cost, hold }, basis.clone())).0 {
                         uses.push((now, cost as i64));
                         held.push(lasts.map(|lasts| (now + lasts, cost as i64)));
@@ -142,7 +142,7 @@ proptest! {
                 }
                 HoldEvent::Settle { which, keep } => {
                     let id = HoldId(1 + which as u64);
-                    let hold = HoldTerms { id, lasts: Micros::ZERO, on_expiry: lapse };
+                    let hold = HoldTerms { id, lasts: Micros::ZERO, on_expiry };
                     let settle = operation(Work::Settle { hold, keep }, basis.clone());
                     let hold = held.get_mut(which).and_then(Option::take);
                     prop_assert_eq!(ask(&mut table, now, settle).0, hold.is_some());
@@ -166,7 +166,7 @@ proptest! {
 fn a_table_has_room_for_so_many_answers_and_records() {
     let mut table = RecordTable::new(3, StoreEpoch(1));
     let command = |id| {
-        let once = Idempotency {
+        let idempotency = Idempotency {
             id: RequestId([0, id]),
             fingerprint: 1,
             nonce: 0,
@@ -174,7 +174,7 @@ fn a_table_has_room_for_so_many_answers_and_records() {
             refusals: true,
         };
         let operation = operation(Work::Charge { cost: 1, hold: None }, Basis::Count);
-        StoreCommand { once: Some(once), ..StoreCommand::new(vec![operation]) }
+        StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(vec![operation]) }
     };
     assert!(table.apply(&command(1), START).is_ok());
     assert!(table.apply(&command(2), START).is_ok());
@@ -192,7 +192,7 @@ fn a_table_has_room_for_so_many_answers_and_records() {
 
 /// A reservation beside a thousand others waits for the first of them to end, not for the window.
 #[test]
-fn a_fixed_window_without_a_place_says_when_there_is_one() {
+fn a_fixed_window_without_a_place_states_when_there_is_one() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     let terms = |id: u64, lasts| HoldTerms { id: HoldId(id), lasts, on_expiry: OnExpiry::Refund };
     let charge = |id, lasts| Operation {

@@ -31,16 +31,16 @@ pub struct Idempotency {
 
 impl Idempotency {
     /// The ID of the hold of operation `at`, derived from the command's nonce, so that a repeated command can find it.
-    pub(crate) const fn hold_id(says: u64, at: usize) -> HoldId {
-        let mixed = mix(says.wrapping_add(1 + at as u64)) >> 11;
+    pub(crate) const fn hold_id(nonce: u64, at: usize) -> HoldId {
+        let mixed = mix(nonce.wrapping_add(1 + at as u64)) >> 11;
         HoldId(if mixed == 0 { 1 } else { mixed })
     }
 
     /// The key under which the other places of a two-phase commit store the request, once the command with this nonce
     /// is decided. If the home has dropped its key and decides anew, this one is new as well.
-    pub(super) const fn for_participants(self, says: u64) -> Self {
+    pub(super) const fn for_participants(self, nonce: u64) -> Self {
         let [low, high] = self.id.0;
-        Self { id: RequestId([low ^ mix(says), high]), ..self }
+        Self { id: RequestId([low ^ mix(nonce), high]), ..self }
     }
 }
 

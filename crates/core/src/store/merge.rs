@@ -76,15 +76,15 @@ pub(super) fn merge_all<R: Records>(
 
 impl Record {
     fn merge(&mut self, operation: &Operation, now: StoreTime) -> OperationReply {
-        let (label, none) = (operation.label, Merge::default());
+        let (window_id, none) = (operation.window_id, Merge::default());
         let merge = operation.merge.as_deref().unwrap_or(&none);
-        let before = self.total(label);
+        let before = self.total(window_id);
         // A record that only receives keeps three windows: the sender's clock may be ahead.
-        self.entries.drop_before(label.previous().previous());
-        for entry in merge.entries.iter().filter(|entry| entry.label == label) {
+        self.entries.drop_before(window_id.previous().previous());
+        for entry in merge.entries.iter().filter(|entry| entry.window_id == window_id) {
             self.merge_entry(*entry);
         }
-        let after = self.total(label);
+        let after = self.total(window_id);
         self.expires = self.expires.max(operation.expires);
         if self.quantity == 0 {
             self.quantity = operation.quantity;
@@ -103,7 +103,7 @@ impl Record {
             self.expires = self.expires.max(now + reset);
             status = Some(LimitStatus { used, reset, ..LimitStatus::default() });
         }
-        OperationReply { status, ..self.reply(label, true) }
+        OperationReply { status, ..self.reply(window_id, true) }
     }
 
     /// Whether the meter follows a merge that has changed the total in this way. A rule with an outdated quantity would
@@ -122,7 +122,7 @@ impl Record {
     }
 
     fn merge_entry(&mut self, entry: Entry) {
-        if entry.label.next() < self.label {
+        if entry.window_id.next() < self.window_id {
             return;
         }
         if !entry.is_own() {
@@ -130,7 +130,9 @@ impl Record {
         } else if entry.epoch == EpochTag::ALL {
             // Under rights, the region's own use returns as a floor does. A merge leaves the account alone, so it must
             // not end the account's window.
-            if entry.counts.used > 0 && (entry.label <= self.label || self.label == WindowId(0)) {
+            if entry.counts.used > 0
+                && (entry.window_id <= self.window_id || self.window_id == WindowId(0))
+            {
                 self.enter_epoch(EpochTag::ALL);
                 self.raise_own(entry);
             }
@@ -145,10 +147,10 @@ impl Record {
 
     /// Raises the own counts to those of a copy. Neither has refunded more than it has used (INV-3).
     fn raise_own(&mut self, entry: Entry) {
-        if !entry.is_empty() && self.enter_window(entry.label) {
-            let counts = self.counts_of(entry.label);
+        if !entry.is_empty() && self.enter_window(entry.window_id) {
+            let counts = self.counts_of(entry.window_id);
             *counts = counts.max(entry.counts);
-            let is_newest = entry.label == self.label;
+            let is_newest = entry.window_id == self.window_id;
             let refused = if is_newest { &mut self.refused } else { &mut self.previous_refused };
             *refused = entry.refused.max(*refused);
         }

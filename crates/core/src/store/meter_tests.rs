@@ -23,21 +23,21 @@ const KINDS: [&str; 3] = ["bucket", "shaper", "log"];
 fn operation(kind: &str, work: Work, now: StoreTime, real: u64) -> Operation {
     let length = Micros(SECOND);
     let starts = now - Micros(real % SECOND);
-    let label = WindowBounds { starts, length };
+    let window_id = WindowBounds { starts, length };
     let window = Window::new(length).expect("in range");
     let bucket = Bucket::new(QUANTITY, window, QUANTITY).expect("it fits");
     let rule = match kind {
-        "bucket" => Rule::Bucket(label, bucket),
-        "shaper" => Rule::Bucket(label, bucket.shaping()),
-        "sliding" => Rule::SlidingWindow(label),
-        _ => Rule::SlidingLog(label),
+        "bucket" => Rule::Bucket(window_id, bucket),
+        "shaper" => Rule::Bucket(window_id, bucket.shaping()),
+        "sliding" => Rule::SlidingWindow(window_id),
+        _ => Rule::SlidingLog(window_id),
     };
     let key = Key { caller: Caller([1, 0]), limit: LimitId(1) };
-    let label = WindowId(1_000 + real / SECOND);
+    let window_id = WindowId(1_000 + real / SECOND);
     Operation {
         max_used: QUANTITY,
         expires: StoreTime(u64::MAX),
-        ..Operation::new(key, label, Basis::Meter(rule), work)
+        ..Operation::new(key, window_id, Basis::Meter(rule), work)
     }
 }
 
@@ -90,12 +90,12 @@ fn a_caller_who_keeps_the_limit_passes_whatever_the_clock_does() {
 
 /// A full bucket that takes a minute to drain, and a clock that goes back by less.
 #[test]
-fn a_refused_caller_waits_no_longer_than_told_after_the_clock_was_set_back() {
+fn a_refused_caller_waits_no_longer_than_advised_after_the_clock_was_set_back() {
     let window = Window::new(Micros::from_secs(60)).expect("in range");
     let bucket = Bucket::new(60, window, 60).expect("it fits");
     let charge = |cost, now: StoreTime| {
-        let label = WindowBounds { starts: now, length: Micros::from_secs(60) };
-        let basis = Basis::Meter(Rule::Bucket(label, bucket));
+        let window_id = WindowBounds { starts: now, length: Micros::from_secs(60) };
+        let basis = Basis::Meter(Rule::Bucket(window_id, bucket));
         Operation { basis, max_used: 60, ..operation("bucket", charged(cost), now, 0) }
     };
     let mut table = RecordTable::new(10, StoreEpoch(1));
@@ -195,7 +195,7 @@ fn places_and_reservations_last_no_longer_than_twice_their_time() {
 }
 
 #[test]
-fn a_refund_says_how_much_it_was_and_frees_it() {
+fn a_refund_states_how_much_it_was_and_frees_it() {
     for kind in KINDS {
         let mut table = RecordTable::new(10, StoreEpoch(1));
         // In the second half of a window.

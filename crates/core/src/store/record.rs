@@ -18,18 +18,18 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Record {
     /// The newest window that the store itself has counted in; 0 if it has only merged.
-    pub label: WindowId,
-    /// Counts of `label`.
+    pub window_id: WindowId,
+    /// Counts of `window_id`.
     pub current: Counts,
     /// Counts of the window before it.
     pub previous: Counts,
     /// The epoch that these counts are of.
     pub epoch: EpochTag,
-    /// Units that nodes have reported as refused in `label`.
+    /// Units that nodes have reported as refused in `window_id`.
     pub refused: u64,
     /// Those of the window before it.
     pub previous_refused: u64,
-    /// When the region stops keeping to its [share](Operation::shares_last) in `label`; 0 until that refuses a charge.
+    /// When the region stops keeping to its [share](Operation::shares_last) in `window_id`; 0 until that refuses a charge.
     pub shares_end: StoreTime,
     /// The entries of other regions, and of earlier epochs of this one.
     pub entries: Entries,
@@ -37,7 +37,7 @@ pub struct Record {
     pub quantity: u64,
     /// May be dropped from then on.
     pub expires: StoreTime,
-    /// Transfers of rights to it in `label`, if it is under rights.
+    /// Transfers of rights to it in `window_id`, if it is under rights.
     pub account: Option<Box<RightsAccount>>,
     /// Its meter, if the counts do not decide alone.
     pub meter: Option<Box<Meter>>,
@@ -61,10 +61,10 @@ impl RecordPage {
 
 impl Record {
     /// An empty record.
-    pub const fn fresh(label: WindowId, expires: StoreTime, epoch: EpochTag) -> Self {
+    pub const fn fresh(window_id: WindowId, expires: StoreTime, epoch: EpochTag) -> Self {
         let none = Counts { used: 0, refunded: 0 };
         Self {
-            label,
+            window_id,
             current: none,
             previous: none,
             epoch,
@@ -105,13 +105,13 @@ impl Record {
 
     /// The own counts as entries, of the newest window and of the one before.
     pub fn own_entries(&self) -> [Entry; 2] {
-        let own = |label, counts, refused| Entry {
+        let own = |window_id, counts, refused| Entry {
             refused,
-            ..Entry::new(RegionNumber::OWN, self.epoch, label, counts)
+            ..Entry::new(RegionNumber::OWN, self.epoch, window_id, counts)
         };
         [
-            own(self.label, self.current, self.refused),
-            own(self.label.previous(), self.previous, self.previous_refused),
+            own(self.window_id, self.current, self.refused),
+            own(self.window_id.previous(), self.previous, self.previous_refused),
         ]
     }
 
@@ -129,8 +129,8 @@ impl Record {
     }
 
     /// The own counts in a window; zero if it does not have that window.
-    pub(super) fn counts_in(&self, label: WindowId) -> Counts {
-        match self.label.0.checked_sub(label.0) {
+    pub(super) fn counts_in(&self, window_id: WindowId) -> Counts {
+        match self.window_id.0.checked_sub(window_id.0) {
             Some(0) => self.current,
             Some(1) => self.previous,
             _ => Counts::default(),
@@ -138,50 +138,50 @@ impl Record {
     }
 
     /// The net use in a window, by all entries.
-    pub fn total(&self, label: WindowId) -> u64 {
-        (self.counts_in(label).net() + self.entries.net(label)).min(COUNT_MAX)
+    pub fn total(&self, window_id: WindowId) -> u64 {
+        (self.counts_in(window_id).net() + self.entries.net(window_id)).min(COUNT_MAX)
     }
 
     /// The reply to an operation in a window, as far as the counts make it.
-    pub fn reply(&self, label: WindowId, passes: bool) -> OperationReply {
-        let is_newest = label == self.label;
+    pub fn reply(&self, window_id: WindowId, passes: bool) -> OperationReply {
+        let is_newest = window_id == self.window_id;
         // A merge may be in a later window. Under rights, counts are of no use there without their transfers.
         let has_previous = is_newest || self.epoch != EpochTag::ALL;
         OperationReply {
-            others: self.entries.net(label),
+            others: self.entries.net(window_id),
             epoch: self.epoch,
             previous: if has_previous {
-                self.counts_in(label.previous())
+                self.counts_in(window_id.previous())
             } else {
                 Counts::default()
             },
             refused: if is_newest { self.refused } else { 0 },
             entries: self.entries.clone(),
-            ..OperationReply::new(passes, self.counts_in(label))
+            ..OperationReply::new(passes, self.counts_in(window_id))
         }
     }
 
     /// Refunds up to `amount` of the own region's use in a window that the record has, and returns how much. The present
     /// epoch comes first.
-    pub(super) fn refund(&mut self, label: WindowId, amount: u64) -> u64 {
-        let counts = self.counts_of(label);
+    pub(super) fn refund(&mut self, window_id: WindowId, amount: u64) -> u64 {
+        let counts = self.counts_of(window_id);
         let present = amount.min(counts.net());
         counts.refunded += present;
-        present + self.entries.refund_own(label, amount - present)
+        present + self.entries.refund_own(window_id, amount - present)
     }
 
-    /// Makes `label` its current or previous window; `false` if it is older than both. An account ends with its window.
-    pub(super) fn enter_window(&mut self, label: WindowId) -> bool {
-        if label < self.label {
-            return label.next() == self.label;
+    /// Makes `window_id` its current or previous window; `false` if it is older than both. An account ends with its window.
+    pub(super) fn enter_window(&mut self, window_id: WindowId) -> bool {
+        if window_id < self.window_id {
+            return window_id.next() == self.window_id;
         }
-        if label > self.label {
-            let follows = label == self.label.next();
+        if window_id > self.window_id {
+            let follows = window_id == self.window_id.next();
             let ended = mem::take(&mut self.current);
             self.previous = if follows { ended } else { Counts::default() };
             self.previous_refused = if follows { self.refused } else { 0 };
             (self.refused, self.shares_end) = (0, StoreTime(0));
-            self.entries.drop_before(label.previous());
+            self.entries.drop_before(window_id.previous());
             if let Some(mark) = self.mark() {
                 let account = self.account.take().filter(|_| follows).unwrap_or_default();
                 self.current.used = account.carried(self.previous.net());
@@ -189,18 +189,18 @@ impl Record {
                 self.set_mark(RenewalMark { in_debt: mark.in_debt, ..RenewalMark::default() });
             }
             self.account = self.mark().map(|_| Box::default());
-            self.label = label;
+            self.window_id = window_id;
         }
         true
     }
 
-    pub(super) fn counts_of(&mut self, label: WindowId) -> &mut Counts {
-        if label == self.label { &mut self.current } else { &mut self.previous }
+    pub(super) fn counts_of(&mut self, window_id: WindowId) -> &mut Counts {
+        if window_id == self.window_id { &mut self.current } else { &mut self.previous }
     }
 
     /// The transfers in a window, if it is under rights.
-    pub fn account_of(&self, label: WindowId) -> Option<&RightsAccount> {
-        self.account.as_deref().filter(|_| label == self.label)
+    pub fn account_of(&self, window_id: WindowId) -> Option<&RightsAccount> {
+        self.account.as_deref().filter(|_| window_id == self.window_id)
     }
 
     /// Its state at `now` by a rule.
@@ -208,7 +208,7 @@ impl Record {
         if self.meter.is_none() {
             self.meter = Meter::new(rule, now).map(Box::new);
         }
-        let totals = [self.total(self.label), self.total(self.label.previous())];
+        let totals = [self.total(self.window_id), self.total(self.window_id.previous())];
         MeterReading::new(rule, now, self.meter.as_deref_mut(), totals)
     }
 
@@ -232,26 +232,26 @@ impl Record {
         if operation.quantity > 0 {
             self.quantity = operation.quantity;
         }
-        if operation.label == self.label {
+        if operation.window_id == self.window_id {
             self.refused = self.refused.saturating_add(operation.refused).min(COUNT_MAX);
         }
         if operation.basis.rights().is_some() {
-            let counts = self.counts_of(operation.label);
+            let counts = self.counts_of(operation.window_id);
             *counts = counts.max(operation.floor);
         }
     }
 
-    /// Adds a hold of `amount`, charged in `label`; `false` if there is no room for it.
+    /// Adds a hold of `amount`, charged in `window_id`; `false` if there is no room for it.
     pub(super) fn hold(
         &mut self,
         terms: &HoldTerms,
-        label: WindowId,
+        window_id: WindowId,
         amount: u64,
         now: StoreTime,
     ) -> bool {
         let HoldTerms { id, lasts, on_expiry } = *terms;
         let ends = now + lasts;
-        let hold = Hold { ends, id, made: now, label, amount, on_expiry };
+        let hold = Hold { ends, id, made: now, window_id, amount, on_expiry };
         let fits = self.holds.get_or_insert_default().add(hold);
         if fits {
             self.expires = self.expires.max(ends);
@@ -264,7 +264,7 @@ impl Record {
     }
 
     /// Time until there is room for the hold of a charge.
-    pub(super) fn place_wait(&self, operation: &Operation, now: StoreTime) -> Micros {
+    pub(super) fn hold_wait(&self, operation: &Operation, now: StoreTime) -> Micros {
         match (operation.work, &self.holds) {
             (Work::Charge { cost, hold: Some(_) }, Some(holds)) => {
                 holds.wait(now, cost, operation.max_held)
@@ -277,7 +277,7 @@ impl Record {
     pub(super) fn weigh(&mut self, basis: &Basis, now: StoreTime) -> (u64, Micros) {
         match basis {
             // The store does not know when the window ends.
-            Basis::Count => (self.total(self.label), Micros::ZERO),
+            Basis::Count => (self.total(self.window_id), Micros::ZERO),
             Basis::Rights(_) => (self.current.net(), Micros::ZERO),
             Basis::Places => self.holds.as_ref().map_or((0, Micros::ZERO), |holds| {
                 let last_ends = holds.last_ends().map_or(Micros::ZERO, |ends| ends.since(now));
@@ -303,7 +303,7 @@ impl Record {
         self.forget_no_holds();
         for hold in over.iter().filter(|hold| hold.on_expiry != OnExpiry::Charge) {
             if hold.made.0 >= epoch.0 {
-                self.refund_hold(rule, hold, hold.amount, (now, epoch));
+                self.refund_hold(rule, hold, hold.amount, now, epoch);
             }
         }
         !over.is_empty()
@@ -325,7 +325,7 @@ impl Record {
         };
         self.forget_no_holds();
         if self.account.is_none() || hold.made.0 >= epoch.0 {
-            self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), (now, epoch));
+            self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now, epoch);
         }
         true
     }
@@ -349,17 +349,18 @@ impl Record {
         rule: Option<&Rule>,
         hold: &Hold,
         amount: u64,
-        (now, epoch): (StoreTime, StoreEpoch),
+        now: StoreTime,
+        epoch: StoreEpoch,
     ) {
-        if hold.label > self.label || hold.label.next() < self.label {
+        if hold.window_id > self.window_id || hold.window_id.next() < self.window_id {
             return;
         }
         // A rollback is a refund too: a sibling may have sent the charge to other regions already.
         let amount = if hold.made.0 >= epoch.0 || self.epoch == EpochTag::ALL {
-            self.refund(hold.label, amount)
+            self.refund(hold.window_id, amount)
         } else {
             // A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
-            self.entries.refund_own(hold.label, amount)
+            self.entries.refund_own(hold.window_id, amount)
         };
         if amount > 0
             && let Some(rule) = rule

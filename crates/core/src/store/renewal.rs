@@ -35,17 +35,17 @@ impl Record {
     /// The store does not know their shares. A share is at least the use, so that is the rate at which a bucket drains.
     pub(super) fn used_elsewhere(&self, request: &RightsRequest) -> u64 {
         let Some(RenewalRequest { rule, term, at, .. }) = request.renewal else {
-            return self.entries.net(self.label);
+            return self.entries.net(self.window_id);
         };
         let advance = |level: RenewingUse, to| rule.advance(level, level.used, to);
         let level_of = |entry: &Entry, start: ClusterTime| RenewingUse {
             used: entry.counts.net(),
             mark: RenewalMark::new(entry.at.max(start), entry.rest),
         };
-        let (start, current) = (request.window_start, self.entries.of(self.label));
+        let (start, current) = (request.window_start, self.entries.of(self.window_id));
         // A region without a request in this term still has the use that it will carry over.
         let is_newest = |entry: &&Entry| current.clone().all(|later| later.region != entry.region);
-        let carried = self.entries.of(self.label.previous()).filter(is_newest).map(|entry| {
+        let carried = self.entries.of(self.window_id.previous()).filter(is_newest).map(|entry| {
             let left = advance(level_of(entry, start - term), start).used;
             rule.carried((left + entry.given).saturating_sub(entry.received), start)
         });
@@ -62,13 +62,14 @@ impl Record {
     /// The units that are renewed until `to`, and the use then. The record's term has begun at `start`.
     fn renewed(
         &self,
-        (request, renewal): (&RightsRequest, &RenewalRequest),
+        request: &RightsRequest,
+        renewal: &RenewalRequest,
         start: ClusterTime,
         to: ClusterTime,
     ) -> (u64, RenewingUse) {
         let mark = self.mark().unwrap_or(RenewalMark::new(to, 0));
         // A charge that is renewed and then rolled back would be freed twice.
-        let pending = self.holds.as_ref().map_or(0, |holds| holds.undecided(self.label));
+        let pending = self.holds.as_ref().map_or(0, |holds| holds.undecided(self.window_id));
         let used = self.current.net().saturating_sub(pending);
         let is_carried = mark.at < start;
         let from =
@@ -95,7 +96,7 @@ impl RecordDraft {
     ) {
         let Some(renewal) = request.renewal else { return };
         let heals = operation.work == Work::Lift;
-        if operation.label != self.lifted.label {
+        if operation.window_id != self.lifted.window_id {
             if heals {
                 // The record may have begun its term without the use that is carried over.
                 let carried = request.account.carried(operation.floor.net());
@@ -112,13 +113,13 @@ impl RecordDraft {
     /// is admitted or not.
     pub(super) fn renew(&mut self, request: &RightsRequest, start: ClusterTime, to: ClusterTime) {
         let Some(renewal) = &request.renewal else { return };
-        let (units, after) = self.lifted.renewed((request, renewal), start, to);
+        let (units, after) = self.lifted.renewed(request, renewal, start, to);
         for record in [&mut self.lifted, &mut self.charged] {
             record.current.refunded += units.min(record.current.net());
             record.set_mark(after.mark);
             // A settlement must not free units again that time has freed.
             if let Some(holds) = &mut record.holds {
-                holds.shrink(record.label, renewal.rule.refundable(after));
+                holds.shrink(record.window_id, renewal.rule.refundable(after));
             }
         }
     }

@@ -121,7 +121,7 @@ impl RenewalModel {
 
     /// Carries out some work in a region, whose node knows `known` of the record. Returns whether it passes.
     fn apply(&self, world: &mut RenewalWorld, region: usize, work: Work, known: &Record) -> bool {
-        let start = known.label.0 * TERM;
+        let start = known.window_id.0 * TERM;
         let at = ClusterTime(world.now.min(start + TERM));
         let request = RightsRequest {
             session: SESSION,
@@ -141,19 +141,19 @@ impl RenewalModel {
                 in_debt: false,
             }),
         };
-        if let Some(Record { label, account: Some(account), .. }) = &mut world.records[region] {
+        if let Some(Record { window_id, account: Some(account), .. }) = &mut world.records[region] {
             match self.mistake {
-                Some(RenewalFault::TransfersAreNotCarried) if *label < known.label => {
+                Some(RenewalFault::TransfersAreNotCarried) if *window_id < known.window_id => {
                     **account = RightsAccount::default();
                 }
-                Some(RenewalFault::RenewsBeforeArrival) if *label == known.label => {
+                Some(RenewalFault::RenewsBeforeArrival) if *window_id == known.window_id => {
                     _ = account.merge(&request.account);
                 }
                 _ => {}
             }
         }
         let key = Key { caller: Caller([1, 0]), limit: LimitId(1) };
-        let operation = Operation::new(key, known.label, Basis::Rights(request.into()), work);
+        let operation = Operation::new(key, known.window_id, Basis::Rights(request.into()), work);
         let command = StoreCommand::new(vec![Operation { floor: known.current, ..operation }]);
         let mut store = OneRecord { record: &mut world.records[region], roster: &self.roster };
         match step(&mut store, &command, StoreTime(1)) {
@@ -222,7 +222,7 @@ impl Model for RenewalModel {
             RenewalEvent::Lose(at) => {
                 next.has_lost = true;
                 let lost = next.records[at].take()?;
-                if lost.label == known.label
+                if lost.window_id == known.window_id
                     || self.mistake != Some(RenewalFault::PreviousTermIsLost)
                 {
                     self.apply(&mut next, at, Work::Lift, &lost);

@@ -101,13 +101,13 @@ impl Record {
         now: StoreTime,
         epoch: StoreEpoch,
     ) -> Option<OperationReply> {
-        if operation.label < self.label || self.holds.is_some() || self.account.is_some() {
+        if operation.window_id < self.window_id || self.holds.is_some() || self.account.is_some() {
             return None;
         }
         let rule = operation.basis.rule();
         self.follow_clock(rule, now);
         self.enter_epoch(EpochTag::of(epoch));
-        self.enter_window(operation.label);
+        self.enter_window(operation.window_id);
         self.take_facts(operation);
         let before = self.meter.as_deref().cloned();
         let Outcome { passes, wait, .. } = match rule {
@@ -122,35 +122,36 @@ impl Record {
             // Time alone is not worth a write.
             self.meter = before.map(Box::new);
         }
-        Some(OperationReply { status, ..self.reply(operation.label, passes) })
+        Some(OperationReply { status, ..self.reply(operation.window_id, passes) })
     }
 
     /// Carries out an operation on a limit whose counts decide alone.
     fn count(&mut self, operation: &Operation, now: StoreTime) -> Outcome {
-        if !self.has_place(operation) {
+        if !self.can_hold(operation) {
             // The node computes when its window ends. Only the record shows when there is a place again.
-            return Outcome::with_wait(false, self.place_wait(operation, now));
+            return Outcome::with_wait(false, self.hold_wait(operation, now));
         }
-        let total = self.total(operation.label);
+        let total = self.total(operation.window_id);
         let passes = match operation.work {
             Work::Charge { cost, .. } => {
+                // A cost of 0 asks whether there is room for one unit.
                 let fits = total.saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
                     if let Some(wait) = self.share_wait(operation, cost, total, now) {
                         return Outcome::with_wait(false, wait);
                     }
-                    let counts = self.counts_of(operation.label);
+                    let counts = self.counts_of(operation.window_id);
                     counts.used = counts.used.saturating_add(cost);
                 }
                 fits
             }
             Work::Report { cost } => {
-                self.counts_of(operation.label).charge(cost);
+                self.counts_of(operation.window_id).charge(cost);
                 true
             }
             Work::Refund { amount } => {
                 return Outcome {
-                    refund: self.refund(operation.label, amount),
+                    refund: self.refund(operation.window_id, amount),
                     ..Outcome::new(true)
                 };
             }
@@ -163,30 +164,31 @@ impl Record {
     /// Carries out an operation on a limit whose counts do not decide alone.
     fn meter(&mut self, operation: &Operation, rule: &Rule, now: StoreTime) -> Outcome {
         let max_used = operation.max_used;
-        let has_place = self.has_place(operation);
+        let can_hold = self.can_hold(operation);
         let mut is_cleared = false;
-        let countable = COUNT_MAX.saturating_sub(self.counts_of(operation.label).used);
+        let countable = COUNT_MAX.saturating_sub(self.counts_of(operation.window_id).used);
         let mut share_wait = None;
         if let Work::Charge { cost, .. } = operation.work
             && operation.shares_last > Micros::ZERO
         {
             let reading = self.reading(rule, now);
             let used =
-                (has_place && reading.has_room(cost.max(1), max_used)).then(|| reading.used());
+                (can_hold && reading.has_room(cost.max(1), max_used)).then(|| reading.used());
             share_wait = used.and_then(|used| self.share_wait(operation, cost, used, now));
         }
         let mut reading = self.reading(rule, now);
         let (passes, taken, given, mut wait) = match operation.work {
             _ if share_wait.is_some() => (false, 0, 0, share_wait.unwrap_or_default()),
-            Work::Charge { cost, .. } if has_place && reading.has_room(cost.max(1), max_used) => {
+            Work::Charge { cost, .. } if can_hold && reading.has_room(cost.max(1), max_used) => {
                 let delay = reading.delay();
                 reading.charge(cost);
                 (true, cost, 0, delay)
             }
             Work::Charge { cost, .. } => {
                 let wait = reading.wait(cost.max(1), max_used);
-                let place = if has_place { Micros::ZERO } else { self.place_wait(operation, now) };
-                (false, 0, 0, wait.max(place))
+                let hold_wait =
+                    if can_hold { Micros::ZERO } else { self.hold_wait(operation, now) };
+                (false, 0, 0, wait.max(hold_wait))
             }
             Work::Report { cost } => {
                 let cost = cost.min(countable).min(COUNT_MAX.saturating_sub(reading.used()));
@@ -204,9 +206,9 @@ impl Record {
             Work::Peek | Work::Lift => (true, 0, 0, Micros::ZERO),
             _ => (false, 0, 0, Micros::ZERO),
         };
-        let counts = self.counts_of(operation.label);
+        let counts = self.counts_of(operation.window_id);
         counts.used = counts.used.saturating_add(taken);
-        let given = if given > 0 { self.refund(operation.label, given) } else { 0 };
+        let given = if given > 0 { self.refund(operation.window_id, given) } else { 0 };
         if given > 0 {
             // When in its window it was used is unknown. The last possible instant counts.
             let used_by = rule.window().ends().min(now);
@@ -225,13 +227,13 @@ impl Record {
     }
 
     /// Carries out an operation on a concurrency limit.
-    fn places(&self, operation: &Operation, now: StoreTime) -> Outcome {
+    fn indices(&self, operation: &Operation, now: StoreTime) -> Outcome {
         let none = Holds::default();
         let holds = self.holds.as_deref().unwrap_or(&none);
         match operation.work {
             Work::Charge { cost, hold } => {
                 let fits = holds.sum().saturating_add(cost.max(1)) <= operation.max_used;
-                if fits && (hold.is_some() || cost == 0) && self.has_place(operation) {
+                if fits && (hold.is_some() || cost == 0) && self.can_hold(operation) {
                     Outcome::with_wait(true, Micros::ZERO)
                 } else {
                     Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
@@ -245,10 +247,11 @@ impl Record {
     }
 
     /// Whether the record can count a charge exactly, and has room for its hold if it needs one.
-    fn has_place(&self, operation: &Operation) -> bool {
+    fn can_hold(&self, operation: &Operation) -> bool {
         let Work::Charge { cost, hold } = operation.work else { return true };
         let held = || self.holds.as_ref().map_or(0, |holds| holds.sum());
-        let counts = if operation.label == self.label { self.current } else { self.previous };
+        let counts =
+            if operation.window_id == self.window_id { self.current } else { self.previous };
         // Without refunds, the limit's own ceiling keeps the count exact.
         let is_exact = counts.refunded == 0 || counts.used.saturating_add(cost) <= COUNT_MAX;
         is_exact
@@ -282,8 +285,14 @@ impl Record {
 
 impl RecordDraft {
     /// Adds a hold; `false` if there is no room for it.
-    fn hold(&mut self, terms: &HoldTerms, label: WindowId, amount: u64, now: StoreTime) -> bool {
-        let fits = self.charged.hold(terms, label, amount, now);
+    fn hold(
+        &mut self,
+        terms: &HoldTerms,
+        window_id: WindowId,
+        amount: u64,
+        now: StoreTime,
+    ) -> bool {
+        let fits = self.charged.hold(terms, window_id, amount, now);
         self.lifted.expires = self.lifted.expires.max(self.charged.expires);
         fits
     }
@@ -302,9 +311,49 @@ impl RecordDraft {
     }
 
     /// Restores a hold that the store has lost. Returns whether it is there.
-    fn restore(&mut self, terms: &HoldTerms, label: WindowId, amount: u64, now: StoreTime) -> bool {
+    fn restore(
+        &mut self,
+        terms: &HoldTerms,
+        window_id: WindowId,
+        amount: u64,
+        now: StoreTime,
+    ) -> bool {
         let is_held = self.charged.holds().iter().any(|hold| hold.id == terms.id);
-        is_held || self.hold(terms, label, amount, now)
+        is_held || self.hold(terms, window_id, amount, now)
+    }
+
+    /// After a reset has refunded all, empties the holds: their end must not refund later use. Returns whether there
+    /// were any.
+    fn empty_holds_if_reset(&mut self, operation: &Operation) -> bool {
+        operation.work == Work::Refund { amount: COUNT_MAX }
+            && self.charged.counts_of(operation.window_id).net() == 0
+            && self
+                .charged
+                .holds
+                .as_mut()
+                .is_some_and(|holds| holds.empty_through(operation.window_id))
+    }
+
+    /// Fills a reply with the record as the decided command has left it.
+    fn complete_reply(
+        &mut self,
+        operation: &Operation,
+        reply: &mut OperationReply,
+        now: StoreTime,
+        epoch: StoreEpoch,
+    ) {
+        let (refund, status) = (reply.refund, reply.status);
+        let (rights, holds) = (reply.rights.take(), reply.holds.take());
+        let counted = self.lifted.reply(operation.window_id, reply.passes);
+        *reply = OperationReply { refund, rights, status, holds, ..counted };
+        // A reply has a status or an account, never both.
+        if let (None, Some(account)) = (reply.status, self.lifted.account_of(operation.window_id)) {
+            let none = || RightsState { epoch, ..RightsState::default() }.into();
+            let state = reply.rights.get_or_insert_with(none);
+            (state.account, state.mark) = (account.clone(), self.lifted.mark());
+        }
+        let Some(weighed) = &mut reply.status else { return };
+        (weighed.used, weighed.reset) = self.lifted.weigh(&operation.basis, now);
     }
 
     /// Whether a write is needed. It is not for a refusal that changed nothing, nor for a new key without content.
@@ -327,29 +376,16 @@ pub fn step<R: Records>(
         return merge_all(records, command, now);
     }
     let epoch = records.epoch();
-    let once = command.once.zip(command.operations.first().map(|operation| operation.key));
+    let idempotency =
+        command.idempotency.zip(command.operations.first().map(|operation| operation.key));
     let expected = command.progress.as_ref().and_then(|change| change.from);
-    if let Some((once, key)) = once {
-        match records.recall(&key, &once.id, now) {
-            Some(first) if first.fingerprint == once.fingerprint => {
-                let both = first.progress.zip(expected);
-                if !both.is_some_and(|(stored, expected)| stored.is_replaced_from(expected)) {
-                    let current = current(records, command, now);
-                    return Ok(StoreReply::Repeated {
-                        now,
-                        epoch,
-                        first: Box::new(first),
-                        current,
-                    });
-                }
-            }
-            None if expected.is_none() => {}
-            _ => return Ok(StoreReply::IdempotencyMismatch { now, epoch }),
-        }
+    if let Some(reply) = repeated(records, command, now) {
+        return Ok(reply);
     }
     if let Some(reply) = charge_one(records, command, now) {
         return Ok(reply);
     }
+    // Nothing is written before all operations are tried, since the last one may refuse the command.
     let mut drafts: Vec<RecordDraft> = Vec::with_capacity(command.operations.len());
     let mut replies = Vec::with_capacity(command.operations.len());
     let mut left_out = Vec::new();
@@ -366,75 +402,10 @@ pub fn step<R: Records>(
             }
             return Ok(wrong_window(records, command, now));
         };
-        draft.lifted.take_facts(operation);
-        draft.charged.take_facts(operation);
-        draft.charged.expires = draft.lifted.expires;
-        let outcome = match (operation.work, &operation.basis) {
-            (Work::Settle { hold, keep }, basis) => {
-                Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
-            }
-            (Work::Extend { hold, keep }, _) => {
-                Outcome::new(draft.charged.extend(&hold, keep, now))
-            }
-            (Work::Confirm { hold }, _) => Outcome::new(draft.confirm(&hold, now)),
-            (Work::Restore { hold, amount }, _) => {
-                Outcome::new(draft.restore(&hold, operation.label, amount, now))
-            }
-            (Work::Refresh, basis) => {
-                let is_done = draft.charged.holds().first().is_none_or(|hold| hold.ends > now);
-                Outcome { wait: basis.rule().map(|_| Micros::ZERO), ..Outcome::new(is_done) }
-            }
-            (_, Basis::Count) => draft.charged.count(operation, now),
-            (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
-            (_, Basis::Places) => draft.charged.places(operation, now),
-            (_, Basis::Rights(request)) => {
-                let access = request.access(epoch, records.roster());
-                draft.bring_up(operation, request, access);
-                // What was renewed is no refund.
-                let refunded = draft.charged.counts_of(operation.label).refunded;
-                let repeats = command.once.map(|once| once.ttl);
-                let passes = spend(draft, operation, request, (access, now, repeats));
-                let refund = draft.charged.counts_of(operation.label).refunded - refunded;
-                Outcome { access: Some(access), refund, ..Outcome::new(passes) }
-            }
-        };
-        let Outcome { passes, moved, wait, access, refund } = outcome;
-        draft.moved |= moved;
-        draft.lifted.expires = draft.charged.expires;
-        draft.lifted.shares_end = draft.charged.shares_end;
-        let mut reply = OperationReply::new(passes, Counts::default());
-        match operation.work {
-            Work::Charge { cost, hold: Some(terms) } if passes => {
-                draft.hold(&terms, operation.label, cost, now);
-            }
-            Work::Charge { cost, .. } if !passes => {
-                reply.holds = draft.charged.holds_in_the_way(operation, cost, now).map(Box::new);
-            }
-            Work::Settle { .. }
-            | Work::Extend { .. }
-            | Work::Confirm { .. }
-            | Work::Restore { .. } => {
-                draft.moved |= passes;
-            }
-            Work::Refund { amount } => {
-                let counts = *draft.charged.counts_of(operation.label);
-                reply.refund = refund;
-                // A reset has refunded what is held. The end of a hold must not refund later use.
-                if passes
-                    && amount == COUNT_MAX
-                    && counts.net() == 0
-                    && let Some(holds) = &mut draft.charged.holds
-                {
-                    has_emptied_holds |= holds.empty_through(operation.label);
-                }
-            }
-            _ => {}
-        }
-        admitted &= passes || !operation.enforce;
-        // The rest of the status and of the rights is known when the command is decided.
-        reply.status = wait.map(|wait| LimitStatus { wait, ..LimitStatus::default() });
-        reply.rights =
-            access.map(|access| RightsState { epoch, access, ..RightsState::default() }.into());
+        let reply = carry_out(draft, records, command, operation, now);
+        // A shadow limit is charged if it has room, and refuses nothing.
+        admitted &= reply.passes || !operation.enforce;
+        has_emptied_holds |= reply.passes && draft.empty_holds_if_reset(operation);
         replies.push(reply);
     }
 
@@ -462,11 +433,13 @@ pub fn step<R: Records>(
     let acted = has_emptied_holds
         || command.answer.is_some()
         || command.operations.iter().zip(&replies).any(changed_something);
-    let is_remembered =
-        |once: &Idempotency| once.ttl > Micros::ZERO && (admitted && acted || once.refusals);
-    let wanted = once.filter(|(once, _)| is_remembered(once));
+    let is_remembered = |idempotency: &Idempotency| {
+        idempotency.ttl > Micros::ZERO && (admitted && acted || idempotency.refusals)
+    };
+    let wanted = idempotency.filter(|(idempotency, _)| is_remembered(idempotency));
     let fresh = changed().filter(|draft| draft.found.is_none()).count();
     let room = |records: &mut R, more: usize| more == 0 || records.make_room(more, now);
+    // Room for all records is made before the first is written, so that a full table charges nothing.
     let remembers = wanted.filter(|_| room(records, fresh + usize::from(expected.is_none())));
     // A settlement is carried out even if its answer cannot be stored, since it makes room.
     let settles = |o: &Operation| {
@@ -484,34 +457,108 @@ pub fn step<R: Records>(
         }
         let draft = drafts.iter_mut().find(|draft| draft.key == operation.key);
         let Some(draft) = draft else { continue };
-        let (refund, status) = (reply.refund, reply.status);
-        let (rights, holds) = (reply.rights.take(), reply.holds.take());
-        let counted = draft.lifted.reply(operation.label, reply.passes);
-        *reply = OperationReply { refund, rights, status, holds, ..counted };
-        // A reply has a status or an account, never both.
-        if let (None, Some(account)) = (reply.status, draft.lifted.account_of(operation.label)) {
-            let none = || RightsState { epoch, ..RightsState::default() }.into();
-            let state = reply.rights.get_or_insert_with(none);
-            (state.account, state.mark) = (account.clone(), draft.lifted.mark());
-        }
-        let Some(weighed) = &mut reply.status else { continue };
-        (weighed.used, weighed.reset) = draft.lifted.weigh(&operation.basis, now);
+        draft.complete_reply(operation, reply, now, epoch);
     }
-    if let Some((once, key)) = remembers {
+    if let Some((idempotency, key)) = remembers {
         let of_then = |(operation, reply): (&Operation, &OperationReply)| {
-            (operation.label, reply.to_stored())
+            (operation.window_id, reply.to_stored())
         };
         let own = || CommandAnswer {
             admitted,
             operations: command.operations.iter().zip(&replies).map(of_then).collect(),
         };
         let answer = command.answer.as_deref().cloned().unwrap_or_else(own);
-        let Idempotency { fingerprint, nonce, .. } = once;
+        let Idempotency { fingerprint, nonce, .. } = idempotency;
         let progress = command.progress.as_ref().map(|change| change.to);
         let remembered = IdempotencyRecord { fingerprint, nonce, at: now, answer, progress };
-        records.remember(&key, once.id, now + once.ttl, remembered);
+        records.remember(&key, idempotency.id, now + idempotency.ttl, remembered);
     }
     Ok(StoreReply::Done { admitted, now, epoch, operations: replies })
+}
+
+/// The reply to a command whose idempotency key forbids carrying it out.
+fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> Option<StoreReply> {
+    let (idempotency, epoch) = (command.idempotency?, records.epoch());
+    let expected = command.progress.as_ref().and_then(|change| change.from);
+    match records.recall(&command.operations.first()?.key, &idempotency.id, now) {
+        Some(first) if first.fingerprint == idempotency.fingerprint => {
+            // A settlement is a compare-and-set: it goes on only from the progress that its node expects.
+            let both = first.progress.zip(expected);
+            if both.is_some_and(|(stored, expected)| stored.is_replaced_from(expected)) {
+                return None;
+            }
+            let current = current(records, command, now);
+            Some(StoreReply::Repeated { now, epoch, first: Box::new(first), current })
+        }
+        None if expected.is_none() => None,
+        // The key is of another request, or the expected progress is lost.
+        _ => Some(StoreReply::IdempotencyMismatch { now, epoch }),
+    }
+}
+
+/// Carries out one operation on its draft. The reply lacks the counts, which are known when the command is decided.
+fn carry_out<R: Records>(
+    draft: &mut RecordDraft,
+    records: &R,
+    command: &StoreCommand,
+    operation: &Operation,
+    now: StoreTime,
+) -> OperationReply {
+    let epoch = records.epoch();
+    draft.lifted.take_facts(operation);
+    draft.charged.take_facts(operation);
+    draft.charged.expires = draft.lifted.expires;
+    let outcome = match (operation.work, &operation.basis) {
+        (Work::Settle { hold, keep }, basis) => {
+            Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
+        }
+        (Work::Extend { hold, keep }, _) => Outcome::new(draft.charged.extend(&hold, keep, now)),
+        (Work::Confirm { hold }, _) => Outcome::new(draft.confirm(&hold, now)),
+        (Work::Restore { hold, amount }, _) => {
+            Outcome::new(draft.restore(&hold, operation.window_id, amount, now))
+        }
+        (Work::Refresh, basis) => {
+            let is_done = draft.charged.holds().first().is_none_or(|hold| hold.ends > now);
+            Outcome { wait: basis.rule().map(|_| Micros::ZERO), ..Outcome::new(is_done) }
+        }
+        (_, Basis::Count) => draft.charged.count(operation, now),
+        (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
+        (_, Basis::Places) => draft.charged.indices(operation, now),
+        (_, Basis::Rights(request)) => {
+            let access = request.access(epoch, records.roster());
+            draft.bring_up(operation, request, access);
+            // What was renewed is no refund.
+            let refunded = draft.charged.counts_of(operation.window_id).refunded;
+            let repeats = command.idempotency.map(|idempotency| idempotency.ttl);
+            let passes = spend(draft, operation, request, access, now, repeats);
+            let refund = draft.charged.counts_of(operation.window_id).refunded - refunded;
+            Outcome { access: Some(access), refund, ..Outcome::new(passes) }
+        }
+    };
+    let Outcome { passes, moved, wait, access, refund } = outcome;
+    draft.moved |= moved;
+    // Expiry and shares by demand are facts too, which a refusal must keep.
+    draft.lifted.expires = draft.charged.expires;
+    draft.lifted.shares_end = draft.charged.shares_end;
+    let mut reply = OperationReply::new(passes, Counts::default());
+    match operation.work {
+        Work::Charge { cost, hold: Some(terms) } if passes => {
+            draft.hold(&terms, operation.window_id, cost, now);
+        }
+        Work::Charge { cost, .. } if !passes => {
+            reply.holds = draft.charged.holds_in_the_way(operation, cost, now).map(Box::new);
+        }
+        Work::Settle { .. } | Work::Extend { .. } | Work::Confirm { .. } | Work::Restore { .. } => {
+            draft.moved |= passes;
+        }
+        Work::Refund { .. } => reply.refund = refund,
+        _ => {}
+    }
+    // The rest of the status and of the rights is known when the command is decided.
+    reply.status = wait.map(|wait| LimitStatus { wait, ..LimitStatus::default() });
+    reply.rights =
+        access.map(|access| RightsState { epoch, access, ..RightsState::default() }.into());
+    reply
 }
 
 /// Carries out the most usual command, one charge without conditions, on the record in place. `None` if the command or
@@ -524,7 +571,7 @@ fn charge_one<R: Records>(
     let [operation] = &*command.operations else { return None };
     let is_charge = matches!(operation.work, Work::Charge { hold: None, cost: 1.. });
     let is_counted = matches!(operation.basis, Basis::Count | Basis::Meter(_));
-    if !is_charge || !is_counted || command.once.is_some() || !operation.is_valid_at(now) {
+    if !is_charge || !is_counted || command.idempotency.is_some() || !operation.is_valid_at(now) {
         return None;
     }
     let (mut operations, epoch) = (Vec::with_capacity(1), records.epoch());
@@ -542,9 +589,9 @@ fn current<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> V
         return Vec::new();
     }
     let reply = |operation: &Operation| {
-        let found = records.get(&operation.key, now).filter(|r| r.label == operation.label);
+        let found = records.get(&operation.key, now).filter(|r| r.window_id == operation.window_id);
         let Some(record) = found else { return OperationReply::new(true, Counts::default()) };
-        let account = record.account_of(operation.label).cloned().unwrap_or_default();
+        let account = record.account_of(operation.window_id).cloned().unwrap_or_default();
         let (epoch, mark) = (records.epoch(), record.mark());
         let rights = Some(RightsState { epoch, access: Access::Open, account, mark }.into());
         OperationReply { rights, ..OperationReply::new(true, record.current) }
@@ -559,13 +606,15 @@ fn spend(
     draft: &mut RecordDraft,
     operation: &Operation,
     request: &RightsRequest,
-    (access, now, repeats): (Access, StoreTime, Option<Micros>),
+    access: Access,
+    now: StoreTime,
+    repeats: Option<Micros>,
 ) -> bool {
     let is_open = access == Access::Open;
-    if operation.label != draft.charged.label {
+    if operation.window_id != draft.charged.window_id {
         return matches!(operation.work, Work::Peek | Work::Lift);
     }
-    let has_place = draft.charged.has_place(operation);
+    let can_hold = draft.charged.can_hold(operation);
     let net = draft.charged.current.net();
     // Only an overdraft depends on the other regions' use.
     let others = if request.allowance > 0 { draft.charged.used_elsewhere(request) } else { 0 };
@@ -575,9 +624,10 @@ fn spend(
     let passes = match operation.work {
         Work::Charge { cost, .. } => {
             let after = net.saturating_add(cost.max(1));
+            // Own rights need no look at other regions. An overdraft does, and ends when the whole limit is used.
             let has_room = after.saturating_add(others) <= operation.max_used;
             let allowance = if has_room { request.allowance } else { 0 };
-            is_open && has_place && after <= request.spendable(account, allowance)
+            is_open && can_hold && after <= request.spendable(account, allowance)
         }
         Work::Report { cost } => {
             if is_open && cost > 0 && net.saturating_add(cost) > held.min(request.quantity) {
@@ -588,6 +638,7 @@ fn spend(
         }
         Work::Transfer { to, total } => {
             if is_open {
+                // Only unspent units are given. `total` counts all gifts to that region, so a repeat gives nothing.
                 account.give(to, total, held.saturating_sub(net));
             }
             is_open
@@ -616,7 +667,7 @@ fn spend(
 /// node whose clock is behind its region's.
 fn wrong_window<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> StoreReply {
     let newest =
-        |o: &Operation| records.get(&o.key, now).map_or(WindowId(0), |record| record.label);
+        |o: &Operation| records.get(&o.key, now).map_or(WindowId(0), |record| record.window_id);
     let newest = command.operations.iter().map(newest).collect();
     StoreReply::WrongWindow { now, epoch: records.epoch(), newest }
 }
@@ -638,8 +689,11 @@ fn draft_for<'a, R: Records>(
         Some(at) => at,
         None => {
             let found = records.get(&operation.key, now);
-            let fresh =
-                Record::fresh(operation.label, operation.expires, EpochTag::of(records.epoch()));
+            let fresh = Record::fresh(
+                operation.window_id,
+                operation.expires,
+                EpochTag::of(records.epoch()),
+            );
             let mut start = found.clone().unwrap_or(fresh);
             start.follow_clock(rule, now);
             let (key, lifted) = (operation.key, start.clone());
@@ -648,13 +702,15 @@ fn draft_for<'a, R: Records>(
         }
     };
     let draft = &mut drafts[at];
+    // Counts under rights go on through epochs, since sessions restore them. Other counts begin an entry in each
+    // epoch, so that what other regions send back adds to them.
     let is_under_rights = operation.basis.rights().is_some();
     let tag = if is_under_rights { EpochTag::ALL } else { EpochTag::of(records.epoch()) };
     draft.lifted.enter_epoch(tag);
     draft.charged.enter_epoch(tag);
     if let Some(request) = operation.basis.rights()
         && let Some(renewal) = request.renewal
-        && operation.label == draft.lifted.label.next()
+        && operation.window_id == draft.lifted.window_id.next()
         && draft.lifted.mark().is_some()
         && operation.work != Work::Lift
         && !changes_hold
@@ -664,8 +720,8 @@ fn draft_for<'a, R: Records>(
         draft.renew(request, request.window_start - renewal.term, request.window_start);
     }
     let fits = changes_hold
-        || draft.lifted.enter_window(operation.label)
-            && draft.charged.enter_window(operation.label);
+        || draft.lifted.enter_window(operation.window_id)
+            && draft.charged.enter_window(operation.window_id);
     // The record no longer has what counts against the window before the newest, and holds are made in the newest.
     let newest_only = match operation.work {
         Work::Charge { hold: Some(_), .. } | Work::Restore { .. } => true,
@@ -674,7 +730,7 @@ fn draft_for<'a, R: Records>(
         }
         _ => false,
     };
-    if !fits || newest_only && operation.label != draft.charged.label {
+    if !fits || newest_only && operation.window_id != draft.charged.window_id {
         return None;
     }
     let epoch = records.epoch();

@@ -19,15 +19,15 @@ use crate::{
     time::StoreTime,
 };
 
-/// Places that a full table looks at for expired records before it refuses a new key.
-const ROOM_SWEEP_PLACES: usize = 256;
+/// Slots that a full table looks at for expired records before it refuses a new key.
+const ROOM_SWEEP_SLOTS: usize = 256;
 
-/// How many places a lazy sweep may visit for each record that is new or has expired. So about one place in this many
+/// How many slots a lazy sweep may visit for each record that is new or has expired. So about one slot in this many
 /// holds an expired record, at most.
-const PLACES_PER_RECORD: usize = 8;
+const SLOTS_PER_RECORD: usize = 8;
 
-/// Places that one page of accounts looks at.
-const ACCOUNT_PLACES: u32 = 1_024;
+/// Slots that one page of accounts looks at.
+const ACCOUNT_SLOTS: u32 = 1_024;
 
 /// A table of records. When it is full, it drops expired records. If that is not enough, it takes no new key; it never
 /// drops a live one.
@@ -85,9 +85,9 @@ impl RecordTable {
             }
             RosterCall::ReadAccounts(from) => {
                 let mut records = Vec::new();
-                let next = self.copy_from(*from as u32, ACCOUNT_PLACES, &mut records);
+                let next = self.copy_from(*from as u32, ACCOUNT_SLOTS, &mut records);
                 let account = |(key, record): (Key, Record)| {
-                    Some((key, record.label, record.current, *record.account?))
+                    Some((key, record.window_id, record.current, *record.account?))
                 };
                 let accounts = records.into_iter().filter_map(account).collect();
                 RosterReply::Accounts { epoch, accounts, next: next.map(u64::from) }
@@ -130,25 +130,25 @@ impl RecordTable {
         step(self, command, now)
     }
 
-    /// Appends the records in up to `budget` places from `from` on to `out`, expired ones included. Returns where to
+    /// Appends the records in up to `budget` slots from `from` on to `out`, expired ones included. Returns where to
     /// continue, or `None` at the end. Records written meanwhile may be missing, and a key that was dropped and written
     /// again may be there twice.
     pub fn copy_from(&self, from: u32, budget: u32, out: &mut Vec<(Key, Record)>) -> Option<u32> {
-        let places = self.slab.places();
-        let end = places.min(from.saturating_add(budget));
+        let slots = self.slab.slots();
+        let end = slots.min(from.saturating_add(budget));
         out.extend((from..end).filter_map(|at| self.slab.get(at).cloned()));
-        (end < places).then_some(end)
+        (end < slots).then_some(end)
     }
 
-    /// Looks at up to `budget` places from where the last sweep ended, and drops expired records. Returns how many were
+    /// Looks at up to `budget` slots from where the last sweep ended, and drops expired records. Returns how many were
     /// dropped.
     pub fn sweep(&mut self, now: StoreTime, budget: usize) -> usize {
         self.memories.sweep(now, budget);
-        let places = self.slab.places();
+        let slots = self.slab.slots();
         let mut forgotten = 0;
-        for _ in 0..budget.min(places as usize) {
+        for _ in 0..budget.min(slots as usize) {
             let at = self.hand;
-            self.hand = if at + 1 < places { at + 1 } else { 0 };
+            self.hand = if at + 1 < slots { at + 1 } else { 0 };
             let expired = self.slab.get(at).is_some_and(|(_, record)| record.expires <= now);
             if expired && let Some((key, record)) = self.slab.remove(at) {
                 self.beside -= record.memory_bytes();
@@ -162,7 +162,7 @@ impl RecordTable {
     /// Like [`sweep`](Self::sweep), but it ends early while few records are new or have expired, and the table is at most
     /// half full. Visiting live records takes time, and pushes others out of the processor's caches.
     pub fn sweep_lazily(&mut self, now: StoreTime, budget: usize) -> usize {
-        let for_new_records = mem::take(&mut self.inserted).saturating_mul(PLACES_PER_RECORD);
+        let for_new_records = mem::take(&mut self.inserted).saturating_mul(SLOTS_PER_RECORD);
         if self.slab.len() + self.memories.len() > self.records_max / 2 {
             return self.sweep(now, budget);
         }
@@ -172,7 +172,7 @@ impl RecordTable {
         for _ in 0..budget.checked_div(part).unwrap_or(0) {
             let expired = self.sweep(now, part);
             dropped += expired;
-            if expired * PLACES_PER_RECORD < part {
+            if expired * SLOTS_PER_RECORD < part {
                 break;
             }
         }
@@ -207,7 +207,7 @@ impl Records for RecordTable {
         let fits =
             |table: &Self| table.slab.len() + table.memories.len() + more <= table.records_max;
         if !fits(self) {
-            self.sweep(now, ROOM_SWEEP_PLACES);
+            self.sweep(now, ROOM_SWEEP_SLOTS);
         }
         fits(self)
     }

@@ -17,10 +17,14 @@ fn key(n: u64) -> Key {
     Key { caller: Caller([n, 0]), limit: LimitId(1) }
 }
 
-fn charge(n: u64, label: u64, cost: u64, ceiling: u64) -> Operation {
+fn charge(n: u64, window_id: u64, cost: u64, ceiling: u64) -> Operation {
     let (max_used, expires) = (ceiling, StoreTime(20_000_000));
     let work = Work::Charge { cost, hold: None };
-    Operation { max_used, expires, ..Operation::new(key(n), WindowId(label), Basis::Count, work) }
+    Operation {
+        max_used,
+        expires,
+        ..Operation::new(key(n), WindowId(window_id), Basis::Count, work)
+    }
 }
 
 fn ask(table: &mut RecordTable, operations: Vec<Operation>) -> (bool, Vec<OperationReply>) {
@@ -30,8 +34,8 @@ fn ask(table: &mut RecordTable, operations: Vec<Operation>) -> (bool, Vec<Operat
     }
 }
 
-fn used(table: &mut RecordTable, n: u64, label: u64) -> u64 {
-    let peek = Operation { work: Work::Peek, ..charge(n, label, 1, 0) };
+fn used(table: &mut RecordTable, n: u64, window_id: u64) -> u64 {
+    let peek = Operation { work: Work::Peek, ..charge(n, window_id, 1, 0) };
     ask(table, vec![peek]).1[0].total()
 }
 
@@ -45,7 +49,7 @@ fn charges_up_to_the_ceiling_and_no_further() {
 }
 
 #[test]
-fn a_new_label_starts_at_nothing_and_the_one_before_is_kept() {
+fn a_new_window_starts_at_nothing_and_the_one_before_is_kept() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 5, 7, 10)]);
     ask(&mut table, vec![charge(1, 6, 2, 10)]);
@@ -60,7 +64,7 @@ fn a_new_label_starts_at_nothing_and_the_one_before_is_kept() {
 }
 
 #[test]
-fn a_label_older_than_the_previous_one_is_relabelled_and_nothing_is_done() {
+fn a_window_older_than_the_previous_one_is_a_wrong_window_and_nothing_is_done() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 8, 1, 10)]);
     let command = StoreCommand::new(vec![charge(2, 8, 1, 10), charge(1, 6, 1, 10)]);
@@ -71,7 +75,7 @@ fn a_label_older_than_the_previous_one_is_relabelled_and_nothing_is_done() {
 }
 
 #[test]
-fn a_label_outside_its_bounds_is_relabelled() {
+fn a_window_outside_its_bounds_is_a_wrong_window() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     for (not_before, not_after) in [(NOW.0 + 1, u64::MAX), (0, NOW.0)] {
         let operation = Operation {
@@ -98,7 +102,7 @@ fn under_rights_a_floor_lifts_the_record_even_when_the_command_is_refused() {
 }
 
 #[test]
-fn a_shadow_limit_without_room_is_told_but_refuses_nothing() {
+fn a_shadow_limit_without_room_is_reported_but_refuses_nothing() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     let shadow = Operation { enforce: false, ..charge(1, 5, 3, 2) };
     let (admitted, replies) = ask(&mut table, vec![shadow, charge(2, 5, 3, 10)]);
@@ -184,7 +188,7 @@ fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
     }
 }
 
-fn heal(n: u64, label: u64, used: u64) -> Operation {
+fn heal(n: u64, window_id: u64, used: u64) -> Operation {
     let floor = Counts { used, refunded: 0 };
     let basis = Basis::Rights(Box::new(RightsRequest {
         session: SessionNumber(1),
@@ -198,7 +202,7 @@ fn heal(n: u64, label: u64, used: u64) -> Operation {
         account: RightsAccount::default(),
         renewal: None,
     }));
-    Operation { work: Work::Lift, basis, floor, enforce: false, ..charge(n, label, 1, 0) }
+    Operation { work: Work::Lift, basis, floor, enforce: false, ..charge(n, window_id, 1, 0) }
 }
 
 #[test]
@@ -226,7 +230,7 @@ fn what_can_be_asked_for_no_more_is_left_out_of_a_heal() {
 }
 
 #[test]
-fn every_answer_says_in_which_epoch_it_was_given() {
+fn every_answer_states_in_which_epoch_it_was_given() {
     let mut table = RecordTable::new(10, StoreEpoch(7));
     for not_after in [u64::MAX, NOW.0] {
         let operation = Operation { not_after: StoreTime(not_after), ..charge(1, 5, 1, 10) };
@@ -245,15 +249,15 @@ fn a_table_that_begins_an_epoch_keeps_its_records() {
 }
 
 #[test]
-fn a_walk_over_the_table_sees_every_record_that_stays() {
+fn a_scan_over_the_table_sees_every_record_that_stays() {
     let mut table = RecordTable::new(1_000, StoreEpoch(1));
     for n in 0..300 {
         ask(&mut table, vec![charge(n, 5, 1, 10)]);
     }
     let (mut seen, mut from) = (Vec::new(), Some(0));
-    while let Some(place) = from {
-        from = table.copy_from(place, 64, &mut seen);
-        assert!(seen.len() <= 64 * (place as usize / 64 + 1));
+    while let Some(slot) = from {
+        from = table.copy_from(slot, 64, &mut seen);
+        assert!(seen.len() <= 64 * (slot as usize / 64 + 1));
     }
     let mut callers: Vec<_> = seen.iter().map(|(key, _)| key.caller.0[0]).collect();
     callers.sort_unstable();
@@ -279,8 +283,8 @@ proptest! {
         for parts in commands {
             let operations: Vec<_> = parts
                 .iter()
-                .map(|(n, cost, label, enforce)| Operation {
-                    enforce: *enforce, ..charge(*n, 5 + label, *cost, CEILING)
+                .map(|(n, cost, window_id, enforce)| Operation {
+                    enforce: *enforce, ..charge(*n, 5 + window_id, *cost, CEILING)
                 })
                 .collect();
             let before: Vec<_> =
@@ -306,11 +310,11 @@ proptest! {
 /// An entry of the own region or of two others, in one of three epochs and two windows.
 fn entry() -> impl Strategy<Value = Entry> {
     (0..3_u32, 1..4_u32, 5..7_u64, prop::array::uniform7(0..9_u64)).prop_map(
-        |(region, epoch, label, numbers)| {
+        |(region, epoch, window_id, numbers)| {
             let [used, refunded, refused, at, given, received, rest] = numbers;
             let counts = Counts { used: used + 1, refunded: refunded.min(used + 1) };
             let counted =
-                Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(label), counts);
+                Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(window_id), counts);
             Entry { refused, at: ClusterTime(at), given, received, rest, ..counted }
         },
     )
@@ -318,7 +322,8 @@ fn entry() -> impl Strategy<Value = Entry> {
 
 fn merge(table: &mut RecordTable, entries: &[Entry]) {
     let operation = |entry: &Entry| {
-        charge(1, entry.label.0, 0, 0).merging(Merge { entries: vec![*entry], ..Merge::default() })
+        charge(1, entry.window_id.0, 0, 0)
+            .merging(Merge { entries: vec![*entry], ..Merge::default() })
     };
     assert!(ask(table, entries.iter().map(operation).collect()).0);
 }
@@ -327,7 +332,7 @@ proptest! {
     /// INV-2 and INV-3.
     #[test]
     fn the_merge_of_entries_is_commutative_associative_and_idempotent([a, b, c] in prop::array::uniform3(entry())) {
-        let [b, c] = [b, c].map(|other| Entry { region: a.region, epoch: a.epoch, label: a.label, ..other });
+        let [b, c] = [b, c].map(|other| Entry { region: a.region, epoch: a.epoch, window_id: a.window_id, ..other });
         prop_assert_eq!((a.merge(b), a.merge(b).merge(c), a.merge(a)), (b.merge(a), a.merge(b.merge(c)), a));
         prop_assert!(a.merge(b).is_sound() && a.merge(b).counts.used >= a.counts.used);
     }
@@ -342,9 +347,9 @@ proptest! {
         merge(&mut at_once, &entries);
         shuffled.chunks(1).for_each(|one| merge(&mut one_by_one, one));
         let all: Entries = entries.into_iter().collect();
-        for label in [5, 6] {
-            let expected = all.net(WindowId(label));
-            prop_assert_eq!((used(&mut at_once, 1, label), used(&mut one_by_one, 1, label)), (expected, expected));
+        for window_id in [5, 6] {
+            let expected = all.net(WindowId(window_id));
+            prop_assert_eq!((used(&mut at_once, 1, window_id), used(&mut one_by_one, 1, window_id)), (expected, expected));
         }
     }
 }
@@ -352,8 +357,8 @@ proptest! {
 #[test]
 fn one_step_decides_by_all_entries_and_a_merge_moves_no_window() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
-    let other = |label, used| {
-        Entry::new(RegionNumber(1), EpochTag(1), WindowId(label), Counts { used, refunded: 1 })
+    let other = |window_id, used| {
+        Entry::new(RegionNumber(1), EpochTag(1), WindowId(window_id), Counts { used, refunded: 1 })
     };
     merge(&mut table, &[other(5, 7), other(7, 10)]);
     let charges = [5, 4, 1].map(|cost| ask(&mut table, vec![charge(1, 5, cost, 10)]).0);

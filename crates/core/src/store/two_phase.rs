@@ -49,7 +49,7 @@ pub struct TwoPhaseCommit {
     replies: Vec<Option<OperationReply>>,
     /// The clock and the epoch of the place of the first operation, which the whole answer has.
     first: Option<(StoreTime, StoreEpoch)>,
-    once: Option<Idempotency>,
+    idempotency: Option<Idempotency>,
     /// For commands that charge nothing: the answer that a place has stored before.
     remembered: Option<Box<IdempotencyRecord>>,
     stage: TwoPhaseStage,
@@ -57,7 +57,7 @@ pub struct TwoPhaseCommit {
 
 #[derive(Debug)]
 struct TwoPhasePart {
-    place: u64,
+    server: u64,
     operations: Vec<usize>,
     /// Whether it holds its charge.
     holds: bool,
@@ -94,24 +94,28 @@ impl TwoPhaseCommit {
 
     /// Splits a command by the places of its keys; `None` if that is one. `id` is an ID that no other hold has. A
     /// command that charges nothing is carried out at each place by itself.
-    pub fn new(command: &StoreCommand, place_of: impl Fn(&Key) -> u64, id: HoldId) -> Option<Self> {
+    pub fn new(
+        command: &StoreCommand,
+        server_of: impl Fn(&Key) -> u64,
+        id: HoldId,
+    ) -> Option<Self> {
         let mut parts: Vec<TwoPhasePart> = Vec::new();
         for (at, operation) in command.operations.iter().enumerate() {
-            let place = place_of(&operation.key);
-            match parts.iter_mut().find(|part| part.place == place) {
+            let server = server_of(&operation.key);
+            match parts.iter_mut().find(|part| part.server == server) {
                 Some(part) => part.operations.push(at),
-                None => parts.push(TwoPhasePart { place, operations: vec![at], holds: false }),
+                None => parts.push(TwoPhasePart { server, operations: vec![at], holds: false }),
             }
         }
         if parts.len() < 2 {
             return None;
         }
         // All commands use one order, so that two over the same places do not take each other's room away.
-        parts.sort_by_key(|part| part.place);
+        parts.sort_by_key(|part| part.server);
         let operations = command.operations.clone();
         let replies = vec![None; operations.len()];
         // Holds are named by the nonce, so that a repeated command can find those of the first.
-        let id = command.once.map_or(id, |once| HoldId(once.nonce));
+        let id = command.idempotency.map_or(id, |idempotency| HoldId(idempotency.nonce));
         Some(Self {
             parts,
             operations,
@@ -120,7 +124,7 @@ impl TwoPhaseCommit {
             refused: false,
             replies,
             first: None,
-            once: command.once,
+            idempotency: command.idempotency,
             remembered: None,
             stage: TwoPhaseStage::Preparing,
         })
@@ -163,8 +167,8 @@ impl TwoPhaseCommit {
             }
             StoreReply::WrongWindow { now, epoch, newest } => {
                 let mut all = vec![WindowId(0); self.operations.len()];
-                for (at, label) in part.operations.iter().zip(newest.into_iter().skip(before)) {
-                    all[*at] = label;
+                for (at, window_id) in part.operations.iter().zip(newest.into_iter().skip(before)) {
+                    all[*at] = window_id;
                 }
                 let epoch = self.epoch_beside(epoch);
                 TwoPhaseStep::Done(
@@ -243,10 +247,10 @@ impl TwoPhaseCommit {
 
     /// Makes all places confirm their holds.
     fn commit(&mut self, reply: StoreReply, undo: Vec<(Key, StoreCommand)>) -> TwoPhaseStep {
-        let once = self.elsewhere(false);
+        let idempotency = self.elsewhere(false);
         let confirms = |(at, part): (usize, &TwoPhasePart)| {
             let operations = self.ends(part, true);
-            let command = |operations| self.command(part, once, operations);
+            let command = |operations| self.command(part, idempotency, operations);
             (!operations.is_empty()).then(|| (at, (self.key(part), command(operations))))
         };
         let holding = self.parts.iter().enumerate().filter(|(_, part)| part.holds);
@@ -267,7 +271,7 @@ impl TwoPhaseCommit {
         for (part, answer) in ending.asked.iter().zip(answers) {
             let operations = match answer {
                 Some(StoreReply::Done { admitted: true, .. }) => continue,
-                Some(StoreReply::Done { .. }) if self.once.is_some() && !ending.charges => {
+                Some(StoreReply::Done { .. }) if self.idempotency.is_some() && !ending.charges => {
                     lost.push(*part);
                     continue;
                 }
@@ -294,7 +298,7 @@ impl TwoPhaseCommit {
         if lost.is_empty() {
             return TwoPhaseStep::Done(ending.reply, ending.undo);
         }
-        let once = self.elsewhere(true);
+        let idempotency = self.elsewhere(true);
         let charge = |at: &usize| {
             let part = &self.parts[*at];
             let key = self.key(part);
@@ -303,7 +307,7 @@ impl TwoPhaseCommit {
             let mut operations: Vec<_> =
                 held.flat_map(|(_, command)| command.operations.clone()).collect();
             operations.extend(self.charged(part).map(|at| self.operations[at].clone()));
-            (key, self.command(part, once, operations))
+            (key, self.command(part, idempotency, operations))
         };
         let commands = lost.iter().map(charge).collect();
         self.stage =
@@ -314,7 +318,7 @@ impl TwoPhaseCommit {
     /// The rollbacks before the operations of the next place. A command with an idempotency key may be sent again after
     /// a lost reply, and its earlier holds would be in its way.
     fn rollback_first(&self) -> Vec<Operation> {
-        let named = self.once.is_some() && self.charges();
+        let named = self.idempotency.is_some() && self.charges();
         let part = self.parts.get(self.asked).filter(|_| named);
         let operations = part.into_iter().flat_map(|part| &part.operations);
         operations.map(|at| self.ended(*at, false)).collect()
@@ -322,7 +326,8 @@ impl TwoPhaseCommit {
 
     /// The key under which places other than the home store a decided command.
     fn elsewhere(&self, refusals: bool) -> Option<Idempotency> {
-        self.once.map(|once| Idempotency { refusals, ..once.for_participants(self.id.0) })
+        self.idempotency
+            .map(|idempotency| Idempotency { refusals, ..idempotency.for_participants(self.id.0) })
     }
 
     /// Whether it charges anything, which is held until the whole is decided.
@@ -357,13 +362,13 @@ impl TwoPhaseCommit {
             let command = StoreCommand::new(operations);
             let is_home = part.operations[0] == 0;
             // The home checks whether the charge was decided before, and later stores the decision.
-            let once = match self.once {
-                Some(once) if self.charges() => {
-                    is_home.then_some(Idempotency { ttl: Micros::ZERO, ..once })
+            let idempotency = match self.idempotency {
+                Some(idempotency) if self.charges() => {
+                    is_home.then_some(Idempotency { ttl: Micros::ZERO, ..idempotency })
                 }
-                once => once,
+                idempotency => idempotency,
             };
-            return TwoPhaseStep::Send(self.key(part), StoreCommand { once, ..command });
+            return TwoPhaseStep::Send(self.key(part), StoreCommand { idempotency, ..command });
         }
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(first) = self.remembered.take() {
@@ -381,13 +386,13 @@ impl TwoPhaseCommit {
         if !self.charges() {
             return TwoPhaseStep::Done(done, Vec::new());
         }
-        match self.once {
+        match self.idempotency {
             // Commands that charged nothing are not stored. The home is called all the same: the same request may have
             // been admitted there meanwhile, and its own charge must not refuse a repeat.
-            Some(once) => {
-                let is_remembered = admitted && charged || once.refusals;
-                let kept = if is_remembered { once.ttl } else { Micros::ZERO };
-                self.decide(done, Idempotency { ttl: kept, ..once }, answer)
+            Some(idempotency) => {
+                let is_remembered = admitted && charged || idempotency.refusals;
+                let kept = if is_remembered { idempotency.ttl } else { Micros::ZERO };
+                self.decide(done, Idempotency { ttl: kept, ..idempotency }, answer)
             }
             None if admitted => self.commit(done, Vec::new()),
             None => TwoPhaseStep::Done(done, self.rollback()),
@@ -398,15 +403,15 @@ impl TwoPhaseCommit {
     fn decide(
         &mut self,
         whole: StoreReply,
-        once: Idempotency,
+        idempotency: Idempotency,
         answer: CommandAnswer,
     ) -> TwoPhaseStep {
         let home = self.parts.iter().find(|part| part.operations[0] == 0);
         let Some(home) = home else { return TwoPhaseStep::Unknown(self.rollback()) };
         let operations = self.ends(home, answer.admitted);
         // The loss of its holds is not stored as an answer.
-        let once = Some(Idempotency { refusals: false, ..once });
-        let command = self.command(home, once, operations);
+        let idempotency = Some(Idempotency { refusals: false, ..idempotency });
+        let command = self.command(home, idempotency, operations);
         let command = StoreCommand { answer: Some(Box::new(answer)), ..command };
         let key = self.key(home);
         self.stage = TwoPhaseStage::Deciding(whole);
@@ -431,22 +436,22 @@ impl TwoPhaseCommit {
     /// The replies with their windows, as they are stored.
     fn labelled(&self, replies: &[OperationReply]) -> Vec<(WindowId, OperationReply)> {
         let each = self.operations.iter().zip(replies);
-        each.map(|(o, reply)| (o.label, reply.to_stored())).collect()
+        each.map(|(o, reply)| (o.window_id, reply.to_stored())).collect()
     }
 
     /// A command for one place. Its idempotency key is stored beside the part's first operation.
     fn command(
         &self,
         part: &TwoPhasePart,
-        once: Option<Idempotency>,
+        idempotency: Option<Idempotency>,
         mut operations: Vec<Operation>,
     ) -> StoreCommand {
         let is_first = |operation: &Operation| operation.key == self.key(part);
-        if once.is_some() && !operations.first().is_some_and(is_first) {
+        if idempotency.is_some() && !operations.first().is_some_and(is_first) {
             // There is no such hold, and so nothing is done.
             operations.insert(0, self.ended(part.operations[0], false));
         }
-        StoreCommand { once, ..StoreCommand::new(operations) }
+        StoreCommand { idempotency, ..StoreCommand::new(operations) }
     }
 
     fn key(&self, part: &TwoPhasePart) -> Key {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 const QUANTITY: u64 = 12;
-const PLACES: u64 = 3;
+const SERVERS: u64 = 3;
 /// After this time no client waits for a reply.
 const IN_TIME: Micros = Micros::from_millis(30);
 
@@ -19,8 +19,8 @@ fn key(caller: u64) -> Key {
     Key { caller: Caller([caller, 0]), limit: LimitId(1) }
 }
 
-fn place_of(key: &Key) -> u64 {
-    key.caller.0[0] % PLACES
+fn server_of(key: &Key) -> u64 {
+    key.caller.0[0] % SERVERS
 }
 
 /// An event for one of the commands under way, or for the network.
@@ -104,7 +104,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let tables = (0..PLACES).map(|_| RecordTable::new(100, StoreEpoch(1))).collect();
+        let tables = (0..SERVERS).map(|_| RecordTable::new(100, StoreEpoch(1))).collect();
         Self {
             tables,
             now: StoreTime(1_000_000_000),
@@ -135,7 +135,7 @@ impl World {
 
     fn ask(&mut self, key: &Key, command: &StoreCommand) -> StoreReply {
         self.now += self.lag;
-        self.tables[place_of(key) as usize].apply(command, self.now).expect("room")
+        self.tables[server_of(key) as usize].apply(command, self.now).expect("room")
     }
 
     /// Begins a check. With a known idempotency key it repeats the first one.
@@ -145,15 +145,15 @@ impl World {
         let operations = asked.callers.iter().map(|c| self.charge(*c, asked.cost, None));
         let operations = operations.collect();
         self.commands += 1;
-        let once = asked.name.map(|name| Idempotency {
+        let idempotency = asked.name.map(|name| Idempotency {
             id: RequestId([7, name]),
             fingerprint: 1,
             nonce: self.commands,
             ttl: Micros::from_secs(3_600),
             refusals: false,
         });
-        let command = StoreCommand { once, ..StoreCommand::new(operations) };
-        match TwoPhaseCommit::new(&command, place_of, HoldId(self.commands)) {
+        let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
+        match TwoPhaseCommit::new(&command, server_of, HoldId(self.commands)) {
             Some(mut spread) => {
                 let TwoPhaseStep::Send(key, command) = spread.begin() else {
                     panic!("nothing to ask")
@@ -177,8 +177,8 @@ impl World {
             StoreReply::WrongWindow { .. } => return,
             other @ StoreReply::IdempotencyMismatch { .. } => panic!("{other:?}"),
         };
-        if let Some((_, said)) = asked.name.and_then(|name| self.names.get_mut(&name)) {
-            let was_admitted = said.replace(admitted) == Some(true);
+        if let Some((_, message)) = asked.name.and_then(|name| self.names.get_mut(&name)) {
+            let was_admitted = message.replace(admitted) == Some(true);
             assert!(admitted || !was_admitted, "{asked:?}");
             if was_admitted {
                 return;
@@ -242,7 +242,8 @@ impl World {
 
     /// Runs a command until it has a reply, and then its rollbacks.
     fn run(&mut self, command: &StoreCommand) -> StoreReply {
-        let mut spread = TwoPhaseCommit::new(command, place_of, HoldId(9)).expect("several places");
+        let mut spread =
+            TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("several places");
         let mut next = spread.begin();
         loop {
             next = match next {
@@ -323,8 +324,8 @@ proptest! {
             let admitted = world.admitted.get(&caller).copied().unwrap_or(0);
             let unknown = world.unknown.get(&caller).copied().unwrap_or(0);
             // One that was charged at its home and then found no room elsewhere.
-            let refused = world.names.values().filter(|(asked, said)| {
-                *said == Some(false) && asked.callers.contains(&caller)
+            let refused = world.names.values().filter(|(asked, message)| {
+                *message == Some(false) && asked.callers.contains(&caller)
             });
             let refused = refused.map(|(asked, _)| asked.cost).sum::<u64>();
             let used = world.used(caller);
@@ -342,7 +343,7 @@ fn what_was_undone_is_not_in_the_answer() {
     let charges = [(0, 4), (1, 4)].map(|(c, cost)| world.charge(c, cost, None));
     let shadow = Operation { enforce: false, ..world.charge(2, 13, None) };
     let command = StoreCommand::new(charges.into_iter().chain([shadow]).collect());
-    let mut spread = TwoPhaseCommit::new(&command, place_of, HoldId(9)).expect("three places");
+    let mut spread = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("three places");
     let mut next = spread.begin();
     let (reply, undo) = loop {
         next = match next {
@@ -352,8 +353,8 @@ fn what_was_undone_is_not_in_the_answer() {
         };
     };
     let StoreReply::Done { admitted: false, operations, .. } = reply else { panic!("{reply:?}") };
-    let told: Vec<_> = operations.iter().map(|o| (o.passes, o.counts.used)).collect();
-    assert_eq!(told, [(true, 0), (false, 10), (false, 0)]);
+    let reported: Vec<_> = operations.iter().map(|o| (o.passes, o.counts.used)).collect();
+    assert_eq!(reported, [(true, 0), (false, 10), (false, 0)]);
     assert_eq!(undo.len(), 1, "one place holds something");
     let (key, command) = &undo[0];
     world.ask(key, command);
@@ -389,20 +390,22 @@ fn what_charges_nothing_is_carried_out_everywhere_and_once() {
         let command = StoreCommand::new([world.charge(caller, 5, Some(terms))].into());
         world.ask(&key(caller), &command);
     }
-    let once = |says| Idempotency {
+    let idempotency = |nonce| Idempotency {
         id: RequestId([1, 2]),
         fingerprint: 0,
-        nonce: says,
+        nonce,
         ttl: Micros::from_secs(60),
         refusals: false,
     };
     let mut run = |keep, lost: bool| {
         let operations =
             [1, 0].map(|caller| world.operation(caller, Work::Settle { hold: terms, keep }));
-        let command =
-            StoreCommand { once: Some(once(keep)), ..StoreCommand::new(operations.into()) };
+        let command = StoreCommand {
+            idempotency: Some(idempotency(keep)),
+            ..StoreCommand::new(operations.into())
+        };
         if lost {
-            let spread = TwoPhaseCommit::new(&command, place_of, HoldId(9));
+            let spread = TwoPhaseCommit::new(&command, server_of, HoldId(9));
             let TwoPhaseStep::Send(key, command) = spread.expect("two places").begin() else {
                 panic!("nothing to ask")
             };
@@ -425,7 +428,8 @@ fn what_charges_nothing_is_carried_out_everywhere_and_once() {
 #[test]
 fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
     let mut world = World::new();
-    world.tables = (0..PLACES).map(|place| RecordTable::new(100, StoreEpoch(10 + place))).collect();
+    world.tables =
+        (0..SERVERS).map(|server| RecordTable::new(100, StoreEpoch(10 + server))).collect();
     let run = |world: &mut World, order: [u64; 2], late: u64| {
         let operations = order.map(|caller| {
             let charge = world.charge(caller, 1, None);
@@ -447,7 +451,7 @@ fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
 
 /// Two settlements with different amounts: the one that is first at one place holds at all.
 #[test]
-fn who_settles_first_anywhere_settles_everywhere() {
+fn a_client_that_settles_first_anywhere_settles_everywhere() {
     let mut world = World::new();
     let terms =
         HoldTerms { id: HoldId(77), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
@@ -459,19 +463,19 @@ fn who_settles_first_anywhere_settles_everywhere() {
         let operations =
             [0, 1].map(|caller| world.operation(caller, Work::Settle { hold: terms, keep }));
         let id = RequestId([1, 2]);
-        let once = Idempotency {
+        let idempotency = Idempotency {
             id,
             fingerprint: 0,
             nonce: keep,
             ttl: Micros::from_secs(60),
             refusals: false,
         };
-        StoreCommand { once: Some(once), ..StoreCommand::new(operations.into()) }
+        StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(operations.into()) }
     };
     let mut first =
-        TwoPhaseCommit::new(&settling(&world, 2), place_of, HoldId(9)).expect("two places");
-    let TwoPhaseStep::Send(place, command) = first.begin() else { panic!("nothing to ask") };
-    world.ask(&place, &command);
+        TwoPhaseCommit::new(&settling(&world, 2), server_of, HoldId(9)).expect("two places");
+    let TwoPhaseStep::Send(server, command) = first.begin() else { panic!("nothing to ask") };
+    world.ask(&server, &command);
     let second = settling(&world, 4);
     let reply = world.run(&second);
     assert!(
@@ -494,16 +498,16 @@ fn a_place_that_refused_has_charged_nothing() {
 }
 
 /// A check of callers 1 and 2, who are in two places, with an idempotency key; its home is called second.
-fn named(world: &World, says: u64, hold: Option<HoldTerms>) -> StoreCommand {
+fn named(world: &World, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
     let charges = [2, 1].map(|caller| world.charge(caller, 5, hold));
     let (id, kept) = (RequestId([1, 2]), Micros::from_secs(3_600));
-    let once = Idempotency { id, fingerprint: 0, nonce: says, ttl: kept, refusals: false };
-    StoreCommand { once: Some(once), ..StoreCommand::new(charges.into()) }
+    let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, refusals: false };
+    StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) }
 }
 
 /// Runs a check with an idempotency key until its home has decided, and no further.
 fn decide_only(world: &mut World, command: &StoreCommand) {
-    let mut spread = TwoPhaseCommit::new(command, place_of, HoldId(9)).expect("two places");
+    let mut spread = TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("two places");
     let mut next = spread.begin();
     while let TwoPhaseStep::Send(key, command) = next {
         next = spread.handle(world.ask(&key, &command));
@@ -516,15 +520,16 @@ fn decide_only(world: &mut World, command: &StoreCommand) {
 fn what_is_sent_again_is_not_in_its_own_way() {
     let mut world = World::new();
     let charges = [2, 1].map(|caller| world.charge(caller, 7, None));
-    let once = Idempotency {
+    let idempotency = Idempotency {
         id: RequestId([1, 2]),
         fingerprint: 0,
         nonce: 5,
         ttl: Micros::from_secs(60),
         refusals: false,
     };
-    let command = StoreCommand { once: Some(once), ..StoreCommand::new(charges.into()) };
-    let mut lost = TwoPhaseCommit::new(&command, place_of, HoldId(9)).expect("two places");
+    let command =
+        StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) };
+    let mut lost = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
     let TwoPhaseStep::Send(key, first) = lost.begin() else { panic!("nothing to ask") };
     world.ask(&key, &first);
     assert_eq!(lost.fail(true), (false, Vec::new()));
@@ -557,11 +562,11 @@ fn a_repeat_is_not_refused_for_its_own_charge() {
 #[test]
 fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
     let mut world = World::new();
-    let named = |world: &World, says: u64| {
+    let named = |world: &World, nonce: u64| {
         let charges = [2, 1].into_iter().enumerate().map(|(at, caller)| {
             let lasts = Micros::from_secs(60);
             let hold = HoldTerms {
-                id: Idempotency::hold_id(says, at),
+                id: Idempotency::hold_id(nonce, at),
                 lasts,
                 on_expiry: OnExpiry::Refund,
             };
@@ -569,13 +574,13 @@ fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
             Operation { max_used: 1, basis: Basis::Places, ..charge }
         });
         let (id, kept) = (RequestId([1, 2]), Micros::from_secs(3_600));
-        let once = Idempotency { id, fingerprint: 0, nonce: says, ttl: kept, refusals: false };
-        StoreCommand { once: Some(once), ..StoreCommand::new(charges.collect()) }
+        let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, refusals: false };
+        StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.collect()) }
     };
     let command = named(&world, 1);
     decide_only(&mut world, &command);
-    for says in [2, 3] {
-        let command = named(&world, says);
+    for nonce in [2, 3] {
+        let command = named(&world, nonce);
         assert_eq!(repeats(&world.run(&command)), (true, 1));
     }
 }
@@ -601,7 +606,7 @@ fn a_decision_that_was_not_sent_is_undone() {
     for done in [true, false] {
         let mut world = World::new();
         let command = named(&world, 1, None);
-        let mut spread = TwoPhaseCommit::new(&command, place_of, HoldId(9)).expect("two places");
+        let mut spread = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
         let TwoPhaseStep::Send(key, first) = spread.begin() else { panic!("nothing to ask") };
         let TwoPhaseStep::Send(key, second) = spread.handle(world.ask(&key, &first)) else {
             panic!("{key:?}")
@@ -628,18 +633,18 @@ fn a_name_is_charged_once_at_each_place_and_a_refusal_is_remembered() {
     let mut world = World::new();
     let command = named(&world, 1, None);
     assert!(matches!(world.run(&command), StoreReply::Done { admitted: true, .. }));
-    for says in [2, 3] {
-        let command = named(&world, says, None);
+    for nonce in [2, 3] {
+        let command = named(&world, nonce, None);
         let reply = world.run(&command);
         assert_eq!(repeats(&reply), (true, 1));
         assert_eq!((world.used(1), world.used(2)), (5, 5));
     }
     world.begin(TestCheck { callers: [4].into(), cost: 10, name: None });
-    let other = |world: &World, of: u64, says| {
+    let other = |world: &World, of: u64, nonce| {
         let charges = [2, 4].map(|caller| world.charge(caller, 5, None));
         let (id, kept) = (RequestId([3, 4]), Micros::from_secs(60));
-        let once = Idempotency { id, fingerprint: of, nonce: says, ttl: kept, refusals: true };
-        StoreCommand { once: Some(once), ..StoreCommand::new(charges.into()) }
+        let idempotency = Idempotency { id, fingerprint: of, nonce, ttl: kept, refusals: true };
+        StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) }
     };
     let command = other(&world, 0, 4);
     assert!(matches!(world.run(&command), StoreReply::Done { admitted: false, .. }));
@@ -653,7 +658,7 @@ fn a_name_is_charged_once_at_each_place_and_a_refusal_is_remembered() {
 }
 
 #[test]
-fn who_asks_again_has_what_was_decided_confirmed() {
+fn a_client_that_repeats_has_what_was_decided_confirmed() {
     let mut world = World::new();
     let terms = |id| HoldTerms {
         id: HoldId(id),
@@ -684,8 +689,8 @@ fn what_ended_before_it_was_confirmed_is_charged_if_there_is_room() {
         assert_eq!((world.used(1), world.used(2)), (0, 5));
         let cost = if room { 7 } else { 8 };
         world.begin(TestCheck { callers: [1].into(), cost, name: None });
-        for says in [2, 3] {
-            let command = named(&world, says, None);
+        for nonce in [2, 3] {
+            let command = named(&world, nonce, None);
             assert_eq!(repeats(&world.run(&command)), (room, 1));
         }
         // Also when there is room again.

@@ -111,80 +111,80 @@ mod tests {
 
     #[test]
     fn no_more_begin_than_may_wait() {
-        let mut congestion = ConcurrencyLimit::new(LEAST, 3, DEADLINE);
-        assert_eq!([0; 5].map(|_| congestion.try_acquire()), [true, true, true, false, false]);
-        congestion.release(MonoTime(1), None);
-        assert_eq!((congestion.try_acquire(), congestion.try_acquire()), (true, false));
-        assert_eq!((congestion.limit(), congestion.under_way()), (3, 3));
+        let mut concurrency = ConcurrencyLimit::new(LEAST, 3, DEADLINE);
+        assert_eq!([0; 5].map(|_| concurrency.try_acquire()), [true, true, true, false, false]);
+        concurrency.release(MonoTime(1), None);
+        assert_eq!((concurrency.try_acquire(), concurrency.try_acquire()), (true, false));
+        assert_eq!((concurrency.limit(), concurrency.under_way()), (3, 3));
     }
 
     #[test]
     fn late_answers_shrink_it_once_per_deadline_and_not_below_the_least() {
-        let mut congestion =
+        let mut concurrency =
             ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 1_000, DEADLINE) };
-        let late = |congestion: &mut ConcurrencyLimit, ms: u64| {
-            assert!(congestion.try_acquire());
-            congestion.release(MonoTime(ms * 1_000), Some(Micros::from_millis(23)));
-            congestion.limit()
+        let late = |concurrency: &mut ConcurrencyLimit, ms: u64| {
+            assert!(concurrency.try_acquire());
+            concurrency.release(MonoTime(ms * 1_000), Some(Micros::from_millis(23)));
+            concurrency.limit()
         };
-        assert_eq!(late(&mut congestion, 0), 96);
-        assert_eq!(late(&mut congestion, 29), 96);
-        assert_eq!(late(&mut congestion, 30), 72);
+        assert_eq!(late(&mut concurrency, 0), 96);
+        assert_eq!(late(&mut concurrency, 29), 96);
+        assert_eq!(late(&mut concurrency, 30), 72);
         for round in 2..50 {
-            late(&mut congestion, round * 30);
+            late(&mut concurrency, round * 30);
         }
-        assert_eq!(congestion.limit(), LEAST);
+        assert_eq!(concurrency.limit(), LEAST);
     }
 
     #[test]
     fn only_a_limit_that_is_used_shrinks_below_the_initial_one() {
-        let mut congestion = ConcurrencyLimit::new(256, 8_192, DEADLINE);
-        assert!(congestion.try_acquire());
-        congestion.release(MonoTime(0), Some(DEADLINE));
-        assert_eq!(congestion.limit(), 256);
-        while congestion.try_acquire() {}
-        congestion.release(MonoTime(30_000), Some(DEADLINE));
-        assert_eq!(congestion.limit(), 192);
+        let mut concurrency = ConcurrencyLimit::new(256, 8_192, DEADLINE);
+        assert!(concurrency.try_acquire());
+        concurrency.release(MonoTime(0), Some(DEADLINE));
+        assert_eq!(concurrency.limit(), 256);
+        while concurrency.try_acquire() {}
+        concurrency.release(MonoTime(30_000), Some(DEADLINE));
+        assert_eq!(concurrency.limit(), 192);
     }
 
     #[test]
     fn it_grows_only_while_it_is_felt() {
-        let mut congestion =
+        let mut concurrency =
             ConcurrencyLimit { quick: false, ..ConcurrencyLimit::new(LEAST, 64, DEADLINE) };
-        congestion.most = 100;
+        concurrency.most = 100;
         for _ in 0..1_000 {
-            assert!(congestion.try_acquire());
-            congestion.release(MonoTime(0), Some(Micros::from_millis(1)));
+            assert!(concurrency.try_acquire());
+            concurrency.release(MonoTime(0), Some(Micros::from_millis(1)));
         }
-        assert_eq!(congestion.limit(), 64);
-        while congestion.try_acquire() {}
+        assert_eq!(concurrency.limit(), 64);
+        while concurrency.try_acquire() {}
         for _ in 0..64 {
-            congestion.release(MonoTime(0), Some(Micros::from_millis(1)));
-            assert!(congestion.try_acquire());
+            concurrency.release(MonoTime(0), Some(Micros::from_millis(1)));
+            assert!(concurrency.try_acquire());
         }
-        assert_eq!(congestion.limit(), 65);
+        assert_eq!(concurrency.limit(), 65);
     }
 
     /// Fills the limit, and completes this many calls after `took`, each followed by another.
-    fn answered(congestion: &mut ConcurrencyLimit, calls: u32, took: Micros) -> u32 {
-        while congestion.try_acquire() {}
+    fn answered(concurrency: &mut ConcurrencyLimit, calls: u32, took: Micros) -> u32 {
+        while concurrency.try_acquire() {}
         for _ in 0..calls {
-            congestion.release(MonoTime(0), Some(took));
-            while congestion.try_acquire() {}
+            concurrency.release(MonoTime(0), Some(took));
+            while concurrency.try_acquire() {}
         }
-        congestion.limit()
+        concurrency.limit()
     }
 
     #[test]
     fn it_begins_low_and_doubles_while_answers_are_quick() {
-        let mut congestion = ConcurrencyLimit::new(LEAST, 8_192, DEADLINE);
-        assert_eq!(congestion.limit(), 64);
-        assert_eq!(answered(&mut congestion, 64, Micros::from_millis(11)), 128);
-        assert_eq!(answered(&mut congestion, 128, Micros::from_millis(1)), 256);
+        let mut concurrency = ConcurrencyLimit::new(LEAST, 8_192, DEADLINE);
+        assert_eq!(concurrency.limit(), 64);
+        assert_eq!(answered(&mut concurrency, 64, Micros::from_millis(11)), 128);
+        assert_eq!(answered(&mut concurrency, 128, Micros::from_millis(1)), 256);
         // Timely, but half as long as is late: from now on it grows by one per limit's worth.
-        assert_eq!(answered(&mut congestion, 1, Micros::from_millis(12)), 256);
-        assert_eq!(answered(&mut congestion, 255, Micros::from_millis(1)), 257);
-        assert_eq!(answered(&mut congestion, 257, Micros::from_millis(1)), 258);
+        assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(12)), 256);
+        assert_eq!(answered(&mut concurrency, 255, Micros::from_millis(1)), 257);
+        assert_eq!(answered(&mut concurrency, 257, Micros::from_millis(1)), 258);
         assert_eq!(
             answered(&mut ConcurrencyLimit::new(LEAST, 200, DEADLINE), 500, Micros::from_millis(1)),
             200
@@ -193,22 +193,22 @@ mod tests {
 
     #[test]
     fn a_late_answer_ends_quick_growth() {
-        let mut congestion =
+        let mut concurrency =
             ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE) };
-        assert_eq!(answered(&mut congestion, 1, Micros::from_millis(23)), 96);
-        congestion.under_way = 0;
-        assert_eq!(answered(&mut congestion, 95, Micros::from_millis(1)), 96);
-        assert_eq!(answered(&mut congestion, 1, Micros::from_millis(1)), 97);
+        assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(23)), 96);
+        concurrency.under_way = 0;
+        assert_eq!(answered(&mut concurrency, 95, Micros::from_millis(1)), 96);
+        assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(1)), 97);
     }
 
     /// A store that serves one call after the other, and gets three times more than it can serve. Returns the share of
     /// timely replies to calls that began after `from`, and the limit at the end.
-    fn in_time(per_ms: u64, from: MonoTime, mut congestion: ConcurrencyLimit) -> (f64, u32) {
+    fn in_time(per_ms: u64, from: MonoTime, mut concurrency: ConcurrencyLimit) -> (f64, u32) {
         let mut queue: VecDeque<MonoTime> = VecDeque::new();
         let (mut good, mut late) = (0_u64, 0_u64);
         for us in 0..5_000_000_u64 {
             let now = MonoTime(us);
-            if us % (1_000 / (3 * per_ms)) == 0 && congestion.try_acquire() {
+            if us % (1_000 / (3 * per_ms)) == 0 && concurrency.try_acquire() {
                 queue.push_back(now);
             }
             if us % (1_000 / per_ms) == 0
@@ -217,14 +217,14 @@ mod tests {
                 let took = now.since(began);
                 good += u64::from(began >= from && took <= DEADLINE);
                 late += u64::from(began >= from && took > DEADLINE);
-                congestion.release(now, Some(took.min(DEADLINE)));
+                concurrency.release(now, Some(took.min(DEADLINE)));
             }
         }
-        (good as f64 / (good + late) as f64, congestion.limit())
+        (good as f64 / (good + late) as f64, concurrency.limit())
     }
 
     #[test]
-    fn of_a_store_asked_three_times_too_much_nobody_waits_in_vain_from_the_first_call_on() {
+    fn of_a_store_asked_three_times_too_much_no_check_waits_in_vain_from_the_first_call_on() {
         for per_ms in [8, 20, 50] {
             let (found, limit) =
                 in_time(per_ms, MonoTime(0), ConcurrencyLimit::new(LEAST, 8_192, DEADLINE));

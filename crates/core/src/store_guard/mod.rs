@@ -111,7 +111,7 @@ impl CallPermit {
 /// Admission control for the calls to one store.
 pub struct CallAdmission {
     breaker: Breaker,
-    congestion: ConcurrencyLimit,
+    concurrency: ConcurrencyLimit,
     /// Batches would fill any queue. Their own limit has half the deadline, so that other calls are not late.
     batches: ConcurrencyLimit,
     /// Background calls in flight.
@@ -125,7 +125,7 @@ impl CallAdmission {
         let CallAdmissionSettings { breaker, calls_initial, calls_max, timeout } = settings;
         Self {
             breaker: Breaker::new(breaker, random),
-            congestion: ConcurrencyLimit::new(calls_initial, calls_max, timeout),
+            concurrency: ConcurrencyLimit::new(calls_initial, calls_max, timeout),
             batches: ConcurrencyLimit::new(calls_initial / 2, calls_max, timeout.divided_by(2)),
             background: 0,
             reachable: false,
@@ -159,7 +159,7 @@ impl CallAdmission {
             self.breaker.complete(now, call, outcome);
             return Err(StoreFailure::Overload);
         }
-        self.congestion.acquire();
+        self.concurrency.acquire();
         match priority {
             CallPriority::Batch => self.batches.acquire(),
             CallPriority::Background => self.background += 1,
@@ -169,20 +169,20 @@ impl CallAdmission {
     }
 
     const fn has_room(&self, priority: CallPriority) -> bool {
-        let (calls, limit) = (self.congestion.under_way(), self.congestion.limit());
+        let (calls, limit) = (self.concurrency.under_way(), self.concurrency.limit());
         match priority {
             CallPriority::Batch => calls < limit.div_ceil(2) && self.batches.has_room(),
             CallPriority::Background => {
                 calls < limit.div_ceil(2) || self.background < limit.div_ceil(8)
             }
             CallPriority::FailsOpen => calls < limit - limit / 4,
-            CallPriority::FailsClosed => self.congestion.has_room(),
+            CallPriority::FailsClosed => self.concurrency.has_room(),
         }
     }
 
     /// Ends a call.
     pub fn end(&mut self, now: MonoTime, call: CallPermit) -> Option<BreakerTransition> {
-        self.congestion.release(now, call.took);
+        self.concurrency.release(now, call.took);
         match call.priority {
             CallPriority::Batch => self.batches.release(now, call.took),
             CallPriority::Background => self.background -= 1,
@@ -203,18 +203,18 @@ impl CallAdmission {
         CallAdmissionStatus {
             state: self.breaker.state(now),
             opened: self.breaker.opened(),
-            calls: self.congestion.under_way(),
-            calls_limit: self.congestion.limit(),
+            calls: self.concurrency.under_way(),
+            calls_limit: self.concurrency.limit(),
         }
     }
 }
 
 impl fmt::Debug for CallAdmission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { breaker, congestion, reachable, .. } = self;
+        let Self { breaker, concurrency, reachable, .. } = self;
         f.debug_struct("Calls")
             .field("breaker", breaker)
-            .field("congestion", congestion)
+            .field("congestion", concurrency)
             .field("reachable", reachable)
             .finish_non_exhaustive()
     }

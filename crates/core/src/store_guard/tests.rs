@@ -102,7 +102,7 @@ fn only_what_speaks_against_the_store_opens_it() {
 }
 
 #[test]
-fn what_the_store_says_of_one_record_closes_it_again_unless_it_is_slow() {
+fn what_the_store_states_of_one_record_closes_it_again_unless_it_is_slow() {
     let half_open = || {
         let mut calls = calls(8);
         for n in 0..5 {
@@ -137,11 +137,11 @@ fn a_call_that_is_shed_does_not_count_as_a_probe() {
         ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Refused));
     }
     // One from before is still under way when it is half open.
-    calls.congestion.acquire();
+    calls.concurrency.acquire();
     for _ in 0..3 {
         assert_eq!(calls.admit(ms(5_000), FailsClosed), Err(StoreFailure::Overload));
     }
-    calls.congestion.release(ms(5_000), None);
+    calls.concurrency.release(ms(5_000), None);
     assert_eq!(
         ask(&mut calls, ms(5_000), Micros::from_millis(1), Ok(())),
         Some(BreakerTransition::Closed)

@@ -117,10 +117,10 @@ pub struct Zone(&'static ZoneRules);
 impl Zone {
     /// The zone with exactly this name, such as `Europe/Zurich`.
     pub fn named(name: &str) -> Option<Self> {
-        let place = names().binary_search(&name).ok()?;
-        let number = u16::try_from(place).ok()?;
-        let read = || ZoneRules::read(number, names()[place]).map(Box::new).ok_or(());
-        RULES.get(place)?.get_or_try_init(read).ok().map(Self)
+        let index = names().binary_search(&name).ok()?;
+        let number = u16::try_from(index).ok()?;
+        let read = || ZoneRules::read(number, names()[index]).map(Box::new).ok_or(());
+        RULES.get(index)?.get_or_try_init(read).ok().map(Self)
     }
 
     /// The names of all zones, sorted.

@@ -37,7 +37,7 @@ enum WireWindow {
 pub(crate) struct WireLimit {
     limit: u32,
     window: WireWindow,
-    label: u64,
+    window_id: u64,
     quantity: u64,
     /// 0: a fixed window; 1: a sliding window; 2: a bucket; 3: rights; 4: rights that renew.
     counting: u8,
@@ -45,7 +45,7 @@ pub(crate) struct WireLimit {
 }
 
 impl WireLimit {
-    pub(crate) fn of(shape: &LimitShape, label: WindowId) -> Self {
+    pub(crate) fn of(shape: &LimitShape, window_id: WindowId) -> Self {
         let window = match shape.window.unit() {
             None => WireWindow::Length(shape.window.usual_length().0),
             Some((CalendarUnit::Day, zone)) => WireWindow::Day(zone.name().into()),
@@ -63,7 +63,7 @@ impl WireLimit {
         Self {
             limit: shape.limit.0,
             window,
-            label: label.0,
+            window_id: window_id.0,
             quantity: shape.quantity,
             counting,
             burst,
@@ -83,7 +83,7 @@ impl WireLimit {
         };
         let has_length = matches!(self.window, WireWindow::Length(_));
         let counting = match self.counting {
-            _ if self.quantity.max(self.burst).max(self.label) > COUNT_MAX => {
+            _ if self.quantity.max(self.burst).max(self.window_id) > COUNT_MAX => {
                 return Err(FrameError::Unsound);
             }
             0 => Counting::FixedWindow,
@@ -95,7 +95,7 @@ impl WireLimit {
         };
         let (limit, quantity) = (LimitId(self.limit), self.quantity);
         let shape = |window| LimitShape { limit, window, scope: Scope::Global, quantity, counting };
-        Ok(window.map(|window| (shape(window), WindowId(self.label))))
+        Ok(window.map(|window| (shape(window), WindowId(self.window_id))))
     }
 }
 
@@ -160,12 +160,12 @@ pub(crate) struct ChangeWriter {
 
 /// The place of an item in a list. A new one is added, and announced.
 fn place_in<T: PartialEq>(list: &mut Vec<T>, item: T, announce: impl FnOnce()) -> u16 {
-    let place = list.iter().position(|known| *known == item).unwrap_or_else(|| {
+    let index = list.iter().position(|known| *known == item).unwrap_or_else(|| {
         announce();
         list.push(item);
         list.len() - 1
     });
-    place as u16
+    index as u16
 }
 
 impl ChangeWriter {
@@ -182,19 +182,19 @@ impl ChangeWriter {
     }
 
     pub(crate) fn push(&mut self, change: &Change) {
-        let Change { caller, shape, label, kind, weight, .. } = *change;
+        let Change { caller, shape, window_id, kind, weight, .. } = *change;
         let bytes = &mut self.bytes;
         self.changes += 1;
         if self.caller.replace(caller) != Some(caller) {
             codec::encode(&Item::Caller(caller.to_bytes()), bytes);
         }
-        let announce = || codec::encode(&Item::Limit(WireLimit::of(&shape, label)), bytes);
-        let limit = place_in(&mut self.limits, (shape, label), announce);
+        let announce = || codec::encode(&Item::Limit(WireLimit::of(&shape, window_id)), bytes);
+        let limit = place_in(&mut self.limits, (shape, window_id), announce);
         let (drains, is_fresh) =
             (change.empty_at.since(self.at).0 / 1_000, kind == ChangeKind::Fresh);
         let has_only_use = |entry: &Entry| {
             let used = Counts { used: entry.counts.used, refunded: 0 };
-            *entry == Entry::new(RegionNumber::OWN, entry.epoch, label, used)
+            *entry == Entry::new(RegionNumber::OWN, entry.epoch, window_id, used)
         };
         let item = match change.entries.all() {
             [only] if is_fresh && change.given.is_empty() && has_only_use(only) => {
@@ -294,14 +294,15 @@ pub(crate) fn read_changes(
             }
         };
         let caller = caller.filter(|_| changes.len() < CHANGES_MAX).ok_or(FrameError::Malformed)?;
-        let Some((shape, label)) = *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?
+        let Some((shape, window_id)) =
+            *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?
         else {
             continue;
         };
         let entry = |entry: &WireEntry| {
             let WireEntry { used, refunded, refused, given, received, rest, .. } = *entry;
             let (region, epoch) = (local(RegionNumber(entry.region)), EpochTag(entry.epoch));
-            let counted = Entry::new(region, epoch, label, Counts { used, refunded });
+            let counted = Entry::new(region, epoch, window_id, Counts { used, refunded });
             Entry { refused, at: ClusterTime(entry.at), given, received, rest, ..counted }
         };
         let is_sound = entries.len() <= ENTRIES_MAX
@@ -318,7 +319,7 @@ pub(crate) fn read_changes(
         changes.push(Change {
             caller,
             shape,
-            label,
+            window_id,
             kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
             entries: entries.iter().map(entry).collect(),
             weight,

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_names_and_addresses_are_told() {
+    fn impossible_names_and_addresses_are_reported() {
         let mut bytes = vec![];
         let body = |region: &str, advertise: &str| Body {
             region: region.into(),

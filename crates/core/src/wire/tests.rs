@@ -57,8 +57,8 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
         prop::collection::vec(entry, 0..3),
         (rare(), rare(), 0..3_u64),
     );
-    let change =
-        change.prop_map(|(caller, counting, label, is_fresh, entries, (others, gift, drains))| {
+    let change = change.prop_map(
+        |(caller, counting, window_id, is_fresh, entries, (others, gift, drains))| {
             let entry =
                 |(region, epoch, used, [refunded, refused, at, given, received, rest]): (
                     _,
@@ -67,14 +67,18 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
                     [u64; 6],
                 )| {
                     let counts = Counts { used, refunded: refunded.min(used) };
-                    let counted =
-                        Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(label), counts);
+                    let counted = Entry::new(
+                        RegionNumber(region),
+                        EpochTag(epoch),
+                        WindowId(window_id),
+                        counts,
+                    );
                     Entry { refused, at: ClusterTime(at), given, received, rest, ..counted }
                 };
             let copy = Change::copy(
                 Caller([caller, 1]),
                 shape(counting),
-                WindowId(label),
+                WindowId(window_id),
                 &entries.into_iter().map(entry).collect(),
             );
             Change {
@@ -88,7 +92,8 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
                 given: (gift > 0).then_some((RECEIVER, gift)).into_iter().collect(),
                 ..copy
             }
-        });
+        },
+    );
     prop::collection::vec(change, 0..12)
 }
 
@@ -120,10 +125,12 @@ fn section() -> impl Strategy<Value = Section> {
                 links
             })
         ),
-        any::<([u8; 16], [u64; 3], bool)>().prop_map(|(caller, [label, total, unit], refused)| {
-            let limit = WireLimit::of(&shape(Counting::Rights), WindowId(label));
-            Section::TransferRequest(WireRequest { caller, limit, total, unit, refused })
-        }),
+        any::<([u8; 16], [u64; 3], bool)>().prop_map(
+            |(caller, [window_id, total, unit], refused)| {
+                let limit = WireLimit::of(&shape(Counting::Rights), WindowId(window_id));
+                Section::TransferRequest(WireRequest { caller, limit, total, unit, refused })
+            }
+        ),
         any::<([u64; 3], [u64; 7], Option<(u64, u64, Option<u64>)>)>().prop_map(
             |(
                 fingerprints,
@@ -179,7 +186,7 @@ proptest! {
         let mut bytes = write(&changes);
         damages.iter().for_each(|(at, byte)| *at.get_mut(&mut bytes) = *byte);
         for change in read_changes(&bytes[..bytes.len() - cut], SENDER, RECEIVER).into_iter().flat_map(|read| read.1) {
-            prop_assert!(change.entries.all().iter().all(Entry::is_sound) && change.label.0 <= COUNT_MAX);
+            prop_assert!(change.entries.all().iter().all(Entry::is_sound) && change.window_id.0 <= COUNT_MAX);
         }
     }
 

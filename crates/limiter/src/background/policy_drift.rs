@@ -117,7 +117,7 @@ mod tests {
         }
     }
 
-    fn told(members: &[Member]) -> String {
+    fn reported(members: &[Member]) -> String {
         named(&drifted_nodes(members, &NodeId::new("eu", "eu-0").unwrap(), OURS))
     }
 
@@ -129,26 +129,26 @@ mod tests {
             member("us", "us-0", THEIRS),
             member("us", "us-1", OURS),
         ];
-        assert_eq!(told(&members), format!("eu/eu-1 ({THEIRS}), us/us-0 ({THEIRS})"));
+        assert_eq!(reported(&members), format!("eu/eu-1 ({THEIRS}), us/us-0 ({THEIRS})"));
     }
 
     #[test]
-    fn the_dead_the_unknown_and_what_is_said_of_this_node_do_not_count() {
+    fn the_dead_the_unknown_and_what_is_reported_of_this_node_do_not_count() {
         let dead = Member { live: false, ..member("us", "us-0", THEIRS) };
-        assert_eq!(told(&[dead, member("us", "us-1", ""), member("eu", "eu-0", THEIRS)]), "");
+        assert_eq!(reported(&[dead, member("us", "us-1", ""), member("eu", "eu-0", THEIRS)]), "");
     }
 
     #[test]
     fn what_is_no_hash_is_not_repeated() {
         for wrong in ["x\ny", "0011", &"0".repeat(1_000), "00112233aabbccd\n"] {
-            assert_eq!(told(&[member("us", "us-0", wrong)]), "us/us-0 (unreadable)");
+            assert_eq!(reported(&[member("us", "us-0", wrong)]), "us/us-0 (unreadable)");
         }
     }
 
     #[test]
     fn a_line_names_a_few() {
         let members: Vec<_> = (0..10).map(|n| member("us", &format!("us-{n}"), THEIRS)).collect();
-        let line = told(&members);
+        let line = reported(&members);
         assert!(line.contains("us/us-7") && !line.contains("us/us-8"), "{line}");
         assert!(line.ends_with(" and 2 more"), "{line}");
     }

@@ -86,7 +86,7 @@ pub(crate) fn reason(
              lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
         ));
     }
-    if !engine.has_closed_windows(&policies, limiter.clock().now()) {
+    if !engine.membership().has_closed_windows(&policies, limiter.clock().now()) {
         return None;
     }
     let waits = match status.awaited.len() {
@@ -146,7 +146,7 @@ pub(crate) async fn suspend_if_unsafe(limiter: &Limiter, config: &LimiterConfig)
         Store::Memory(_) => return,
     };
     loop {
-        limiter.engine().suspend_rights(unsafe_for_rights.borrow_and_update().is_some());
+        limiter.engine().rights().suspend(unsafe_for_rights.borrow_and_update().is_some());
         if unsafe_for_rights.changed().await.is_err() {
             return;
         }

@@ -130,8 +130,8 @@ async fn wait_until_available(store: &Store) {
 /// Waits a short while for the store to admit this node. Before that, it would refuse callers that its siblings admit.
 async fn wait_until_admitted(limiter: &Limiter, store: &Store) {
     let (engine, began) = (limiter.engine(), Instant::now());
-    while store.is_reachable() && engine.awaits_admission(&limiter.policies()) {
-        let is_served = engine.has_admitted_sibling();
+    while store.is_reachable() && engine.membership().awaits_admission(&limiter.policies()) {
+        let is_served = engine.membership().has_admitted_sibling();
         if began.elapsed() >= if is_served { ADMISSION_BY_SIBLING_MAX } else { ADMISSION_MAX } {
             return;
         }

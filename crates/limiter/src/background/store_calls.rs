@@ -56,7 +56,7 @@ pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
     caller.under_way.clear();
     engine.leave();
     limiter.wake_frames();
-    let has_left = || engine.has_left() || !store.is_reachable();
+    let has_left = || engine.membership().has_left() || !store.is_reachable();
     let _ = time::timeout(LEAVE_MAX, caller.run_until(has_left)).await;
 }
 

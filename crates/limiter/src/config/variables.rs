@@ -88,7 +88,7 @@ impl Replacer<'_, '_> {
     }
 
     fn value(&mut self, field: &str, value: &mut Spanned<DeValue<'_>>) {
-        let place = value.span();
+        let location = value.span();
         match value.get_mut() {
             DeValue::Table(table) => self.table(field, table),
             DeValue::Array(values) => {
@@ -97,14 +97,14 @@ impl Replacer<'_, '_> {
                 }
             }
             DeValue::String(written) if written.contains("${") => {
-                *written = self.replaced(field, written, &place).into();
+                *written = self.replaced(field, written, &location).into();
             }
             _ => {}
         }
     }
 
     /// The text with the values of its variables. Errors never repeat a value, which may be a secret.
-    fn replaced(&mut self, field: &str, written: &str, place: &Range<usize>) -> String {
+    fn replaced(&mut self, field: &str, written: &str, location: &Range<usize>) -> String {
         let login = if URLS.contains(&field) { login_in(written) } else { 0..0 };
         let (mut replaced, mut at) = (String::new(), 0);
         while let Some(begin) = written[at..].find("${").map(|found| at + found) {
@@ -118,7 +118,7 @@ impl Replacer<'_, '_> {
             let Some(end) = written[begin..].find('}').map(|found| begin + found) else {
                 let message = "has a \"${\" without a \"}\": write ${NAME} for an environment variable, or $${ for the \
                                characters ${";
-                self.refuse(field, place, message.into());
+                self.refuse(field, location, message.into());
                 return replaced;
             };
             match self.variables.value(&written[begin + 2..end]) {
@@ -126,15 +126,15 @@ impl Replacer<'_, '_> {
                     replaced.extend(utf8_percent_encode(&value, LITERAL));
                 }
                 Ok(value) => replaced += &value,
-                Err(message) => self.refuse(field, place, message),
+                Err(message) => self.refuse(field, location, message),
             }
             at = end + 1;
         }
         replaced + &written[at..]
     }
 
-    fn refuse(&mut self, field: &str, place: &Range<usize>, message: String) {
-        self.problems.push(ConfigProblem::at(self.text, Some(place.clone()), field, message));
+    fn refuse(&mut self, field: &str, location: &Range<usize>, message: String) {
+        self.problems.push(ConfigProblem::at(self.text, Some(location.clone()), field, message));
     }
 }
 

@@ -90,8 +90,8 @@ impl LimiterControl {
         }
         for peer in self.limiter.engine().peers(self.limiter.clock().now()) {
             let id = peer.session.id.clone();
-            let place = known.entry(id.clone());
-            place.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
+            let index = known.entry(id.clone());
+            index.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
         }
         let configured = self
             .config

@@ -117,7 +117,7 @@ impl LimiterControl {
             stats.accounts,
         );
 
-        let uses = self.limiter.engine().rights_in_use(&policies, self.limiter.clock().now());
+        let uses = self.limiter.engine().rights().in_use(&policies, self.limiter.clock().now());
         let rights = |units: fn(&RightsUse) -> u64| {
             let with_rights = limits.iter().filter(|(_, limit)| limit.has_rights());
             let uses = &uses;
@@ -293,7 +293,7 @@ fn add_network(
     status: &EngineStatus,
     transport: &TransportStats,
 ) {
-    let dropped = with_zeros(&FrameError::ALL, &stats.exchange.dropped, FrameError::name);
+    let dropped = with_zeros(&FrameError::ALL, &stats.replication.dropped, FrameError::name);
     let by_transport = [
         ("queue_full", transport.dropped_queue_full),
         ("disconnected", transport.dropped_disconnected),
@@ -361,12 +361,12 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
     out.counter(
         "tidegate_checks_relabelled",
         "Checks sent to the store again because their windows did not match its clock",
-        stats.relabelled,
+        stats.window_retries,
     );
     out.counter(
         "tidegate_forecasts_refused",
         "Checks decided without a forecast because the table of hot keys was full",
-        stats.unwatched,
+        stats.unforecast,
     );
     out.gauge(
         "tidegate_unwritten_sums",
@@ -401,12 +401,12 @@ fn add_replication(
     out.counter(
         "tidegate_outbox_dropped",
         "Changes that found no room in an outbox, and are left to the sweep",
-        stats.exchange.overflowed,
+        stats.replication.overflowed,
     );
     out.counter(
         "tidegate_outbox_resends",
         "Times that unacknowledged changes were sent again",
-        stats.exchange.resends,
+        stats.replication.resends,
     );
     let merges = status.merges;
     out.gauge(
@@ -432,7 +432,7 @@ fn add_replication(
     out.counter(
         "tidegate_swept_changes",
         "Changes that this node's sweep has sent, summed over the regions",
-        stats.exchange.swept,
+        stats.replication.swept,
     );
 }
 

@@ -234,7 +234,7 @@ mod tests {
             caller: Caller([caller, 0]),
             is_anonymous: false,
             cost: 1,
-            label: WindowId(1),
+            window_id: WindowId(1),
             allowed,
             used: 1,
             remaining: 0,

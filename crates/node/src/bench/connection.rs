@@ -17,7 +17,7 @@ use tokio::{task::spawn_local, time::timeout};
 use crate::cli::{arguments::TlsFiles, connect::connector};
 
 /// A request that takes longer is an error.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The address of a node under load.
 #[derive(Debug, Clone)]
@@ -76,7 +76,7 @@ pub(super) struct Connection {
 impl Connection {
     /// Opens a connection. Must be called within a `LocalSet`.
     pub(super) async fn open(target: &Target) -> Result<Self, String> {
-        let opened = timeout(PATIENCE, target.connector.connect(target.url.clone())).await;
+        let opened = timeout(TIMEOUT, target.connector.connect(target.url.clone())).await;
         let stream = opened.map_err(|_| "no connection within 5 s")?.map_err(text)?;
         let (sender, connection) = http1::handshake(stream).await.map_err(text)?;
         spawn_local(async move {
@@ -99,7 +99,7 @@ impl Connection {
         target: &Target,
         body: Bytes,
     ) -> Result<BenchAnswer, String> {
-        timeout(PATIENCE, self.exchange(target, body)).await.map_err(|_| "no answer within 5 s")?
+        timeout(TIMEOUT, self.exchange(target, body)).await.map_err(|_| "no answer within 5 s")?
     }
 
     async fn exchange(&mut self, target: &Target, body: Bytes) -> Result<BenchAnswer, String> {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_says_what_was_not_sent() {
+    fn a_table_states_what_was_not_sent() {
         let mut report = Report::new();
         report.offered = 10;
         report.sent = 7;

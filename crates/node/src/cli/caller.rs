@@ -169,12 +169,12 @@ fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
 /// A time in its two largest units: `2 h 5 m`, `12 s`, `340 ms`.
 pub(super) fn duration_text(millis: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-    let Some(place) = units.iter().position(|(_, length)| millis >= *length) else {
+    let Some(index) = units.iter().position(|(_, length)| millis >= *length) else {
         return format!("{millis} ms");
     };
-    let (unit, length) = units[place];
+    let (unit, length) = units[index];
     let whole = format!("{} {unit}", millis / length);
-    match units.get(place + 1).map(|(unit, length)| (unit, millis % units[place].1 / length)) {
+    match units.get(index + 1).map(|(unit, length)| (unit, millis % units[index].1 / length)) {
         Some((unit, rest)) if rest > 0 => format!("{whole} {rest} {unit}"),
         _ => whole,
     }

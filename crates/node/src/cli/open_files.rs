@@ -79,8 +79,11 @@ mod tests {
         );
         for connections in [0, 399, 400] {
             let refused = lowered(10_000, 1, 400, allowed(connections)).expect_err("no room");
-            let said = refused.to_string();
-            assert!(said.contains("only 500 files") && said.contains("at least 465"), "{said}");
+            let message = refused.to_string();
+            assert!(
+                message.contains("only 500 files") && message.contains("at least 465"),
+                "{message}"
+            );
         }
     }
 }

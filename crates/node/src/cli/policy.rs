@@ -173,7 +173,7 @@ fn limit_line(explained: &ExplainedLimit<'_>) -> String {
     let source = match explained.source {
         QuantitySource::Limit => String::new(),
         QuantitySource::Tier(tier) => format!(" (tier \"{tier}\" instead of {quantity})"),
-        QuantitySource::Override(place) => format!(" (override {place} instead of {quantity})"),
+        QuantitySource::Override(index) => format!(" (override {index} instead of {quantity})"),
     };
     let applied = match explained.applied {
         None => "unlimited".to_owned(),

@@ -69,7 +69,7 @@ fn address(text: &str) -> SocketAddr {
 }
 
 #[test]
-fn the_example_says_what_it_shows() {
+fn the_example_states_what_it_shows() {
     let directory = directory();
     let path = |name| directory.path().join(name);
     fs::write(path("node.toml"), EXAMPLE).expect("written");
@@ -291,13 +291,13 @@ fn regions_that_change_say_what_they_take_the_place_of() {
             "cluster.regions\": does not name the node's own region",
         ),
     ] {
-        let said = problem(&with(lines));
-        assert!(said.contains(wrong), "{lines}: {said}");
+        let message = problem(&with(lines));
+        assert!(message.contains(wrong), "{lines}: {message}");
     }
 }
 
 #[test]
-fn a_missing_file_is_told() {
+fn a_missing_file_is_reported() {
     let error = NodeConfig::load(Some(Path::new("/nowhere/node.toml"))).expect_err("there is none");
     let text = error.to_string();
     assert!(text.starts_with("/nowhere/node.toml: cannot be read: "), "{text}");
@@ -328,7 +328,7 @@ fn problems_are_shown_with_file_and_line() {
 }
 
 #[test]
-fn what_is_no_configuration_is_told_with_its_line() {
+fn what_is_no_configuration_is_reported_with_its_line() {
     assert!(problem("\nregion = \n").starts_with("2: "));
     let unknown = problem("[listen]\nhttps = \"x\"");
     assert!(unknown.starts_with("2: unknown field `https`, expected one of `http`"), "{unknown}");
@@ -340,7 +340,7 @@ fn what_is_no_configuration_is_told_with_its_line() {
 }
 
 #[test]
-fn all_contradictions_are_told_at_once() {
+fn all_contradictions_are_reported_at_once() {
     let text = r#"region = "e/u"
 policies = ""
 [listen]
@@ -562,7 +562,7 @@ fn a_breaker_is_set_within_ranges_that_fit_together() {
 }
 
 #[test]
-fn redis_is_spoken_to_by_certificates_if_its_url_says_so() {
+fn redis_is_spoken_to_by_certificates_if_its_url_reports_it() {
     let with =
         |url: &str, more: &str| format!("[store]\nkind = \"redis\"\nurl = \"{url}\"\n{more}");
     let path = |name: &str| directory().path().join(name).file_name().map(ToOwned::to_owned);
@@ -764,8 +764,11 @@ fn a_fence_is_twice_as_long_as_clocks_may_be_off_where_regions_spend_by_rights()
     let both = "regions = { eu = 1, us = 1 }";
     assert!(parse(&file("1s", both)).is_ok());
     assert!(parse(&file("999ms", "")).is_ok(), "without regions nothing is spent by rights");
-    let said = problem(&file("999ms", both));
-    assert!(said.contains("store.fence") && said.contains("cluster.clock_error"), "{said}");
+    let message = problem(&file("999ms", both));
+    assert!(
+        message.contains("store.fence") && message.contains("cluster.clock_error"),
+        "{message}"
+    );
 }
 
 #[test]

@@ -133,11 +133,11 @@ fn region(asked: &Dev, index: usize) -> Result<RegionLayout, CliError> {
             DevStore::GivenRedis { url: url.0.clone(), namespace: format!("tidegate-{index}") }
         }
     };
-    let nodes = (0..asked.nodes_per_region).map(|number| place(asked, index, number));
+    let nodes = (0..asked.nodes_per_region).map(|number| node_layout(asked, index, number));
     Ok(RegionLayout { name: name.clone(), store, nodes: nodes.collect::<Result<_, _>>()? })
 }
 
-fn place(asked: &Dev, index: usize, number: u16) -> Result<NodeLayout, CliError> {
+fn node_layout(asked: &Dev, index: usize, number: u16) -> Result<NodeLayout, CliError> {
     let region = &asked.regions[index];
     let id = NodeId::new(region, &format!("{region}-{number}"))
         .map_err(|error| CliError::usage(format_args!("--regions: {error}")))?;
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_region_starts_from_its_own_second_node_or_from_nobody() {
+    fn a_lone_region_starts_from_its_own_second_node_or_alone() {
         let alone = regions(&asked("--regions eu")).expect("fits");
         assert!(alone[0].nodes[0].seeds.is_empty());
         let pair =

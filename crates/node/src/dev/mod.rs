@@ -240,7 +240,7 @@ fn failure_of(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> Op
 /// Whether a program of this name is in `PATH`.
 fn is_installed(program: &str) -> bool {
     env::var_os("PATH")
-        .is_some_and(|path| env::split_paths(&path).any(|place| place.join(program).is_file()))
+        .is_some_and(|path| env::split_paths(&path).any(|index| index.join(program).is_file()))
 }
 
 #[cfg(test)]

@@ -81,7 +81,7 @@ mod tests {
         let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let cluster =
             SocketAddrV4::new(Ipv4Addr::LOCALHOST, udp.local_addr().expect("bound").port());
-        let place = NodeLayout {
+        let index = NodeLayout {
             id: NodeId::new("eu", "eu-0").expect("a name"),
             http: port(0),
             grpc: port(1),
@@ -90,7 +90,7 @@ mod tests {
             seeds: Vec::new(),
         };
         let store = DevStore::OwnRedis(port(3));
-        RegionLayout { name: "eu".into(), store, nodes: vec![place] }
+        RegionLayout { name: "eu".into(), store, nodes: vec![index] }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tokio::{
 
 const POLL: Duration = Duration::from_millis(25);
 /// The timeout of one request; after it the node is queried again.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a message reports that a node is still not ready.
 const REMIND: Duration = Duration::from_secs(10);
 const BODY_MAX: usize = 64 * 1024;
@@ -22,7 +22,7 @@ const BODY_MAX: usize = 64 * 1024;
 pub(super) async fn wait(node: &str, admin: SocketAddrV4) {
     let mut reminded = Instant::now();
     loop {
-        let answer = timeout(PATIENCE, ask(admin)).await.unwrap_or_else(|_| {
+        let answer = timeout(TIMEOUT, ask(admin)).await.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, "no answer within a second"))
         });
         match &answer {

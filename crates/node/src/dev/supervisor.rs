@@ -21,7 +21,7 @@ use super::{exec_child::ExecChild, ready};
 use crate::cli::exit::{CliError, Exit};
 
 /// How long a child may take to stop after the signal.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A child that ran this long did not fail at its start.
 const GOOD_LIFE: Duration = Duration::from_secs(1);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -130,10 +130,10 @@ impl ChildSupervisor {
         {
             tracing::debug!(name = self.name, %error, "was gone already");
         }
-        let ended: io::Result<ExitStatus> = match timeout(STOP_PATIENCE, child.wait()).await {
+        let ended: io::Result<ExitStatus> = match timeout(STOP_TIMEOUT, child.wait()).await {
             Ok(ended) => ended,
             Err(_) => {
-                let seconds = STOP_PATIENCE.as_secs();
+                let seconds = STOP_TIMEOUT.as_secs();
                 tracing::warn!("{} did not stop within {seconds} s; killed", self.name);
                 child.start_kill().map_err(|error| self.unwaitable(&error))?;
                 child.wait().await
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_configuration_is_told_as_such_whether_or_not_it_would_be_started_again() {
+    async fn a_wrong_configuration_is_reported_as_such_whether_or_not_it_would_be_started_again() {
         for restart in [false, true] {
             let home = tempfile::tempdir().expect("a directory");
             let failure = keeper(home.path(), "exit 2", restart).run().await;
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_started_again_until_it_says_that_its_configuration_is_wrong() {
+    async fn it_is_started_again_until_it_states_that_its_configuration_is_wrong() {
         let home = tempfile::tempdir().expect("a directory");
         let script = "echo life; [ $(grep -c life \"$0\") -lt 3 ] && kill -9 $$; exit 2";
         let mut keeper = keeper(home.path(), script, true);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_dying_waits_longer_and_longer_up_to_a_bound() {
+    fn a_node_that_keeps_dying_waits_longer_and_longer_up_to_a_bound() {
         let mut pause = RestartBackoff::default();
         let short = Duration::from_millis(5);
         assert_eq!(pause.after_life_of(short), Duration::ZERO);

@@ -95,12 +95,12 @@ pub(super) fn add(
     ignored: &mut IgnoredRows,
 ) {
     for (policy, written) in set.policies.iter().zip(list_mut(draft, "policy")) {
-        let mut places = overridden_clients(policy, written, document);
+        let mut locations = overridden_clients(policy, written, document);
         let bare = without_adjustments(written);
         // Most rows differ only in their client, so each pair of tier and quantities is validated once.
         let mut verdicts = HashMap::new();
         for row in table.rows.iter().filter(|row| *row.policy == *policy.name) {
-            let found = match places.insert(&row.client, "another row".into()) {
+            let found = match locations.insert(&row.client, "another row".into()) {
                 Some(other) => Err(format!("{other} has this client already: remove one of them")),
                 None => override_of(row, policy),
             };
@@ -135,7 +135,7 @@ fn validate_override(policy: &Draft, added: &Draft) -> Result<(), String> {
     let file = Draft::table(vec![("policy", Draft::list(vec![policy]))]);
     let mistakes = PolicySet::from_draft(&file).err().unwrap_or_default();
     let Some(first) = mistakes.first() else { return Ok(()) };
-    let (_, field) = first.place.rsplit_once(", field ").unwrap_or_default();
+    let (_, field) = first.location.rsplit_once(", field ").unwrap_or_default();
     Err(format!("{}: {}", sanitize(field), first.message))
 }
 
@@ -150,7 +150,7 @@ fn overridden_clients<'a>(
     written: &Draft,
     document: &str,
 ) -> HashMap<&'a str, String> {
-    let mut places = HashMap::new();
+    let mut locations = HashMap::new();
     for (one, written) in policy.overrides.iter().zip(elements(written, "override")) {
         let [condition] = &one.matches[..] else { continue };
         if condition.negated || Some(&*condition.attribute) != client_attribute(policy) {
@@ -158,12 +158,12 @@ fn overridden_clients<'a>(
         }
         for pattern in &condition.patterns {
             if let ValuePattern::Glob(glob) = pattern {
-                let place = format!("the override at {document}:{}", written.at.line);
-                places.extend(glob.literal().map(|client| (client, place)));
+                let location = format!("the override at {document}:{}", written.at.line);
+                locations.extend(glob.literal().map(|client| (client, location)));
             }
         }
     }
-    places
+    locations
 }
 
 /// The override that a row means; `None` if the row changes nothing.
@@ -216,18 +216,18 @@ fn quantities_of_tier<'a>(
             "the policy has no [policy.tier.{name}]: add it, or write NULL for the policy's own quantities"
         ));
     };
-    let quantity = |place| match tier.quantities.of(place) {
+    let quantity = |index| match tier.quantities.of(index) {
         Some(Adjustment::Unlimited) => DraftValue::Text("unlimited".into()),
         Some(Adjustment::Quantity(own)) => {
             DraftValue::Integer(Some(policy.limit(own as usize).quantity))
         }
-        None => DraftValue::Integer(Some(policy.limits[place].quantity)),
+        None => DraftValue::Integer(Some(policy.limits[index].quantity)),
     };
     Ok(policy
         .limits
         .iter()
         .enumerate()
-        .map(|(place, limit)| (&*limit.name, quantity(place)))
+        .map(|(index, limit)| (&*limit.name, quantity(index)))
         .collect())
 }
 
@@ -271,8 +271,8 @@ mod tests {
         assert_eq!(ignored.count, 0, "{ignored}");
         let policy = &set.policies[0];
         let quantities = |tenant, tier| {
-            let places = policy.limits_for(&[("tenant", tenant), ("tier", tier)]);
-            places.map(|place| policy.limit(place).quantity).collect::<Vec<_>>()
+            let locations = policy.limits_for(&[("tenant", tenant), ("tier", tier)]);
+            locations.map(|location| policy.limit(location).quantity).collect::<Vec<_>>()
         };
         assert_eq!(quantities("a", "huge"), [50, 100]);
         assert_eq!(quantities("b", ""), [50, 7]);

@@ -90,7 +90,7 @@ fn judge(
     let mut verdict = RequestVerdict::default();
     for policy in new.matching(attributes).filter(|policy| !policy.shadow) {
         let caller = policy.caller(secret, attributes);
-        for limit in policy.limits_for(attributes).map(|place| policy.limit(place)) {
+        for limit in policy.limits_for(attributes).map(|index| policy.limit(index)) {
             let known = request.needed(limit.id, caller);
             let needed = known.unwrap_or(1);
             if needed > limit.capacity() {
@@ -115,7 +115,7 @@ fn drains_slower(
     let Some(before) = old.named(&policy.name).filter(|_| limit.bucket().is_some()) else {
         return false;
     };
-    let mut limits = before.limits_for(attributes).map(|place| before.limit(place));
+    let mut limits = before.limits_for(attributes).map(|index| before.limit(index));
     limits.any(|before| before.id == limit.id && before.quantity > limit.quantity)
 }
 

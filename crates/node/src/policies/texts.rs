@@ -50,18 +50,18 @@ impl PolicyTexts {
     pub fn validate_rows(&self) -> Result<(PolicySet, IgnoredRows), String> {
         let mut ignored = IgnoredRows::default();
         let (mut policies, mut mistakes) = (Vec::new(), Vec::new());
-        let mut places = HashMap::new();
+        let mut locations = HashMap::new();
         for document in &self.documents {
             match self.validate_one(document, &mut ignored) {
                 Ok((set, draft)) => {
                     for (policy, table) in set.policies.into_iter().zip(elements(&draft, "policy"))
                     {
                         let line = field(table, "name").map_or(0, |name| name.at.line);
-                        let place = format!("{}:{line}", document.name);
+                        let location = format!("{}:{line}", document.name);
                         let name = &policy.name;
-                        if let Some(first) = places.insert(name.clone(), place.clone()) {
+                        if let Some(first) = locations.insert(name.clone(), location.clone()) {
                             mistakes.push(format!(
-                                "{place}: policy \"{name}\": {first} has this name already: names are unique"
+                                "{location}: policy \"{name}\": {first} has this name already: names are unique"
                             ));
                         }
                         policies.push(policy);
@@ -75,7 +75,7 @@ impl PolicyTexts {
         }
         let set = PolicySet::new(policies);
         if mistakes.is_empty() {
-            mistakes.extend(same_numbers(&set, &places));
+            mistakes.extend(same_numbers(&set, &locations));
         }
         if let Some(table) = &self.clients {
             ignored.add_without_policy(table, &set);
@@ -129,12 +129,12 @@ impl PolicyTexts {
 }
 
 /// Finds limits of different documents that would share their counts.
-fn same_numbers(set: &PolicySet, places: &HashMap<Box<str>, String>) -> Vec<String> {
+fn same_numbers(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<String> {
     let (mut owners, mut mistakes) = (HashMap::new(), Vec::new());
     for policy in &set.policies {
         for limit in &policy.limits {
-            let (place, policy) = (&places[&policy.name], &policy.name);
-            let own = format!("{place}: policy \"{policy}\", limit \"{}\"", limit.name);
+            let (location, policy) = (&locations[&policy.name], &policy.name);
+            let own = format!("{location}: policy \"{policy}\", limit \"{}\"", limit.name);
             if let Some(other) = owners.insert(limit.id, own.clone()) {
                 mistakes.push(format!(
                     "{own}: has by chance the same number as {other}: rename one of them"

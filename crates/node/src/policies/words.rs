@@ -160,8 +160,8 @@ fn limit_text(limit: &Limit) -> String {
 }
 
 fn quantities_text(policy: &Policy, quantities: &Adjustments) -> String {
-    let text = |(place, limit): (usize, &Limit)| {
-        Some(match quantities.of(place)? {
+    let text = |(index, limit): (usize, &Limit)| {
+        Some(match quantities.of(index)? {
             Adjustment::Unlimited => format!("{} unlimited", limit.name),
             Adjustment::Quantity(own) => {
                 format!("{} {}", limit.name, policy.limit(own as usize).quantity)

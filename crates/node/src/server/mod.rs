@@ -50,8 +50,6 @@ mod canary;
 mod certificate;
 mod check;
 mod descriptors;
-#[cfg(test)]
-mod documented_counters;
 mod error;
 mod front;
 mod http_address;

@@ -425,7 +425,7 @@ mod tests {
     const ONE: &str = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1h\"\n";
 
     #[test]
-    fn a_file_that_was_emptied_is_refused_unless_it_says_that_there_is_no_policy() {
+    fn a_file_that_was_emptied_is_refused_unless_it_states_that_there_is_no_policy() {
         let home = tempfile::tempdir().unwrap();
         let node = config(home.path(), "eu", None, "");
         let config = PolicyConfig::of_file("p.toml".into());

@@ -48,7 +48,7 @@ impl Admin for NodeStatus {
     }
 
     fn open_rights(&self) {
-        self.control.limiter().engine().force_open();
+        self.control.limiter().engine().membership().force_open();
     }
 
     fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn what_is_wrong_is_reported() {
         let link = "[[link]]\nregion = \"u s\"\naddresses = []\n";
         assert!(WanLinks::parse(link).expect_err("a bad name").contains("u s"));
         let link = "[[link]]\nregion = \"us\"\naddresses = []\nround_trip = \"80\"\n";

@@ -265,7 +265,7 @@ fn judge(
 fn violations(run: &RunReport) -> impl Iterator<Item = String> {
     run.checkers
         .iter()
-        .filter_map(|checker| Some(format!("{}: {}", checker.name, checker.told.first()?)))
+        .filter_map(|checker| Some(format!("{}: {}", checker.name, checker.messages.first()?)))
 }
 
 impl SituationFigures {

@@ -307,9 +307,9 @@ fn throughout(load: &ScenarioLoad, length: Micros, peak_at: Micros) -> ScenarioL
     let RequestSource::Recorded(whole) = &load.requests else { return load };
     let mut requests = around_peak(&whole.requests, length, peak_at);
     // Every caller costs the run memory, also one without a request in it.
-    let (mut callers, mut places) = (Vec::new(), BTreeMap::new());
+    let (mut callers, mut indices) = (Vec::new(), BTreeMap::new());
     for request in requests.iter_mut().filter(|_| !whole.callers.is_empty()) {
-        request.caller = *places.entry(request.caller).or_insert_with(|| {
+        request.caller = *indices.entry(request.caller).or_insert_with(|| {
             callers.push(whole.callers[request.caller as usize].clone());
             callers.len() as u32 - 1
         });

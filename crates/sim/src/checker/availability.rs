@@ -125,9 +125,9 @@ mod tests {
     use crate::checker::Charge;
 
     #[test]
-    fn who_is_refused_for_long_without_need_is_told() {
+    fn a_client_that_is_refused_for_long_without_need_is_reported() {
         let refuse = |bench: &mut CheckerBench<Availability>, ms| {
-            let charges = [Charge { key: 0, window_id: LABEL, cost: 3 }];
+            let charges = [Charge { key: 0, window_id: WINDOW_ID, cost: 3 }];
             bench.observe_at(
                 AT + Micros::from_millis(ms),
                 Observation::NeedlessRefusal { life: 0, charges: &charges },

@@ -148,11 +148,11 @@ pub struct WindowBook {
     peak: u64,
 }
 
-fn at_least<T: Default + Clone>(list: &mut Vec<T>, place: usize) -> &mut T {
-    if list.len() <= place {
-        list.resize(place + 1, T::default());
+fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
+    if list.len() <= index {
+        list.resize(index + 1, T::default());
     }
-    &mut list[place]
+    &mut list[index]
 }
 
 impl WindowBook {
@@ -338,11 +338,11 @@ impl Book {
         }
         let oldest = self.oldest(key, window_id);
         let open = &mut self.open[key];
-        let place = open.binary_search_by_key(&window_id, |window| window.window_id);
+        let index = open.binary_search_by_key(&window_id, |window| window.window_id);
         if window_id >= oldest
-            && let Ok(place) = place
+            && let Ok(index) = index
         {
-            return open.get_mut(place);
+            return open.get_mut(index);
         }
         // For good: a clock that falls further behind reopens none of them, since charges in the meantime were not
         // recorded.
@@ -352,9 +352,9 @@ impl Book {
         if window_id < oldest {
             return None;
         }
-        let place = open.partition_point(|window| window.window_id < window_id);
-        open.insert(place, WindowBook { key, window_id, ..WindowBook::default() });
-        open.get_mut(place)
+        let index = open.partition_point(|window| window.window_id < window_id);
+        open.insert(index, WindowBook { key, window_id, ..WindowBook::default() });
+        open.get_mut(index)
     }
 
     /// Records an observation. Returns the windows that it closes.
@@ -382,7 +382,7 @@ impl Book {
                 }
             }
             Observation::Stored { region, server: ServerChoice::Current, key, entries, .. } => {
-                self.read_record(at, (region, key), entries, &mut closed);
+                self.read_record(at, region, key, entries, &mut closed);
             }
             Observation::Cached { life, key, entry, total } => {
                 if let Some(window) = self.window_mut(key, entry.window_id, &mut closed) {
@@ -456,7 +456,8 @@ impl Book {
     fn read_record(
         &mut self,
         at: SimTime,
-        (store, key): (usize, usize),
+        store: usize,
+        key: usize,
         entries: &[StoredEntry],
         closed: &mut Vec<WindowBook>,
     ) {
@@ -472,11 +473,11 @@ impl Book {
         }
         self.fallen.clear();
         // A record has the newest three windows at most.
-        for place in (0..self.open[key].len()).rev().take(3) {
-            let window_id = self.open[key][place].window_id;
+        for index in (0..self.open[key].len()).rev().take(3) {
+            let window_id = self.open[key][index].window_id;
             let last = if is_sliding { window_id.next() } else { window_id };
-            for n in 0..self.open[key][place].entries.len() {
-                let window = &self.open[key][place];
+            for n in 0..self.open[key][index].entries.len() {
+                let window = &self.open[key][index];
                 let EntryBook { region, epoch, .. } = window.entries[n];
                 let is_it = |entry: &&StoredEntry| {
                     (entry.window_id, entry.region, entry.epoch) == (window_id, region, epoch)
@@ -489,7 +490,7 @@ impl Book {
                         entry: StoredEntry { window_id, region, epoch, counts },
                         before,
                     });
-                    self.open[key][place].entries[n].stored[store] = counts;
+                    self.open[key][index].entries[n].stored[store] = counts;
                 }
             }
         }

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_apart_a_moment_ago_is_so_until_seen_otherwise() {
+    fn a_node_that_was_apart_a_moment_ago_is_so_until_seen_otherwise() {
         let window = Window::new(Micros::from_secs(60)).expect("in range");
         let since = |(clocks, _): (ObservedClocks, RunSchedule)| {
             let at = clocks.looked + Micros::from_millis(10);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_that_meet_a_time_apart_are_told_from_others() {
+    fn windows_that_meet_a_time_apart_are_distinguished_from_others() {
         let (clocks, _) = clocks(&[0, 0, 400, 400, 90_000, 0, 0]);
         let agree = |length, from: u64, to: u64| {
             let window = Window::new(length).expect("in range");
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_have_no_clock_and_the_last_one_sets_the_pace() {
+    fn the_dead_have_no_clock_and_the_last_one_sets_the_time() {
         let (clocks, truth) = clocks(&[200]);
         let time = truth.cluster_time(SimTime(0));
         assert_eq!(clocks.earliest(&[true, true], &truth), Some(time));

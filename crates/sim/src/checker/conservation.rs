@@ -100,10 +100,10 @@ impl Checker for Conservation {
                     self.violations.record(at, what);
                 }
             }
-            Observation::Answered { store: Some(said), allowed, .. } if said != allowed => {
+            Observation::Answered { store: Some(message), allowed, .. } if message != allowed => {
                 self.violations.record(
                     at,
-                    format_args!("the store answered {said}, but the node answered {allowed}"),
+                    format_args!("the store answered {message}, but the node answered {allowed}"),
                 );
             }
             _ => {}
@@ -133,7 +133,7 @@ mod tests {
     }
 
     fn write(bench: &mut CheckerBench<Conservation>, cost: u64, is_answered: bool) {
-        let charge = Charge { key: 0, window_id: LABEL, cost };
+        let charge = Charge { key: 0, window_id: WINDOW_ID, cost };
         bench.observe(Observation::SumWritten { life: 0, charge, is_answered });
     }
 

@@ -27,7 +27,8 @@ impl GateChecker {
         &mut self,
         book: &Book,
         at: SimTime,
-        (key, window_id): (usize, WindowId),
+        key: usize,
+        window_id: WindowId,
         total: u64,
         by: &str,
     ) {
@@ -60,7 +61,7 @@ impl GateChecker {
                     window.filter(|window| !window.has_refunds && book.is_live(window, at))
                 {
                     let known = window.lives[life];
-                    self.judge(book, at, (key, window_id), known.total + known.unwritten(), "node");
+                    self.judge(book, at, key, window_id, known.total + known.unwritten(), "node");
                 }
             }
             _ => {}
@@ -80,7 +81,8 @@ impl Checker for GateChecker {
                 self.judge(
                     book,
                     at,
-                    (key, window_id),
+                    key,
+                    window_id,
                     of_window.map(|entry| entry.counts.net()).sum(),
                     "store",
                 );

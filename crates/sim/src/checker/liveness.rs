@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_to_answer_is_found() {
+    fn a_missing_answer_is_found() {
         let mut bench = bench();
         bench.observe(Observation::Healed);
         bench.observe_at(ms(500), Observation::Unanswered { region: 1 });

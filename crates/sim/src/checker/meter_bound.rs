@@ -97,7 +97,7 @@ impl MeterBound {
             *known = peak.max(*known);
         }
         if !self.memory.was_lost_before(step.at) {
-            self.report(book, step.at, (step.key, window_id), beyond);
+            self.report(book, step.at, step.key, window_id, beyond);
         }
     }
 
@@ -125,16 +125,10 @@ impl MeterBound {
         let counted_at = now.min(spec.window.end(charge.window_id) - Micros(1));
         let over = audit.meter.charge(&spec, counted_at, charge.cost, None);
         let beyond = audit.excuse(&spec, over - audit.under_way as f64);
-        self.report(book, at, (charge.key, charge.window_id), beyond);
+        self.report(book, at, charge.key, charge.window_id, beyond);
     }
 
-    fn report(
-        &mut self,
-        book: &Book,
-        at: SimTime,
-        (key, window_id): (usize, WindowId),
-        beyond: f64,
-    ) {
+    fn report(&mut self, book: &Book, at: SimTime, key: usize, window_id: WindowId, beyond: f64) {
         if beyond > ROUNDING && book.keys[key].enforced {
             self.excess += libm::ceil(beyond) as u64;
             let of = book.keys[key].show(window_id);
@@ -211,7 +205,7 @@ mod tests {
     use tidegate_core::policy::Consistency;
 
     use super::*;
-    use crate::checker::testing::{CheckerBench, LABEL, book};
+    use crate::checker::testing::{CheckerBench, WINDOW_ID, book};
 
     /// The violations of a strict limit of 10 a second, after steps with a time in ms, a cost, and an answer or none.
     fn violations(kind: MeterKind, steps: &[(u64, u64, bool)]) -> u64 {
@@ -229,7 +223,7 @@ mod tests {
             if is_answered {
                 bench.observe(Observation::Admitted {
                     request,
-                    charges: &[Charge { key: 0, window_id: LABEL, cost }],
+                    charges: &[Charge { key: 0, window_id: WINDOW_ID, cost }],
                 });
             }
         }

@@ -311,14 +311,14 @@ pub struct Violations {
     /// How often.
     pub count: u64,
     /// Descriptions of the first few.
-    pub told: Vec<String>,
+    pub messages: Vec<String>,
 }
 
 impl Violations {
     fn record(&mut self, at: SimTime, what: impl Display) {
         self.count += 1;
-        if self.told.len() < VIOLATIONS_SHOWN_MAX {
-            self.told.push(format!("at {:.3} s: {what}", at.0 as f64 / 1e6));
+        if self.messages.len() < VIOLATIONS_SHOWN_MAX {
+            self.messages.push(format!("at {:.3} s: {what}", at.0 as f64 / 1e6));
         }
     }
 }

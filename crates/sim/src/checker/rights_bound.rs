@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_whose_answer_was_lost_admits_nobody() {
+    fn a_step_whose_answer_was_lost_admits_nothing() {
         let mut bench = bench(Consistency::Strict);
         bench.admit(0, 6);
         bench.step(1, 5);

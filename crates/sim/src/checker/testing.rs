@@ -19,7 +19,7 @@ pub(super) const AT: SimTime = SimTime(2_500_000);
 const QUANTITY: u64 = 10;
 
 /// The window that is current at [`AT`].
-pub(super) const LABEL: WindowId = WindowId(102);
+pub(super) const WINDOW_ID: WindowId = WindowId(102);
 
 pub(super) fn book() -> Book {
     let window = Window::new(Micros::from_secs(1)).expect("in range");
@@ -111,7 +111,7 @@ impl<C: Checker> CheckerBench<C> {
     }
 
     fn answer(&mut self, life: usize, store: Option<bool>, cost: u64) {
-        let charges = &[Charge { key: 0, window_id: LABEL, cost }];
+        let charges = &[Charge { key: 0, window_id: WINDOW_ID, cost }];
         self.observe(Observation::Answered {
             life,
             store,
@@ -124,10 +124,10 @@ impl<C: Checker> CheckerBench<C> {
     /// A store charges a request.
     pub(super) fn step(&mut self, life: usize, cost: u64) {
         let region = self.book.lives[life].region;
-        let steps = &[StepOperation { key: 0, window_id: LABEL, epoch: EPOCH, cost }];
+        let steps = &[StepOperation { key: 0, window_id: WINDOW_ID, epoch: EPOCH, cost }];
         self.observe(Observation::StoreExecuted { life, server: ServerChoice::Current, steps });
         self.stored[region][region] += cost;
-        self.read(AT, region, Some(LABEL));
+        self.read(AT, region, Some(WINDOW_ID));
     }
 
     /// A region's store has this use of each region.
@@ -168,5 +168,5 @@ impl<C: Checker> CheckerBench<C> {
 const EPOCH: EpochTag = EpochTag(7);
 
 const fn entry(region: usize, used: u64) -> StoredEntry {
-    StoredEntry { window_id: LABEL, region, epoch: EPOCH, counts: Counts { used, refunded: 0 } }
+    StoredEntry { window_id: WINDOW_ID, region, epoch: EPOCH, counts: Counts { used, refunded: 0 } }
 }

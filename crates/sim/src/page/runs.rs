@@ -100,15 +100,14 @@ fn evidence(headline: String, summary: String, reports: &NamedReports<'_>) -> Pa
 }
 
 fn failures(variant: &str, report: &RunReport) -> Vec<Caution> {
-    let place = if variant.is_empty() { String::new() } else { format!(" with {variant}") };
+    let location = if variant.is_empty() { String::new() } else { format!(" with {variant}") };
     let failure = |title, text| Caution { title, text, is_failure: true };
-    let missed = report
-        .missed
-        .iter()
-        .map(|missed| failure(format!("An expectation is missed{place}"), missed.message.clone()));
+    let missed = report.missed.iter().map(|missed| {
+        failure(format!("An expectation is missed{location}"), missed.message.clone())
+    });
     let violations = report.checkers.iter().filter_map(|checker| {
-        let text = format!("`{}`: {}", checker.name, checker.told.first()?);
-        Some(failure(format!("A checker found a violation{place}"), text))
+        let text = format!("`{}`: {}", checker.name, checker.messages.first()?);
+        Some(failure(format!("A checker found a violation{location}"), text))
     });
     missed.chain(violations).collect()
 }

@@ -263,7 +263,7 @@ fn policy_text(source: &str, name: &str, folder: &Path) -> Result<(String, Strin
 fn parse_policies(text: &str, called: &str) -> Result<PolicySet, ScenarioError> {
     PolicySet::parse(text).map_err(|mistakes| {
         let line = |m: &tidegate_core::policy::PolicyError| {
-            format!("{called}:{}: {}: {}", m.line, m.place, m.message)
+            format!("{called}:{}: {}: {}", m.line, m.location, m.message)
         };
         ScenarioError(mistakes.iter().map(line).collect())
     })

@@ -9,8 +9,8 @@ use toml::{Table, Value};
 use super::{Scenario, ScenarioError, build, file, parse_policies, policy_text};
 
 /// A mistake in one place.
-pub(crate) fn error_at(place: &str, mistake: &str) -> ScenarioError {
-    ScenarioError(vec![format!("{place}: {mistake}")])
+pub(crate) fn error_at(location: &str, mistake: &str) -> ScenarioError {
+    ScenarioError(vec![format!("{location}: {mistake}")])
 }
 
 /// Merges `given` into a table: tables key by key, all else as a whole.
@@ -29,23 +29,23 @@ pub(crate) fn merge(into: &mut Table, given: Table) {
 pub(crate) fn scenario(
     table: Table,
     limits: &Table,
-    place: &str,
+    location: &str,
     folder: &Path,
 ) -> Result<Scenario, ScenarioError> {
     let file = file::ScenarioFile::deserialize(Value::Table(table))
-        .map_err(|error| error_at(place, error.message()))?;
-    let (text, called) = policy_text(&file.policies, place, folder)?;
+        .map_err(|error| error_at(location, error.message()))?;
+    let (text, called) = policy_text(&file.policies, location, folder)?;
     let mut policies = parse_policies(&text, &called)?;
     if !limits.is_empty() {
-        let changed = changed_limits(&text, limits, place)?;
+        let changed = changed_limits(&text, limits, location)?;
         // The line numbers match no file now; only the changed settings can be wrong.
         policies = PolicySet::parse(&changed).map_err(|mistakes| {
-            let line = |m: &PolicyError| format!("{place}: {}: {}", m.place, m.message);
+            let line = |m: &PolicyError| format!("{location}: {}: {}", m.location, m.message);
             ScenarioError(mistakes.iter().map(line).collect())
         })?;
     }
     build::build(file, policies, folder).map_err(|mistakes| {
-        ScenarioError(mistakes.into_iter().map(|line| format!("{place}: {line}")).collect())
+        ScenarioError(mistakes.into_iter().map(|line| format!("{location}: {line}")).collect())
     })
 }
 
@@ -53,22 +53,22 @@ pub(crate) fn scenario(
 pub(crate) fn in_place(
     mut table: Table,
     limits: &Table,
-    place: &str,
+    location: &str,
     folder: &Path,
 ) -> Result<Table, ScenarioError> {
     let given = table.get("policies").and_then(Value::as_str).unwrap_or_default();
-    let (mut text, _) = policy_text(given, place, folder)?;
+    let (mut text, _) = policy_text(given, location, folder)?;
     if !limits.is_empty() {
-        text = changed_limits(&text, limits, place)?;
+        text = changed_limits(&text, limits, location)?;
     }
     table.insert("policies".into(), Value::String(text));
     Ok(table)
 }
 
-fn changed_limits(policies: &str, limits: &Table, place: &str) -> Result<String, ScenarioError> {
+fn changed_limits(policies: &str, limits: &Table, location: &str) -> Result<String, ScenarioError> {
     change_limits(policies, limits).ok_or_else(|| {
         let names: Vec<_> = limits.keys().map(|name| format!("`{name}`")).collect();
-        error_at(place, &format!("it sets {}, and no limit is global", names.join(" and ")))
+        error_at(location, &format!("it sets {}, and no limit is global", names.join(" and ")))
     })
 }
 

@@ -76,11 +76,11 @@ impl Variants {
                     continue;
                 }
             };
-            let place = format!("{name}: variant \"{called}\"");
+            let location = format!("{name}: variant \"{called}\"");
             if all.iter().any(|other| other.name == called) {
-                mistakes.push(format!("{place}: another variant has the same name"));
+                mistakes.push(format!("{location}: another variant has the same name"));
             }
-            match variant(&base, given, &place, folder) {
+            match variant(&base, given, &location, folder) {
                 Ok(scenario) => all.push(Variant { name: called, scenario }),
                 Err(error) => mistakes.extend(error.0),
             }
@@ -118,14 +118,14 @@ fn sees_the_same(a: &Scenario, b: &Scenario) -> bool {
 fn variant(
     base: &Table,
     mut given: Table,
-    place: &str,
+    location: &str,
     folder: &Path,
 ) -> Result<Scenario, ScenarioError> {
     given.remove("name");
     let fixed = SAME_FOR_ALL.iter().filter(|key| given.contains_key(**key));
     let fixed: Vec<_> = fixed
         .map(|key| {
-            format!("{place}: `{key}` is the same for all variants, so that they receive the same requests")
+            format!("{location}: `{key}` is the same for all variants, so that they receive the same requests")
         })
         .collect();
     if !fixed.is_empty() {
@@ -137,5 +137,5 @@ fn variant(
     }
     let mut table = base.clone();
     merge(&mut table, given);
-    settings::scenario(table, &limits, place, folder)
+    settings::scenario(table, &limits, location, folder)
 }

@@ -188,7 +188,7 @@ impl Simulation<'_> {
         };
         let mono = life.mono(now);
         permit.note(mono.since(life.mono(asked)), &answer);
-        let nonce = again.as_ref().and_then(|command| Some(command.once?.nonce));
+        let nonce = again.as_ref().and_then(|command| Some(command.idempotency?.nonce));
         // As a node does: a check with an idempotency key is sent once more if its result is unknown.
         let is_unknown = answer.as_ref().is_err_and(|failure| !failure.was_not_applied());
         if let Some(command) = again.filter(|_| is_unknown)
@@ -217,7 +217,7 @@ impl Simulation<'_> {
                     let Request { life, region, .. } = request;
                     let (key, entry) = (
                         met.key_in(region),
-                        StoredEntry { window_id: verdict.label, region, epoch, counts },
+                        StoredEntry { window_id: verdict.window_id, region, epoch, counts },
                     );
                     if decision.allowed
                         && !decision.degraded

@@ -140,8 +140,8 @@ impl Simulation<'_> {
             return;
         };
         // An honest peer did not send the corrupt bytes: they must not count against it.
-        let said_by = if flight.corrupt { &self.unknown_session } else { &from.session };
-        let is_taken = to.engine.handle_frame(to.mono(now), said_by, &flight.bytes).is_ok();
+        let sent_by = if flight.corrupt { &self.unknown_session } else { &from.session };
+        let is_taken = to.engine.handle_frame(to.mono(now), sent_by, &flight.bytes).is_ok();
         while let Some(notice) = to.engine.poll_quarantine() {
             if notice.session != self.unknown_session {
                 self.panel

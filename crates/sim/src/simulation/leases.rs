@@ -112,11 +112,11 @@ impl Simulation<'_> {
     ) -> Option<usize> {
         let LeasingClients { clients, lifetime } = self.leasing_clients(subject)?;
         let SimClients { all, newest, random, .. } = &mut self.clients;
-        let place = (region, subject, random.below(clients.into()));
-        if newest.get(&place).is_none_or(|client| all[*client].killed_at <= now) {
+        let index = (region, subject, random.below(clients.into()));
+        if newest.get(&index).is_none_or(|client| all[*client].killed_at <= now) {
             let lives = lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
             let killed_at = lives.map_or(SimTime(u64::MAX), |lives| now + lives);
-            newest.insert(place, all.len());
+            newest.insert(index, all.len());
             all.push(SimClient {
                 region,
                 subject,
@@ -124,7 +124,7 @@ impl Simulation<'_> {
                 leases: LeaseHolder::new(DURATION_DEFAULT),
             });
         }
-        newest.get(&place).copied()
+        newest.get(&index).copied()
     }
 
     /// Has a client spend a lease for a request. Returns whether it could.

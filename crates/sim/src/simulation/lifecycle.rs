@@ -130,7 +130,7 @@ impl Simulation<'_> {
                 life.stop = Some(StopStage::HandingOver);
             }
             Some(StopStage::HandingOver)
-                if life.engine.has_left() && life.engine.has_handed_over() =>
+                if life.engine.membership().has_left() && life.engine.has_handed_over() =>
             {
                 life.stop = Some(StopStage::Closing);
                 self.queue.push(now + CLOSING, SimEvent::End { node, life: life.number });

@@ -4,7 +4,7 @@ use tidegate_core::check::Decision;
 
 use super::Simulation;
 use crate::{
-    checker::Charge, ledger::window_of, queue::SimTime, story::DecisionPlace, workload::Arrival,
+    checker::Charge, ledger::window_of, queue::SimTime, story::DecisionContext, workload::Arrival,
 };
 
 impl Simulation<'_> {
@@ -14,12 +14,12 @@ impl Simulation<'_> {
         }
         if let Some(story) = &mut self.story {
             let schedule = &self.scenario.schedule;
-            let place = DecisionPlace {
+            let record = DecisionContext {
                 second: schedule.seconds_of_load(now),
                 time: schedule.cluster_time(now),
                 region: self.scenario.topology.regions[request.region].name.as_str(),
             };
-            story.record(&self.subjects, place, request, decision);
+            story.record(&self.subjects, record, request, decision);
         }
     }
 

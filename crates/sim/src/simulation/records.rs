@@ -35,7 +35,7 @@ impl Simulation<'_> {
             let Some(key) = key.filter(|key| self.subjects.keys[*key].has_counts()) else {
                 continue;
             };
-            let (window_id, mut admitted_in) = (operation.label, None);
+            let (window_id, mut admitted_in) = (operation.window_id, None);
             if let Work::Charge { cost: cost @ 1.., .. } | Work::Report { cost: cost @ 1.. } =
                 operation.work
                 && *admitted
@@ -58,7 +58,7 @@ impl Simulation<'_> {
                 .observe(now, &Observation::StoreExecuted { life, server, steps: &self.steps });
         }
         for (key, admitted_in) in records.drain(..) {
-            self.show_record(now, (region, server), key, admitted_in);
+            self.show_record(now, region, server, key, admitted_in);
         }
         self.records = records;
         Ok(reply)
@@ -67,7 +67,7 @@ impl Simulation<'_> {
     /// Shows the checkers all records of a region's store that they follow.
     pub(super) fn show_store(&mut self, now: SimTime, region: usize) {
         for key in 0..self.panel.book().followed() {
-            self.show_record(now, (region, ServerChoice::Current), key, None);
+            self.show_record(now, region, ServerChoice::Current, key, None);
         }
     }
 
@@ -75,7 +75,8 @@ impl Simulation<'_> {
     pub(super) fn show_record(
         &mut self,
         now: SimTime,
-        (region, server): (usize, ServerChoice),
+        region: usize,
+        server: ServerChoice,
         key: usize,
         admitted_in: Option<WindowId>,
     ) {
@@ -98,7 +99,7 @@ impl Simulation<'_> {
                 let origin = origin.or((entry.region == RegionNumber::OWN).then_some(region));
                 let region = origin.expect("only regions of the scenario count");
                 entries.push(StoredEntry {
-                    window_id: entry.label,
+                    window_id: entry.window_id,
                     region,
                     epoch: entry.epoch,
                     counts: entry.counts,
@@ -113,7 +114,7 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         node: usize,
-        places: &[(Key, WindowId)],
+        records: &[(Key, WindowId)],
     ) -> Vec<u64> {
         let (region, server) = (self.nodes[node].region, self.server_of(now, node));
         let time = self.store_time(region, now);
@@ -122,11 +123,11 @@ impl Simulation<'_> {
                 let own = record.own_entries();
                 let entries = own.iter().chain(record.entries.all());
                 entries
-                    .filter(|entry| entry.is_own() && entry.label == *window_id)
+                    .filter(|entry| entry.is_own() && entry.window_id == *window_id)
                     .map(|entry| entry.counts.refunded)
                     .sum()
             })
         };
-        places.iter().map(refunded).map(Option::unwrap_or_default).collect()
+        records.iter().map(refunded).map(Option::unwrap_or_default).collect()
     }
 }

@@ -66,7 +66,7 @@ impl Simulation<'_> {
         windows.sort_unstable();
         windows.dedup();
         for (window_id, cost) in windows {
-            self.refund_window(now, (node, life), subject, window_id, cost);
+            self.refund_window(now, node, life, subject, window_id, cost);
         }
         self.schedule_wake(now, node);
     }
@@ -75,7 +75,8 @@ impl Simulation<'_> {
     fn refund_window(
         &mut self,
         now: SimTime,
-        (node, life): (usize, usize),
+        node: usize,
+        life: usize,
         subject: usize,
         window_id: WindowId,
         cost: u64,
@@ -96,13 +97,13 @@ impl Simulation<'_> {
         let planned =
             here.engine.plan_caller_refund(policies, &SECRET, mono, &asked, window_id, None);
         let Some((command, ticket)) = planned else { return };
-        let places: Vec<_> =
+        let records: Vec<_> =
             command.operations.iter().map(|operation| (operation.key, window_id)).collect();
-        let before = self.stored_refunds(now, node, &places);
+        let before = self.stored_refunds(now, node, &records);
         let result = self.run_command(now, node, &command);
         let Some(here) = &self.nodes[node].life else { return };
         here.engine.handle_caller_refund(mono, ticket, &result);
-        let after = self.stored_refunds(now, node, &places);
+        let after = self.stored_refunds(now, node, &records);
         // Without an answer, the store may have refunded all of it.
         let by_store = |at: usize| match &result {
             Ok(StoreReply::Done { operations, .. }) => operations[at].refund,
@@ -110,7 +111,7 @@ impl Simulation<'_> {
             _ => 0,
         };
         let mut refunds = Vec::new();
-        for (at, (key, window_id)) in places.iter().enumerate() {
+        for (at, (key, window_id)) in records.iter().enumerate() {
             let Some(key) = self.subjects.key_index(key, self.nodes[node].region) else { continue };
             let counted = after[at].saturating_sub(before[at]).min(by_store(at));
             let uncounted = by_store(at) - counted;

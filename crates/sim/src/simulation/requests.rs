@@ -277,7 +277,7 @@ impl Simulation<'_> {
             .filter(|(_, verdict)| is_charged && decision.allowed && verdict.allowed)
             .map(|(met, verdict)| Charge {
                 key: met.key_in(region),
-                window_id: verdict.label,
+                window_id: verdict.window_id,
                 cost: verdict.cost,
             });
         let mut charges = std::mem::take(&mut self.charges);
@@ -404,7 +404,7 @@ impl Simulation<'_> {
             .filter(|(key, _)| subjects.keys[*key].enforced);
         let true_time = scenario.schedule.cluster_time(now);
         let has_room = |(key, verdict): (usize, &LimitVerdict)| {
-            let room = ledger.room((key, &subjects.keys[key]), true_time, verdict.label);
+            let room = ledger.room(key, &subjects.keys[key], true_time, verdict.window_id);
             // For a window that is not measured the node's own decision counts.
             room.map_or(verdict.allowed, |room| request.cost <= room)
         };
@@ -412,7 +412,8 @@ impl Simulation<'_> {
             let mut under_rights = Vec::new();
             for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
                 let facts = &subjects.keys[key];
-                let room = ledger.room((key, facts), true_time, verdict.label).unwrap_or_default();
+                let room =
+                    ledger.room(key, facts, true_time, verdict.window_id).unwrap_or_default();
                 // Regions that refuse the last request transfer its units among each other, until its client retries.
                 let wanted =
                     request.cost * if *retries > 0 { 1 } else { panel.book().regions as u64 };
@@ -420,7 +421,11 @@ impl Simulation<'_> {
                 // Leases may hold the units that are left.
                 let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
                 if subjects.keys[key].has_rights() && fits && !has_leases {
-                    under_rights.push(Charge { key, window_id: verdict.label, cost: request.cost });
+                    under_rights.push(Charge {
+                        key,
+                        window_id: verdict.window_id,
+                        cost: request.cost,
+                    });
                 }
             }
             panel.observe(

@@ -158,12 +158,13 @@ impl Simulation<'_> {
         };
         let (id, mono) = (reservation.id, here.mono(now));
         let charged = reservation.charged.clone();
-        let places: Vec<_> = charged.iter().map(|charged| (charged.key, charged.label)).collect();
+        let records: Vec<_> =
+            charged.iter().map(|charged| (charged.key, charged.window_id)).collect();
         let policies = self.policies(now, node);
         let first = here.engine.settle(policies, mono, reservation, actual, true);
-        let before = self.stored_refunds(now, node, &places);
+        let before = self.stored_refunds(now, node, &records);
         let answer = self.run_update(now, node, first).and_then(Result::ok);
-        let after = self.stored_refunds(now, node, &places);
+        let after = self.stored_refunds(now, node, &records);
         let is_written = answer.as_ref().is_some_and(|answer| !answer.decision.degraded);
         self.trace_event(26, node as u64, u64::from(is_written));
         // A queued settlement may refund the unused part at any time.
@@ -177,7 +178,7 @@ impl Simulation<'_> {
             let by_store = if may_be_refunded { charged.cost.saturating_sub(actual) } else { 0 };
             let counted = after[at].saturating_sub(before[at]).min(by_store);
             let uncounted = by_store - counted;
-            refunds.push(RefundedKey { key, window_id: charged.label, counted, uncounted });
+            refunds.push(RefundedKey { key, window_id: charged.window_id, counted, uncounted });
         }
         if is_written {
             self.holds.remove(&id);

@@ -20,7 +20,7 @@ impl Simulation<'_> {
         for _ in 0..followed.min(READ_AT_A_TIME) {
             self.next_read = (self.next_read + 1) % followed;
             for region in 0..self.stores.len() {
-                self.show_record(now, (region, ServerChoice::Current), self.next_read, None);
+                self.show_record(now, region, ServerChoice::Current, self.next_read, None);
             }
         }
         let impatient = self.quiet && self.panel.converged_after().is_none();

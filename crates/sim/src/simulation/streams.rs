@@ -81,7 +81,7 @@ impl Simulation<'_> {
         self.counts[region].without_store += u64::from(decision.degraded);
         let mut charges = Vec::new();
         for (met, verdict) in self.subjects.all[subject].limits.iter().zip(&decision.limits) {
-            let (key, window_id) = (met.key_in(region), verdict.label);
+            let (key, window_id) = (met.key_in(region), verdict.window_id);
             let (facts, charge) = (&self.subjects.keys[key], Charge { key, window_id, cost });
             if decision.allowed {
                 self.ledger.record_charge(facts, true_time, &charge, None);
@@ -226,11 +226,9 @@ impl Simulation<'_> {
             };
             for charge in &open.charges {
                 let key = self.streams.totals[&charge.key].0;
-                if decision
-                    .limits
-                    .iter()
-                    .any(|limit| limit.limit().id == key.limit && limit.label == charge.window_id)
-                {
+                if decision.limits.iter().any(|limit| {
+                    limit.limit().id == key.limit && limit.window_id == charge.window_id
+                }) {
                     let charge = Charge { cost: used.saturating_sub(before), ..*charge };
                     self.panel.observe(now, &Observation::UseConfirmed { region, charge });
                 }

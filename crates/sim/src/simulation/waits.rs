@@ -21,7 +21,7 @@ impl Simulation<'_> {
         }
         let Some(life) = &mut self.nodes[request.node].life else { return false };
         let mono = life.mono(now);
-        let next = match request.waiter.and_then(|place| self.waiters.remove(place as usize)) {
+        let next = match request.waiter.and_then(|index| self.waiters.remove(index as usize)) {
             None => life.waiting.enter(decision, mono, WAIT_MAX),
             Some(waiter) => {
                 let Some(pause) = waiter.pause(decision, mono) else {

@@ -16,7 +16,7 @@ const LINGERS_MAX: u64 = 550;
 
 /// The regions and nodes that faults can hit.
 #[derive(Clone, Copy)]
-pub(super) struct FaultPlaces<'a> {
+pub(super) struct FaultTargets<'a> {
     /// Names of regions.
     pub(super) regions: &'a [&'a str],
     /// Nodes in each.
@@ -27,7 +27,7 @@ pub(super) struct FaultPlaces<'a> {
 pub(super) fn draw(
     safety: Micros,
     seed: u64,
-    world: FaultPlaces<'_>,
+    world: FaultTargets<'_>,
     kinds: &[FaultKind],
 ) -> String {
     let mut text = String::new();
@@ -52,7 +52,7 @@ struct Down {
 struct FaultWriter<'a> {
     /// The length of the safety phase, in milliseconds.
     safety: u64,
-    world: FaultPlaces<'a>,
+    world: FaultTargets<'a>,
     random: RandomStream,
     text: &'a mut String,
     down: &'a mut Vec<Down>,

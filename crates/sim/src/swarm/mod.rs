@@ -239,8 +239,8 @@ impl Swarm {
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> RandomScenario {
         let world = world::RandomWorld::draw(self, seed, kinds.contains(&FaultKind::StoreFull));
         let mut text = world.text(self, seed);
-        let places = faults::FaultPlaces { regions: &world.regions, nodes: world.nodes };
-        text.push_str(&faults::draw(self.safety, seed, places, kinds));
+        let targets = faults::FaultTargets { regions: &world.regions, nodes: world.nodes };
+        text.push_str(&faults::draw(self.safety, seed, targets, kinds));
         RandomScenario { kinds: kinds.to_vec(), text }
     }
 }
@@ -328,13 +328,13 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_at_once() {
+    fn mistakes_are_reported_at_once() {
         let parse = |text: &str| Swarm::parse(text).expect_err("bad").join("\n");
-        let said = parse(
+        let message = parse(
             "name = \"s\"\n[swarm]\nregions = [3, 2]\nnodes_per_region = [0, 1]\nsafety = \"1s\"",
         );
         for part in ["swarm.regions", "swarm.nodes_per_region", "swarm.safety"] {
-            assert!(said.contains(part), "{part} is not in {said}");
+            assert!(message.contains(part), "{part} is not in {message}");
         }
         assert!(parse("name = \"s\"\n[swarm]\nfaults = [\"flood\"]").contains("flood"));
         assert!(parse("name = \"s\"\n[swarm]\nregionen = 3").contains("regionen"));

@@ -87,8 +87,8 @@ impl RandomFaults {
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> RandomScenario {
         let regions = &self.scenario.topology.regions;
         let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
-        let places = faults::FaultPlaces { regions: &names, nodes: regions[0].nodes as u64 };
-        let text = format!("{}\n{}", self.text, faults::draw(self.safety, seed, places, kinds));
+        let targets = faults::FaultTargets { regions: &names, nodes: regions[0].nodes as u64 };
+        let text = format!("{}\n{}", self.text, faults::draw(self.safety, seed, targets, kinds));
         RandomScenario { kinds: kinds.to_vec(), text }
     }
 

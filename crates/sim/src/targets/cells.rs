@@ -57,11 +57,11 @@ impl CellSettings {
 
     /// Replaces some keys, as a variant does. A table `load` is applied to every load, and a table `limit` to every
     /// global limit.
-    pub(super) fn set(&mut self, mut given: Table, place: &str) -> Result<(), ScenarioError> {
+    pub(super) fn set(&mut self, mut given: Table, location: &str) -> Result<(), ScenarioError> {
         match given.remove("limit") {
             None => {}
             Some(Value::Table(limits)) => settings::merge(&mut self.limits, limits),
-            Some(_) => return Err(error_at(place, "`limit` must be a table")),
+            Some(_) => return Err(error_at(location, "`limit` must be a table")),
         }
         if let Some(Value::Table(load)) = given.get("load")
             && let Some(Value::Array(loads)) = self.table.get_mut("load")
@@ -93,8 +93,12 @@ impl CellSettings {
     }
 
     /// Builds the scenario with the current settings.
-    pub(super) fn scenario(&self, place: &str, folder: &Path) -> Result<Scenario, ScenarioError> {
-        settings::scenario(self.table.clone(), &self.limits, place, folder)
+    pub(super) fn scenario(
+        &self,
+        location: &str,
+        folder: &Path,
+    ) -> Result<Scenario, ScenarioError> {
+        settings::scenario(self.table.clone(), &self.limits, location, folder)
     }
 
     /// The scenario file with everything inline.

@@ -155,13 +155,13 @@ impl GridTable {
 
 fn read(path: &Path) -> Result<Table, ScenarioError> {
     let shown = path.display().to_string();
-    let told = |message: String| error_at(&shown, &message);
-    let length = fs::metadata(path).map_err(|error| told(error.to_string()))?.len();
+    let reported = |message: String| error_at(&shown, &message);
+    let length = fs::metadata(path).map_err(|error| reported(error.to_string()))?.len();
     if length > FILE_BYTES_MAX {
-        return Err(told(format!("{length} bytes; at most {FILE_BYTES_MAX} are read")));
+        return Err(reported(format!("{length} bytes; at most {FILE_BYTES_MAX} are read")));
     }
-    let text = fs::read_to_string(path).map_err(|error| told(error.to_string()))?;
-    text.parse().map_err(|error: toml::de::Error| told(error.to_string().trim().to_owned()))
+    let text = fs::read_to_string(path).map_err(|error| reported(error.to_string()))?;
+    text.parse().map_err(|error: toml::de::Error| reported(error.to_string().trim().to_owned()))
 }
 
 /// Reads one file; `None` if it has no target.
@@ -194,8 +194,8 @@ struct TargetBuilder<'a> {
 }
 
 impl TargetBuilder<'_> {
-    fn note(&mut self, place: &str, message: &str) {
-        self.mistakes.push(format!("{}: {place}: {message}", self.name));
+    fn note(&mut self, location: &str, message: &str) {
+        self.mistakes.push(format!("{}: {location}: {message}", self.name));
     }
 
     fn target(&mut self, file: TargetFile) -> Result<MeasuredTarget, ScenarioError> {
@@ -228,8 +228,8 @@ impl TargetBuilder<'_> {
         }
         let mut grids = Vec::new();
         for (n, rows) in file.grid.into_iter().enumerate() {
-            let place = format!("grid {}", n + 1);
-            grids.push(self.grid(&place, &rows, &settings, &options, seeds)?);
+            let location = format!("grid {}", n + 1);
+            grids.push(self.grid(&location, &rows, &settings, &options, seeds)?);
         }
         Ok(MeasuredTarget { id, what, grids })
     }
@@ -249,7 +249,7 @@ impl TargetBuilder<'_> {
 
     fn grid(
         &mut self,
-        place: &str,
+        location: &str,
         rows: &GridTable,
         base: &CellSettings,
         options: &BTreeMap<String, Table>,
@@ -257,11 +257,11 @@ impl TargetBuilder<'_> {
     ) -> Result<Grid, ScenarioError> {
         let wanted = rows.wanted();
         if wanted.is_empty() {
-            self.note(place, "it has no measure; add `over_mean` or another one");
+            self.note(location, "it has no measure; add `over_mean` or another one");
         }
         for Requirement { measure, at_most } in &wanted {
             if at_most.is_some_and(|most| !(most.is_finite() && most >= 0.0)) {
-                self.note(place, &format!("{}: must be 0 or more", measure.name()));
+                self.note(location, &format!("{}: must be 0 or more", measure.name()));
             }
         }
         let mode = match &rows.overdraft {
@@ -269,10 +269,10 @@ impl TargetBuilder<'_> {
             Some(overdraft) => format!("{} {overdraft}", rows.mode),
         };
         let cells = match (&rows.worlds, rows.cells.is_empty()) {
-            (Some(worlds), true) => self.worlds(place, rows, worlds, base, seeds)?,
-            (None, false) => self.cells(place, rows, base, options, seeds)?,
+            (Some(worlds), true) => self.worlds(location, rows, worlds, base, seeds)?,
+            (None, false) => self.cells(location, rows, base, options, seeds)?,
             _ => {
-                self.note(place, "give either `cells` or `worlds`");
+                self.note(location, "give either `cells` or `worlds`");
                 Ok(Vec::new())
             }
         };
@@ -284,25 +284,25 @@ impl TargetBuilder<'_> {
         &self,
         rows: &GridTable,
         settings: &CellSettings,
-        place: &str,
+        location: &str,
     ) -> Result<Result<(CellSettings, crate::scenario::Scenario), String>, ScenarioError> {
         let mut plain = settings.clone();
         plain.set_mode("plain", None);
-        plain.scenario(place, self.folder)?;
+        plain.scenario(location, self.folder)?;
         let mut settings = settings.clone();
         settings.set_mode(&rows.mode, rows.overdraft.as_deref());
-        Ok(match settings.scenario(place, self.folder) {
+        Ok(match settings.scenario(location, self.folder) {
             Ok(scenario) => Ok((settings, scenario)),
             Err(error) => {
                 let first = error.0.first().cloned().unwrap_or_default();
-                Err(first.strip_prefix(&format!("{place}: ")).unwrap_or(&first).to_owned())
+                Err(first.strip_prefix(&format!("{location}: ")).unwrap_or(&first).to_owned())
             }
         })
     }
 
     fn cells(
         &mut self,
-        place: &str,
+        location: &str,
         rows: &GridTable,
         base: &CellSettings,
         options: &BTreeMap<String, Table>,
@@ -312,13 +312,13 @@ impl TargetBuilder<'_> {
             rows.cells.iter().flat_map(|axes| combinations(axes)).collect();
         if chosen.is_empty() || chosen.len() > CELLS_MAX {
             let count = chosen.len();
-            self.note(place, &format!("{count} cells; there must be 1 to {CELLS_MAX}"));
+            self.note(location, &format!("{count} cells; there must be 1 to {CELLS_MAX}"));
             return Ok(Ok(Vec::new()));
         }
         let mut cells = Vec::new();
         for names in chosen {
             let name = names.join(" ");
-            let at = format!("{}: {place}, cell {name}", self.name);
+            let at = format!("{}: {location}, cell {name}", self.name);
             let mut settings = base.clone();
             for option in names {
                 match options.get(option) {
@@ -327,7 +327,7 @@ impl TargetBuilder<'_> {
                         let known: Vec<_> = options.keys().map(String::as_str).collect();
                         let known = known.join(", ");
                         self.note(
-                            place,
+                            location,
                             &format!("no option is called `{option}`; there are {known}"),
                         );
                         return Ok(Ok(Vec::new()));
@@ -348,7 +348,7 @@ impl TargetBuilder<'_> {
 
     fn worlds(
         &mut self,
-        place: &str,
+        location: &str,
         rows: &GridTable,
         worlds: &WorldRanges,
         base: &CellSettings,
@@ -356,11 +356,11 @@ impl TargetBuilder<'_> {
     ) -> Result<Result<Vec<GridCell>, String>, ScenarioError> {
         let mistakes = worlds.mistakes();
         if !mistakes.is_empty() {
-            mistakes.iter().for_each(|mistake| self.note(place, mistake));
+            mistakes.iter().for_each(|mistake| self.note(location, mistake));
             return Ok(Ok(Vec::new()));
         }
         // The first world stands for all: every drawn world is a valid scenario.
-        let at = format!("{}: {place}, world 1", self.name);
+        let at = format!("{}: {location}, world 1", self.name);
         let mut first = base.clone();
         first.set(worlds.draw(1), &at)?;
         if let Err(refused) = self.in_mode(rows, &first, &at)? {

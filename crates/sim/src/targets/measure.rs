@@ -148,7 +148,7 @@ impl RunSample {
         let report = RunReport::new(scenario, seed, &mut finished);
         let found = report.checkers.into_iter().filter(|checker| checker.violations > 0);
         let violations = found.map(|checker| {
-            let violations = Violations { count: checker.violations, told: checker.told };
+            let violations = Violations { count: checker.violations, messages: checker.messages };
             (checker.name.to_owned(), violations)
         });
         let healed = scenario.faults.healed(&scenario.topology);
@@ -166,7 +166,7 @@ impl RunSample {
 
     /// A run that ended in a panic, or never began.
     pub(super) fn broken(seed: u64, why: String) -> Self {
-        let violations = vec![(PANIC.to_owned(), Violations { count: 1, told: vec![why] })];
+        let violations = vec![(PANIC.to_owned(), Violations { count: 1, messages: vec![why] })];
         Self { seed, violations, ..Self::default() }
     }
 
@@ -220,7 +220,7 @@ mod tests {
     fn violations_are_those_of_the_named_checkers_and_panics() {
         let mut bad = sample(&[]);
         for (name, count) in [("gate", 2), ("convergence", 3)] {
-            bad.violations.push((name.into(), Violations { count, told: Vec::new() }));
+            bad.violations.push((name.into(), Violations { count, messages: Vec::new() }));
         }
         let of = |names: &[&str], sample: &RunSample| {
             let names = names.iter().map(|name| (*name).to_owned()).collect();

@@ -62,7 +62,7 @@ pub struct MissedTarget {
     /// … and its worst seed.
     pub seed: u64,
     /// The checkers' descriptions.
-    pub told: Vec<String>,
+    pub messages: Vec<String>,
     /// The cell as a scenario file.
     pub scenario: String,
 }
@@ -138,13 +138,13 @@ impl fmt::Display for TargetResults {
                 writeln!(f, "\nThe mode \"{}\" is refused: {why}", line.mode)?;
             }
         }
-        for missed in self.missed.iter().filter(|missed| !missed.told.is_empty()) {
+        for missed in self.missed.iter().filter(|missed| !missed.messages.is_empty()) {
             writeln!(
                 f,
                 "\n{} ({}), {}, seed {}:",
                 missed.id, missed.mode, missed.cell, missed.seed
             )?;
-            missed.told.iter().try_for_each(|told| writeln!(f, "- {told}"))?;
+            missed.messages.iter().try_for_each(|messages| writeln!(f, "- {messages}"))?;
         }
         writeln!(f, "\n{} of {} targets met", self.met, self.targets)
     }

@@ -25,7 +25,7 @@ use crate::{
 struct Job<'a> {
     cell: &'a GridCell,
     /// The cell's index among all.
-    place: usize,
+    index: usize,
     seed: u64,
     /// An estimate of its work.
     weight: f64,
@@ -40,15 +40,15 @@ fn weight(scenario: &Scenario) -> f64 {
     seconds * (requests + frames * 5.0)
 }
 
-fn jobs<'a>(place: usize, cell: &'a GridCell, folder: &Path) -> Vec<Job<'a>> {
+fn jobs<'a>(index: usize, cell: &'a GridCell, folder: &Path) -> Vec<Job<'a>> {
     match &cell.plan {
         CellScenario::Fixed { scenario, seeds, .. } => {
             let weight = weight(scenario);
-            (1..=*seeds).map(|seed| Job { cell, place, seed, weight }).collect()
+            (1..=*seeds).map(|seed| Job { cell, index, seed, weight }).collect()
         }
         CellScenario::Drawn { seed, .. } => {
             let weight = drawn(cell, folder).map_or(0.0, |scenario| weight(&scenario));
-            vec![Job { cell, place, seed: *seed, weight }]
+            vec![Job { cell, index, seed: *seed, weight }]
         }
     }
 }
@@ -100,26 +100,26 @@ pub fn measure_all(
         .flat_map(|grid| grid.cells.iter().flatten())
         .collect();
     let mut jobs: Vec<Job<'_>> =
-        cells.iter().enumerate().flat_map(|(place, cell)| jobs(place, cell, folder)).collect();
+        cells.iter().enumerate().flat_map(|(index, cell)| jobs(index, cell, folder)).collect();
     // The longest first, so that none is left over when all others are done.
     jobs.sort_by(|a, b| b.weight.total_cmp(&a.weight));
     let mut samples: Vec<Vec<RunSample>> = vec![Vec::new(); cells.len()];
     let next = AtomicUsize::new(0);
-    let (tell, told) = mpsc::sync_channel::<(usize, RunSample)>(64);
+    let (sender, receiver) = mpsc::sync_channel::<(usize, RunSample)>(64);
     thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            let (tell, next, jobs) = (tell.clone(), &next, &jobs);
+            let (sender, next, jobs) = (sender.clone(), &next, &jobs);
             scope.spawn(move || {
                 while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if tell.send((job.place, run(job, folder))).is_err() {
+                    if sender.send((job.index, run(job, folder))).is_err() {
                         return;
                     }
                 }
             });
         }
-        drop(tell);
-        for (done, (place, sample)) in told.into_iter().enumerate() {
-            samples[place].push(sample);
+        drop(sender);
+        for (done, (index, sample)) in receiver.into_iter().enumerate() {
+            samples[index].push(sample);
             progress(done + 1, jobs.len());
         }
     });
@@ -217,14 +217,17 @@ fn judge(
                 let value = |sample: &RunSample| measure.aggregate(std::slice::from_ref(sample));
                 value(a).total_cmp(&value(b))
             });
-            let told = samples[cell].iter().flat_map(|sample| &sample.violations);
+            let receiver = samples[cell].iter().flat_map(|sample| &sample.violations);
             results.missed.push(MissedTarget {
                 id: target.id.clone(),
                 mode: grid.mode.clone(),
                 measure: measure.name(),
                 cell: name.clone(),
                 seed: seed.map_or(1, |sample| sample.seed),
-                told: told.flat_map(|(_, violations)| violations.told.clone()).take(3).collect(),
+                messages: receiver
+                    .flat_map(|(_, violations)| violations.messages.clone())
+                    .take(3)
+                    .collect(),
                 scenario: text_of(&cells[cell], folder).unwrap_or_default(),
             });
         }

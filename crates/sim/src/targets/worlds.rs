@@ -274,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_drawn_from_is_told() {
-        let told = |settings: &str| worlds(settings).mistakes().join("\n");
+    fn what_cannot_be_drawn_from_is_reported() {
+        let reported = |settings: &str| worlds(settings).mistakes().join("\n");
         for (settings, part) in [
             ("regions = [3, 2]", "worlds.regions"),
             ("nodes_per_region = [0, 1]", "worlds.nodes_per_region"),
@@ -286,7 +286,7 @@ mod tests {
             ("cuts_within = \"1ms\"", "worlds.cuts_within"),
             ("gossip = [\"2s\", \"1s\"]", "worlds.gossip"),
         ] {
-            assert!(told(settings).contains(part), "{settings}: {}", told(settings));
+            assert!(reported(settings).contains(part), "{settings}: {}", reported(settings));
         }
     }
 }

@@ -38,9 +38,9 @@ pub(super) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     }
     for ((start, end), same) in cuts {
         let is_in_all =
-            |place: &NodeSelector| same.iter().all(|c| c.from == *place || c.to == *place);
-        let place = [same[0].from, same[0].to].into_iter().find(is_in_all);
-        let what = match place.filter(|_| same.len() >= 2 * (regions.len() - 1)) {
+            |target: &NodeSelector| same.iter().all(|c| c.from == *target || c.to == *target);
+        let target = [same[0].from, same[0].to].into_iter().find(is_in_all);
+        let what = match target.filter(|_| same.len() >= 2 * (regions.len() - 1)) {
             Some(NodeSelector::Region(at)) => format!("{} cut off", regions[at]),
             Some(NodeSelector::Node(at)) => format!("{} cut off", node(at)),
             None => "links cut".into(),

@@ -68,7 +68,7 @@ mod tests {
     };
 
     #[test]
-    fn the_mean_pace_is_one() {
+    fn the_mean_rate_factor_is_one() {
         assert_eq!(BURSTS.paces(), [1.0 / 3.0, 3.0]);
     }
 
@@ -77,9 +77,9 @@ mod tests {
         let mut states = Burstiness::new(BURSTS, 7, 1, 0.0);
         let (mut time, mut busy, mut changes) = (0.0, 0.0, 0);
         while time < 40_000e6 {
-            let (pace, until) = states.at(time);
+            let (pattern, until) = states.at(time);
             assert!(until > time);
-            busy += if pace > 1.0 { until - time } else { 0.0 };
+            busy += if pattern > 1.0 { until - time } else { 0.0 };
             (time, changes) = (until, changes + 1);
         }
         assert!((busy / time - 0.25).abs() < 0.01, "{}", busy / time);

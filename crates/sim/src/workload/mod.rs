@@ -59,7 +59,7 @@ pub struct RandomArrivals {
     batch_left: u32,
     /// Mean time between two batches at a pace of 1, in microseconds.
     mean_gap: f64,
-    pace: RatePattern,
+    pattern: RatePattern,
     cost: Cost,
     /// Time of the next request, with the fraction of a microsecond that an event's time cannot hold;
     /// in microseconds since the load began.
@@ -80,15 +80,15 @@ struct RatePattern {
 impl RatePattern {
     /// The pace at a time in microseconds, and until when it stays so: later than that time.
     fn at(&mut self, time: f64) -> (f64, f64) {
-        let (mut pace, mut until) = (1.0, f64::INFINITY);
+        let (mut pattern, mut until) = (1.0, f64::INFINITY);
         if let Some((shape, region)) = &self.shape {
-            (pace, until) = shape.share_at(*region, time);
+            (pattern, until) = shape.share_at(*region, time);
         }
         if let Some(bursts) = &mut self.bursts {
             let (times, ends) = bursts.at(time);
-            (pace, until) = (pace * times, until.min(ends));
+            (pattern, until) = (pattern * times, until.min(ends));
         }
-        (pace, until)
+        (pattern, until)
     }
 }
 
@@ -97,9 +97,9 @@ impl RandomArrivals {
         load: &ScenarioLoad,
         traffic: &RandomTraffic,
         first_subject: usize,
-        place: SourceContext,
+        context: SourceContext,
     ) -> Self {
-        let SourceContext { seed, index, region, length } = place;
+        let SourceContext { seed, index, region, length } = context;
         // A constant rate needs no look-up.
         let still = traffic.shape.still(region);
         let rate = traffic.per_second * still.unwrap_or(1.0);
@@ -116,7 +116,7 @@ impl RandomArrivals {
             batch: traffic.batch,
             batch_left: 0,
             mean_gap: 1e6 * f64::from(traffic.batch) / rate,
-            pace: RatePattern { shape, bursts },
+            pattern: RatePattern { shape, bursts },
             cost: traffic.cost.clone(),
             next: load.start.0 as f64,
             end: load.end.unwrap_or(length).0 as f64,
@@ -135,10 +135,10 @@ impl RandomArrivals {
         // The wait at a pace of 1; a faster one shortens it.
         let mut wait = self.random.exponential(self.mean_gap);
         while self.next < self.end {
-            let (pace, until) = self.pace.at(self.next);
-            let room = (until - self.next) * pace;
+            let (pattern, until) = self.pattern.at(self.next);
+            let room = (until - self.next) * pattern;
             if wait < room {
-                self.next += wait / pace;
+                self.next += wait / pattern;
                 break;
             }
             (wait, self.next) = (wait - room, until);
@@ -203,8 +203,8 @@ impl ArrivalSource {
             };
             for region in (0..traffic.shape.regions()).filter(|at| traffic.shape.reaches(*at)) {
                 let index = (n as u64) << 32 | region as u64;
-                let place = SourceContext { seed, index, region, length };
-                let random = RandomArrivals::new(load, traffic, first_subject, place);
+                let context = SourceContext { seed, index, region, length };
+                let random = RandomArrivals::new(load, traffic, first_subject, context);
                 sources.push(Self::Random(Box::new(random)));
             }
         }

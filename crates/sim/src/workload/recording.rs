@@ -119,8 +119,8 @@ impl<'a> RecordingReader<'a> {
     }
 
     pub(super) fn region(&self, name: &str) -> Result<u32, String> {
-        let place = self.regions.iter().position(|region| *region == name);
-        place.map(|place| place as u32).ok_or_else(|| {
+        let index = self.regions.iter().position(|region| *region == name);
+        index.map(|index| index as u32).ok_or_else(|| {
             format!("no region is called `{name}`; there are {}", self.regions.join(", "))
         })
     }
@@ -136,17 +136,17 @@ impl<'a> RecordingReader<'a> {
     }
 
     pub(super) fn caller(&mut self, name: &str) -> Result<u32, String> {
-        if let Some(place) = self.callers.get(name) {
-            return Ok(*place);
+        if let Some(index) = self.callers.get(name) {
+            return Ok(*index);
         }
         if name.is_empty() || name.len() > CALLER_BYTES_MAX {
             let length = name.len();
             return Err(format!("a caller of {length} bytes; must be 1 to {CALLER_BYTES_MAX}"));
         }
-        let place = self.recording.callers.len() as u32;
+        let index = self.recording.callers.len() as u32;
         self.recording.callers.push(name.to_owned());
-        self.callers.insert(name.to_owned(), place);
-        Ok(place)
+        self.callers.insert(name.to_owned(), index);
+        Ok(index)
     }
 }
 
@@ -165,9 +165,9 @@ pub(super) fn cost(field: &str) -> Result<u64, String> {
 impl Recording {
     /// Parses a recording. `regions` are the names of the scenario's regions.
     pub fn parse(text: &str, regions: &[&str]) -> Result<Self, RecordingError> {
-        let says = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+        let contains = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
         let mut lines =
-            text.lines().enumerate().map(|(n, line)| (n + 1, line)).filter(|(_, l)| says(l));
+            text.lines().enumerate().map(|(n, line)| (n + 1, line)).filter(|(_, l)| contains(l));
         let (n, head) = lines.next().unwrap_or((1, ""));
         let columns =
             Columns::read(head).map_err(|why| RecordingError(vec![format!("line {n}: {why}")]))?;
@@ -208,7 +208,7 @@ pub struct Replay {
     start: u64,
     end: u64,
     /// The number of requests whose times were returned.
-    told: usize,
+    reported: usize,
 }
 
 impl Replay {
@@ -219,21 +219,21 @@ impl Replay {
         load: &ScenarioLoad,
     ) -> Self {
         let end = load.end.map_or(u64::MAX, |end| end.0);
-        Self { recording, first_subject, start: load.start.0, end, told: 0 }
+        Self { recording, first_subject, start: load.start.0, end, reported: 0 }
     }
 
     pub(super) fn next(&mut self) -> Option<u64> {
-        let request = self.recording.requests.get(self.told)?;
+        let request = self.recording.requests.get(self.reported)?;
         let at = self.start + request.at;
         if at >= self.end {
             return None;
         }
-        self.told += 1;
+        self.reported += 1;
         Some(at)
     }
 
     pub(super) fn arrival(&mut self) -> Arrival {
-        let request = self.recording.requests[self.told.saturating_sub(1)];
+        let request = self.recording.requests[self.reported.saturating_sub(1)];
         Arrival {
             region: request.region as usize,
             subject: self.first_subject + request.caller as usize,
@@ -269,15 +269,15 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_with_their_lines() {
+    fn mistakes_are_reported_with_their_lines() {
         let bad = "time,region,caller,cost\n1,eu,a,1\n\n0.5,eu,a,1\n2,mars,a,1\nsoon,eu,a,1\n2,eu,a,0\n2,eu\n2,eu,,1\n";
-        let said = parse(bad).expect_err("bad");
+        let message = parse(bad).expect_err("bad");
         let expected = ["line 4: time 0.5", "line 5: no region", "line 6: time `soon`"];
-        for (line, expected) in said.iter().zip(expected) {
+        for (line, expected) in message.iter().zip(expected) {
             assert!(line.starts_with(expected), "{line}");
         }
-        assert_eq!(said.len(), MISTAKES_SHOWN_MAX, "and no more: {said:?}");
-        assert!(said[3].contains("cost `0`") && said[4].contains("2 fields"), "{said:?}");
+        assert_eq!(message.len(), MISTAKES_SHOWN_MAX, "and no more: {message:?}");
+        assert!(message[3].contains("cost `0`") && message[4].contains("2 fields"), "{message:?}");
         for (text, part) in [
             ("time,region,caller\n0,eu,\"a\"\n", "quotes"),
             ("time,region,caller\n0,eu,\n", "line 2: a caller of 0 bytes"),
@@ -290,8 +290,8 @@ mod tests {
             ("time,region\n", "no request"),
             ("", "line 1"),
         ] {
-            let said = parse(text).expect_err("bad").join("\n");
-            assert!(said.contains(part), "{text:?}: {said}");
+            let message = parse(text).expect_err("bad").join("\n");
+            assert!(message.contains(part), "{text:?}: {message}");
         }
     }
 
@@ -299,7 +299,7 @@ mod tests {
     fn no_more_requests_than_the_bound_are_held() {
         let text = format!("time,region\n{}", "0,eu\n".repeat(REQUESTS_MAX));
         assert_eq!(parse(&text).expect("just enough").requests.len(), REQUESTS_MAX);
-        let said = parse(&(text + "0,eu\n")).expect_err("one too many").join("\n");
-        assert!(said.contains(&format!("line {}", REQUESTS_MAX + 2)), "{said}");
+        let message = parse(&(text + "0,eu\n")).expect_err("one too many").join("\n");
+        assert!(message.contains(&format!("line {}", REQUESTS_MAX + 2)), "{message}");
     }
 }

@@ -65,7 +65,7 @@ fn dispersion(times: &[u64], piece: u64) -> f64 {
 }
 
 #[test]
-fn gaps_are_as_irregular_as_poisson_says() {
+fn gaps_are_as_irregular_as_poisson_predicts() {
     let times = times(load(traffic(3_000.0, even()), 1), 100);
     let dispersion = dispersion(&times[0], SECOND / 10);
     assert!((0.85..1.15).contains(&dispersion), "{dispersion}");

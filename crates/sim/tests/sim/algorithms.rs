@@ -124,7 +124,7 @@ fn a_strict_limit_opens_again_after_its_store_is_lost() {
 }
 
 #[test]
-fn a_cost_beyond_a_share_passes_for_a_client_that_waits_as_it_is_told() {
+fn a_cost_beyond_a_share_passes_for_a_client_that_waits_as_advised() {
     for algorithm in METERS {
         let part_admitted = |retry: &str| {
             let load =

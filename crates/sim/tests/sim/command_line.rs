@@ -104,7 +104,7 @@ const HASTY: &str = "name = \"hasty\"\n[swarm]\nregions = [2, 2]\nnodes_per_regi
     safety = \"2s\"\nrecover_within = \"5s\"\nconverge_within = \"10ms\"\nfaults = [\"store-slow\", \"cut\"]";
 
 #[test]
-fn a_seed_that_fails_is_told_with_the_command_that_runs_it_again() {
+fn a_seed_that_fails_is_reported_with_the_command_that_runs_it_again() {
     let path = scenario("hasty", HASTY).display().to_string();
     let explore = ["explore", &path, "--seeds", "100..106", "--jobs", "2"];
     let output = simulate(&[&explore[..], &["--json"]].concat());
@@ -118,9 +118,9 @@ fn a_seed_that_fails_is_told_with_the_command_that_runs_it_again() {
     assert!(seeds.is_sorted() && seeds.iter().all(|seed| (100..106).contains(seed)), "{seeds:?}");
     for failure in failures {
         // With many callers not all views are compared; then the frames show the violation.
-        let told = failure["told"][0].as_str().expect("a text");
+        let reported = failure["told"][0].as_str().expect("a text");
         let expected = ["convergence", "conservation"];
-        assert!(expected.iter().any(|name| told.starts_with(name)), "{json}");
+        assert!(expected.iter().any(|name| reported.starts_with(name)), "{json}");
         // It fails without any fault.
         assert_eq!(failure["smallest"], serde_json::json!([]));
         let replay = failure["replay"].as_str().expect("a command");
@@ -158,11 +158,11 @@ fn a_scenario_is_explored_too() {
 }
 
 #[test]
-fn mistakes_are_exit_two_and_told_on_stderr() {
+fn mistakes_are_exit_two_and_reported_on_stderr() {
     let bad = scenario("mistakes", &QUICK.replace("windows = 3", "windows = 0"));
     let bad = bad.display().to_string();
     let quick = scenario("good", QUICK).display().to_string();
-    for (arguments, said) in [
+    for (arguments, message) in [
         (&["run", &bad] as &[&str], "windows"),
         (&["run", "no-such.toml"], "no-such.toml"),
         (&["run"], "SCENARIO"),
@@ -181,6 +181,6 @@ fn mistakes_are_exit_two_and_told_on_stderr() {
         let output = simulate(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");
         assert!(output.stdout.is_empty(), "{arguments:?}");
-        assert!(text(&output.stderr).contains(said), "{arguments:?}: {}", text(&output.stderr));
+        assert!(text(&output.stderr).contains(message), "{arguments:?}: {}", text(&output.stderr));
     }
 }

@@ -122,15 +122,15 @@ fn policies_may_differ_in_place_and_in_a_file() {
 fn a_mode_is_set_on_global_limits_and_what_is_not_built_is_refused() {
     let comparison = result("[[variant]]\nname = \"plain\"\nconsistency = \"plain\"\n");
     assert_eq!(comparison.variants[0].report.limits.len(), 2, "the regional one has no mode");
-    let said =
+    let message =
         parse("[[variant]]\nname = \"exact\"\nconsistency = \"exactly\"\n").expect_err("no mode");
     for part in ["s.toml: variant \"exact\"", "limit \"second\"", "consistency", "exactly"] {
-        assert!(said.to_string().contains(part), "{part:?} is not in {said}");
+        assert!(message.to_string().contains(part), "{part:?} is not in {message}");
     }
 }
 
 #[test]
-fn mistakes_are_told_with_the_variant() {
+fn mistakes_are_reported_with_the_variant() {
     let variant = |lines: &str| format!("[[variant]]\nname = \"v\"\n{lines}\n");
     for (variants, parts) in [
         (String::new(), &["nothing to compare", "[[variant]]"] as &[&str]),
@@ -163,16 +163,16 @@ fn mistakes_are_told_with_the_variant() {
             &["its requests would differ"],
         ),
     ] {
-        let said = parse(&variants).expect_err(&variants).to_string();
+        let message = parse(&variants).expect_err(&variants).to_string();
         for part in parts.iter().chain(&["s.toml"]) {
-            assert!(said.contains(part), "{part:?} is not in {said:?}");
+            assert!(message.contains(part), "{part:?} is not in {message:?}");
         }
     }
     let many: String = (0..17).map(|n| format!("[[variant]]\nname = \"{n}\"\n")).collect();
     assert!(parse(&many).expect_err("many").to_string().contains("at most 16"));
     // Mistakes in the shared part are reported with their line.
-    let said = Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &folder("compare"));
-    assert!(said.expect_err("unknown").to_string().contains("line 1"));
+    let message = Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &folder("compare"));
+    assert!(message.expect_err("unknown").to_string().contains("line 1"));
 }
 
 fn simulate(arguments: &[&str]) -> (Option<i32>, String, String) {
@@ -217,7 +217,7 @@ fn the_command_prints_one_table_or_json_and_exits_as_a_run() {
     assert_eq!(code, Some(1), "{table}");
     assert!(table.contains("slow, convergence:"), "{table}");
 
-    let (code, out, said) = simulate(&["run", &path]);
+    let (code, out, message) = simulate(&["run", &path]);
     assert_eq!((code, out.as_str()), (Some(2), ""));
-    assert!(said.contains("compare"), "{said}");
+    assert!(message.contains("compare"), "{message}");
 }

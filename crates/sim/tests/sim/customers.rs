@@ -13,12 +13,8 @@ const STRICT: &str = "consistency = 'strict'";
 const WAITING: &str = "consistency = 'strict', wait = '500ms'";
 
 /// Plays a customer under each algorithm, in each region, with one to three nodes there.
-fn play(
-    customer: Customer,
-    (quantity, window): (u64, &str),
-    mode: &str,
-    holds: impl Fn(&Outcome) -> bool,
-) {
+fn play(customer: Customer, limit: (u64, &str), mode: &str, holds: impl Fn(&Outcome) -> bool) {
+    let (quantity, window) = limit;
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         for home in 0..3 {
             let text = format!(

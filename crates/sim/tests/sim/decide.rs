@@ -184,12 +184,12 @@ fn expectations_change_the_advice_and_say_why() {
     assert_eq!(advice.limits[0].take, "strict");
     assert!(!advice.holds(), "strict refuses while a store is lost");
     let page = Page::of_advice(&input.scenario, &advice, String::new()).to_string();
-    for sentence in [
+    for line in [
         "No consistency keeps both thresholds",
         "`eventual` cannot promise",
         "Fixed windows have an edge",
     ] {
-        assert!(page.contains(sentence), "{page}");
+        assert!(page.contains(line), "{page}");
     }
 }
 
@@ -204,8 +204,8 @@ fn there_is_no_advice_without_a_choice() {
         ),
         ("warm_up = 2", "expect = { over_worst = '1' }", "no percentage"),
     ] {
-        let (code, said) = simulate("no-advice", &SECOND.replace(from, to), "advise s.toml");
-        assert!(code == Some(2) && said.contains(expected), "{said}");
+        let (code, message) = simulate("no-advice", &SECOND.replace(from, to), "advise s.toml");
+        assert!(code == Some(2) && message.contains(expected), "{message}");
     }
 }
 
@@ -241,8 +241,8 @@ fn a_timeline_shows_the_busiest_caller_and_changes_nothing() {
 #[test]
 fn the_ending_of_a_report_chooses_its_format_and_names_are_only_text() {
     let arguments = "run s.toml --report r.html --report r.csv --report r.json";
-    let (code, said) = simulate("reports", SECOND, arguments);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, message) = simulate("reports", SECOND, arguments);
+    assert_eq!(code, Some(0), "{message}");
     let read = |name| fs::read_to_string(folder("reports").join(name)).unwrap();
     let html = read("r.html");
     assert_eq!(html.matches("</script>").count(), 2);
@@ -261,31 +261,33 @@ fn a_missed_expectation_has_its_story_its_fewest_faults_and_its_command() {
     let text = format!("expect = {{ over_worst = '0%', honest_refused = '2%' }}{SECOND}");
     assert_eq!(simulate("story", &text, "run s.toml").0, Some(0));
     let faults = "--faults=duplicate,region-crash";
-    let (code, said) = simulate("story", &text, &format!("explore s.toml --seeds 0..4 {faults}"));
-    assert_eq!(code, Some(1), "{said}");
+    let (code, message) =
+        simulate("story", &text, &format!("explore s.toml --seeds 0..4 {faults}"));
+    assert_eq!(code, Some(1), "{message}");
     for part in ["`honest_refused` is", "Most affected: user=caller-", "faults alone: region-crash"]
     {
-        assert!(said.contains(part), "{said}");
+        assert!(message.contains(part), "{message}");
     }
-    let replay = said.lines().find_map(|line| line.strip_prefix("- run it again: tidegate-sim "));
+    let replay =
+        message.lines().find_map(|line| line.strip_prefix("- run it again: tidegate-sim "));
     assert_eq!(simulate("story", &text, replay.unwrap()).0, Some(1));
 
-    let (_, said) = simulate("story", &format!("{text}{OUTAGE}"), "run s.toml");
-    let last = said.lines().last().unwrap();
+    let (_, message) = simulate("story", &format!("{text}{OUTAGE}"), "run s.toml");
+    let last = message.lines().last().unwrap();
     assert!(
         last.contains("us refused a cost of 1") && last.ends_with("without its store"),
-        "{said}"
+        "{message}"
     );
-    let (_, said) = simulate("story", &text.replace("strict", "plain"), "run s.toml");
-    assert!(said.contains("Most affected: user=scraper under api/second"), "{said}");
-    assert!(said.lines().last().unwrap().contains("admitted a cost of 1"), "{said}");
+    let (_, message) = simulate("story", &text.replace("strict", "plain"), "run s.toml");
+    assert!(message.contains("Most affected: user=scraper under api/second"), "{message}");
+    assert!(message.lines().last().unwrap().contains("admitted a cost of 1"), "{message}");
 }
 
 #[test]
 fn an_expectation_that_cannot_be_measured_is_missed() {
     let text = format!("expect = {{ honest_refused = '50%' }}{}", SECOND.replace("0.2", "2.0"));
-    let (code, said) = simulate("unmeasured", &text, "run s.toml");
-    assert!(code == Some(1) && said.contains("no caller stays within its limit"), "{said}");
+    let (code, message) = simulate("unmeasured", &text, "run s.toml");
+    assert!(code == Some(1) && message.contains("no caller stays within its limit"), "{message}");
 }
 
 #[test]
@@ -343,7 +345,7 @@ fn access_logs_of_several_regions_become_one_recording() {
         (nginx.replace("eu =", "mars ="), "no region is called `mars`"),
         (json.replace("region = 'at', ", ""), "`file` and the column `region`"),
     ] {
-        let said = requests(&log).unwrap_err();
-        assert!(said.contains(expected), "{said}");
+        let message = requests(&log).unwrap_err();
+        assert!(message.contains(expected), "{message}");
     }
 }

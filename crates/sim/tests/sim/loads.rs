@@ -70,7 +70,7 @@ fn rates(load: &str) -> ([f64; 3], f64) {
 }
 
 #[test]
-fn the_mean_of_every_load_is_the_multiple_that_it_says() {
+fn the_mean_of_every_load_is_the_multiple_that_it_states() {
     let third = [200.0; 3];
     for (load, expected) in [
         ("split = \"uniform\"", third),
@@ -154,7 +154,7 @@ fn runs_with_every_load_hold() {
 }
 
 #[test]
-fn plain_refuses_nothing_needlessly_and_is_unfair_to_who_is_far_away() {
+fn plain_refuses_nothing_needlessly_and_is_unfair_to_a_caller_who_is_far_away() {
     let report = result("multiple = 3.0\nsplit = \"80/20\"");
     assert_eq!(report.under.worst_pct, 0.0, "{report}");
     // The prototype measured 5.1 for three other regions.
@@ -194,7 +194,7 @@ fn a_trace_is_what_comes() {
 }
 
 #[test]
-fn mistakes_in_a_trace_are_told_with_file_and_line() {
+fn mistakes_in_a_trace_are_reported_with_file_and_line() {
     let file = |name: &str, text: &str| {
         fs::write(folder("bad-trace").join(name), text).expect("a writable folder");
     };
@@ -220,19 +220,19 @@ fn mistakes_in_a_trace_are_told_with_file_and_line() {
             &["`multiple` beside `trace`", "`bursty`", "`cost`"],
         ),
     ] {
-        let said = parse_in("bad-trace", load).expect_err(load).to_string();
+        let message = parse_in("bad-trace", load).expect_err(load).to_string();
         for part in parts {
-            assert!(said.contains(part), "{part:?} is not in {said:?}");
+            assert!(message.contains(part), "{part:?} is not in {message:?}");
         }
     }
     let text = TEXT
         .replace("caller = \"user\"\nLOAD", "trace = \"named.csv\"\nattributes = { user = \"x\" }");
-    let said = Scenario::parse(&text, "s.toml", &folder("bad-trace")).expect_err("whose?");
-    assert!(said.to_string().contains("its trace names callers"), "{said}");
+    let message = Scenario::parse(&text, "s.toml", &folder("bad-trace")).expect_err("whose?");
+    assert!(message.to_string().contains("its trace names callers"), "{message}");
 }
 
 #[test]
-fn mistakes_in_loads_are_told_all_at_once() {
+fn mistakes_in_loads_are_reported_all_at_once() {
     for (load, parts) in [
         ("multiple = 3.0\nsplit = \"odd\"", &["\"odd\"", "\"moving\"", "`weights`"] as &[_]),
         (
@@ -275,9 +275,9 @@ fn mistakes_in_loads_are_told_all_at_once() {
         ("multiple = 3.0\ncost = { list = [] }", &["1 to 1000"]),
         ("multiple = 3.0\ncost = { normal = 3 }", &["normal", "geometric"]),
     ] {
-        let said = parse_in("loads", load).expect_err(load).to_string();
+        let message = parse_in("loads", load).expect_err(load).to_string();
         for part in parts.iter().chain(&["s.toml"]) {
-            assert!(said.contains(part), "{part:?} is not in {said:?}");
+            assert!(message.contains(part), "{part:?} is not in {message:?}");
         }
     }
 }

@@ -82,7 +82,7 @@ fn a_cut_is_paid_for_and_heals() {
 }
 
 #[test]
-fn what_was_told_into_a_cut_is_told_again_after_it() {
+fn what_was_sent_into_a_cut_is_sent_again_after_it() {
     // Callers so rare that most counts lost in the cut do not change again by themselves.
     let changes = [
         ("quantity = 6000", "quantity = 6"),
@@ -148,7 +148,7 @@ split = "80/20"
 }
 
 #[test]
-fn lost_frames_are_told_again() {
+fn lost_frames_are_sent_again() {
     let changes =
         [("loss = 0.0", "loss = 0.2"), ("windows = 30", "windows = 8\nconverge_within = \"1s\"")];
     let report = result(&shipped("three-regions.toml", &changes), 4);
@@ -265,9 +265,9 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
     for only in ["open", "closed"] {
         let changes: Vec<_> =
             [("open", "\"open\"\n"), ("closed", "\"closed\"\n"), ("degrade", "\"degrade\"\n")]
-                .map(|(name, said)| {
+                .map(|(name, message)| {
                     (
-                        format!("on_store_failure = {said}"),
+                        format!("on_store_failure = {message}"),
                         format!("on_store_failure = \"{only}\" # not {name}\n"),
                     )
                 })

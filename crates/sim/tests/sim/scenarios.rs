@@ -42,9 +42,9 @@ fn mistakes(from: &str, to: &str) -> String {
 
 #[track_caller]
 fn assert_mistake(from: &str, to: &str, parts: &[&str]) {
-    let said = mistakes(from, to);
+    let message = mistakes(from, to);
     for part in parts.iter().chain(&["s.toml"]) {
-        assert!(said.contains(part), "{part:?} is not in {said:?}");
+        assert!(message.contains(part), "{part:?} is not in {message:?}");
     }
 }
 
@@ -64,7 +64,7 @@ fn the_good_one_is_good() {
 }
 
 #[test]
-fn unknown_fields_and_bad_spans_are_told_with_their_line() {
+fn unknown_fields_and_bad_spans_are_reported_with_their_line() {
     assert_mistake("windows = 5", "windows = 5\nwindoes = 6", &["line 4", "windoes"]);
     assert_mistake("windows = 5", "windows = 5\ngossip = \"fast\"", &["line 4", "250ms"]);
     assert_mistake("windows = 5", "", &["windows"]);
@@ -86,19 +86,20 @@ fn a_day_is_no_length_to_count_windows_by() {
         "today",
         "2027-03-28T00",
     ] {
-        let said = dated(&format!("date = \"{bad}\"")).expect_err(bad).to_string();
-        assert!(said.contains("is no date"), "{said}");
+        let message = dated(&format!("date = \"{bad}\"")).expect_err(bad).to_string();
+        assert!(message.contains("is no date"), "{message}");
     }
     // Midnight of the 28th in Zurich is the first after midnight of the 27th in UTC; that day has 23 hours.
     let scenario = dated("date = \"2027-03-27\"\nbegin = \"82799s\"").expect("good");
     let begins = scenario.schedule.cluster_time(scenario.schedule.load_start);
     assert_eq!(begins.0, 1_806_271_199_000_000, "2027-03-28T21:59:59Z");
-    let said = dated("date = \"2027-03-27\"\nbegin = \"82800s\"").expect_err("too far").to_string();
-    assert!(said.contains("shorter than a window"), "{said}");
+    let message =
+        dated("date = \"2027-03-27\"\nbegin = \"82800s\"").expect_err("too far").to_string();
+    assert!(message.contains("shorter than a window"), "{message}");
 }
 
 #[test]
-fn mistakes_in_policies_are_told_with_their_line() {
+fn mistakes_in_policies_are_reported_with_their_line() {
     assert_mistake("quantity = 100", "quantity = 0", &["policies:6", "quantity"]);
     assert_mistake("scope = \"global\"", "scope = \"galactic\"", &["policies:9", "galactic"]);
 }
@@ -107,17 +108,17 @@ fn mistakes_in_policies_are_told_with_their_line() {
 fn a_policy_file_that_is_not_there_is_named() {
     let text = GOOD.split("policies").next().expect("a beginning").to_owned()
         + "policies = \"no-such.toml\"\n[topology]\nregions = [\"eu\"]\n";
-    let said = parse(&text).expect_err("no file").to_string();
-    assert!(said.contains("no-such.toml"), "{said}");
+    let message = parse(&text).expect_err("no file").to_string();
+    assert!(message.contains("no-such.toml"), "{message}");
 }
 
 #[test]
-fn all_mistakes_are_told_at_once() {
+fn all_mistakes_are_reported_at_once() {
     let text = GOOD.replace("multiple = 2.0", "multiple = 2.0\nper_second = 5.0\nsplit = \"odd\"")
         + "[[cut]]\nfrom = \"eu\"\nto = \"mars\"\nstart = \"3s\"\nend = \"2s\"\n"
         + "[[restart]]\nnode = \"eu-7\"\nat = \"1s\"\ndown = \"90s\"\nstore = \"kept\"\n"
         + "[[store_fault]]\nregion = \"eu\"\nstart = \"1s\"\nend = \"2s\"\nlate = 0.7\nnever = 0.7\n";
-    let said = parse(&text).expect_err("bad").to_string();
+    let message = parse(&text).expect_err("bad").to_string();
     for part in [
         "either `multiple`",
         "\"odd\"",
@@ -128,9 +129,9 @@ fn all_mistakes_are_told_at_once() {
         "add up to more than 1",
         "`late` without `late_by`",
     ] {
-        assert!(said.contains(part), "{part:?} is not in {said}");
+        assert!(message.contains(part), "{part:?} is not in {message}");
     }
-    assert!(said.lines().all(|line| line.starts_with("s.toml: ")), "{said}");
+    assert!(message.lines().all(|line| line.starts_with("s.toml: ")), "{message}");
 }
 
 #[test]
@@ -141,9 +142,9 @@ fn what_stands_before_a_store_is_set_as_on_a_server() {
     assert_eq!((scenario.store.calls_max, scenario.store.per_second), (5, Some(9_000)));
     assert_eq!(scenario.store.breaker.p95, None);
     let bad = "calls_max = 0\nper_second = 0\n[store.breaker]\nfailures = 101\nwindow = \"1ms\"\nbackoff = \"6s\"";
-    let said = parse(&store(bad)).expect_err("bad").to_string();
+    let message = parse(&store(bad)).expect_err("bad").to_string();
     for part in ["store.calls_max", "store.per_second", "failures", "window", "backoff_max"] {
-        assert!(said.contains(part), "{part:?} is not in {said}");
+        assert!(message.contains(part), "{part:?} is not in {message}");
     }
 }
 
@@ -182,6 +183,6 @@ fn what_cannot_be_simulated_is_refused() {
     );
     let unmatched =
         GOOD.replace("key = [\"user\"]", "match = { route = \"/x\" }\nkey = [\"user\"]");
-    let said = parse(&unmatched).expect_err("nothing matches").to_string();
-    assert!(said.contains("no policy applies"), "{said}");
+    let message = parse(&unmatched).expect_err("nothing matches").to_string();
+    assert!(message.contains("no policy applies"), "{message}");
 }

@@ -120,7 +120,7 @@ fn a_measure_without_a_target_is_shown_and_misses_nothing() {
 }
 
 #[test]
-fn mistakes_are_exit_two_and_all_told() {
+fn mistakes_are_exit_two_and_all_reported() {
     let negative = MISSED.replace("0.5", "-1.0");
     let unknown = MET.replace("calm", "wild");
     let none = "[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\"]]]\n";
@@ -136,7 +136,7 @@ fn mistakes_are_exit_two_and_all_told() {
     let folder = targets_in("mistakes", &all);
     let output = measure(&folder, &[]);
     assert_eq!(output.status.code(), Some(2));
-    let told = text(&output.stderr);
+    let reported = text(&output.stderr);
     for (id, part) in [
         ("negative", "over, mean: must be 0 or more"),
         ("unknown", "no option is called `wild`; there are calm, flash, hot"),
@@ -144,9 +144,10 @@ fn mistakes_are_exit_two_and_all_told() {
         ("both", "give either `cells` or `worlds`"),
         ("wrong", "gossip"),
     ] {
-        let found =
-            told.lines().any(|line| line.contains(&format!("{id}.toml")) && line.contains(part));
-        assert!(found, "{id}: {part} is not in {told}");
+        let found = reported
+            .lines()
+            .any(|line| line.contains(&format!("{id}.toml")) && line.contains(part));
+        assert!(found, "{id}: {part} is not in {reported}");
     }
     assert!(output.stdout.is_empty());
 

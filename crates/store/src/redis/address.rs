@@ -37,19 +37,19 @@ pub(super) struct Sentinels {
 
 /// Some servers of a cluster, and how to log in at all of them.
 pub(super) struct ClusterSeeds {
-    pub(super) places: Vec<(String, u16)>,
+    pub(super) addresses: Vec<(String, u16)>,
     login: RedisLogin,
     tls: Option<RedisTlsConnector>,
 }
 
 impl ClusterSeeds {
     pub(super) fn new(
-        places: Vec<(String, u16)>,
+        addresses: Vec<(String, u16)>,
         login: RedisLogin,
         tls: Option<RedisTlsConnector>,
     ) -> Self {
-        let tls = tls.map(|tls| tls.with_hosts_of_url(&places));
-        Self { places, login, tls }
+        let tls = tls.map(|tls| tls.with_hosts_of_url(&addresses));
+        Self { addresses, login, tls }
     }
 
     /// Whether servers are addressed by host name, as their certificates require.
@@ -71,7 +71,7 @@ impl ServerLocator {
 
     /// Follows the primary of this name. `login` is for the primary, and `tls` for it and the sentinels.
     pub(super) fn through_sentinels(
-        places: &[(String, u16)],
+        addresses: &[(String, u16)],
         sentinel_login: &RedisLogin,
         name: String,
         login: RedisLogin,
@@ -80,8 +80,8 @@ impl ServerLocator {
         let endpoint = |(host, port): &(String, u16)| {
             RedisEndpoint::new(host, *port, sentinel_login.clone(), tls.clone())
         };
-        let endpoints = places.iter().map(endpoint).collect();
-        let tls = tls.map(|tls| tls.with_hosts_of_url(places));
+        let endpoints = addresses.iter().map(endpoint).collect();
+        let tls = tls.map(|tls| tls.with_hosts_of_url(addresses));
         Self::Primary(Box::new(Sentinels { name, endpoints, login, tls }))
     }
 

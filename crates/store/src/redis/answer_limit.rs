@@ -298,8 +298,8 @@ mod tests {
             ("HTTP/1.1 400", "not one of a Redis server"),
         ] {
             for piece in [1, 10_000] {
-                let said = follow(answer.as_bytes(), piece).expect_err(answer);
-                assert!(said.contains(why), "{answer:?}: {said}");
+                let message = follow(answer.as_bytes(), piece).expect_err(answer);
+                assert!(message.contains(why), "{answer:?}: {message}");
             }
         }
     }

@@ -97,16 +97,16 @@ impl<'a> StepCall<'a> {
             match path {
                 Path::Charges => usual::pack_charges(&mut charges, &command.operations),
                 Path::Merges => {
-                    for (place, operation) in (first..).zip(&command.operations) {
-                        usual::pack_any_merge(&mut merges, place, operation);
+                    for (index, operation) in (first..).zip(&command.operations) {
+                        usual::pack_any_merge(&mut merges, index, operation);
                     }
                 }
                 Path::General => {
                     let records = pack_command(&mut rest, first, command);
                     keys.extend(records.iter().map(hash_of));
-                    keys.extend(
-                        command.once.map(|once| names.request(&records[0], &once.id).into_bytes()),
-                    );
+                    keys.extend(command.idempotency.map(|idempotency| {
+                        names.request(&records[0], &idempotency.id).into_bytes()
+                    }));
                     continue;
                 }
             }

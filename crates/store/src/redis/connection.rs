@@ -41,15 +41,15 @@ pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `st
 /// What is wrong with user or password, if that is why a server refused.
 pub(super) fn login_mistake(error: &RedisError) -> Option<&'static str> {
     // Proxies use the words of Redis 5.
-    let says = |words: &str| error.to_string().contains(words);
+    let contains = |words: &str| error.to_string().contains(words);
     if error.code() == Some("NOAUTH") {
         Some(WANTS_PASSWORD)
-    } else if error.code() == Some("WRONGPASS") || says("invalid password") {
+    } else if error.code() == Some("WRONGPASS") || contains("invalid password") {
         Some(
             "the server does not accept the user or the password in `store.url`: compare them with its `requirepass` or \
              ACL",
         )
-    } else if says("without any password configured") || says("Client sent AUTH, but no") {
+    } else if contains("without any password configured") || contains("Client sent AUTH, but no") {
         Some(
             "the server has no password, and `store.url` has one: remove it there, or set `requirepass` on the server",
         )

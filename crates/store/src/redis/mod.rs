@@ -463,11 +463,11 @@ impl RedisStore {
             Topology::Cluster(cluster) => return cluster.unavailable(),
         };
         let (down, all) = (servers.iter().filter(|s| !s.is_reachable()).count(), servers.len());
-        let sentence = (down > 0 && all > 1).then(|| {
+        let summary = (down > 0 && all > 1).then(|| {
             let why = self.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
             format!("{down} of {all} buckets of callers behind the proxy cannot be used: {why}")
         });
-        sentence.into_iter().collect()
+        summary.into_iter().collect()
     }
 
     /// Why some server is unsafe for limits under rights, as far as was seen.

@@ -74,7 +74,7 @@ impl KeyNames {
 
     /// A hash of records. Its name ends with its number in 12 hex digits.
     pub(super) fn part(&self, number: PartNumber) -> Vec<u8> {
-        let digit = |place: u32| b"0123456789abcdef"[(number.0 >> (4 * place)) as usize & 15];
+        let digit = |index: u32| b"0123456789abcdef"[(number.0 >> (4 * index)) as usize & 15];
         self.prefix.bytes().chain((0..12).rev().map(digit)).collect()
     }
 

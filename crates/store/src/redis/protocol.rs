@@ -24,41 +24,53 @@ pub(super) fn pack_command(list: &mut Packer, first: u64, command: &StoreCommand
     let mut keys: Vec<Key> = Vec::with_capacity(command.operations.len());
     let place_of = |operation: &Operation| {
         let known = keys.iter().position(|key| *key == operation.key);
-        let place = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             keys.push(operation.key);
             keys.len() - 1
         });
-        first + place as u64
+        first + index as u64
     };
-    let places: Vec<_> = command.operations.iter().map(place_of).collect();
-    list.list(1 + places.len());
-    match &command.once {
-        Some(once) => pack_idempotency(list, first + keys.len() as u64, once, command),
+    let indices: Vec<_> = command.operations.iter().map(place_of).collect();
+    list.list(1 + indices.len());
+    match &command.idempotency {
+        Some(idempotency) => {
+            pack_idempotency(list, first + keys.len() as u64, idempotency, command);
+        }
         None => list.numbers(&[0]),
     }
-    for (place, operation) in places.into_iter().zip(&command.operations) {
-        pack_operation(list, place, operation);
+    for (index, operation) in indices.into_iter().zip(&command.operations) {
+        pack_operation(list, index, operation);
     }
     keys
 }
 
-fn pack_idempotency(list: &mut Packer, place: u64, once: &Idempotency, command: &StoreCommand) {
+fn pack_idempotency(
+    list: &mut Packer,
+    index: u64,
+    idempotency: &Idempotency,
+    command: &StoreCommand,
+) {
     list.list(7);
-    list.numbers(&[place]);
-    list.numbers(&[once.ttl.as_millis_ceil(), once.fingerprint, once.nonce, once.refusals.into()]);
+    list.numbers(&[index]);
+    list.numbers(&[
+        idempotency.ttl.as_millis_ceil(),
+        idempotency.fingerprint,
+        idempotency.nonce,
+        idempotency.refusals.into(),
+    ]);
     list.list_of(&command.answer.as_deref().map_or_else(Vec::new, answer_numbers));
     list.list_of(&command.progress.as_deref().map_or_else(Vec::new, progress_numbers));
 }
 
-/// Begins the list of an operation or a merge, whose hash is at `place` in the script's keys. `more` values follow.
-fn pack_head(list: &mut Packer, place: u64, work: u64, operation: &Operation, more: usize) {
+/// Begins the list of an operation or a merge, whose hash is at `index` in the script's keys. `more` values follow.
+fn pack_head(list: &mut Packer, index: u64, work: u64, operation: &Operation, more: usize) {
     list.list(6 + more);
-    list.numbers(&[place, work, operation.label.0, operation.expires.0]);
+    list.numbers(&[index, work, operation.window_id.0, operation.expires.0]);
     list.bytes(&operation.key.caller.to_bytes());
     list.numbers(&[operation.quantity]);
 }
 
-fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
+fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
     let (work, amount) = match operation.work {
         Work::Peek => (PEEK, 0),
         Work::Charge { cost, .. } => (CHARGE, cost),
@@ -83,7 +95,7 @@ fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
     let hold = operation.work.hold();
     let has_basis = hold.is_some() || operation.basis != Basis::Count;
     let more = tail.len() + 2 * usize::from(has_basis) + usize::from(hold.is_some());
-    pack_head(list, place, work, operation, more);
+    pack_head(list, index, work, operation, more);
     list.numbers(&tail);
     if has_basis {
         pack_basis(list, operation);
@@ -98,15 +110,15 @@ fn pack_operation(list: &mut Packer, place: u64, operation: &Operation) {
     }
 }
 
-/// Writes a merge whose hash is at `place` in the script's keys.
-pub(super) fn pack_merge(list: &mut Packer, place: u64, operation: &Operation) {
+/// Writes a merge whose hash is at `index` in the script's keys.
+pub(super) fn pack_merge(list: &mut Packer, index: u64, operation: &Operation) {
     let merge = operation.merge.as_deref();
     let has_meter = matches!(operation.basis, Basis::Meter(Rule::Bucket(..) | Rule::SlidingLog(_)));
     let level = level_numbers(operation).filter(|_| has_meter);
     let more = 1 + 2 * usize::from(has_meter) + usize::from(level.is_some());
-    pack_head(list, place, MERGE, operation, more);
+    pack_head(list, index, MERGE, operation, more);
     let entries = merge.into_iter().flat_map(|merge| &merge.entries);
-    let entries = entries.filter(|entry| entry.label == operation.label);
+    let entries = entries.filter(|entry| entry.window_id == operation.window_id);
     list.list(entries.clone().count());
     for (numbers, count) in entries.map(entry_numbers) {
         list.list_of(&numbers[..count]);
@@ -152,10 +164,10 @@ pub(super) fn basis_of(operation: &Operation, write: impl FnOnce(u64, &[u64])) {
 /// Encodes the answer that an idempotency record keeps, as the numbers that the script reads.
 fn answer_numbers(answer: &CommandAnswer) -> Vec<u64> {
     let mut numbers = vec![u64::from(answer.admitted)];
-    for (label, reply) in &answer.operations {
+    for (window_id, reply) in &answer.operations {
         let (passes, Counts { used, refunded }) =
             (u64::from(reply.passes) + reply.refund, reply.counts);
-        numbers.extend([label.0, passes, used, refunded, reply.others]);
+        numbers.extend([window_id.0, passes, used, refunded, reply.others]);
         match reply.status {
             Some(LimitStatus { used, wait, reset }) => {
                 numbers.extend([STATUS, used, wait.0, reset.0]);
@@ -211,7 +223,7 @@ pub(super) fn read_reply(
         IDEMPOTENCY_MISMATCH if rest.is_empty() => StoreReply::IdempotencyMismatch { now, epoch },
         REPEATED if records == 0 || records == operations.len() => {
             let current =
-                |operation: &Operation| Some(current(next_record()?, operation.label, epoch));
+                |operation: &Operation| Some(current(next_record()?, operation.window_id, epoch));
             let current = operations[..records].iter().map(current).collect::<Option<_>>()?;
             StoreReply::Repeated { now, epoch, first: Box::new(read_first(rest)?), current }
         }
@@ -228,11 +240,12 @@ pub(super) fn read_reply(
 }
 
 /// The present record of an operation whose command is repeated.
-fn current(record: Option<Record>, label: WindowId, epoch: StoreEpoch) -> OperationReply {
-    let Some(record) = record.filter(|record| record.label == label) else {
+fn current(record: Option<Record>, window_id: WindowId, epoch: StoreEpoch) -> OperationReply {
+    let Some(record) = record.filter(|record| record.window_id == window_id) else {
         return OperationReply::new(true, Counts::default());
     };
-    let (account, mark) = (record.account_of(label).cloned().unwrap_or_default(), record.mark());
+    let (account, mark) =
+        (record.account_of(window_id).cloned().unwrap_or_default(), record.mark());
     let rights = Some(Box::new(RightsState { epoch, access: Access::Open, account, mark }));
     OperationReply { rights, ..OperationReply::new(true, record.current) }
 }
@@ -249,11 +262,13 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
     let [nonce, at, admitted @ (0 | 1), ref rest @ ..] = *rest else { return None };
     let (mut rest, mut operations) = (rest, Vec::new());
     while !rest.is_empty() {
-        let &[label, passes, used, refunded, others] = rest.split_off(..5)? else { return None };
+        let &[window_id, passes, used, refunded, others] = rest.split_off(..5)? else {
+            return None;
+        };
         let (status, None) = read_detail(&mut rest)? else { return None };
         let reply = OperationReply::new(passes > 0, Counts { used, refunded });
         let refund = passes.saturating_sub(1);
-        operations.push((WindowId(label), OperationReply { others, refund, status, ..reply }));
+        operations.push((WindowId(window_id), OperationReply { others, refund, status, ..reply }));
     }
     let answer = CommandAnswer { admitted: admitted == 1, operations };
     // The reply does not repeat the fingerprint: it is that of the command.
@@ -289,20 +304,20 @@ fn read_detail(numbers: &mut &[u64]) -> Option<(Option<LimitStatus>, Option<Acce
 fn read_operation(
     numbers: &mut &[u64],
     record: Option<Record>,
-    &Operation { label, work, .. }: &Operation,
+    &Operation { window_id, work, .. }: &Operation,
     epoch: StoreEpoch,
 ) -> Option<OperationReply> {
     let passes = *numbers.split_off_first()?;
     let (status, access) = read_detail(numbers)?;
     let Some(record) = record else { return Some(OperationReply::new(false, Counts::default())) };
     // A merge reads no account, and a reply has a status or an account, never both.
-    let account = record.account_of(label).filter(|_| work != Work::Merge && status.is_none());
+    let account = record.account_of(window_id).filter(|_| work != Work::Merge && status.is_none());
     let rights = (access.is_some() || account.is_some()).then(|| {
         let (access, mark) = (access.unwrap_or_default(), account.and(record.mark()));
         Box::new(RightsState { epoch, access, account: account.cloned().unwrap_or_default(), mark })
     });
     let refund = passes.saturating_sub(1);
-    Some(OperationReply { refund, rights, status, ..record.reply(label, passes > 0) })
+    Some(OperationReply { refund, rights, status, ..record.reply(window_id, passes > 0) })
 }
 
 #[cfg(test)]

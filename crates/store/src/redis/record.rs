@@ -14,7 +14,7 @@ use super::{
     pack::Unpacker,
     scripts::{
         BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK, PLAIN, PLAIN_BUCKET,
-        PLAIN_COUNT_MAX, PLAIN_LABEL_MAX, PLAIN_RIGHTS, RECORD_VERSION, RENEWAL, SLIDING_LOG,
+        PLAIN_COUNT_MAX, PLAIN_RIGHTS, PLAIN_WINDOW_ID_MAX, RECORD_VERSION, RENEWAL, SLIDING_LOG,
     },
 };
 
@@ -23,9 +23,10 @@ const ENTRY_NUMBERS: usize = 10;
 
 /// The numbers of an entry in the script's order, and how many remain without the zeros at the end.
 pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
-    let Entry { region, epoch, label, counts, refused, at, given, received, rest } = *entry;
+    let Entry { region, epoch, window_id, counts, refused, at, given, received, rest } = *entry;
     let (region, epoch, Counts { used, refunded }) = (region.0.into(), epoch.0.into(), counts);
-    let numbers = [label.0, region, epoch, used, refunded, refused, at.0, given, received, rest];
+    let numbers =
+        [window_id.0, region, epoch, used, refunded, refused, at.0, given, received, rest];
     let zeros = numbers[4..].iter().rev().take_while(|number| **number == 0).count();
     (numbers, ENTRY_NUMBERS - zeros)
 }
@@ -36,12 +37,12 @@ const PLAIN_FIELDS: usize = 4;
 
 /// The bytes of an entry in a plain record; `None` if it has more than a small count.
 pub(super) fn plain_entry(entry: &Entry) -> Option<[u8; 16]> {
-    let ([label, region, epoch, used, ..], PLAIN_FIELDS) = entry_numbers(entry) else {
+    let ([window_id, region, epoch, used, ..], PLAIN_FIELDS) = entry_numbers(entry) else {
         return None;
     };
     let number =
-        u128::from(label) << 88 | u128::from(region) << 56 | u128::from(epoch << 24 | used);
-    (label <= PLAIN_LABEL_MAX && used <= PLAIN_COUNT_MAX).then(|| number.to_be_bytes())
+        u128::from(window_id) << 88 | u128::from(region) << 56 | u128::from(epoch << 24 | used);
+    (window_id <= PLAIN_WINDOW_ID_MAX && used <= PLAIN_COUNT_MAX).then(|| number.to_be_bytes())
 }
 
 /// Reads big-endian numbers of these sizes from the front of `bytes`.
@@ -56,10 +57,10 @@ fn read_fields<const N: usize>(bytes: &mut &[u8], sizes: [usize; N]) -> Option<[
 
 fn read_plain(mut bytes: &[u8]) -> Option<Record> {
     let bytes = &mut bytes;
-    let [kind, expiry, label, epoch, used, previous, quantity] =
+    let [kind, expiry, window_id, epoch, used, previous, quantity] =
         read_fields(bytes, [1, 4, 5, 4, 3, 3, 4])?;
     let mut record =
-        Record::fresh(WindowId(label), StoreTime(expiry * 1_000_000), EpochTag(epoch as u32));
+        Record::fresh(WindowId(window_id), StoreTime(expiry * 1_000_000), EpochTag(epoch as u32));
     (record.current.used, record.previous.used, record.quantity) = (used, previous, quantity);
     match kind {
         PLAIN => {}
@@ -71,12 +72,12 @@ fn read_plain(mut bytes: &[u8]) -> Option<Record> {
         _ => return None,
     }
     while !bytes.is_empty() {
-        let [label, region, epoch, used] = read_fields(bytes, PLAIN_ENTRY)?;
+        let [window_id, region, epoch, used] = read_fields(bytes, PLAIN_ENTRY)?;
         let (region, epoch) = (RegionNumber(region as u32), EpochTag(epoch as u32));
         record.entries.merge(Entry::new(
             region,
             epoch,
-            WindowId(label),
+            WindowId(window_id),
             Counts { used, refunded: 0 },
         ));
     }
@@ -90,13 +91,13 @@ pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
         return read_plain(bytes);
     }
     let expires = StoreTime(field(values)?.saturating_mul(1_000_000));
-    let label = WindowId(field(values)?);
+    let window_id = WindowId(field(values)?);
     let epoch = EpochTag(field(values)?.try_into().ok()?);
-    let mut record = Record::fresh(label, expires, epoch);
+    let mut record = Record::fresh(window_id, expires, epoch);
     (record.current.used, record.previous.used) = (field(values)?, field(values)?);
     record.quantity = field(values)?;
     if has_list(values)? {
-        record.entries = read_entries(values, label)?;
+        record.entries = read_entries(values, window_id)?;
     }
     (record.current.refunded, record.previous.refunded) = (field(values)?, field(values)?);
     record.refused = field(values)?;
@@ -123,13 +124,15 @@ fn has_list(values: &mut Unpacker<'_>) -> Option<bool> {
     if values.is_at_list() { Some(true) } else { (field(values)? == 0).then_some(false) }
 }
 
-fn read_entries(values: &mut Unpacker<'_>, mut label: WindowId) -> Option<Entries> {
+fn read_entries(values: &mut Unpacker<'_>, mut window_id: WindowId) -> Option<Entries> {
     let mut entries = Entries::new();
     for _ in 0..values.list()? {
         let mut numbers = [0; ENTRY_NUMBERS];
         let present = numbers.get_mut(1..values.list()?)?;
-        label.0 =
-            label.0.checked_add_signed(values.signed()?).filter(|label| *label <= COUNT_MAX)?;
+        window_id.0 = window_id
+            .0
+            .checked_add_signed(values.signed()?)
+            .filter(|window_id| *window_id <= COUNT_MAX)?;
         for number in present {
             *number = values.number()?;
         }
@@ -137,7 +140,7 @@ fn read_entries(values: &mut Unpacker<'_>, mut label: WindowId) -> Option<Entrie
         let (region, epoch) =
             (RegionNumber(region.try_into().ok()?), EpochTag(epoch.try_into().ok()?));
         let (counts, at) = (Counts { used, refunded }, ClusterTime(at));
-        let entry = Entry { region, epoch, label, counts, refused, at, given, received, rest };
+        let entry = Entry { region, epoch, window_id, counts, refused, at, given, received, rest };
         entries.merge(entry.is_sound().then_some(entry)?);
     }
     Some(entries)
@@ -175,7 +178,7 @@ fn read_meter(numbers: &[u64]) -> Option<Meter> {
 
 fn read_holds(numbers: &[u64]) -> Option<Holds> {
     let (holds, []) = numbers.as_chunks() else { return None };
-    let hold = |&[ends, id, made, label, amount, on_expiry]: &[u64; 6]| {
+    let hold = |&[ends, id, made, window_id, amount, on_expiry]: &[u64; 6]| {
         let on_expiry = match on_expiry {
             EXPIRY_REFUND => OnExpiry::Refund,
             EXPIRY_ROLLBACK => OnExpiry::Rollback,
@@ -183,7 +186,7 @@ fn read_holds(numbers: &[u64]) -> Option<Holds> {
             _ => return None,
         };
         let (ends, made) = (StoreTime(ends), StoreTime(made));
-        Some(Hold { ends, id: HoldId(id), made, label: WindowId(label), amount, on_expiry })
+        Some(Hold { ends, id: HoldId(id), made, window_id: WindowId(window_id), amount, on_expiry })
     };
     holds.iter().map(hold).collect::<Option<_>>().map(Holds::from_sorted)
 }

@@ -61,8 +61,9 @@ async fn read_accounts(
     cursor: u64,
 ) -> Result<RosterReply, StoreError> {
     let RecordPage { records, next } = store.scan(bucket, cursor).await?;
-    let account =
-        |(key, record): (Key, Record)| Some((key, record.label, record.current, *record.account?));
+    let account = |(key, record): (Key, Record)| {
+        Some((key, record.window_id, record.current, *record.account?))
+    };
     let accounts = records.into_iter().filter_map(account).collect();
     // All pages must be of one epoch: a later one would show here.
     let epoch = empty_step(store, bucket).await?.epoch();

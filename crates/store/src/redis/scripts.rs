@@ -130,7 +130,7 @@ numbers_of_the_script! {
     // The largest count of a plain record, its largest quantity and expiry, and its largest label.
     PLAIN_COUNT_MAX = 16_777_215;
     PLAIN_NUMBER_MAX = 4_294_967_295;
-    PLAIN_LABEL_MAX = 1_099_511_627_775;
+    PLAIN_WINDOW_ID_MAX = 1_099_511_627_775;
     // The sizes of a plain record's head, level and entry, and of an entry's name.
     HEAD_BYTES = 24;
     LEVEL_BYTES = 21;

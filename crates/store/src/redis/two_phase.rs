@@ -26,9 +26,9 @@ impl RedisStore {
         self: &Arc<Self>,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
-        let place = |key: &Key| u64::from(CallerBucket::of(key.caller, BUCKETS).0);
+        let server = |key: &Key| u64::from(CallerBucket::of(key.caller, BUCKETS).0);
         let id = HoldId((rand::random::<u64>() >> 11).max(1));
-        let Some(mut commit) = TwoPhaseCommit::new(command, place, id) else {
+        let Some(mut commit) = TwoPhaseCommit::new(command, server, id) else {
             // The command has one bucket, and was sent there.
             return Err(StoreError::refused("a command without places".into()));
         };

@@ -18,7 +18,7 @@ use super::{
     pack::Packer,
     protocol::{basis_of, level_numbers, pack_merge},
     record::plain_entry,
-    scripts::{NAME_BYTES, PLAIN_LABEL_MAX, PLAIN_NUMBER_MAX},
+    scripts::{NAME_BYTES, PLAIN_NUMBER_MAX, PLAIN_WINDOW_ID_MAX},
 };
 
 /// The further parameters of a usual charge under rights are 0.
@@ -31,7 +31,7 @@ const fn seconds(time: StoreTime) -> u64 {
 
 /// Whether a plain record can have an operation's window and quantity.
 const fn fits_plain_record(operation: &Operation) -> bool {
-    operation.label.0 <= PLAIN_LABEL_MAX && operation.quantity <= PLAIN_NUMBER_MAX
+    operation.window_id.0 <= PLAIN_WINDOW_ID_MAX && operation.quantity <= PLAIN_NUMBER_MAX
 }
 
 /// Whether a command has only usual charges, each of another record.
@@ -53,19 +53,21 @@ pub(super) fn has_usual_charges(command: &StoreCommand) -> bool {
             && fits_plain_record(operation)
             && operations[..at].iter().all(|earlier| earlier.key != operation.key)
     };
-    command.once.is_none() && !operations.is_empty() && operations.iter().enumerate().all(is_usual)
+    command.idempotency.is_none()
+        && !operations.is_empty()
+        && operations.iter().enumerate().all(is_usual)
 }
 
 /// Writes the charges of a command that [has only usual ones](has_usual_charges).
 pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
     for (more, operation) in (0..operations.len() as u64).rev().zip(operations) {
-        let Operation { label, expires, quantity, not_before, not_after, max_used, .. } =
+        let Operation { window_id, expires, quantity, not_before, not_after, max_used, .. } =
             *operation;
         let Work::Charge { cost, .. } = operation.work else { continue };
         stream.numbers(&[more]);
         stream.bytes(&operation.key.caller.to_bytes());
         stream.numbers(&[
-            label.0,
+            window_id.0,
             seconds(expires),
             quantity,
             cost,
@@ -81,13 +83,13 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
     }
 }
 
-/// Writes any merge, whose hash is at `place` in the script's keys.
-pub(super) fn pack_any_merge(stream: &mut Packer, place: u64, operation: &Operation) {
+/// Writes any merge, whose hash is at `index` in the script's keys.
+pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operation) {
     stream.bytes(&operation.key.caller.to_bytes());
-    stream.numbers(&[operation.label.0, seconds(operation.expires), operation.quantity]);
+    stream.numbers(&[operation.window_id.0, seconds(operation.expires), operation.quantity]);
     let Some((entry, bytes)) = usual_entry(operation) else {
         stream.numbers(&[0, 0]);
-        return pack_merge(stream, place, operation);
+        return pack_merge(stream, index, operation);
     };
     stream.bytes(&bytes[..NAME_BYTES as usize]);
     stream.numbers(&[entry.counts.used]);
@@ -107,7 +109,7 @@ fn usual_entry(operation: &Operation) -> Option<(&Entry, [u8; 16])> {
     let [entry] = &*operation.merge.as_ref()?.entries else { return None };
     let is_usual = fits_plain_record(operation)
         && !matches!(operation.basis, Basis::Meter(Rule::SlidingLog(_)))
-        && entry.label == operation.label
+        && entry.window_id == operation.window_id
         && !entry.is_own()
         && !entry.is_empty();
     Some((entry, plain_entry(entry).filter(|_| is_usual)?))

@@ -113,7 +113,7 @@ impl<W: Write> SnapshotWriter<W> {
         bytes[..16].copy_from_slice(&key.caller.to_bytes());
         bytes[16..20].copy_from_slice(&key.limit.0.to_le_bytes());
         let Record {
-            label,
+            window_id,
             current,
             previous,
             epoch,
@@ -129,7 +129,7 @@ impl<W: Write> SnapshotWriter<W> {
             holds,
         } = record;
         let numbers = [
-            label.0,
+            window_id.0,
             current.used,
             current.refunded,
             previous.used,
@@ -138,8 +138,8 @@ impl<W: Write> SnapshotWriter<W> {
             *refused,
             *quantity,
         ];
-        for (place, number) in bytes[20..].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (index, number) in bytes[20..].chunks_exact_mut(8).zip(numbers) {
+            index.copy_from_slice(&number.to_le_bytes());
         }
         self.write(&bytes)?;
         self.write(&epoch.0.to_le_bytes())?;
@@ -153,11 +153,13 @@ impl<W: Write> SnapshotWriter<W> {
 
     fn entries(&mut self, entries: &[Entry]) -> io::Result<()> {
         self.write(&u32::try_from(entries.len()).map_err(io::Error::other)?.to_le_bytes())?;
-        for &Entry { region, epoch, label, counts, refused, at, given, received, rest } in entries {
+        for &Entry { region, epoch, window_id, counts, refused, at, given, received, rest } in
+            entries
+        {
             self.write(&region.0.to_le_bytes())?;
             self.write(&epoch.0.to_le_bytes())?;
             for number in
-                [label.0, counts.used, counts.refunded, refused, at.0, given, received, rest]
+                [window_id.0, counts.used, counts.refunded, refused, at.0, given, received, rest]
             {
                 self.number(number)?;
             }
@@ -178,8 +180,8 @@ impl<W: Write> SnapshotWriter<W> {
     fn holds(&mut self, holds: &[Hold]) -> io::Result<()> {
         let count = u32::try_from(holds.len()).map_err(io::Error::other)?;
         self.write(&count.to_le_bytes())?;
-        for Hold { ends, id, made, label, amount, on_expiry } in holds {
-            for number in [ends.0, id.0, made.0, label.0, *amount] {
+        for Hold { ends, id, made, window_id, amount, on_expiry } in holds {
+            for number in [ends.0, id.0, made.0, window_id.0, *amount] {
                 self.number(number)?;
             }
             self.write(&[match on_expiry {
@@ -314,7 +316,7 @@ impl<R: Read> SnapshotReader<R> {
         let renews =
             meter.as_ref().is_some_and(|meter| matches!(meter.held, MeterState::Renewal(_)));
         let record = Record {
-            label: WindowId(number(0)),
+            window_id: WindowId(number(0)),
             current: counts(1)?,
             previous: counts(3)?,
             epoch,
@@ -341,7 +343,7 @@ impl<R: Read> SnapshotReader<R> {
             let entry = Entry {
                 region: RegionNumber(u32::from_le_bytes(self.read()?)),
                 epoch: EpochTag(u32::from_le_bytes(self.read()?)),
-                label: WindowId(self.number()?),
+                window_id: WindowId(self.number()?),
                 counts: Counts { used: self.number()?, refunded: self.number()? },
                 refused: self.number()?,
                 at: ClusterTime(self.number()?),
@@ -408,7 +410,7 @@ impl<R: Read> SnapshotReader<R> {
         let mut holds = Vec::new();
         for _ in 0..count {
             let (ends, id) = (StoreTime(self.number()?), HoldId(self.number()?));
-            let (made, label) = (StoreTime(self.number()?), WindowId(self.number()?));
+            let (made, window_id) = (StoreTime(self.number()?), WindowId(self.number()?));
             let amount = self.number()?;
             let on_expiry = match self.read()? {
                 [0] => OnExpiry::Refund,
@@ -416,7 +418,7 @@ impl<R: Read> SnapshotReader<R> {
                 [2] => OnExpiry::Charge,
                 _ => return Err(SnapshotError::Damaged("an unknown kind of hold")),
             };
-            holds.push(Hold { ends, id, made, label, amount, on_expiry });
+            holds.push(Hold { ends, id, made, window_id, amount, on_expiry });
         }
         let sound = holds.is_sorted() && holds.iter().all(|hold| hold.amount <= COUNT_MAX);
         if !sound {

@@ -108,71 +108,75 @@ fn rights_request(store: &MemoryStore) -> RightsRequest {
 
 #[test]
 fn every_live_record_comes_back_in_a_later_epoch() {
-    let place = SnapshotDirectory::new();
-    let store = place.store(10_000);
-    place.charge(&store, 77_777, 5, Micros::ZERO);
-    assert_eq!(save(&place.file(), Owner::Alone(OURS), &store).unwrap(), 10_000);
-    let (restored, secret) = place.restored(None);
+    let directory = SnapshotDirectory::new();
+    let store = directory.store(10_000);
+    directory.charge(&store, 77_777, 5, Micros::ZERO);
+    assert_eq!(save(&directory.file(), Owner::Alone(OURS), &store).unwrap(), 10_000);
+    let (restored, secret) = directory.restored(None);
     assert!(secret == Some(OURS));
     assert!(restored.epoch() > store.epoch());
     assert_eq!(restored.records(), 10_000, "what had expired does not");
     for caller in 0..10_000 {
-        assert_eq!(place.used(&restored, caller), caller + 1);
+        assert_eq!(directory.used(&restored, caller), caller + 1);
     }
 }
 
 #[test]
 fn entries_and_what_the_sweep_needs_come_back() {
-    let place = SnapshotDirectory::new();
-    let store = place.store(1);
-    let charge = operation(place.clock.store_time(), 1, Micros::from_secs(60));
+    let directory = SnapshotDirectory::new();
+    let store = directory.store(1);
+    let charge = operation(directory.clock.store_time(), 1, Micros::from_secs(60));
     let counts = Counts { used: 4, refunded: 3 };
-    let entry = Entry::new(RegionNumber(1), EpochTag(2), charge.label, counts);
+    let entry = Entry::new(RegionNumber(1), EpochTag(2), charge.window_id, counts);
     let entry = Entry { refused: 6, at: ClusterTime(7), given: 8, received: 9, rest: 10, ..entry };
     let merge = charge.clone().merging(Merge { entries: vec![entry], ..Merge::default() });
     for operation in [merge, Operation { quantity: 11, refused: 12, ..charge }] {
         store.apply(&StoreCommand::new(vec![operation])).unwrap();
     }
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    let page = place.restored(None).0.read_page(0);
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    let page = directory.restored(None).0.read_page(0);
     assert_eq!(page.records[0].1.entries.all(), [entry]);
     assert_eq!(page, store.read_page(0));
 }
 
 #[test]
 fn only_the_first_start_after_an_orderly_stop_keeps_the_epoch() {
-    let place = SnapshotDirectory::new();
-    let store = place.store(3);
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    complete(&place.file(), &store).unwrap();
-    assert_eq!(place.restored(None).0.epoch(), store.epoch());
+    let directory = SnapshotDirectory::new();
+    let store = directory.store(3);
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    complete(&directory.file(), &store).unwrap();
+    assert_eq!(directory.restored(None).0.epoch(), store.epoch());
     // That run was killed, and other regions may have what it has counted.
-    assert!(place.restored(None).0.epoch() > store.epoch());
+    assert!(directory.restored(None).0.epoch() > store.epoch());
 }
 
 #[test]
 fn a_refund_under_rights_that_may_be_repeated_ends_the_epoch() {
-    let place = SnapshotDirectory::new();
-    let (store, ttl) = (place.store(3), Micros::from_secs(60));
+    let directory = SnapshotDirectory::new();
+    let (store, ttl) = (directory.store(3), Micros::from_secs(60));
     let (basis, work) = (Basis::Rights(rights_request(&store).into()), Work::Refund { amount: 1 });
-    let refund = Operation { basis, work, ..operation(place.clock.store_time(), 1, ttl) };
-    let once =
+    let refund = Operation { basis, work, ..operation(directory.clock.store_time(), 1, ttl) };
+    let idempotency =
         Some(Idempotency { id: RequestId([1, 2]), fingerprint: 0, nonce: 0, ttl, refusals: false });
-    store.apply(&StoreCommand { once, ..StoreCommand::new(vec![refund]) }).unwrap();
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    complete(&place.file(), &store).unwrap();
-    assert!(place.restored(None).0.epoch() > store.epoch());
+    store.apply(&StoreCommand { idempotency, ..StoreCommand::new(vec![refund]) }).unwrap();
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    complete(&directory.file(), &store).unwrap();
+    assert!(directory.restored(None).0.epoch() > store.epoch());
 }
 
 #[test]
 fn meters_come_back() {
-    let place = SnapshotDirectory::new();
-    let now = place.clock.store_time();
+    let directory = SnapshotDirectory::new();
+    let now = directory.clock.store_time();
     let length = Micros::from_secs(3_600);
     let hour = Window::new(length).unwrap();
-    let label = WindowBounds { starts: now, length };
+    let window_id = WindowBounds { starts: now, length };
     let bucket = Bucket::new(10, hour, 10).unwrap();
-    let rules = [Rule::SlidingWindow(label), Rule::SlidingLog(label), Rule::Bucket(label, bucket)];
+    let rules = [
+        Rule::SlidingWindow(window_id),
+        Rule::SlidingLog(window_id),
+        Rule::Bucket(window_id, bucket),
+    ];
     let charge = |store: &MemoryStore, n: usize, cost: u64| {
         let key = Key { caller: Caller([n as u64, 0]), limit: LimitId(4) };
         let basis = Basis::Meter(rules[n]);
@@ -183,16 +187,16 @@ fn meters_come_back() {
             other => panic!("{other:?}"),
         }
     };
-    let store = MemoryStore::new(MAX, place.clock);
+    let store = MemoryStore::new(MAX, directory.clock);
     assert!((0..3).all(|n| charge(&store, n, 4) && charge(&store, n, 3)));
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    let (restored, _) = place.restored(None);
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    let (restored, _) = directory.restored(None);
     assert!((0..3).all(|n| !charge(&restored, n, 4) && charge(&restored, n, 3)));
 }
 
 #[test]
 fn the_mark_of_renewal_comes_back() {
-    let place = SnapshotDirectory::new();
+    let directory = SnapshotDirectory::new();
     let mark_after = |store: &MemoryStore, work, at| {
         let (rule, at) = (Renewal::Bucket(Micros(100)), ClusterTime(at));
         let renewal = RenewalRequest { rule, term: Micros(100), at, kept: 0, in_debt: false };
@@ -202,7 +206,7 @@ fn the_mark_of_renewal_comes_back() {
             work,
             basis,
             floor,
-            ..operation(place.clock.store_time(), 1, Micros::from_secs(60))
+            ..operation(directory.clock.store_time(), 1, Micros::from_secs(60))
         };
         match store.apply(&StoreCommand::new(vec![operation])).unwrap() {
             StoreReply::Done { operations, .. } => {
@@ -211,19 +215,19 @@ fn the_mark_of_renewal_comes_back() {
             other => panic!("{other:?}"),
         }
     };
-    let store = MemoryStore::new(MAX, place.clock);
+    let store = MemoryStore::new(MAX, directory.clock);
     let mark = mark_after(&store, Work::Lift, 40);
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    assert_eq!(mark_after(&place.restored(None).0, Work::Peek, 20), mark);
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    assert_eq!(mark_after(&directory.restored(None).0, Work::Peek, 20), mark);
 }
 
 #[test]
-fn a_later_epoch_is_later_whatever_the_clock_says() {
-    let place = SnapshotDirectory::new();
+fn a_later_epoch_is_later_whatever_the_clock_shows() {
+    let directory = SnapshotDirectory::new();
     let ahead = StoreEpoch(u64::MAX / 2);
-    let store = MemoryStore::in_epoch(ahead, MAX, place.clock);
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    assert_eq!(place.restored(None).0.epoch(), StoreEpoch(ahead.0 + StoreEpoch::APART));
+    let store = MemoryStore::in_epoch(ahead, MAX, directory.clock);
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    assert_eq!(directory.restored(None).0.epoch(), StoreEpoch(ahead.0 + StoreEpoch::APART));
 }
 
 #[test]
@@ -233,72 +237,72 @@ fn no_file_is_nothing() {
 
 #[test]
 fn a_file_that_cannot_be_read_is_an_error_and_stays() {
-    let place = SnapshotDirectory::new();
-    fs::create_dir(place.file()).unwrap();
-    assert!(load(&place.file(), None, MAX, place.clock).is_err());
-    assert!(place.file().exists());
+    let directory = SnapshotDirectory::new();
+    fs::create_dir(directory.file()).unwrap();
+    assert!(load(&directory.file(), None, MAX, directory.clock).is_err());
+    assert!(directory.file().exists());
 }
 
 #[test]
 fn only_its_owner_may_read_it_and_nothing_is_left_beside_it() {
-    let place = SnapshotDirectory::new();
-    fs::write(beside(&place.file(), "new"), "left by a killed node").unwrap();
+    let directory = SnapshotDirectory::new();
+    fs::write(beside(&directory.file(), "new"), "left by a killed node").unwrap();
     for _ in 0..2 {
-        save(&place.file(), Owner::Alone(OURS), &place.store(3)).unwrap();
+        save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
     }
-    let mode = fs::metadata(place.file()).unwrap().permissions().mode();
+    let mode = fs::metadata(directory.file()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(fs::read_dir(place.directory.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(directory.directory.path()).unwrap().count(), 1);
 }
 
 #[test]
 fn a_snapshot_that_cannot_be_written_leaves_the_old_one() {
-    let place = SnapshotDirectory::new();
-    save(&place.file(), Owner::Alone(OURS), &place.store(3)).unwrap();
-    fs::create_dir(beside(&place.file(), "new")).unwrap();
-    assert!(save(&place.file(), Owner::Alone(OURS), &place.store(4)).is_err());
-    assert_eq!(place.restored(None).0.records(), 3);
+    let directory = SnapshotDirectory::new();
+    save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+    fs::create_dir(beside(&directory.file(), "new")).unwrap();
+    assert!(save(&directory.file(), Owner::Alone(OURS), &directory.store(4)).is_err());
+    assert_eq!(directory.restored(None).0.records(), 3);
 }
 
 #[test]
 fn a_configured_secret_is_recognized_and_not_kept() {
-    let place = SnapshotDirectory::new();
-    save(&place.file(), Owner::Cluster(OURS), &place.store(3)).unwrap();
-    let bytes = fs::read(place.file()).unwrap();
+    let directory = SnapshotDirectory::new();
+    save(&directory.file(), Owner::Cluster(OURS), &directory.store(3)).unwrap();
+    let bytes = fs::read(directory.file()).unwrap();
     assert!(!bytes.windows(16).any(|window| window == OURS.0));
-    let (restored, secret) = place.restored(Some(OURS));
+    let (restored, secret) = directory.restored(Some(OURS));
     assert!(secret.is_none());
     assert_eq!(restored.records(), 3);
 }
 
 #[test]
 fn records_of_another_secret_are_refused() {
-    let place = SnapshotDirectory::new();
+    let directory = SnapshotDirectory::new();
     for (owner, cluster) in [
         (Owner::Cluster(OURS), Some(Secret([8; 16]))),
         (Owner::Cluster(OURS), None),
         (Owner::Alone(OURS), Some(OURS)),
     ] {
-        save(&place.file(), owner, &place.store(3)).unwrap();
-        assert_eq!(place.refused(cluster), "it was written under another secret");
+        save(&directory.file(), owner, &directory.store(3)).unwrap();
+        assert_eq!(directory.refused(cluster), "it was written under another secret");
     }
 }
 
 #[test]
 fn more_live_records_than_fit_are_counted_and_left_where_they_are() {
-    let place = SnapshotDirectory::new();
-    let store = place.store(1_000);
-    place.charge(&store, 77_777, 5, Micros::ZERO);
-    save(&place.file(), Owner::Alone(OURS), &store).unwrap();
-    let found = load(&place.file(), None, 64, place.clock).unwrap();
+    let directory = SnapshotDirectory::new();
+    let store = directory.store(1_000);
+    directory.charge(&store, 77_777, 5, Micros::ZERO);
+    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    let found = load(&directory.file(), None, 64, directory.clock).unwrap();
     assert!(matches!(found, LoadedSnapshot::TooLarge { records: 1_000 }), "{found:?}");
-    assert_eq!(place.restored(None).0.records(), 1_000, "it is still there");
+    assert_eq!(directory.restored(None).0.records(), 1_000, "it is still there");
 
     // Damage is reported first, however large the snapshot is.
-    let mut bytes = fs::read(place.file()).unwrap();
+    let mut bytes = fs::read(directory.file()).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
-    fs::write(place.file(), bytes).unwrap();
-    let found = load(&place.file(), None, 64, place.clock).unwrap();
+    fs::write(directory.file(), bytes).unwrap();
+    let found = load(&directory.file(), None, 64, directory.clock).unwrap();
     assert!(
         matches!(found, LoadedSnapshot::Unusable { ref reason, .. } if reason.contains("checksum"))
     );
@@ -306,35 +310,35 @@ fn more_live_records_than_fit_are_counted_and_left_where_they_are() {
 
 #[test]
 fn what_was_put_aside_last_and_before_is_kept() {
-    let place = SnapshotDirectory::new();
+    let directory = SnapshotDirectory::new();
     for text in ["first", "second", "third"] {
-        fs::write(place.file(), text).unwrap();
-        place.refused(None);
+        fs::write(directory.file(), text).unwrap();
+        directory.refused(None);
     }
-    let kept = |extension| fs::read_to_string(beside(&place.file(), extension)).unwrap();
+    let kept = |extension| fs::read_to_string(beside(&directory.file(), extension)).unwrap();
     assert_eq!((&*kept("unusable"), &*kept("unusable.1")), ("third", "second"));
-    assert_eq!(fs::read_dir(place.directory.path()).unwrap().count(), 2);
+    assert_eq!(fs::read_dir(directory.directory.path()).unwrap().count(), 2);
 }
 
 #[test]
 fn one_snapshot_belongs_to_one_holder_at_a_time() {
-    let place = SnapshotDirectory::new();
-    let held = Lock::take(&place.file()).unwrap();
+    let directory = SnapshotDirectory::new();
+    let held = Lock::take(&directory.file()).unwrap();
     // The lock stays when the snapshot is replaced.
-    save(&place.file(), Owner::Alone(OURS), &place.store(3)).unwrap();
-    assert!(matches!(Lock::take(&place.file()), Err(LockError::Taken)));
+    save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+    assert!(matches!(Lock::take(&directory.file()), Err(LockError::Taken)));
     drop(held);
-    Lock::take(&place.file()).unwrap();
-    let nowhere = place.directory.path().join("nowhere/counts");
+    Lock::take(&directory.file()).unwrap();
+    let nowhere = directory.directory.path().join("nowhere/counts");
     assert!(matches!(Lock::take(&nowhere), Err(LockError::Io(_))));
 }
 
 #[test]
-fn what_is_not_a_snapshot_says_so() {
-    let place = SnapshotDirectory::new();
+fn what_is_not_a_snapshot_reports_it() {
+    let directory = SnapshotDirectory::new();
     let whole = {
-        save(&place.file(), Owner::Alone(OURS), &place.store(3)).unwrap();
-        fs::read(place.file()).unwrap()
+        save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+        fs::read(directory.file()).unwrap()
     };
     let mut newer = whole.clone();
     newer[8] = 9;
@@ -348,8 +352,8 @@ fn what_is_not_a_snapshot_says_so() {
         (&longer, "after its end"),
         (&newer, "version 9"),
     ] {
-        fs::write(place.file(), bytes).unwrap();
-        let reason = place.refused(None);
+        fs::write(directory.file(), bytes).unwrap();
+        let reason = directory.refused(None);
         assert!(reason.contains(expected), "{reason}, expected {expected}");
     }
 }
@@ -359,23 +363,23 @@ proptest! {
     /// One changed bit makes the whole snapshot unusable.
     #[test]
     fn one_changed_bit_is_enough(place_of_bit in any::<prop::sample::Index>(), bit in 0_u8..8) {
-        let place = SnapshotDirectory::new();
-        save(&place.file(), Owner::Alone(OURS), &place.store(20)).unwrap();
-        let mut bytes = fs::read(place.file()).unwrap();
+        let directory = SnapshotDirectory::new();
+        save(&directory.file(), Owner::Alone(OURS), &directory.store(20)).unwrap();
+        let mut bytes = fs::read(directory.file()).unwrap();
         let at = place_of_bit.index(bytes.len());
         bytes[at] ^= 1 << bit;
-        fs::write(place.file(), bytes).unwrap();
-        let found = place.load(None);
+        fs::write(directory.file(), bytes).unwrap();
+        let found = directory.load(None);
         prop_assert!(matches!(found, LoadedSnapshot::Unusable { .. }), "byte {at}: {found:?}");
     }
 
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), whole: bool) {
-        let place = SnapshotDirectory::new();
+        let directory = SnapshotDirectory::new();
         let mut text = if whole { b"TGSNAP\r\n\x05\0\0\0".to_vec() } else { Vec::new() };
         text.extend(bytes);
-        fs::write(place.file(), text).unwrap();
-        let taken = matches!(place.load(None), LoadedSnapshot::Store { .. });
+        fs::write(directory.file(), text).unwrap();
+        let taken = matches!(directory.load(None), LoadedSnapshot::Store { .. });
         prop_assert!(!taken);
     }
 }

@@ -17,7 +17,7 @@ fn slow(region: &str, delay: Duration) -> Arc<FaultInjector> {
 }
 
 /// Waits for a frame with `text`, whatever arrives before.
-async fn heard(node: &mut TransportNode, text: &str) {
+async fn received(node: &mut TransportNode, text: &str) {
     loop {
         if let TransportEvent::Frame { bytes, .. } = node.next().await
             && bytes == text
@@ -70,7 +70,7 @@ async fn heal_time(span: Duration, delay: Duration) -> Duration {
     let healed = Instant::now();
     cut(&eu_faults, false);
     cut(&us_faults, false);
-    tokio::join!(heard(&mut eu, "from us"), heard(&mut us, "from eu"));
+    tokio::join!(received(&mut eu, "from us"), received(&mut us, "from eu"));
     let took = healed.elapsed();
     callers.iter().for_each(|caller| caller.abort());
     took
@@ -106,7 +106,7 @@ async fn a_cut_across_the_world_heals_within_a_few_round_trips() {
 }
 
 #[tokio::test]
-async fn a_cut_is_told_to_both_and_so_is_its_end() {
+async fn a_cut_is_reported_to_both_and_so_is_its_end() {
     let authority = Authority::generate().unwrap();
     let faults = no_faults("eu");
     let with_faults =

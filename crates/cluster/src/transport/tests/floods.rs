@@ -34,7 +34,7 @@ async fn streams_that_do_not_end_are_bounded_and_end_their_connection() {
     assert!(connection.open_uni().now_or_never().is_none(), "no more than that");
     us.send(&eu, "undisturbed").await;
     assert_eq!(eu.next_frame().await, "undisturbed");
-    let end = tokio::time::timeout(PATIENCE, connection.closed()).await.expect("closed in time");
+    let end = tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("closed in time");
     assert!(end.to_string().contains("too many unfinished messages"), "{end}");
     assert!(matches!(eu.next().await, TransportEvent::Disconnected(peer) if peer.id == id("ap")));
     us.send(&eu, "still here").await;
@@ -42,7 +42,7 @@ async fn streams_that_do_not_end_are_bounded_and_end_their_connection() {
 }
 
 #[tokio::test]
-async fn whole_messages_that_nobody_takes_are_bounded_and_none_is_lost() {
+async fn whole_messages_that_are_not_taken_are_bounded_and_none_is_lost() {
     const SENT: u64 = 5_000;
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
@@ -77,7 +77,7 @@ async fn whole_messages_that_nobody_takes_are_bounded_and_none_is_lost() {
 }
 
 #[tokio::test]
-async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_heard() {
+async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_received() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     let mut us = TransportNode::start(config(&authority, "us", 1));
@@ -105,7 +105,7 @@ async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_long_is_told_as_unreadable() {
+async fn a_message_that_is_too_long_is_reported_as_unreadable() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     let (connection, _hello) =

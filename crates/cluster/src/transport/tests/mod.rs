@@ -22,7 +22,7 @@ use super::{Inbox, Transport, TransportEvent, TransportSettings};
 use crate::faults::FaultInjector;
 
 /// Far longer than anything here takes, also on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asserts that one of several trials takes less than `limit`. A busy machine delays some, and a wrong timer all.
 pub(crate) async fn assert_fastest_below(
@@ -95,7 +95,7 @@ impl TransportNode {
     }
 
     pub(crate) async fn next(&mut self) -> TransportEvent {
-        let event = tokio::time::timeout(PATIENCE, self.events.recv()).await;
+        let event = tokio::time::timeout(TIMEOUT, self.events.recv()).await;
         event.expect("an event in time").expect("a transport that still runs")
     }
 

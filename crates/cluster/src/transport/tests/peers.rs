@@ -7,7 +7,7 @@ use crate::transport::{
 };
 
 #[tokio::test]
-async fn two_nodes_exchange_frames() {
+async fn two_nodes_send_each_other_frames() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     let mut us = TransportNode::start(config(&authority, "us", 1));
@@ -63,7 +63,7 @@ async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
 
     assert_eq!(eu.transport.send_membership(in_ap, "ap".into()), Err(SendError::NotConnected));
     eu.transport.send_membership(in_us, "us".into()).unwrap();
-    let message = tokio::time::timeout(PATIENCE, messages.recv()).await.unwrap().unwrap();
+    let message = tokio::time::timeout(TIMEOUT, messages.recv()).await.unwrap().unwrap();
     assert_eq!((message.from, message.bytes), (eu.session(), "us".into()));
 }
 
@@ -124,11 +124,11 @@ enum RestartAddress {
 }
 
 /// Kills a run of `us`, and starts another that dials `eu`; returns how often `eu` has refused it.
-fn kill_and_restart(first_boot: u64, second_boot: u64, place: RestartAddress) -> u64 {
+fn kill_and_restart(first_boot: u64, second_boot: u64, address: RestartAddress) -> u64 {
     let authority = Authority::generate().unwrap();
     let mut first = config(&authority, "us", first_boot);
     let mut second = config(&authority, "us", second_boot);
-    if let RestartAddress::Same = place {
+    if let RestartAddress::Same = address {
         second.advertise = first.advertise;
         second.socket = first.socket.try_clone().unwrap();
     }
@@ -217,7 +217,7 @@ async fn a_full_queue_drops_the_newest_and_counts() {
 }
 
 #[tokio::test]
-async fn a_connection_whose_task_panics_is_closed_told_and_made_anew() {
+async fn a_connection_whose_task_panics_is_closed_reported_and_made_anew() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     let mut us = TransportNode::start(config(&authority, "us", 1));

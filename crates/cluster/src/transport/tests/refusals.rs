@@ -81,7 +81,7 @@ impl RawQuicClient {
 }
 
 async fn closed(connection: &Connection) -> ConnectionError {
-    tokio::time::timeout(PATIENCE, connection.closed()).await.expect("closed in time")
+    tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("closed in time")
 }
 
 fn hello_of(region: &str, boot: u64) -> Hello {
@@ -116,7 +116,7 @@ async fn nodes_of_two_authorities_refuse_each_other() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, refused).await.unwrap();
+    tokio::time::timeout(TIMEOUT, refused).await.unwrap();
 
     // A client that trusts our authority but is not from it.
     let foreign = config(&theirs, "us", 1);
@@ -147,8 +147,8 @@ async fn a_node_with_another_secret_is_refused_whichever_dials_and_whatever_its_
         let mut eu = TransportNode::start(config(&authority, "eu", 1));
         let settings =
             TransportSettings { secret: Secret([2; 16]), ..config(&authority, region, 2) };
-        let mut stranger = TransportNode::start(settings);
-        let (dialler, acceptor) = if is_dialled { (&eu, &stranger) } else { (&stranger, &eu) };
+        let mut outsider = TransportNode::start(settings);
+        let (dialler, acceptor) = if is_dialled { (&eu, &outsider) } else { (&outsider, &eu) };
         dialler.keep(&[acceptor]);
         let refused = async {
             while [dialler, acceptor].iter().any(|node| node.transport.other_secret_at().is_none())
@@ -156,10 +156,10 @@ async fn a_node_with_another_secret_is_refused_whichever_dials_and_whatever_its_
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, refused).await.unwrap();
+        tokio::time::timeout(TIMEOUT, refused).await.unwrap();
         assert_ne!(acceptor.refused("other_secret"), 0);
         assert_eq!(eu.transport.refused_as_duplicate(), None);
-        assert!(eu.events.try_recv().is_err() && stranger.events.try_recv().is_err());
+        assert!(eu.events.try_recv().is_err() && outsider.events.try_recv().is_err());
     }
 }
 
@@ -208,7 +208,7 @@ async fn a_live_name_at_another_address_is_refused() {
 }
 
 #[tokio::test]
-async fn who_is_quarantined_while_introducing_itself_is_not_let_in() {
+async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     let raw = RawQuicClient::with_certificate(&authority, "us");
@@ -217,7 +217,7 @@ async fn who_is_quarantined_while_introducing_itself_is_not_let_in() {
     hello::write_hello(&mut send, &hello_of("us", 1)).await.unwrap();
     // It has passed the checks, or there would be no answer.
     hello::read_hello(&mut recv).await.unwrap();
-    eu.transport.quarantine(&id("us"), PATIENCE);
+    eu.transport.quarantine(&id("us"), TIMEOUT);
     hello::write_confirm(&mut send).await.unwrap();
     assert_refused(&closed(&connection).await, Refusal::Quarantined);
     assert_eq!(eu.refused("quarantined"), 1);
@@ -237,7 +237,7 @@ async fn another_protocol_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_that_says_nothing_is_given_up() {
+async fn a_peer_that_is_silent_is_given_up() {
     let authority = Authority::generate().unwrap();
     let eu = TransportNode::start(config(&authority, "eu", 1));
     let end = RawQuicClient::with_certificate(&authority, "us").introduce(&eu, &[]).await;

@@ -27,7 +27,7 @@ pub(super) async fn until(what: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, holds).await.expect("it comes about in time");
+    tokio::time::timeout(TIMEOUT, holds).await.expect("it comes about in time");
 }
 
 async fn pair(authority: &Authority) -> (TransportNode, TransportNode) {

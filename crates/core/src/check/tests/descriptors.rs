@@ -274,7 +274,8 @@ fn hit(key: &'static str, cost: u64) -> CallDescriptor<'static> {
 }
 
 /// Whether a call is refused, and the status and remaining units of each descriptor.
-fn outcome((is_over, statuses): (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
+fn outcome(answer: (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
+    let (is_over, statuses) = answer;
     (is_over, statuses.into_iter().flatten().map(|(_, is_over, left)| (is_over, left)).collect())
 }
 

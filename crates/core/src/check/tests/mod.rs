@@ -185,7 +185,7 @@ fn a_shadow_policy_refuses_nothing_and_is_not_charged_where_it_has_no_room() {
 }
 
 #[test]
-fn each_policy_says_what_a_failed_store_means() {
+fn each_policy_states_what_a_failed_store_means() {
     let on = |failure: &str| policy(failure, 10, &format!("on_store_failure = \"{failure}\""));
     let mut bench = CheckHarness::new(&[on("degrade"), on("open"), on("closed")]);
     let fail =

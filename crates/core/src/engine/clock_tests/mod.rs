@@ -5,19 +5,19 @@ use core::mem;
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
-mod long_labels;
+mod long_windows;
 mod meters;
 mod rights;
 
 use super::{tests::answer, *};
 use crate::{
-    check::{CheckSubject, Purpose},
+    check::{CheckSubject, Decision, Purpose},
     guard::OneThread,
-    ids::{Boot, NodeId, RegionName, Secret, StoreEpoch},
+    ids::{Boot, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
     policy::{Attributes, PolicySet},
-    rights::RegionWeights,
+    rights::{RegionWeights, Regions},
     store::RecordTable,
-    time::WindowId,
+    time::{Micros, WindowId},
 };
 
 const POLICIES: &str = r#"
@@ -89,7 +89,7 @@ struct SkewedNode {
     started: u64,
     ppm: i64,
     /// The latest window it was answered under, by policy.
-    labels: BTreeMap<&'static str, WindowId>,
+    window_ids: BTreeMap<&'static str, WindowId>,
 }
 
 /// A frame under way: arrival time, sender and receiver.
@@ -151,7 +151,7 @@ impl World {
         let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(at as u64));
         let guess = ClusterTime((START + self.now).saturating_add_signed(guess));
         let engine = Engine::new(settings, MonoTime(0), guess, random).expect("valid settings");
-        SkewedNode { engine, region, started: self.now, ppm: 0, labels: BTreeMap::new() }
+        SkewedNode { engine, region, started: self.now, ppm: 0, window_ids: BTreeMap::new() }
     }
 
     /// A new run of a node, which reads its store's clock first of all.
@@ -232,14 +232,14 @@ impl World {
     /// other window; a node's windows only grow.
     fn ask(&mut self, at: usize, route: &'static str) -> bool {
         let decision = self.check(at, route);
-        let SkewedNode { labels, region, .. } = &mut self.nodes[at];
+        let SkewedNode { window_ids, region, .. } = &mut self.nodes[at];
         assert!(!decision.degraded, "answered without the store at {} µs", self.now);
-        let label = decision.limits[0].label;
-        let latest = labels.entry(route).or_insert(label);
-        assert!(*latest <= label, "{latest:?} then {label:?}");
-        *latest = label;
+        let window_id = decision.limits[0].window_id;
+        let latest = window_ids.entry(route).or_insert(window_id);
+        assert!(*latest <= window_id, "{latest:?} then {window_id:?}");
+        *latest = window_id;
         let whose = if route == "/region" { *region } else { 0 };
-        *self.admitted.entry((route, whose, label)).or_default() += u64::from(decision.allowed);
+        *self.admitted.entry((route, whose, window_id)).or_default() += u64::from(decision.allowed);
         decision.allowed
     }
 
@@ -280,7 +280,7 @@ impl World {
     }
 
     /// Reads a store's clock, off by `off`, and has its nodes maintain their tables.
-    fn tell_time(&mut self, off: i64) {
+    fn report_time(&mut self, off: i64) {
         self.stores[0].off = off;
         for (at, SkewedNode { engine, region, .. }) in self.nodes.iter().enumerate() {
             engine.handle_store_clock(self.mono(at), self.mono(at), self.store_time(*region));
@@ -300,24 +300,24 @@ impl World {
         }
     }
 
-    fn relabelled(&self) -> Vec<u64> {
-        self.nodes.iter().map(|node| node.engine.stats().relabelled).collect()
+    fn window_retries(&self) -> Vec<u64> {
+        self.nodes.iter().map(|node| node.engine.stats().window_retries).collect()
     }
 
     /// What was admitted in each window: no limit was exceeded, and windows with a full minute of load were filled.
     /// Returns the number of windows.
     fn examine(&self, first: WindowId, last: WindowId) -> usize {
-        let mut labels = 0;
-        for ((route, region, label), admitted) in &self.admitted {
+        let mut window_ids = 0;
+        for ((route, region, window_id), admitted) in &self.admitted {
             let quantity = if *route == "/global" { 100 } else { 40 };
-            let whole = *label > first && *label < last;
+            let whole = *window_id > first && *window_id < last;
             assert!(
                 *admitted == quantity || (!whole && *admitted < quantity),
-                "{admitted} of {quantity} on {route} in region {region}, {label:?} of {first:?} to {last:?}"
+                "{admitted} of {quantity} on {route} in region {region}, {window_id:?} of {first:?} to {last:?}"
             );
-            labels += usize::from(*route == "/global");
+            window_ids += usize::from(*route == "/global");
         }
-        labels
+        window_ids
     }
 }
 
@@ -331,15 +331,15 @@ fn minute(time: u64) -> WindowId {
 }
 
 #[test]
-fn a_region_whose_store_is_minutes_off_cuts_the_same_labels() {
+fn a_region_whose_store_is_minutes_off_cuts_the_same_windows() {
     for off in [5 * MINUTE, -5 * MINUTE] {
         let mut world = World::new(&[0, off, 3 * MS as i64], &[0, 1, 2]);
         world.settle();
         assert!(world.spread() <= 10 * MS, "{} µs", world.spread());
         world.load(150 * SECOND);
-        assert_eq!(world.relabelled(), [0, 0, 0]);
+        assert_eq!(world.window_retries(), [0, 0, 0]);
         assert_eq!(world.examine(minute(START), minute(world.cluster_time(0))), 3);
-        let status = |at: usize| world.nodes[at].engine.clock_status(world.mono(at));
+        let status = |at: usize| world.nodes[at].engine.status(world.mono(at)).clock;
         assert_eq!([0, 1, 2].map(|at| status(at).alarm), [false, true, false]);
         assert!(status(1).error.is_some_and(|error| error.abs_diff(off) <= 20 * MS));
     }
@@ -356,9 +356,9 @@ fn a_store_clock_that_is_set_under_load_costs_one_relabel_and_one_admission() {
         world.load(20 * SECOND);
     }
     assert!(
-        world.relabelled()[0] <= 4 && world.relabelled()[1..] == [0, 0],
+        world.window_retries()[0] <= 4 && world.window_retries()[1..] == [0, 0],
         "{:?}",
-        world.relabelled()
+        world.window_retries()
     );
     // Records that expire early are as good as evicted: the check that shows their loss is lost in the maximum.
     let over = world.admitted.values_mut().filter(|admitted| matches!(**admitted, 41 | 101));
@@ -383,7 +383,7 @@ fn the_only_store_is_followed_forward_at_once_and_backward_slowly() {
     let behind = world.cluster_time(0) as i64 - (START + world.now) as i64;
     assert!((behind + 3 * MINUTE).abs() < MINUTE / 60, "{behind}");
     assert!(world.spread() <= 10 * MS, "{} µs", world.spread());
-    assert!(world.relabelled().iter().sum::<u64>() <= 4, "{:?}", world.relabelled());
+    assert!(world.window_retries().iter().sum::<u64>() <= 4, "{:?}", world.window_retries());
     // Windows that were passed over, and those at either end, need not be full.
     let last = minute(world.cluster_time(0));
     world.examine(WindowId(minute(START).0 + 5), last);
@@ -398,10 +398,10 @@ fn a_node_that_is_alone_learns_from_the_records_how_far_its_region_is() {
     world.stores[0].off = 0;
     world.restart(0, 3 * MINUTE);
     assert!(world.ask(0, "/region"));
-    assert_eq!(world.relabelled(), [1]);
+    assert_eq!(world.window_retries(), [1]);
     assert_eq!(world.admitted.values().copied().collect::<Vec<_>>(), [2], "in one label");
     world.load(130 * SECOND);
-    assert_eq!(world.relabelled(), [1]);
+    assert_eq!(world.window_retries(), [1]);
 }
 
 #[test]
@@ -442,7 +442,7 @@ fn clocks_that_drift_stay_together() {
 }
 
 #[test]
-fn a_region_that_lies_about_its_clock_moves_nobody() {
+fn a_region_that_lies_about_its_clock_moves_no_other() {
     let mut world = World::new(&[0, 0, 0], &[0, 1, 2]);
     world.settle();
     world.load(5 * SECOND);
@@ -453,7 +453,7 @@ fn a_region_that_lies_about_its_clock_moves_nobody() {
             let wrong = world.cluster_time(at).abs_diff(START + world.now);
             assert!(wrong <= 15 * MS, "{wrong} µs at {at}, with {off}");
         }
-        let status = world.nodes[2].engine.clock_status(world.mono(2));
+        let status = world.nodes[2].engine.status(world.mono(2)).clock;
         assert!(status.alarm, "{status:?}");
     }
 }
@@ -474,7 +474,7 @@ fn a_restarted_node_whose_clock_numbers_it_lower_is_taken_as_its_latest_run() {
 }
 
 #[test]
-fn what_a_starting_node_is_told_before_it_knows_the_time_is_not_lost() {
+fn what_a_starting_node_receives_before_it_knows_the_time_is_not_lost() {
     for guess in [9 * MINUTE, 100 * SECOND as i64, 60 * MINUTE, -9 * MINUTE] {
         let mut world = World::new(&[0, 0, 0], &[0, 1, 2]);
         world.settle();
@@ -495,10 +495,10 @@ fn what_a_starting_node_is_told_before_it_knows_the_time_is_not_lost() {
 #[test]
 fn a_node_that_counts_without_a_store_takes_its_clock_for_what_it_is_after_three_seconds() {
     let mut world = World::new(&[0], &[0]);
-    world.tell_time(5 * MINUTE);
+    world.report_time(5 * MINUTE);
     world.ask_in_vain(0, "/region");
     world.run(3 * SECOND);
     let shown = world.cluster_time(0);
-    world.tell_time(0);
+    world.report_time(0);
     assert!(world.cluster_time(0) >= shown, "it does not run back");
 }

@@ -32,7 +32,7 @@ fn a_region_whose_store_is_off_spends_no_rights_until_it_is_set_right() {
         let suspended = Err(Some(Reason::StoreUnavailable));
         world.run(1_100 * MS);
         assert_eq!([0, 1, 2].map(|at| spend(&mut world, at)), [Ok(()), suspended, Ok(())]);
-        assert!(world.nodes[1].engine.rights_are_suspended(world.mono(1)));
+        assert!(world.nodes[1].engine.rights.are_suspended(world.mono(1)));
         world.stores[1].off = 0;
         world.run(1_100 * MS);
         assert_eq!([0, 1, 2].map(|at| spend(&mut world, at)), [Ok(()); 3]);
@@ -65,7 +65,7 @@ fn cluster_time_that_ran_ahead_of_a_clock_is_waited_for() {
 }
 
 #[test]
-fn a_region_that_begins_anew_with_a_clock_behind_does_not_open_labels_that_were_used() {
+fn a_region_that_begins_anew_with_a_clock_behind_does_not_open_windows_that_were_used() {
     let mut world = open(&[0, 0]);
     assert_eq!(spend(&mut world, 1), Ok(()));
     // It dies with its store, and when it is back the other store's clock has been set back: what both
@@ -84,7 +84,7 @@ fn a_region_that_begins_anew_with_a_clock_behind_does_not_open_labels_that_were_
 }
 
 #[test]
-fn a_region_that_has_forgotten_everything_opens_nothing_before_it_has_heard_of_another() {
+fn a_region_that_has_forgotten_everything_opens_nothing_before_it_has_met_another() {
     let mut world = open(&[0, 0]);
     world.stores[1].table = RecordTable::new(1_000, StoreEpoch(2));
     world.restart(1, 0);
@@ -114,9 +114,9 @@ fn a_store_that_forgets_is_open_again_when_its_node_has_reported() {
 #[test]
 fn a_store_that_forgets_is_not_spent_from() {
     let mut world = open(&[0]);
-    world.nodes[0].engine.suspend_rights(true);
+    world.nodes[0].engine.rights().suspend(true);
     assert_eq!(spend(&mut world, 0), Err(Some(Reason::StoreUnavailable)));
-    world.nodes[0].engine.suspend_rights(false);
+    world.nodes[0].engine.rights().suspend(false);
     assert_eq!(spend(&mut world, 0), Ok(()));
 }
 

@@ -16,7 +16,7 @@ fn what_regions_admit_together_above_the_limit_is_measured_once() {
     for stats in world.nodes.iter().map(Engine::stats) {
         assert_eq!(
             stats.over_admitted.into_values().next(),
-            Some(OverAdmission { admitted: 6 * 20, labels: 20 })
+            Some(OverAdmission { admitted: 6 * 20, windows: 20 })
         );
         assert_eq!(stats.cached, 0);
     }

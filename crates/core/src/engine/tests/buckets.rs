@@ -39,7 +39,7 @@ impl ClusterStore {
 
     /// Which bucket all callers of a command are in.
     fn bucket_of(&self, command: &StoreCommand) -> CallerBucket {
-        let buckets = command.operations.iter().map(|o| self.engine.bucket_of(o.key.caller));
+        let buckets = command.operations.iter().map(|o| self.engine.node.bucket_of(o.key.caller));
         let buckets: BTreeSet<_> = buckets.collect();
         assert_eq!(buckets.len(), 1, "a command is of one bucket");
         *buckets.first().expect("one")
@@ -84,7 +84,7 @@ impl ClusterStore {
     }
 
     fn buckets_of(&self, at: usize) -> impl Iterator<Item = CallerBucket> {
-        let all = 0..self.engine.settings.buckets;
+        let all = 0..self.engine.node.settings.buckets;
         all.filter(move |bucket| bucket % SERVERS == at).map(|bucket| CallerBucket(bucket as u16))
     }
 
@@ -110,12 +110,13 @@ impl ClusterStore {
 
     fn stored(&self, name: &str) -> u64 {
         let key = self.key(name, 0);
-        let (table, ahead) = &self.servers[self.engine.bucket_of(key.caller).index() % SERVERS];
+        let (table, ahead) =
+            &self.servers[self.engine.node.bucket_of(key.caller).index() % SERVERS];
         table.get(&key, wall(self.now) + *ahead).map_or(0, |record| record.total(HOUR))
     }
 
     fn is_at(&self, name: &str, at: usize) -> bool {
-        self.engine.bucket_of(self.key(name, 0).caller).index() % SERVERS == at
+        self.engine.node.bucket_of(self.key(name, 0).caller).index() % SERVERS == at
     }
 }
 
@@ -128,18 +129,18 @@ fn only_buckets_that_begin_a_new_epoch_are_healed() {
         for name in &names {
             assert!(spread.ask(name, 3).0.allowed);
         }
-        assert_eq!(spread.engine.heal_status().epochs, 0, "the first epochs begin no walk");
+        assert_eq!(spread.engine.healing.status().epochs, 0, "the first epochs begin no walk");
         spread.wipe(1);
         let lost = names.iter().filter(|name| spread.is_at(name, 1)).count();
         assert!((20..90).contains(&lost), "{lost}");
-        let status = spread.engine.heal_status();
-        assert_eq!((status.epochs as usize, status.walks), (buckets / 4, buckets / 4));
+        let status = spread.engine.healing.status();
+        assert_eq!((status.epochs as usize, status.scans), (buckets / 4, buckets / 4));
         let mut commands = [0; SERVERS];
         spread.heal(600, |at| {
             commands[at] += 1;
             Fate::Done
         });
-        let status = spread.engine.heal_status();
+        let status = spread.engine.healing.status();
         assert!(!status.running, "{buckets}: {status:?}");
         assert_eq!(status.healed as usize, 2 * lost, "two limits");
         assert!(commands[1] > 0 && commands.iter().sum::<u32>() == commands[1], "{commands:?}");
@@ -158,16 +159,16 @@ fn buckets_that_cannot_be_healed_hold_up_no_others() {
     spread.wipe(0);
     spread.wipe(1);
     spread.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Refused) } else { Fate::Done });
-    let status = spread.engine.heal_status();
+    let status = spread.engine.healing.status();
     let left = spread.buckets_of(0).filter(|bucket| {
-        names.iter().any(|name| spread.engine.bucket_of(spread.key(name, 0).caller) == *bucket)
+        names.iter().any(|name| spread.engine.node.bucket_of(spread.key(name, 0).caller) == *bucket)
     });
-    assert_eq!((status.walks, status.left_out), (left.count(), 0), "{status:?}");
+    assert_eq!((status.scans, status.left_out), (left.count(), 0), "{status:?}");
     for name in &names {
         assert_eq!(spread.stored(name), if spread.is_at(name, 0) { 0 } else { 3 });
     }
     spread.heal(600, |_| Fate::Done);
-    assert!(!spread.engine.heal_status().running);
+    assert!(!spread.engine.healing.status().running);
     assert!(names.iter().all(|name| spread.stored(name) == 3));
 }
 
@@ -218,7 +219,7 @@ proptest! {
             spread.wipe(at);
         }
         spread.heal(1_500, |_| Fate::Done);
-        prop_assert!(!spread.engine.heal_status().running);
+        prop_assert!(!spread.engine.healing.status().running);
         prop_assert_eq!(names.iter().map(|name| spread.stored(name)).collect::<Vec<_>>(), admitted);
     }
 }
@@ -227,7 +228,7 @@ proptest! {
 #[test]
 fn only_the_bucket_that_began_anew_waits_for_reports() {
     let mut spread = ClusterStore::new(BUCKETS);
-    let settings = EngineSettings { regions: sharing(1), ..spread.engine.settings.clone() };
+    let settings = EngineSettings { regions: sharing(1), ..spread.engine.node.settings.clone() };
     spread.engine = engine(settings, MonoTime(0));
     spread.policies = parse(&global(1_000, "strict", "window = '10m'"));
     // Returns the buckets whose rosters were called about, and the most that were closed at a time.
@@ -241,7 +242,7 @@ fn only_the_bucket_that_began_anew_waits_for_reports() {
             let answer = Ok(StoreAnswer::Roster(tables[bucket.index()].answer_roster(&request)));
             spread.engine.handle_store(&spread.policies, spread.now, call.ticket, answer);
             called.insert(bucket);
-            closed = closed.max(spread.engine.roster_status().closed);
+            closed = closed.max(spread.engine.membership.status().closed);
         }
         (called, closed)
     };
@@ -250,12 +251,12 @@ fn only_the_bucket_that_began_anew_waits_for_reports() {
     for _ in 0..20 {
         run(&mut spread, &mut tables);
     }
-    assert_eq!(spread.engine.roster_status(), RosterStatus::default());
+    assert_eq!(spread.engine.membership.status(), RosterStatus::default());
     tables[7].begin_epoch(StoreEpoch(2));
     spread.engine.handle_epoch(spread.now, CallerBucket(7), StoreEpoch(2));
     assert_eq!(run(&mut spread, &mut tables), ([CallerBucket(7)].into(), 1));
     for _ in 0..3 {
         run(&mut spread, &mut tables);
     }
-    assert_eq!(spread.engine.roster_status(), RosterStatus::default());
+    assert_eq!(spread.engine.membership.status(), RosterStatus::default());
 }

@@ -15,12 +15,12 @@ fn what_is_used_of_a_day_counts_in_all_regions_until_its_midnight() {
     );
     let left = ClusterTime(1_700_002_800_000_000).since(world.nodes[1].cluster_time(world.now));
     assert_eq!((verdict.reset_after, verdict.retry_after), (left, Some(left)));
-    assert_eq!(verdict.label.0, 19_675, "2023-11-14");
+    assert_eq!(verdict.window_id.0, 19_675, "2023-11-14");
 
     // Half an hour later it is another day there, though not in UTC.
     world.run(1_800_000);
     let next = world.check(1, 100).limits.remove(0);
-    assert_eq!((next.allowed, next.label), (true, verdict.label.next()));
+    assert_eq!((next.allowed, next.window_id), (true, verdict.window_id.next()));
     world.run(200);
     assert!(!world.ask(0, "k", 1));
 }

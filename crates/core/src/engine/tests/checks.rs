@@ -2,7 +2,7 @@
 use super::*;
 
 #[test]
-fn without_the_store_a_policy_says_what_becomes_of_a_check() {
+fn without_the_store_a_policy_states_what_becomes_of_a_check() {
     for (word, allowed) in [("open", true), ("closed", false), ("degrade", true)] {
         let mut world = World::of(
             &POLICIES.replace("key =", &format!("on_store_failure = '{word}'\nkey =")),
@@ -165,6 +165,7 @@ fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
         let mut world = three_regions();
         let shows = ClusterTime(START.0.saturating_add_signed(hours * 3_600_000_000));
         world.nodes[0]
+            .node
             .clock
             .with(|clock| *clock = HybridClock::new(MonoTime(0), shows, Micros::from_millis(500)));
         world.nodes[0].handle_timeout(world.now);
@@ -176,7 +177,7 @@ fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
         };
         let decision = world.decide(0, CheckPlan::Send(command, ticket));
         assert!(decision.allowed && !decision.degraded, "{decision:?}");
-        assert_eq!(world.nodes[0].stats().relabelled, 1);
+        assert_eq!(world.nodes[0].stats().window_retries, 1);
     }
 }
 

@@ -95,9 +95,9 @@ fn waiting_is_bounded_in_time_in_units_and_in_places() {
         refusal.limits[0].caller.0[0] = caller;
         core::iter::from_fn(|| room.enter(&refusal, now, WAIT_MAX)).count()
     };
-    let places: Vec<_> = (0..100).map(&mut flood).collect();
-    assert_eq!((places[0], places.iter().sum::<usize>()), (1_639, 8_192));
-    assert!(places[20] > 0, "twenty floods leave places for others");
+    let indices: Vec<_> = (0..100).map(&mut flood).collect();
+    assert_eq!((indices[0], indices.iter().sum::<usize>()), (1_639, 8_192));
+    assert!(indices[20] > 0, "twenty floods leave places for others");
 }
 
 /// What each region admits of 60 requests at once, in the window after these requests to each.

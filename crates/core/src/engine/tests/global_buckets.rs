@@ -100,7 +100,7 @@ fn a_sweep_does_not_refill_a_bucket_whose_quantity_has_changed() {
         world.run(1_000);
         assert!(world.passes_with(1_000, 900));
         world.run_cut(70_000, |from, _| !is_cut || from == 1);
-        assert!(world.nodes[1].stats().exchange.swept > 0);
+        assert!(world.nodes[1].stats().replication.swept > 0);
         assert!(!world.passes_with(1_000, 200), "{is_cut}");
 
         world.run(3_000);

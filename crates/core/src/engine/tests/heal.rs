@@ -12,7 +12,7 @@ fn alone(names: &[String]) -> World {
 #[test]
 fn the_first_epoch_begins_no_healing_and_every_newer_one_does() {
     let mut world = alone(&names(1));
-    let status = |world: &World| world.nodes[0].heal_status();
+    let status = |world: &World| world.nodes[0].healing.status();
     assert_eq!((status(&world).epoch, status(&world).running), (Some(StoreEpoch(1)), false));
     world.wipe(EU);
     assert!(world.ask(0, "other", 1));
@@ -94,7 +94,7 @@ fn a_late_reply_of_the_epoch_before_is_counted() {
     assert!(world.complete(0, ticket, late).allowed);
     world.run(200);
     assert_eq!(
-        (world.used_everywhere(), world.nodes[0].heal_status().old_answers),
+        (world.used_everywhere(), world.nodes[0].healing.status().old_answers),
         (vec![15; 2], 1)
     );
 }
@@ -134,7 +134,7 @@ fn one_bad_record_keeps_no_other_out() {
     world.wipe(EU);
     let bad = world.key("key-0", 0);
     world.run_with(10_000, |call| refusing(bad, call));
-    let status = world.nodes[0].heal_status();
+    let status = world.nodes[0].healing.status();
     assert_eq!((status.running, status.left_out), (false, 1));
     assert!(names[1..].iter().all(|name| world.stored(EU, name) == 3));
     // The next reply about it shows the loss.
@@ -155,7 +155,7 @@ fn a_record_is_given_up_only_if_it_was_sent_often() {
         world.run_with(ms, |_| Fate::Failed(failure));
         world.run(1_000);
         assert_eq!(
-            (world.stored(EU, "key-0"), world.nodes[0].heal_status().running),
+            (world.stored(EU, "key-0"), world.nodes[0].healing.status().running),
             (healed, false),
             "{failure:?}"
         );
@@ -178,9 +178,10 @@ fn a_sliding_window_is_healed_with_the_window_before() {
 }
 
 /// Two regions that may spend 45 units each.
-fn strict() -> World {
+fn strict(strict_invariants: bool) -> World {
     let mut world = World::tuned(&global(90, "strict", "window = '1h'"), &[EU, US], |settings| {
         settings.regions = sharing(2);
+        settings.strict_invariants = strict_invariants;
     });
     world.run(6_000);
     assert!(world.ask(0, "k", 30));
@@ -190,7 +191,7 @@ fn strict() -> World {
 
 #[test]
 fn use_under_rights_is_one_entry_for_all_epochs() {
-    let mut world = strict();
+    let mut world = strict(true);
     for used in [31, 32] {
         world.wipe(EU);
         world.run(3_000);
@@ -229,8 +230,7 @@ fn a_region_that_is_opened_after_it_lost_all_does_not_spend_its_use_again() {
 
 #[test]
 fn a_store_that_claims_to_have_healed_an_account_and_has_not_is_not_believed() {
-    let mut world = strict();
-    world.nodes[0].settings.strict_invariants = false;
+    let mut world = strict(false);
     world.wipe(EU);
     let (engine, epoch) = (&world.nodes[0], world.stores[EU].epoch());
     engine.handle_epoch(world.now, CallerBucket::ALL, epoch);
@@ -241,7 +241,7 @@ fn a_store_that_claims_to_have_healed_an_account_and_has_not_is_not_believed() {
     let operations = vec![OperationReply::new(true, Counts { used: 29, refunded: 0 })];
     let lie = StoreReply::Done { admitted: true, now: wall(world.now), epoch, operations };
     engine.handle_store(&world.policies, world.now, call.ticket, Ok(StoreAnswer::Command(lie)));
-    assert_eq!(engine.broken().get(&Invariant::Healed), Some(&1));
+    assert_eq!(engine.status(world.now).broken.get(&Invariant::Healed), Some(&1));
     world.run(3_000);
     assert_eq!(world.stored(EU, "k"), 30, "it was tried again");
 }
@@ -265,7 +265,7 @@ proptest! {
             }
         }
         world.run(3_000);
-        prop_assert!(!world.nodes[0].heal_status().running);
+        prop_assert!(!world.nodes[0].healing.status().running);
         prop_assert_eq!(names.iter().map(|name| world.stored(EU, name)).collect::<Vec<_>>(), admitted);
     }
 }

@@ -22,9 +22,10 @@ impl World {
     fn claim(&self, limit: usize, used: u64, refunded: u64) -> Change {
         let shape =
             LimitShape::of(&self.policies.policies[0].limits[limit], false).expect("it has counts");
-        let label = shape.window.id_at(START);
-        let entry = Entry::new(RegionNumber::OWN, EpochTag(7), label, Counts { used, refunded });
-        Change::copy(self.key("k", limit).caller, shape, label, &[entry].into_iter().collect())
+        let window_id = shape.window.id_at(START);
+        let entry =
+            Entry::new(RegionNumber::OWN, EpochTag(7), window_id, Counts { used, refunded });
+        Change::copy(self.key("k", limit).caller, shape, window_id, &[entry].into_iter().collect())
     }
 
     /// A node sends a change to the first node, for the store of the region `to`.
@@ -70,7 +71,7 @@ fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
     (0..100).for_each(|_| world.nodes[0].handle_unreadable(world.now, &notice.session));
     assert_eq!(world.send(1, EU, &world.claim(0, 100, 0)), Err(Quarantined));
     assert_eq!(world.nodes[0].handle_connected(world.now, &session(US, 1, 2)), Err(Quarantined));
-    assert_eq!(world.nodes[0].quarantined(world.now), [(notice.session.id, notice.time)]);
+    assert_eq!(world.nodes[0].status(world.now).quarantined, [(notice.session.id, notice.time)]);
     world.now += notice.time;
     world.connect(0, 1);
     assert_eq!(world.send(1, EU, &world.claim(0, 30, 0)), Ok(()));
@@ -81,7 +82,7 @@ fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
 #[test]
 fn nonsense_is_an_offence_and_a_wrong_clock_is_none() {
     let mut world = world();
-    let in_window = |label| Change { label, ..world.claim(0, 1, 0) };
+    let in_window = |window_id| Change { window_id, ..world.claim(0, 1, 0) };
     for _ in 0..100 {
         assert_eq!(world.send(1, EU, &in_window(WindowId(0))), Ok(()));
         assert_eq!(world.send(1, EU, &in_window(HOUR.next().next())), Err(FrameError::WindowAhead));
@@ -104,7 +105,7 @@ fn a_peer_cannot_change_a_regional_limit_or_a_limit_of_another_shape() {
     assert!(world.ask(0, "k", 10));
     let (mut short, mut bucket) = (world.claim(0, 5, 0), world.claim(0, 5, 0));
     short.shape.window = Window::new(Micros::from_secs(2)).expect("in range");
-    (short.label, bucket.shape.counting) =
+    (short.window_id, bucket.shape.counting) =
         (short.shape.window.id_at(START + Micros(world.now.0)), Counting::Bucket { burst: 1 });
     for change in [world.claim(1, 50, 0), short, bucket] {
         assert_eq!(world.send(1, EU, &change), Ok(()));
@@ -158,20 +159,20 @@ proptest! {
         let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
         world.run(1_500);
         for ([used, refunded, refused, at, given, received, rest, quantity, burst, drains], region, window, is_fresh) in claims {
-            let mut shape = world.nodes[0].shape_of(&world.policies.policies[0].limits[0]).expect("it has counts");
+            let mut shape = world.nodes[0].node.shape_of(&world.policies.policies[0].limits[0]).expect("it has counts");
             shape.quantity = quantity;
             if let Counting::Bucket { burst: claimed } = &mut shape.counting {
                 *claimed = burst;
             }
-            let label = WindowId(shape.window.id_at(START + Micros(world.now.0)).0 + window - 1);
+            let window_id = WindowId(shape.window.id_at(START + Micros(world.now.0)).0 + window - 1);
             let epoch = [EpochTag::ALL, EpochTag::of(StoreEpoch(1))][usize::from(is_fresh)];
-            let counted = Entry::new(region_number(region), epoch, label, Counts { used, refunded: refunded.min(used) });
+            let counted = Entry::new(region_number(region), epoch, window_id, Counts { used, refunded: refunded.min(used) });
             let entry = Entry { refused, at: ClusterTime(at), given, received, rest, ..counted };
             let change = Change {
                 kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
                 empty_at: START + Micros(drains),
                 given: [(region_number(EU), given)].into_iter().collect(),
-                ..Change::copy(world.key("k", 0).caller, shape, label, &[entry].into_iter().collect())
+                ..Change::copy(world.key("k", 0).caller, shape, window_id, &[entry].into_iter().collect())
             };
             let is_ahead = (region, window) == (EU, 2) && !change.entries.is_empty();
             prop_assert_eq!(world.send(1, EU, &change), if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) });

@@ -22,7 +22,7 @@ fn an_idle_node_wakes_four_times_a_second_and_keeps_its_heartbeat() {
     let (mut world, mut wakes) = (idle(), 0);
     for _ in 0..500 {
         wakes += world.count_wakes(10);
-        let staleness = world.nodes[0].stalest.age(world.now).expect("all have met");
+        let staleness = world.nodes[0].peers.stalest.age(world.now).expect("all have met");
         assert!(staleness <= Micros::from_secs(1), "{staleness:?}");
     }
     assert_eq!(wakes, 20);
@@ -37,7 +37,7 @@ fn a_change_of_an_idle_node_is_replicated_within_a_gossip_period() {
         world.count_wakes(50);
         assert_eq!(world.used_everywhere(), [5; 3]);
         world.count_wakes(11_000);
-        assert_eq!(world.nodes[0].stats().exchange.resends, 0, "idle peers acknowledge in time");
+        assert_eq!(world.nodes[0].stats().replication.resends, 0, "idle peers acknowledge in time");
         assert!(world.nodes[0].is_idle());
         world.refund(0, 2);
         world.count_wakes(50);
@@ -48,7 +48,7 @@ fn a_change_of_an_idle_node_is_replicated_within_a_gossip_period() {
 #[test]
 fn an_urgent_frame_does_not_wait_for_the_tick() {
     let world = idle();
-    world.nodes[0].exchange.with(|exchange| exchange.send_soon(world.now));
+    world.nodes[0].peers.replication.with(|replication| replication.send_soon(world.now));
     assert!(world.nodes[0].next_deadline(world.now).since(world.now) <= Micros::from_millis(10));
 }
 

@@ -26,7 +26,7 @@ impl World {
     }
 
     /// The time until the current window ends.
-    fn until_next_label(&self) -> u64 {
+    fn until_next_window(&self) -> u64 {
         10_000 - self.nodes[0].cluster_time(self.now).0 / 1_000 % 10_000
     }
 }
@@ -61,9 +61,9 @@ fn a_store_that_fails_answers_and_fails_again_adds_no_units() {
 }
 
 #[test]
-fn what_was_admitted_without_the_store_weighs_in_the_next_label_too() {
+fn what_was_admitted_without_the_store_weighs_in_the_next_window_too() {
     each(|algorithm, mut world| {
-        let wait = world.until_next_label() - 1_000;
+        let wait = world.until_next_window() - 1_000;
         world.run(wait);
         assert_eq!(world.passing(20, false), 10, "{algorithm}");
         // Two seconds on, in the next window, two tokens have come back, and a tenth of the window is over.
@@ -113,7 +113,7 @@ fn a_bucket_that_is_full_when_the_store_fails_drains_all_the_same() {
 #[test]
 fn a_cost_above_a_nodes_share_waits_for_the_store() {
     let mut world = world("algorithm = \"token-bucket\"");
-    world.nodes[0].views.with(|views| views.live_nodes = 3);
+    world.nodes[0].peers.view.with(|views| views.live_nodes = 3);
     world.down = Some(EU);
     let refused = world.check(0, 5).limits.remove(0);
     assert_eq!((refused.allowed, refused.remaining, refused.retry_after), (false, 3, None));
@@ -121,7 +121,7 @@ fn a_cost_above_a_nodes_share_waits_for_the_store() {
 }
 
 #[test]
-fn a_bucket_says_without_the_store_when_the_next_request_passes() {
+fn a_bucket_states_without_the_store_when_the_next_request_passes() {
     let mut world = world("algorithm = \"token-bucket\"");
     world.down = Some(EU);
     let ask = |world: &mut World| world.check(0, 1).limits.remove(0);
@@ -141,7 +141,7 @@ fn a_bucket_says_without_the_store_when_the_next_request_passes() {
 }
 
 #[test]
-fn a_smaller_quantity_after_a_reload_makes_nobody_wait_for_the_larger_one_to_drain() {
+fn a_smaller_quantity_after_a_reload_makes_no_caller_wait_for_the_larger_one_to_drain() {
     // The longest wait for a unit of a limit of 50, after 995 of 1,000 were used, as the algorithm guarantees.
     let buckets = Micros::from_millis(1_200);
     let waits = [Micros::from_secs(120), Micros::from_secs(60), buckets, buckets, buckets];
@@ -166,7 +166,7 @@ fn a_smaller_quantity_after_a_reload_makes_nobody_wait_for_the_larger_one_to_dra
 #[test]
 fn what_callers_refund_late_in_a_window_comes_back() {
     each(|algorithm, mut world| {
-        let late = world.until_next_label() - 2_000;
+        let late = world.until_next_window() - 2_000;
         world.run(late);
         assert!(world.ask(0, "k", 5), "{algorithm}");
         world.run(1_000);

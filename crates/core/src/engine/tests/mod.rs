@@ -7,13 +7,20 @@ use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use super::*;
 use crate::{
-    check::{CheckOptions, CheckSubject, Purpose, Reason, Reservation, ReservationTerms},
+    check::{
+        CheckOptions, CheckSubject, CheckTicket, Decision, Purpose, Reason, Reservation,
+        ReservationTerms,
+    },
+    clock::HybridClock,
+    counts::OverAdmission,
     guard::OneThread,
-    ids::{Boot, RegionName, Secret, StoreEpoch},
+    ids::{Boot, Key, NodeId, RegionName, RegionNumber, Secret, SessionNumber, StoreEpoch},
+    invariants::Invariant,
     policy::PolicySet,
-    rights::RegionWeights,
-    store::{CallerBucket, RecordTable, Records},
-    time::WindowId,
+    rights::{RegionWeights, Regions},
+    store::{CallerBucket, RecordTable, Records, StoreCommand},
+    time::{IDLE_TICK, Micros, WindowId},
+    wire::FrameError,
 };
 
 mod audit;
@@ -250,7 +257,7 @@ impl World {
     /// Kills a node, and starts it again. It connects to all others.
     fn restart(&mut self, at: usize) {
         self.kill(at);
-        let mut settings = self.nodes[at].settings.clone();
+        let mut settings = self.nodes[at].node.settings.clone();
         settings.session.boot.0 += 1;
         (self.nodes[at], self.timers[at], self.dead) =
             (engine(settings, self.now), Timers::default(), None);
@@ -339,7 +346,8 @@ impl World {
     fn try_plan(
         &self,
         at: usize,
-        (key, cost): (&str, u64),
+        key: &str,
+        cost: u64,
         purpose: Purpose,
         options: &CheckOptions<'_>,
     ) -> CheckPlan {
@@ -356,7 +364,7 @@ impl World {
         cost: u64,
         options: &CheckOptions<'_>,
     ) -> (StoreCommand, CheckTicket) {
-        match self.try_plan(at, ("k", cost), Purpose::Charge, options) {
+        match self.try_plan(at, "k", cost, Purpose::Charge, options) {
             CheckPlan::Send(command, ticket) => (command, ticket),
             other => panic!("{other:?}"),
         }
@@ -397,7 +405,7 @@ impl World {
 
     /// Checks the caller `k`.
     fn check_with(&mut self, at: usize, cost: u64, options: &CheckOptions<'_>) -> Decision {
-        self.decide(at, self.try_plan(at, ("k", cost), Purpose::Charge, options))
+        self.decide(at, self.try_plan(at, "k", cost, Purpose::Charge, options))
     }
 
     fn check(&mut self, at: usize, cost: u64) -> Decision {
@@ -405,12 +413,12 @@ impl World {
     }
 
     fn ask(&mut self, at: usize, key: &str, cost: u64) -> bool {
-        self.decide(at, self.try_plan(at, (key, cost), Purpose::Charge, &CheckOptions::default()))
+        self.decide(at, self.try_plan(at, key, cost, Purpose::Charge, &CheckOptions::default()))
             .allowed
     }
 
     fn usage(&mut self, at: usize, key: &str) -> Decision {
-        self.decide(at, self.try_plan(at, (key, 1), Purpose::Usage, &CheckOptions::default()))
+        self.decide(at, self.try_plan(at, key, 1, Purpose::Usage, &CheckOptions::default()))
     }
 
     /// The net use of the first limit, as a node answers.
@@ -482,7 +490,7 @@ impl World {
         &mut self,
         at: usize,
         cost: u64,
-        label: WindowId,
+        window_id: WindowId,
         name: Option<&str>,
     ) -> Option<CallerRefundResult> {
         let (subject, name) =
@@ -492,7 +500,7 @@ impl World {
             &SECRET,
             self.now,
             &subject,
-            label,
+            window_id,
             name,
         )?;
         let result = self.apply(at, &command);
@@ -501,9 +509,9 @@ impl World {
 
     /// Refunds a cost of `k` in the present window of the first limit.
     fn refund(&mut self, at: usize, cost: u64) -> CallerRefundResult {
-        let label =
+        let window_id =
             self.policies.policies[0].limits[0].term().id_at(self.nodes[at].cluster_time(self.now));
-        self.refund_in(at, cost, label, None).expect("the window is known")
+        self.refund_in(at, cost, window_id, None).expect("the window is known")
     }
 }
 

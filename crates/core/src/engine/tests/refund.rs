@@ -46,7 +46,7 @@ fn use_from_before_a_loss_of_the_store_can_be_refunded() {
 #[test]
 fn a_window_takes_refunds_until_the_next_one_ends() {
     let mut world = three_regions();
-    let minute = world.check(0, 10).limits[1].label;
+    let minute = world.check(0, 10).limits[1].window_id;
     world.run(70_000);
     assert_eq!(world.refund_in(0, 4, minute, None), Some(Charged(0)));
     world.run(60_000);

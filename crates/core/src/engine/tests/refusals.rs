@@ -27,13 +27,12 @@ impl World {
     }
 
     fn remembers(&self, cost: u64, options: &CheckOptions<'_>) -> bool {
-        matches!(self.try_plan(0, ("k", cost), Purpose::Charge, options), CheckPlan::Replayed(_))
+        matches!(self.try_plan(0, "k", cost, Purpose::Charge, options), CheckPlan::Replayed(_))
     }
 }
 
 fn reserving() -> CheckOptions<'static> {
-    let terms =
-        ReservationTerms { id: crate::store::HoldId(7), lasts: TTL, charge_on_expiry: false };
+    let terms = ReservationTerms { id: HoldId(7), lasts: TTL, charge_on_expiry: false };
     CheckOptions { reserve: Some(terms), ..CheckOptions::default() }
 }
 
@@ -90,7 +89,7 @@ fn a_refund_through_the_node_ends_a_refusal_also_one_that_is_on_its_way() {
     assert!(world.ask(0, "k", 2));
     world.now += Micros(10);
     let CheckPlan::Send(command, ticket) =
-        world.try_plan(0, ("k", 2), Purpose::Charge, &CheckOptions::default())
+        world.try_plan(0, "k", 2, Purpose::Charge, &CheckOptions::default())
     else {
         panic!("the old refusal has ended")
     };
@@ -131,7 +130,7 @@ fn refusals_from_memory_reach_the_store_as_demand() {
     (0..50).for_each(|_| assert!(!world.ask(0, "k", 1)));
     world.run(1_000);
     let CheckPlan::Send(command, _) =
-        world.try_plan(0, ("k", 1), Purpose::Charge, &CheckOptions::default())
+        world.try_plan(0, "k", 1, Purpose::Charge, &CheckOptions::default())
     else {
         panic!("the refusal has ended")
     };
@@ -143,7 +142,7 @@ fn refusals_from_memory_reach_the_store_as_demand() {
 fn invented_keys_neither_grow_the_table_nor_evict_a_flood() {
     let mut world = flooded();
     names(1_000).iter().for_each(|key| assert!(!world.ask(0, key, 11)));
-    let tables = world.nodes[0].refusal_tables.iter();
+    let tables = world.nodes[0].refusals.tables.iter();
     assert_eq!(tables.map(|table| table.with(|table| table.len())).sum::<usize>(), 64);
     assert!(world.remembers(2, &CheckOptions::default()));
 }

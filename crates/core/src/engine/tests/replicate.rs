@@ -191,7 +191,7 @@ fn the_sweep_brings_what_an_outbox_had_no_room_for() {
         world.run_cut(100, |from, to| from != 2 && to != 2);
         assert!(world.nodes[1].status(world.now).unacknowledged <= 64 + 1_024 + 64);
     }
-    assert!(world.nodes[1].stats().exchange.overflowed > 0);
+    assert!(world.nodes[1].stats().replication.overflowed > 0);
     world.run(10_000);
     assert!(world.has_all(US, &names, 2));
     assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
@@ -215,7 +215,7 @@ fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
         }
         world.run(200);
     }
-    assert_eq!(world.nodes[0].stats().exchange.swept, 0);
+    assert_eq!(world.nodes[0].stats().replication.swept, 0);
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn a_sibling_sweeps_after_a_node_was_killed() {
         world.kill(killed);
         world.run(4_000);
         assert_eq!(
-            (world.stored(US, "k"), world.nodes[survivor].stats().exchange.swept),
+            (world.stored(US, "k"), world.nodes[survivor].stats().replication.swept),
             (10, passes)
         );
     }
@@ -312,7 +312,7 @@ fn a_node_that_leaves_hands_its_changes_over_and_needs_no_sweep() {
     assert!(world.nodes[1].has_handed_over());
     world.kill(1);
     world.run(5_000);
-    assert_eq!((world.stored(US, "k"), world.nodes[0].stats().exchange.swept), (10, 0));
+    assert_eq!((world.stored(US, "k"), world.nodes[0].stats().replication.swept), (10, 0));
 }
 
 #[test]
@@ -414,7 +414,7 @@ fn a_driver_that_sleeps_until_the_deadline_never_spins() {
     }
     // Two peers with a period of 50 ms each, and upkeep every 100 ms.
     assert!(turns < 10 * (2 * 20 + 10) + 50, "{turns} turns");
-    assert!(engine.stats().exchange.resends > 3);
+    assert!(engine.stats().replication.resends > 3);
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
             world.nodes[0].handle_timeout(world.now);
             world.nodes[0].forget_peer(world.now, &world.nodes[2].session().id);
         }
-        world.nodes[0].views.with(|views| views.unmet)
+        world.nodes[0].peers.view.with(|views| views.unmet)
     };
     assert_eq!(unmet_without_ap(&mut world), 1, "`ap` may still run");
     world.connect(0, 2);
@@ -478,7 +478,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
     (1..3).for_each(|from| world.deliver(from, Section::Region(reading)).expect("taken"));
     let adopted = Some(StoreConfig { epoch, from: ClusterTime(0), agreed: None });
     let own = OwnRegion { member: 2, adopted, epoch: 1, ..OwnRegion::default() };
-    world.nodes[0].exchange.with(|exchange| exchange.set_own_region(own));
+    world.nodes[0].peers.replication.with(|replication| replication.set_own_region(own));
     assert_eq!(unmet_without_ap(&mut world), 0);
 }
 
@@ -525,6 +525,6 @@ proptest! {
         for region in [EU, US, AP] {
             prop_assert_eq!([0, 1, 2].map(|caller| world.stored(region, &names[caller])), admitted, "{}", region);
         }
-        prop_assert!(world.nodes.iter().all(|node| node.stats().exchange.dropped.keys().all(|why| !why.is_impossible())));
+        prop_assert!(world.nodes.iter().all(|node| node.stats().replication.dropped.keys().all(|why| !why.is_impossible())));
     }
 }

@@ -21,10 +21,10 @@ fn what_is_not_used_of_a_reservation_can_be_spent_everywhere() {
             world.run(200);
             assert_eq!(world.used_everywhere(), [15; 3]);
         }
-        assert_eq!(world.nodes[0].reserve_stats().open, settler);
+        assert_eq!(world.nodes[0].reservations.stats().open, settler);
         world.run(6_000);
         assert_eq!(
-            (world.used_everywhere(), world.nodes[0].reserve_stats().open),
+            (world.used_everywhere(), world.nodes[0].reservations.stats().open),
             (vec![15; 3], 0)
         );
     }
@@ -71,7 +71,10 @@ fn a_reservation_that_charges_on_expiry_is_refunded_only_by_a_settlement() {
     world.run(6_100);
     assert_eq!(world.settle(0, &abandoned, 0), Err(UpdateError::Expired));
     world.run(200);
-    assert_eq!((world.used_everywhere(), world.nodes[0].reserve_stats().open), (vec![30; 3], 0));
+    assert_eq!(
+        (world.used_everywhere(), world.nodes[0].reservations.stats().open),
+        (vec![30; 3], 0)
+    );
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn a_short_reservation_is_remembered_briefly_unless_its_settlement_charges_more(
         let first =
             world.nodes[1].settle(&world.policies, world.now, reservation.clone(), actual, true);
         let UpdateStep::Send(command, _) = first else { panic!("{first:?}") };
-        command.once.expect("it is idempotent").ttl.as_millis() / 60_000
+        command.idempotency.expect("it is idempotent").ttl.as_millis() / 60_000
     });
     assert_eq!(minutes, [1, 15]);
 }
@@ -273,7 +276,7 @@ fn a_place_that_shadow_refused_is_not_tracked() {
         &[EU],
     );
     assert!((0..3).all(|_| world.ask(0, "k", 1)));
-    assert_eq!(world.nodes[0].reserve_stats().open, 1);
+    assert_eq!(world.nodes[0].reservations.stats().open, 1);
 }
 
 #[test]

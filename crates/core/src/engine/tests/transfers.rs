@@ -56,10 +56,10 @@ fn a_transfer_waits_for_room_in_the_receivers_accounts() {
     let mut world = requested(&[US, EU]);
     // These accounts are of a window that has just ended, and are kept for a minute.
     let window = crate::time::Window::new(Micros::from_secs(1)).expect("in range");
-    let ended = (window, window.id_at(START));
+    let ended = window.id_at(START);
     for key in names(16).iter().map(|name| world.key(name, 0)) {
-        world.nodes[0].with_shard(key, |shard| {
-            shard.accounts.merge(key, ended, Counts::default(), &RightsAccount::default())
+        world.nodes[0].node.with_shard(key, |shard| {
+            shard.accounts.merge(key, window, ended, Counts::default(), &RightsAccount::default())
         });
     }
     world.run(1_000);
@@ -90,5 +90,8 @@ fn a_node_that_is_not_on_the_roster_takes_no_transfer_to_send_from_a_reply() {
     world.restart(1);
     assert!(!world.ask(1, "k", 1));
     let key = world.key("k", 0);
-    assert_eq!(world.nodes[1].with_shard(key, |shard| shard.accounts.transfers(&key, HOUR)), None);
+    assert_eq!(
+        world.nodes[1].node.with_shard(key, |shard| shard.accounts.transfers(&key, HOUR)),
+        None
+    );
 }

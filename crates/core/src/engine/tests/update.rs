@@ -197,7 +197,7 @@ fn small_settlements_do_not_shrink_later_holds_and_a_repeated_request_holds_the_
 }
 
 #[test]
-fn a_refusal_says_when_enough_holds_end() {
+fn a_refusal_states_when_enough_holds_end() {
     let mut world = world("reserve_max = '50%'");
     for _ in 0..2 {
         world.reserve(0, 200);

@@ -22,7 +22,7 @@ impl<G: GuardFamily> Engine<G> {
         replies: &[OperationReply],
     ) -> Vec<LimitVerdict> {
         check.planned.iter_mut().for_each(|plan| plan.cost = 0);
-        let peers = self.peer_snapshot(now);
+        let peers = self.peers.snapshot(now);
         let each = || check.planned.iter().zip(replies);
         // As refusals, so that they have a waiting time.
         let verdicts = each()
@@ -30,10 +30,11 @@ impl<G: GuardFamily> Engine<G> {
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
             if reply.rights.as_ref().is_none_or(|state| state.access == Access::Open) {
-                self.request_transfers(now, plan, reply, false, &peers);
+                self.transfers.request(now, plan, reply, false, &peers);
             }
-            verdict.allowed =
-                reply.passes && verdict.remaining > 0 && self.can_get_rights(plan, &peers);
+            verdict.allowed = reply.passes
+                && verdict.remaining > 0
+                && self.transfers.can_get_rights(plan, &peers);
         }
         verdicts
     }
@@ -49,8 +50,8 @@ impl<G: GuardFamily> Engine<G> {
             ticket.known = Progress { kept, ..ticket.goal };
         }
         match &ticket.reservation {
-            Some(reservation) if ticket.known.is_final => self.close_reservation(reservation),
-            Some(reservation) => self.renew_reservation(now, reservation),
+            Some(reservation) if ticket.known.is_final => self.reservations.close(reservation),
+            Some(reservation) => self.reservations.renew(now, reservation),
             None => {}
         }
         self.updates.with(|updates| updates.remember(now, &ticket));
@@ -66,7 +67,7 @@ impl<G: GuardFamily> Engine<G> {
         reason: Reason,
     ) -> Result<Box<UpdateAnswer>, UpdateError> {
         self.updates.with(|updates| updates.check_room(&ticket))?;
-        let (progress, cluster) = (ticket.next_progress(), self.cluster_time(now));
+        let (progress, cluster) = (ticket.next_progress(), self.node.cluster_time(now));
         let before =
             ticket.queued.map_or(ticket.known, |before| Progress { kept: progress.kept, ..before });
         let mut verdicts = Vec::new();
@@ -80,12 +81,12 @@ impl<G: GuardFamily> Engine<G> {
                 // This finds its windows and ceilings.
                 self.build_command(&mut part.check, now, None);
             }
-            self.charge_fallback((now, cluster), &part.check);
+            self.charge_fallback(now, cluster, &part.check);
             part.check.planned.iter_mut().for_each(|plan| plan.cost = 0);
             verdicts.extend(self.answer_fallback(now, &part.check, reason, false).limits);
         }
         if let Some(shows) =
-            self.clock.with(|clock| clock.store_time(now)).filter(|_| !progress.is_final)
+            self.node.clock.with(|clock| clock.store_time(now)).filter(|_| !progress.is_final)
         {
             ticket.renew(shows);
         }

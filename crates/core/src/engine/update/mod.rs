@@ -10,8 +10,8 @@ use alloc::{boxed::Box, vec::Vec};
 
 use super::{
     Engine,
-    idempotency::idempotency_of,
-    tasks::{BRIEF, SETTLING_KEPT},
+    check::idempotency::idempotency_of,
+    reservations::{BRIEF, SETTLING_KEPT},
 };
 use crate::{
     check::{
@@ -24,16 +24,15 @@ use crate::{
     policy::{Algorithm, PolicySet},
     store::{
         Basis, CallerBucket, HoldTerms, Idempotency, OnExpiry, Operation, Progress, ProgressChange,
-        RequestId, StoreCommand, Work,
+        StoreCommand, Work,
     },
     time::{Micros, MonoTime, StoreTime},
 };
 
-pub(super) use queue::UpdateQueue;
 pub use queue::{UPDATES_MAX, UpdateStats};
 
 mod answer;
-mod queue;
+pub(crate) mod queue;
 mod reply;
 
 /// How long the store remembers a report without an idempotency key, so that its node can send it again.
@@ -73,7 +72,7 @@ pub enum UpdateError {
 #[derive(Debug)]
 #[must_use = "an update is counted only if its ticket is returned"]
 pub struct UpdateTicket {
-    once: Idempotency,
+    idempotency: Idempotency,
     /// Whether the client can repeat it under the same ID.
     is_repeatable: bool,
     reservation: Option<Reservation>,
@@ -203,12 +202,14 @@ impl<G: GuardFamily> Engine<G> {
             return Err(PlanError::ReportOfPlaces { limit: plan.limit().name.clone() });
         }
         let check = CheckTicket::new(Purpose::Report, planned, now);
-        let once = match options.idempotency_key {
-            Some(key) => idempotency_of(key, 0, secret, &[subject], &check),
+        let idempotency = match options.idempotency_key {
+            Some((name, ttl)) => idempotency_of(name, ttl, 0, secret, &[subject], &check),
             // A store without a timeout loses no reply.
-            None => self.unnamed(self.settings.call_max.map_or(Micros::ZERO, |_| UNNAMED_KEPT)),
+            None => self.node.random_idempotency(
+                self.node.settings.call_max.map_or(Micros::ZERO, |_| UNNAMED_KEPT),
+            ),
         };
-        let mut ticket = self.update_ticket(now, once, check.planned, None);
+        let mut ticket = self.update_ticket(now, idempotency, check.planned, None);
         ticket.is_repeatable = options.idempotency_key.is_some();
         Ok(self.begin_report(now, ticket, subject.cost))
     }
@@ -219,15 +220,10 @@ impl<G: GuardFamily> Engine<G> {
     /// whose reply is lost may be counted twice.
     pub fn report_matched(&self, now: MonoTime, limits: &[MatchedLimit], cost: u64) -> UpdateStep {
         let planned = limits.iter().map(MatchedLimit::plan).collect();
-        let mut ticket = self.update_ticket(now, self.unnamed(Micros::ZERO), planned, None);
+        let mut ticket =
+            self.update_ticket(now, self.node.random_idempotency(Micros::ZERO), planned, None);
         ticket.is_repeatable = false;
         self.begin_report(now, ticket, cost)
-    }
-
-    /// The ID of a report without an idempotency key, which the store remembers for `ttl`.
-    pub(super) fn unnamed(&self, ttl: Micros) -> Idempotency {
-        let id = RequestId([self.next_random(), self.next_random()]);
-        Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
     }
 
     fn begin_report(&self, now: MonoTime, ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
@@ -237,8 +233,11 @@ impl<G: GuardFamily> Engine<G> {
             .flat_map(|part| &part.check.planned)
             .filter(|plan| plan.has_rights())
         {
-            let label = plan.limit().term().id_at(self.cluster_time(now));
-            if !self.with_shard(plan.key, |shard| shard.accounts.has_room(&plan.key, label)) {
+            let window_id = plan.limit().term().id_at(self.node.cluster_time(now));
+            if !self
+                .node
+                .with_shard(plan.key, |shard| shard.accounts.has_room(&plan.key, window_id))
+            {
                 return UpdateStep::Done(Err(UpdateError::Full));
             }
         }
@@ -258,10 +257,10 @@ impl<G: GuardFamily> Engine<G> {
         let planned = PlannedLimit::of_reservation(policies, &reservation);
         let is_simple = is_final && reservation.charged.iter().all(|charge| actual <= charge.cost);
         let kept = if is_simple && reservation.lasts <= BRIEF { BRIEF } else { SETTLING_KEPT };
-        let once = reservation.idempotency(reservation.renews_for() + kept);
+        let idempotency = reservation.idempotency(reservation.renews_for() + kept);
         self.begin_update(
             now,
-            self.update_ticket(now, once, planned, Some(reservation)),
+            self.update_ticket(now, idempotency, planned, Some(reservation)),
             actual,
             is_final,
         )
@@ -271,7 +270,7 @@ impl<G: GuardFamily> Engine<G> {
     fn update_ticket(
         &self,
         now: MonoTime,
-        once: Idempotency,
+        idempotency: Idempotency,
         mut planned: Vec<PlannedLimit>,
         reservation: Option<Reservation>,
     ) -> Box<UpdateTicket> {
@@ -279,11 +278,11 @@ impl<G: GuardFamily> Engine<G> {
         let keys: Vec<Key> =
             holds.iter().map(|hold| hold.key).chain(planned.iter().map(|plan| plan.key)).collect();
         let mut parts: Vec<UpdatePart> = Vec::new();
-        for bucket in keys.iter().map(|key| self.bucket_of(key.caller)) {
+        for bucket in keys.iter().map(|key| self.node.bucket_of(key.caller)) {
             if parts.iter().any(|part| part.bucket == bucket) {
                 continue;
             }
-            let is_here = |key: Key| self.bucket_of(key.caller) == bucket;
+            let is_here = |key: Key| self.node.bucket_of(key.caller) == bucket;
             parts.push(UpdatePart {
                 bucket,
                 check: CheckTicket::new(
@@ -300,7 +299,7 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         Box::new(UpdateTicket {
-            once,
+            idempotency,
             is_repeatable: true,
             goal: Progress::default(),
             known: reservation.as_ref().map(Reservation::progress).unwrap_or_default(),
@@ -326,7 +325,7 @@ impl<G: GuardFamily> Engine<G> {
         is_final: bool,
     ) -> UpdateStep {
         self.updates.with(|updates| updates.recall(now, &mut ticket));
-        let (known, writer) = (ticket.known, self.hold_id().0);
+        let (known, writer) = (ticket.known, self.node.hold_id().0);
         ticket.goal = if known.is_final {
             Progress { writer, ..known }
         } else {
@@ -360,9 +359,9 @@ impl<G: GuardFamily> Engine<G> {
         part.set_costs(progress, ticket.known);
         operations.extend(self.build_command(&mut part.check, now, reading).operations);
         // Further commands are no new demand.
-        part.check.relabelled = true;
+        part.check.is_retry = true;
         let command = StoreCommand {
-            once: Some(Idempotency { nonce: progress.used, ..ticket.once }),
+            idempotency: Some(Idempotency { nonce: progress.used, ..ticket.idempotency }),
             progress: Some(Box::new(ProgressChange { from: part.stored, to: progress })),
             ..StoreCommand::new(operations)
         };
@@ -411,10 +410,10 @@ impl<G: GuardFamily> Engine<G> {
         plan: Option<&PlannedLimit>,
         work: Work,
     ) -> Operation {
-        let clock = self.clock.with(|clock| clock.store_offset(now));
+        let clock = self.node.clock.with(|clock| clock.store_offset(now));
         let basis = plan.map_or(Basis::Count, |plan| {
-            WindowValidity::of(plan.limit().term(), charge.label, clock).basis(plan.limit())
+            WindowValidity::of(plan.limit().term(), charge.window_id, clock).basis(plan.limit())
         });
-        Operation::new(charge.key, charge.label, basis, work)
+        Operation::new(charge.key, charge.window_id, basis, work)
     }
 }

@@ -47,7 +47,7 @@ struct RecentUpdate {
 
 /// A node's waiting and recent updates, by request.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct UpdateQueue {
+pub(crate) struct UpdateQueue {
     waiting: BTreeMap<RequestId, (MonoTime, Box<UpdateTicket>)>,
     due: BTreeSet<(MonoTime, RequestId)>,
     calls: usize,
@@ -59,11 +59,11 @@ pub(in crate::engine) struct UpdateQueue {
 }
 
 impl UpdateQueue {
-    pub(in crate::engine) fn stats(&self) -> UpdateStats {
+    pub(crate) fn stats(&self) -> UpdateStats {
         UpdateStats { queued: self.waiting.len() + self.calls, dropped: self.dropped }
     }
 
-    pub(in crate::engine) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let usual_ticket = size_of::<(UpdateTicket, UpdatePart, [PlannedLimit; 4])>();
         memory::of_tree(&self.waiting)
             + self.waiting.len() * usual_ticket
@@ -75,9 +75,9 @@ impl UpdateQueue {
     /// Adds what this node knows of earlier updates of the same request to a ticket.
     pub(super) fn recall(&self, now: MonoTime, ticket: &mut UpdateTicket) {
         let is_same = |recent: &&RecentUpdate| {
-            recent.fingerprint == ticket.once.fingerprint && now < recent.until
+            recent.fingerprint == ticket.idempotency.fingerprint && now < recent.until
         };
-        let Some(recent) = self.recent.get(&ticket.once.id).filter(is_same) else { return };
+        let Some(recent) = self.recent.get(&ticket.idempotency.id).filter(is_same) else { return };
         ticket.ends = ticket.ends.max(recent.ends);
         if order(recent.progress) > order(ticket.known) {
             ticket.known = recent.progress;
@@ -89,12 +89,12 @@ impl UpdateQueue {
         if !ticket.is_repeatable {
             return;
         }
-        let (id, fingerprint) = (ticket.once.id, ticket.once.fingerprint);
+        let (id, fingerprint) = (ticket.idempotency.id, ticket.idempotency.fingerprint);
         let new = RecentUpdate {
             fingerprint,
             progress: ticket.known,
             ends: ticket.ends,
-            until: now + ticket.once.ttl,
+            until: now + ticket.idempotency.ttl,
         };
         match self.recent.get_mut(&id) {
             // Another update of the same reservation was faster.
@@ -117,8 +117,8 @@ impl UpdateQueue {
         // A client repeats a refused update. Without an ID, what is written of it would count twice.
         let may_be_written = ticket.written > 0 || ticket.is_unanswered();
         let most = if may_be_written { UPDATES_MAX + UPDATES_MAX / 8 } else { UPDATES_MAX };
-        match self.waiting.get(&ticket.once.id) {
-            Some((_, first)) if first.once.fingerprint != ticket.once.fingerprint => {
+        match self.waiting.get(&ticket.idempotency.id) {
+            Some((_, first)) if first.idempotency.fingerprint != ticket.idempotency.fingerprint => {
                 Err(UpdateError::IdempotencyMismatch)
             }
             None if ticket.queued.is_none() && self.waiting.len() >= most => Err(UpdateError::Full),
@@ -128,10 +128,10 @@ impl UpdateQueue {
 
     /// Removes the waiting update of the same request, if there is one.
     pub(super) fn take_earlier(&mut self, later: &UpdateTicket) -> Option<Box<UpdateTicket>> {
-        let id = later.once.id;
+        let id = later.idempotency.id;
         self.waiting
             .get(&id)
-            .filter(|(_, first)| first.once.fingerprint == later.once.fingerprint)?;
+            .filter(|(_, first)| first.idempotency.fingerprint == later.idempotency.fingerprint)?;
         let (due, earlier) = self.waiting.remove(&id)?;
         self.due.remove(&(due, id));
         Some(earlier)
@@ -154,7 +154,7 @@ impl UpdateQueue {
 
     /// Updates of one request wait as one, so a stream takes one place however often it settles.
     fn insert(&mut self, due: MonoTime, mut ticket: Box<UpdateTicket>) {
-        let id = ticket.once.id;
+        let id = ticket.idempotency.id;
         let Some((_, first)) = self.waiting.get_mut(&id) else {
             self.due.insert((due, id));
             self.waiting.insert(id, (due, ticket));
@@ -179,7 +179,7 @@ impl UpdateQueue {
     }
 
     /// When the next call is due; `None` if none is, or not before an answer comes.
-    pub(in crate::engine) fn next_call(&self) -> Option<MonoTime> {
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
         let (due, _) = self.due.first().filter(|_| self.calls < CALLS_MAX)?;
         Some(self.not_before.max(*due))
     }
@@ -192,10 +192,7 @@ const fn order(progress: Progress) -> (bool, u64) {
 
 impl<G: GuardFamily> Engine<G> {
     /// The next command of a waiting update, if one is due.
-    pub(in crate::engine) fn poll_updates(
-        &self,
-        now: MonoTime,
-    ) -> Option<(StoreCommand, Box<UpdateTicket>)> {
+    pub(crate) fn poll_updates(&self, now: MonoTime) -> Option<(StoreCommand, Box<UpdateTicket>)> {
         let ticket = self.updates.with(|updates| {
             updates.next_call().filter(|due| *due <= now)?;
             let (_, id) = updates.due.pop_first()?;

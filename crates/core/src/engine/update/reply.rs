@@ -5,7 +5,9 @@ use alloc::{boxed::Box, vec::Vec};
 use super::{UpdateError, UpdateStep, UpdateTicket};
 use crate::{
     check::Reason,
-    engine::{Engine, StoreResult, check::answers_of, idempotency::aged_to, tasks::BRIEF},
+    engine::{
+        Engine, StoreResult, check::idempotency::aged_to, reservations::BRIEF, rights::answers_of,
+    },
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     store::{Access, IdempotencyRecord, OperationReply, Progress, StoreReply},
@@ -49,7 +51,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Handles the store's result for an update from the queue.
-    pub(in crate::engine) fn handle_queued(
+    pub(crate) fn handle_queued(
         &self,
         now: MonoTime,
         mut ticket: Box<UpdateTicket>,
@@ -82,8 +84,8 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         let step = StepTime { at: reply.now(), epoch: reply.epoch() };
-        self.handle_epoch(now, part.bucket, step.epoch);
-        self.handle_store_clock(part.check.asked_at, now, step.at);
+        self.healing.handle_epoch(now, part.bucket, step.epoch);
+        self.handle_store_clock(part.check.sent_at, now, step.at);
         let next = match reply {
             StoreReply::Done { admitted, operations, .. } => {
                 self.handle_done(now, ticket, step, *admitted, operations)
@@ -127,25 +129,27 @@ impl<G: GuardFamily> Engine<G> {
     ) -> NextMove {
         let part = &ticket.parts[ticket.written];
         let (of_holds, of_limits) = replies.split_at(part.holds.len().min(replies.len()));
-        if !self.note_answer(answers_of(&part.check, of_limits)) {
+        if !self.rights.note_answer(answers_of(&part.check, of_limits)) {
             // A replaced server has answered. What it has charged under rights is lost with it.
             return NextMove::Queue(Reason::StoreUnavailable);
         }
         if admitted {
-            self.clock.with(|clock| clock.settle());
+            self.node.clock.with(|clock| clock.settle());
             for (hold, reply) in part.holds.iter().zip(of_holds) {
                 if let Some(shape) =
-                    part.plan_of(hold.key).and_then(|plan| self.shape_of(plan.limit()))
+                    part.plan_of(hold.key).and_then(|plan| self.node.shape_of(plan.limit()))
                 {
-                    self.observe_refund(
-                        (part.check.asked_at, now),
-                        (hold.key, hold.label),
+                    self.refunds.observe(
+                        part.check.sent_at,
+                        now,
+                        hold.key,
+                        hold.window_id,
                         shape,
                         reply,
                     );
                 }
             }
-            self.observe_check((now, self.cluster_time(now)), &part.check, true, of_limits);
+            self.observe_check(now, self.node.cluster_time(now), &part.check, true, of_limits);
             return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
         }
         if part
@@ -161,7 +165,7 @@ impl<G: GuardFamily> Engine<G> {
             .filter_map(|reply| reply.rights.as_ref())
             .any(|state| state.access == Access::NotAdmitted)
         {
-            self.handle_not_admitted(part.bucket);
+            self.membership.handle_not_admitted(part.bucket);
         }
         ticket.closed += 1;
         NextMove::Queue(Reason::StoreClosed)
@@ -177,7 +181,7 @@ impl<G: GuardFamily> Engine<G> {
         current: &[OperationReply],
     ) -> NextMove {
         let (stored, part) = (record.settlement(), &mut ticket.parts[ticket.written]);
-        if !self.note_answer(answers_of(
+        if !self.rights.note_answer(answers_of(
             &part.check,
             current.get(part.holds.len()..).unwrap_or_default(),
         )) {
@@ -190,17 +194,19 @@ impl<G: GuardFamily> Engine<G> {
             .get(part.holds.len()..)
             .filter(|then| then.len() == part.check.planned.len());
         let mut replies = Vec::new();
-        for (plan, (label, reply)) in part.check.planned.iter_mut().zip(then.unwrap_or_default()) {
-            plan.label = *label;
+        for (plan, (window_id, reply)) in
+            part.check.planned.iter_mut().zip(then.unwrap_or_default())
+        {
+            plan.window_id = *window_id;
             replies.push(reply.clone());
         }
         if core::mem::take(&mut part.is_unanswered) && stored.writer == ticket.goal.writer {
             // The store has carried out this node's command, and no node has sent its result.
             for plan in &part.check.planned {
-                self.refresh_limit(now, plan);
+                self.records.refresh_limit(now, plan);
                 let hold = part.holds.iter().find(|hold| hold.key == plan.key);
-                if let Some((hold, shape)) = hold.zip(self.shape_of(plan.limit())) {
-                    self.refresh_at(now, hold.key, shape, hold.label);
+                if let Some((hold, shape)) = hold.zip(self.node.shape_of(plan.limit())) {
+                    self.records.refresh_at(now, hold.key, shape, hold.window_id);
                 }
             }
         }

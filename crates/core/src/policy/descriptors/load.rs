@@ -183,7 +183,7 @@ impl<'s> TreeReader<'s, '_> {
             };
             if self.node(&fields, depth).is_some_and(|node| !level.insert(node)) {
                 let message = "an earlier descriptor has this key and value: join the two";
-                fields.notes.add(fields.at, &fields.place, message);
+                fields.notes.add(fields.at, &fields.location, message);
             }
         }
     }
@@ -213,8 +213,8 @@ impl<'s> TreeReader<'s, '_> {
     }
 
     fn rule(&self, field: &Field<'_>, node: &Fields<'_>) -> Option<DescriptorRule> {
-        let fields =
-            field.table(node.place.clone(), "a table with \"unit\" and \"requests_per_unit\"")?;
+        let fields = field
+            .table(node.location.clone(), "a table with \"unit\" and \"requests_per_unit\"")?;
         self.allow(&fields, &RULE_FIELDS);
         let name = optional_text(&fields, "name");
         let replaces =
@@ -253,7 +253,7 @@ impl<'s> TreeReader<'s, '_> {
             Some(field) => field.whole(0, u32::MAX.into())? as u32,
             None => {
                 let message = "has no \"requests_per_unit\", so it refuses every request";
-                self.warnings.add(fields.at, &fields.place, message);
+                self.warnings.add(fields.at, &fields.location, message);
                 0
             }
         };
@@ -263,7 +263,7 @@ impl<'s> TreeReader<'s, '_> {
     fn replaces(&self, field: &Field<'_>, own: &str, rule: &Fields<'_>) -> Option<Vec<Box<str>>> {
         const WANTED: &str = "a list of elements such as \"- name: default\"";
         let name = |element: &Field<'_>| {
-            let fields = element.table(rule.place.clone(), WANTED)?;
+            let fields = element.table(rule.location.clone(), WANTED)?;
             self.allow(&fields, &["name"]);
             let field = fields.require("name", "the name of the limit that this one replaces")?;
             match not_empty(&field)? {
@@ -285,21 +285,21 @@ impl<'s> TreeReader<'s, '_> {
             (&FILE_FIELDS, "at the top"),
         ];
         for (name, (at, _)) in fields.table.iter().filter(|(name, _)| !known.contains(&&***name)) {
-            let place = fields.field_place(name);
+            let location = fields.field_location(name);
             match homes.iter().find(|(names, _)| names.contains(&&**name)) {
                 Some((_, home)) => self.warnings.add(
                     *at,
-                    &place,
+                    &location,
                     format_args!("has no effect here: it belongs {home}"),
                 ),
                 // envoyproxy/ratelimit accepts it with any content, and copies it into its answers.
                 None if &**name == "metadata" => {
-                    self.warnings.add(*at, &place, "has no effect: answers have no metadata");
+                    self.warnings.add(*at, &location, "has no effect: answers have no metadata");
                 }
                 None => {
                     fields.notes.add(
                         *at,
-                        &place,
+                        &location,
                         format_args!("unknown; {}", choices(name, known)),
                     );
                 }
@@ -310,8 +310,11 @@ impl<'s> TreeReader<'s, '_> {
 
 /// How people find a descriptor: `descriptor "route=/login" > "remote_address"`.
 fn place_of(parent: &Fields<'_>, element: &Field<'_>, index: usize) -> String {
-    let start =
-        if parent.place.is_empty() { "descriptor".into() } else { format!("{} >", parent.place) };
+    let start = if parent.location.is_empty() {
+        "descriptor".into()
+    } else {
+        format!("{} >", parent.location)
+    };
     match (element.text_in("key"), element.text_in("value")) {
         (None, _) => format!("{start} {}", index + 1),
         (Some(key), None | Some("")) => format!("{start} {}", QuotedText(key)),

@@ -137,8 +137,8 @@ impl Descriptors {
     }
 
     /// The policy at a place of [`policies`](Self::policies).
-    pub(super) fn policy(&self, place: usize) -> Option<&Arc<Policy>> {
-        Some(&self.domains.get(place)?.policy)
+    pub(super) fn policy(&self, index: usize) -> Option<&Arc<Policy>> {
+        Some(&self.domains.get(index)?.policy)
     }
 }
 
@@ -177,7 +177,7 @@ pub struct DescriptorMatch<'a> {
     /// Whom it is counted for.
     pub caller: Caller,
     /// Its first two entries as metrics show them. Values are those of the file, unless the file says otherwise.
-    pub labels: [DescriptorEntry<'a>; 2],
+    pub metric_labels: [DescriptorEntry<'a>; 2],
 }
 
 impl Domain {
@@ -199,23 +199,23 @@ impl Domain {
         entries: &[DescriptorEntry<'a>],
     ) -> Option<DescriptorMatch<'a>> {
         let mut hasher = self.hasher(secret);
-        let (mut labels, mut detailed) = ([("", &[][..]); 2], [("", &[][..]); 2]);
+        let (mut metric_labels, mut detailed) = ([("", &[][..]); 2], [("", &[][..]); 2]);
         let (mut level, mut last) = (&self.root, None);
         for (depth, &(key, value)) in entries.iter().enumerate() {
             let node = level.find(key, value)?;
             let counted = if node.shares_threshold { node.value.as_bytes() } else { value };
             hasher.add(key);
             hasher.add_bytes(counted);
-            if depth < labels.len() {
-                labels[depth] =
+            if depth < metric_labels.len() {
+                metric_labels[depth] =
                     (key, if node.shows_value { counted } else { node.value.as_bytes() });
                 detailed[depth] = (key, counted);
             }
             (level, last) = (&node.children, Some(node));
         }
         let last = last?;
-        let labels = if last.shows_all_values { detailed } else { labels };
-        Some(DescriptorMatch { rule: last.rule.as_ref()?, caller: hasher.finish(), labels })
+        let metric_labels = if last.shows_all_values { detailed } else { metric_labels };
+        Some(DescriptorMatch { rule: last.rule.as_ref()?, caller: hasher.finish(), metric_labels })
     }
 
     /// The caller of a descriptor that brings its own limit.

@@ -118,7 +118,7 @@ fn files_of_one_domain_are_merged_on_request() {
 }
 
 #[test]
-fn metrics_show_a_clients_value_only_where_the_file_says_so() {
+fn metrics_show_a_clients_value_only_where_the_file_reports_it() {
     let trees = load(
         "\
 domain: shop
@@ -132,8 +132,8 @@ descriptors:
     for (key, first, second) in
         [("plain", "", "a*"), ("own", "x", "a*"), ("all", "x", "ann"), ("shared", "x", "a*")]
     {
-        let labels = find(&trees, &[(key, "x"), ("user", "ann")]).unwrap().labels;
-        assert_eq!(labels, [(key, first.as_bytes()), ("user", second.as_bytes())]);
+        let metric_labels = find(&trees, &[(key, "x"), ("user", "ann")]).unwrap().metric_labels;
+        assert_eq!(metric_labels, [(key, first.as_bytes()), ("user", second.as_bytes())]);
     }
 }
 

@@ -58,16 +58,17 @@ pub(super) struct PathStep<'a> {
 impl DescriptorLevel {
     /// Adds a node. Returns false, and adds nothing, if another one has its key and value.
     pub(super) fn insert(&mut self, node: DescriptorNode) -> bool {
-        let (index, place) = (self.by_key.entry(node.key.clone()).or_default(), self.nodes.len());
+        let (index, position) =
+            (self.by_key.entry(node.key.clone()).or_default(), self.nodes.len());
         let first = match node.value.as_bytes() {
-            [] => index.any.get_or_insert(place),
-            value => index.exact.entry(value.into()).or_insert(place),
+            [] => index.any.get_or_insert(position),
+            value => index.exact.entry(value.into()).or_insert(position),
         };
-        if *first != place {
+        if *first != position {
             return false;
         }
         if let Some((prefix, _)) = node.value.split_once('*') {
-            index.by_prefix.entry(prefix.as_bytes().into()).or_default().push(place);
+            index.by_prefix.entry(prefix.as_bytes().into()).or_default().push(position);
             index.prefix_lengths.insert(prefix.len());
         }
         self.nodes.push(node);
@@ -80,11 +81,11 @@ impl DescriptorLevel {
         let by_wildcard = || {
             let prefixes = index.prefix_lengths.iter().map_while(|length| value.get(..*length));
             let groups = prefixes.filter_map(|prefix| index.by_prefix.get(prefix));
-            let fits = |place: &usize| fits(&self.nodes[*place].value, value);
-            groups.filter_map(|places| places.iter().copied().find(fits)).min()
+            let fits = |position: &usize| fits(&self.nodes[*position].value, value);
+            groups.filter_map(|positions| positions.iter().copied().find(fits)).min()
         };
-        let place = index.exact.get(value).copied().or_else(by_wildcard).or(index.any)?;
-        Some(&self.nodes[place])
+        let position = index.exact.get(value).copied().or_else(by_wildcard).or(index.any)?;
+        Some(&self.nodes[position])
     }
 
     /// Calls `visit` with the path to each node, parents first, in file order.

@@ -82,9 +82,10 @@ impl<'a> YamlReader<'a> {
     /// Reads the value that begins with this event.
     fn draft(
         &mut self,
-        (event, at): (Event<'a>, TextPosition),
+        first: (Event<'a>, TextPosition),
         depth: usize,
     ) -> Result<Draft, PolicyError> {
+        let (event, at) = first;
         self.count(at, 1, depth)?;
         let (value, anchor) = match event {
             Event::Scalar(text, ScalarStyle::Plain, anchor, _) => match &*text {

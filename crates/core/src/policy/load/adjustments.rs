@@ -46,8 +46,10 @@ pub(super) fn adjustments(policy: &Fields<'_>, limits: &[Limit]) -> Option<Polic
 }
 
 fn tiers(field: &Field<'_>, policy: &Fields<'_>, builder: &mut Builder<'_>) -> Option<Vec<Tier>> {
-    let fields = field
-        .table(policy.place.clone(), "a table of tiers, each under its own [policy.tier.NAME]")?;
+    let fields = field.table(
+        policy.location.clone(),
+        "a table of tiers, each under its own [policy.tier.NAME]",
+    )?;
     if fields.table.len() > TIERS_MAX {
         return field.refuse(format_args!("has more than {TIERS_MAX} tiers"));
     }
@@ -55,8 +57,8 @@ fn tiers(field: &Field<'_>, policy: &Fields<'_>, builder: &mut Builder<'_>) -> O
     let mut is_whole = true;
     for name in fields.names() {
         let Some(field) = fields.get(name) else { continue };
-        let place = format!("{}, tier \"{name}\"", policy.place);
-        let tier = field.table(place, "a table under [policy.tier.NAME]").and_then(|fields| {
+        let location = format!("{}, tier \"{name}\"", policy.location);
+        let tier = field.table(location, "a table under [policy.tier.NAME]").and_then(|fields| {
             fields.allow(&["quantity"]);
             Some(Tier { name: name.into(), quantities: quantities(&fields, name, builder)? })
         });
@@ -77,8 +79,8 @@ fn overrides(
         field.list("one or more tables, each under its own [[policy.override]]", OVERRIDES_MAX)?;
     let mut overrides = Vec::new();
     for (index, field) in tables.iter().enumerate() {
-        let place = format!("{}, override {}", policy.place, index + 1);
-        let Some(fields) = field.table(place, "a table under [[policy.override]]") else {
+        let location = format!("{}, override {}", policy.location, index + 1);
+        let Some(fields) = field.table(location, "a table under [[policy.override]]") else {
             continue;
         };
         fields.allow(&["match", "quantity"]);
@@ -107,8 +109,8 @@ fn check_buckets(
     let is_of_request =
         |condition: &&Condition| matches!(&*condition.attribute, "route" | "method");
     let Some(condition) = matches.iter().find(is_of_request) else { return };
-    let is_resized = |(place, limit): &(usize, &Limit)| {
-        let adjusted = match quantities.of(*place) {
+    let is_resized = |(location, limit): &(usize, &Limit)| {
+        let adjusted = match quantities.of(*location) {
             Some(Adjustment::Quantity(adjusted)) => adjusted as usize - builder.limits.len(),
             _ => return false,
         };
@@ -127,7 +129,7 @@ fn check_buckets(
 fn quantities(fields: &Fields<'_>, tier: &str, builder: &mut Builder<'_>) -> Option<Adjustments> {
     const WANTED: &str = "a table of limits and quantities, such as quantity = { hourly = 50_000 }";
     let field = fields.require("quantity", WANTED)?;
-    let table = field.table(format!("{}, field \"quantity\"", fields.place), WANTED)?;
+    let table = field.table(format!("{}, field \"quantity\"", fields.location), WANTED)?;
     if table.table.is_empty() {
         return field.refuse(format_args!("is empty: write {WANTED}"));
     }
@@ -160,15 +162,15 @@ fn adjustment(
     }
     let quantity = field.whole(0, QUANTITY_MAX)?;
     let same = (tier.into(), limit, quantity);
-    if let Some(place) = builder.known.get(&same) {
-        return Some(Adjustment::Quantity(*place));
+    if let Some(location) = builder.known.get(&same) {
+        return Some(Adjustment::Quantity(*location));
     }
     match builder.limits[limit].with_quantity(quantity) {
         Ok(limit) => {
-            let place = (builder.limits.len() + builder.adjusted.len()) as u32;
+            let location = (builder.limits.len() + builder.adjusted.len()) as u32;
             builder.adjusted.push(AdjustedLimit { limit, tier: tier.into() });
-            builder.known.insert(same, place);
-            Some(Adjustment::Quantity(place))
+            builder.known.insert(same, location);
+            Some(Adjustment::Quantity(location))
         }
         Err(message) => field.refuse(message.to_string()),
     }

@@ -17,7 +17,7 @@ const PATTERN: &str =
 /// The conditions of a `match` table. `parent` is where it stands.
 pub(super) fn conditions(field: &Field<'_>, parent: &Fields<'_>) -> Option<Vec<Condition>> {
     const WANTED: &str = "a table of attributes and patterns, such as { route = \"/api/**\" }";
-    let fields = field.table(format!("{}, field \"match\"", parent.place), WANTED)?;
+    let fields = field.table(format!("{}, field \"match\"", parent.location), WANTED)?;
     if fields.table.len() > ATTRIBUTES_MAX {
         return field.refuse(format_args!("names more than {ATTRIBUTES_MAX} attributes"));
     }
@@ -30,8 +30,8 @@ fn condition(name: &str, fields: &Fields<'_>) -> Option<Condition> {
     let field = fields.get(name)?;
     let attribute = attribute_name(&field, name);
     let (negated, patterns) = if field.is_table() {
-        let place = format!("{}, field \"{name}\"", fields.place);
-        let table = field.table(place, PATTERN)?;
+        let location = format!("{}, field \"{name}\"", fields.location);
+        let table = field.table(location, PATTERN)?;
         table.allow(&["in", "not"]);
         match (table.get("in"), table.get("not")) {
             (Some(values), None) => (false, patterns(&values)),

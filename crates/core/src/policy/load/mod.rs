@@ -71,8 +71,8 @@ fn policies(file: &Fields<'_>) -> Vec<Arc<Policy>> {
     let mut seen = NamesInUse::default();
     let mut policies = Vec::new();
     for (index, field) in tables.iter().flatten().enumerate() {
-        let place = field.named_place("", "policy", index);
-        let Some(fields) = field.table(place, "a table under [[policy]]") else { continue };
+        let location = field.named_location("", "policy", index);
+        let Some(fields) = field.table(location, "a table under [[policy]]") else { continue };
         policies.extend(policy(&fields, &mut seen).map(Arc::new));
     }
     policies
@@ -230,8 +230,10 @@ fn limits<'a>(
     let mut names = BTreeMap::new();
     let mut limits = Vec::new();
     for (index, field) in tables.iter().enumerate() {
-        let place = field.named_place(&policy.place, "limit", index);
-        let Some(fields) = field.table(place, "a table under [[policy.limit]]") else { continue };
+        let location = field.named_location(&policy.location, "limit", index);
+        let Some(fields) = field.table(location, "a table under [[policy.limit]]") else {
+            continue;
+        };
         limits.extend(limit(&fields, policy_name, &mut names, &mut seen.limits));
     }
     Some(limits)
@@ -275,9 +277,9 @@ fn limit<'a>(
     let has_rights = consistency.is_some_and(Consistency::has_rights);
     let id =
         limit_id([policy?, name, algorithm.as_str(), &window.shape(), scope.as_str()], has_rights);
-    if let Some(other) = ids.insert(id, fields.place.clone()) {
+    if let Some(other) = ids.insert(id, fields.location.clone()) {
         let message = format_args!("has by chance the same number as {other}: rename one of them");
-        fields.notes.add(fields.at, &fields.place, message);
+        fields.notes.add(fields.at, &fields.location, message);
     }
     let (quantity, consistency, wait) = (quantity?, consistency?, wait?);
     let renews =
@@ -309,8 +311,8 @@ pub(super) fn limit_id(names: [&str; 5], has_rights: bool) -> LimitId {
 /// Refuses what only one store can do.
 fn check_global(fields: &Fields<'_>, algorithm: Algorithm) -> Option<()> {
     let Some((field, why)) = why_not_global(algorithm) else { return Some(()) };
-    let joint = if algorithm == Algorithm::Concurrency { "and" } else { "or" };
-    fields.get(field)?.refuse(format_args!("{why}, {joint} write scope = \"region\""))
+    let conjunction = if algorithm == Algorithm::Concurrency { "and" } else { "or" };
+    fields.get(field)?.refuse(format_args!("{why}, {conjunction} write scope = \"region\""))
 }
 
 /// The field that keeps a limit with this algorithm from being global, and the reason with its remedy.

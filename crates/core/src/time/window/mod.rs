@@ -61,10 +61,10 @@ impl Window {
     }
 
     /// The length of one window. Zero only for a date that its zone has skipped.
-    pub fn length_of(self, label: WindowId) -> Micros {
+    pub fn length_of(self, window_id: WindowId) -> Micros {
         match self.0 {
             WindowKind::Length(length) => length,
-            WindowKind::Calendar(..) => self.end(label).since(self.start(label)),
+            WindowKind::Calendar(..) => self.end(window_id).since(self.start(window_id)),
         }
     }
 
@@ -77,18 +77,18 @@ impl Window {
     }
 
     /// The first instant of a window.
-    pub fn start(self, label: WindowId) -> ClusterTime {
+    pub fn start(self, window_id: WindowId) -> ClusterTime {
         match self.0 {
-            WindowKind::Length(length) => ClusterTime(label.0.saturating_mul(length.0)),
-            WindowKind::Calendar(..) if label.0 == 0 => ClusterTime(0),
-            WindowKind::Calendar(..) if label.0 > WINDOW_ID_MAX => ClusterTime(u64::MAX),
-            WindowKind::Calendar(unit, zone) => zone.day_start(unit.first_day(label.0)),
+            WindowKind::Length(length) => ClusterTime(window_id.0.saturating_mul(length.0)),
+            WindowKind::Calendar(..) if window_id.0 == 0 => ClusterTime(0),
+            WindowKind::Calendar(..) if window_id.0 > WINDOW_ID_MAX => ClusterTime(u64::MAX),
+            WindowKind::Calendar(unit, zone) => zone.day_start(unit.first_day(window_id.0)),
         }
     }
 
     /// The first instant after a window.
-    pub fn end(self, label: WindowId) -> ClusterTime {
-        self.start(label.next())
+    pub fn end(self, window_id: WindowId) -> ClusterTime {
+        self.start(window_id.next())
     }
 
     /// Until when counts of the window that ends at `end` are kept: as long as the window that begins there.

@@ -60,8 +60,8 @@ fn hours(n: u64) -> Micros {
 }
 
 /// The first date of a window, by jiff's calendar.
-fn first_date(unit: CalendarUnit, label: u64) -> Date {
-    let n = i32::try_from(label).expect("a few");
+fn first_date(unit: CalendarUnit, window_id: u64) -> Date {
+    let n = i32::try_from(window_id).expect("a few");
     let epoch = date(1970, 1, 1);
     match unit {
         CalendarUnit::Day => epoch.checked_add(n.days()),
@@ -90,14 +90,14 @@ fn begins(zone: &TimeZone, date: Date) -> ClusterTime {
 }
 
 #[test]
-fn labels_cover_time_without_gap_or_overlap() {
+fn windows_cover_time_without_gap_or_overlap() {
     let window = Window::new(Micros::from_millis(250)).expect("in range");
-    let label = window.id_at(ClusterTime(1_000_000));
-    assert_eq!(label, WindowId(4));
-    assert_eq!(window.end(label.previous()), window.start(label));
-    assert_eq!(window.id_at(window.end(label)), label.next());
-    assert_eq!(window.id_at(window.end(label) - Micros::new(1)), label);
-    assert_eq!(window.kept_until(window.end(label)), window.end(label.next()));
+    let window_id = window.id_at(ClusterTime(1_000_000));
+    assert_eq!(window_id, WindowId(4));
+    assert_eq!(window.end(window_id.previous()), window.start(window_id));
+    assert_eq!(window.id_at(window.end(window_id)), window_id.next());
+    assert_eq!(window.id_at(window.end(window_id) - Micros::new(1)), window_id);
+    assert_eq!(window.kept_until(window.end(window_id)), window.end(window_id.next()));
 }
 
 #[test]
@@ -117,17 +117,17 @@ fn check(unit: CalendarUnit, zone: &str) {
     let last = window.id_at(at("2100-01-01T12:00:00Z"));
     let mut starts = ClusterTime(0);
     assert_eq!(window.start(WindowId(0)), starts, "{zone}");
-    for label in (0..last.0).map(WindowId) {
-        let ends = begins(&rules, first_date(unit, label.0 + 1));
-        assert_eq!(window.end(label), ends, "{zone} {unit:?} {label:?}");
-        assert_eq!(window.start(label.next()), ends);
-        assert_eq!(window.length_of(label), ends.since(starts));
-        assert!(starts <= ends, "{zone} {unit:?} {label:?}");
+    for window_id in (0..last.0).map(WindowId) {
+        let ends = begins(&rules, first_date(unit, window_id.0 + 1));
+        assert_eq!(window.end(window_id), ends, "{zone} {unit:?} {window_id:?}");
+        assert_eq!(window.start(window_id.next()), ends);
+        assert_eq!(window.length_of(window_id), ends.since(starts));
+        assert!(starts <= ends, "{zone} {unit:?} {window_id:?}");
         // Also where the clocks go back behind its beginning.
         let minutes = [0, 1, 20, 45, 70, 130, 200].map(|n| Micros::from_secs(60 * n));
         let within = minutes.into_iter().map(|after| starts + after).filter(|at| *at < ends);
         for instant in within.chain((starts < ends).then(|| ends - Micros::new(1))) {
-            assert_eq!(window.id_at(instant), label, "{zone} {unit:?} at {instant:?}");
+            assert_eq!(window.id_at(instant), window_id, "{zone} {unit:?} at {instant:?}");
         }
         starts = ends;
     }
@@ -168,21 +168,21 @@ fn days_have_the_hours_that_clocks_give_them() {
         ("America/St_Johns", "2010-11-07T15:00:00Z", 25),
     ] {
         let window = in_zone(CalendarUnit::Day, zone);
-        let label = window.id_at(at(noon));
-        assert_eq!(window.length_of(label), hours(length), "{zone} {noon}");
+        let window_id = window.id_at(at(noon));
+        assert_eq!(window.length_of(window_id), hours(length), "{zone} {noon}");
     }
     let half = in_zone(CalendarUnit::Day, "Australia/Lord_Howe");
-    let label = half.id_at(at("2027-04-04T03:00:00Z"));
-    assert_eq!(half.length_of(label), hours(24) + Micros::from_secs(1_800));
+    let window_id = half.id_at(at("2027-04-04T03:00:00Z"));
+    assert_eq!(half.length_of(window_id), hours(24) + Micros::from_secs(1_800));
 }
 
 #[test]
 fn a_day_begins_with_the_first_instant_where_there_is_no_midnight() {
     let window = in_zone(CalendarUnit::Day, "America/Sao_Paulo");
-    let label = window.id_at(at("2018-11-04T15:00:00Z"));
+    let window_id = window.id_at(at("2018-11-04T15:00:00Z"));
     // 0:00 by the old clock, 1:00 by the new one.
-    assert_eq!(window.start(label), at("2018-11-04T03:00:00Z"));
-    assert_eq!(window.end(label), at("2018-11-05T02:00:00Z"));
+    assert_eq!(window.start(window_id), at("2018-11-04T03:00:00Z"));
+    assert_eq!(window.end(window_id), at("2018-11-05T02:00:00Z"));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_day_that_has_begun_goes_on_where_its_eve_comes_back() {
 }
 
 #[test]
-fn a_date_that_a_zone_has_left_out_is_an_empty_label() {
+fn a_date_that_a_zone_has_left_out_is_an_empty_window() {
     let window = in_zone(CalendarUnit::Day, "Pacific/Apia");
     let change = at("2011-12-30T10:00:00Z");
     let before = window.id_at(change - Micros::new(1));
@@ -219,8 +219,8 @@ fn a_date_that_a_zone_has_left_out_is_an_empty_label() {
 fn months_have_the_lengths_of_the_calendar() {
     let window = in_zone(CalendarUnit::Month, "UTC");
     let days = |from: &str| {
-        let label = window.id_at(at(from));
-        window.length_of(label).0 / (86_400 * 1_000_000)
+        let window_id = window.id_at(at(from));
+        window.length_of(window_id).0 / (86_400 * 1_000_000)
     };
     for (time, length) in [
         ("2024-02-29T23:59:59Z", 29),
@@ -242,10 +242,10 @@ fn months_have_the_lengths_of_the_calendar() {
 fn what_no_clock_comes_to_does_no_harm() {
     for unit in CalendarUnit::ALL {
         let window = in_zone(unit, "Europe/Zurich");
-        for label in [u64::MAX, u64::MAX - 1, WINDOW_ID_MAX, WINDOW_ID_MAX + 1] {
-            let label = WindowId(label);
-            assert!(window.start(label) <= window.end(label), "{unit:?} {label:?}");
-            let _ = (window.length_of(label), window.kept_until(window.end(label)));
+        for window_id in [u64::MAX, u64::MAX - 1, WINDOW_ID_MAX, WINDOW_ID_MAX + 1] {
+            let window_id = WindowId(window_id);
+            assert!(window.start(window_id) <= window.end(window_id), "{unit:?} {window_id:?}");
+            let _ = (window.length_of(window_id), window.kept_until(window.end(window_id)));
         }
         let last = window.id_at(ClusterTime(u64::MAX));
         assert!(window.start(last) <= ClusterTime(u64::MAX) && last.0 < WINDOW_ID_MAX);
@@ -253,7 +253,7 @@ fn what_no_clock_comes_to_does_no_harm() {
 }
 
 #[test]
-fn shapes_of_windows_are_told_apart() {
+fn shapes_of_windows_are_distinguished() {
     let day = in_zone(CalendarUnit::Day, "Europe/Zurich");
     assert_eq!(day.shape(), "day Europe/Zurich");
     assert_eq!(Window::new(hours(24)).expect("in range").shape(), "86400000000");
@@ -266,7 +266,7 @@ proptest! {
     /// In any zone, at any instant until 2100: the instant is within its window, whose ends are jiff's, and window
     /// numbers grow with time.
     #[test]
-    fn an_instant_is_in_the_label_that_jiff_puts_it_in(
+    fn an_instant_is_in_the_window_that_jiff_puts_it_in(
         zone in any::<prop::sample::Index>(),
         unit in prop::sample::select(Vec::from(CalendarUnit::ALL)),
         micros in 0..4_102_444_800_000_000_u64,
@@ -274,12 +274,12 @@ proptest! {
     ) {
         let name = *zone.get(Zone::names());
         let (window, rules, now) = (in_zone(unit, name), jiff_zone(name), ClusterTime(micros));
-        let label = window.id_at(now);
-        let starts = if label.0 == 0 { ClusterTime(0) } else { begins(&rules, first_date(unit, label.0)) };
-        let ends = begins(&rules, first_date(unit, label.0 + 1));
-        prop_assert!(starts <= now && now < ends, "{} {:?}", name, label);
-        prop_assert_eq!((window.start(label), window.end(label)), (starts, ends));
-        prop_assert!(window.id_at(now + Micros(later)) >= label);
+        let window_id = window.id_at(now);
+        let starts = if window_id.0 == 0 { ClusterTime(0) } else { begins(&rules, first_date(unit, window_id.0)) };
+        let ends = begins(&rules, first_date(unit, window_id.0 + 1));
+        prop_assert!(starts <= now && now < ends, "{} {:?}", name, window_id);
+        prop_assert_eq!((window.start(window_id), window.end(window_id)), (starts, ends));
+        prop_assert!(window.id_at(now + Micros(later)) >= window_id);
         prop_assert_eq!(window.kept_until(ends), window.end(window.id_at(ends)));
     }
 }

@@ -67,15 +67,15 @@ impl Resolver<'_> {
         None
     }
 
-    /// Records that a field is missing that another one, at `place`, requires.
+    /// Records that a field is missing that another one, at `location`, requires.
     pub fn missing<T>(
         &mut self,
         field: &str,
-        place: Range<usize>,
+        location: Range<usize>,
         message: impl fmt::Display,
     ) -> Option<T> {
         let message = format_args!("is missing: {message}");
-        self.problems.push(ConfigProblem::at(self.text, Some(place), field, message));
+        self.problems.push(ConfigProblem::at(self.text, Some(location), field, message));
         None
     }
 

@@ -100,14 +100,14 @@ impl CanaryTally {
 pub(super) struct CanaryComparison {
     /// Whether the policies in force have a canary. Without one, a check reads only this.
     is_on: AtomicBool,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     tally: Mutex<CanaryTally>,
 }
 
 impl CanaryComparison {
     pub(super) fn new(policies: &PolicySet) -> Self {
-        let places = Arc::new(Semaphore::new(COMPARISONS_MAX));
-        let comparison = Self { is_on: false.into(), places, tally: Mutex::default() };
+        let permits = Arc::new(Semaphore::new(COMPARISONS_MAX));
+        let comparison = Self { is_on: false.into(), permits, tally: Mutex::default() };
         comparison.follow(policies);
         comparison
     }
@@ -158,7 +158,7 @@ impl Limiter {
             is_changed = true;
             for policy in replaced {
                 let caller = policy.caller(&secret, attributes);
-                for limit in policy.limits_for(attributes).map(|place| policy.limit(place)) {
+                for limit in policy.limits_for(attributes).map(|permit| policy.limit(permit)) {
                     match known_refusal(limit, caller, decision) {
                         Some(refuses) => is_refused_old |= refuses,
                         None => add(&mut baseline, policy.baseline_of(limit), caller, *cost),
@@ -170,7 +170,7 @@ impl Limiter {
             return;
         }
         // Each request needs a place, so that those which are left out are not of one kind.
-        let Ok(place) = Arc::clone(&self.0.canary.places).try_acquire_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.0.canary.permits).try_acquire_owned() else { return };
         let is_refused_new = !decision.allowed;
         let mut callers = HashMap::<Caller, bool>::new();
         for verdict in decision.limits.iter().filter(|one| one.policy.is_in_canary()) {
@@ -181,7 +181,7 @@ impl Limiter {
         }
         let limiter = self.clone();
         tokio::spawn(async move {
-            let (inner, _place) = (&limiter.0, place);
+            let (inner, _place) = (&limiter.0, permit);
             let options = CheckOptions { matched: &baseline, ..CheckOptions::default() };
             let check = PendingCheck {
                 now: inner.clock.now(),

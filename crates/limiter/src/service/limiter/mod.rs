@@ -276,14 +276,14 @@ impl Limiter {
     ) -> Result<Decision, CheckError> {
         let (inner, began) = (&self.0, self.0.clock.now());
         // The rest of the deadline is for the call.
-        let patience = self.deadline_of(&request) * 2 / 3;
+        let wait_max = self.deadline_of(&request) * 2 / 3;
         let may_wait = !has_waited_in_vain.load(Ordering::Relaxed);
-        let within = if may_wait { patience } else { Duration::ZERO };
+        let within = if may_wait { wait_max } else { Duration::ZERO };
         let permit = inner.store.admit_in_turn(caller, within).await;
         if permit.as_ref().is_err_and(|why| why.kind == StoreFailure::Overload) {
             has_waited_in_vain.store(true, Ordering::Relaxed);
         }
-        let waited = clock::duration(inner.clock.now().since(began)).min(patience);
+        let waited = clock::duration(inner.clock.now().since(began)).min(wait_max);
         self.check_with(request, Some((permit, waited))).await
     }
 

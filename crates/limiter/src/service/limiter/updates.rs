@@ -89,7 +89,7 @@ impl Limiter {
         }
         let mut answer = self.0.call(op, CallPriority::FailsClosed, command).await;
         let may_be_done = |failure: &StoreError| !failure.kind.was_not_applied();
-        if command.once.is_some() && answer.as_ref().is_err_and(may_be_done) {
+        if command.idempotency.is_some() && answer.as_ref().is_err_and(may_be_done) {
             answer = self.0.call(op, CallPriority::FailsClosed, command).await;
         }
         answer.map_err(|failure| failure.kind)

@@ -14,12 +14,12 @@ use crate::service::CheckError;
 const FOR_STORE_MIN: Duration = Duration::from_millis(10);
 
 /// A place in the waiting room. A request that is cancelled frees it too.
-struct WaitingPlace<'a> {
+struct WaitPermit<'a> {
     room: &'a Mutex<WaitingRoom>,
     waiter: Option<Waiter>,
 }
 
-impl Drop for WaitingPlace<'_> {
+impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
         if let Some(waiter) = self.waiter.take() {
             self.room.lock().leave(waiter);
@@ -47,13 +47,13 @@ impl Limiter {
         let Some((waiter, mut pause)) = inner.waiting.lock().enter(&refusal.0, now, within) else {
             return Ok(refusal);
         };
-        let place = WaitingPlace { room: &inner.waiting, waiter: Some(waiter) };
+        let permit = WaitPermit { room: &inner.waiting, waiter: Some(waiter) };
         loop {
             sleep(clock::duration(pause)).await;
             check.now = inner.clock.now();
             let answer = self.decide(check, Ok(None), for_store).await?;
             let now = inner.clock.now();
-            let Some(next) = place.waiter.as_ref().and_then(|waiter| waiter.pause(&answer.0, now))
+            let Some(next) = permit.waiter.as_ref().and_then(|waiter| waiter.pause(&answer.0, now))
             else {
                 inner.metrics.count_waited(answer.0.allowed);
                 return Ok(answer);

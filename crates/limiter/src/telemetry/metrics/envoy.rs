@@ -126,7 +126,8 @@ impl EnvoyMetrics {
     pub fn observe(&self, domain: &str, call: &DescriptorCall<'_>, answer: &DescriptorAnswer) {
         let mut name = Vec::with_capacity(TEXT_BYTES_MAX);
         for (index, status) in answer.statuses.iter().enumerate() {
-            let (DescriptorStatus::Limited(state), Some(labels)) = (status, call.labels(index))
+            let (DescriptorStatus::Limited(state), Some(labels)) =
+                (status, call.metric_labels(index))
             else {
                 continue;
             };

@@ -44,7 +44,7 @@ fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision 
         caller: Caller([1, 2]),
         is_anonymous: false,
         cost: 1,
-        label: WindowId(1),
+        window_id: WindowId(1),
         allowed: !full.contains(&&*policy.name),
         used: 1,
         remaining: 9,

@@ -71,7 +71,7 @@ pub(crate) struct NodePool {
     /// The nodes of each name in `TIDEGATE_FRONT`.
     names: Vec<(GrpcTarget, ArcSwap<Vec<Arc<NodeLink>>>)>,
     turn: AtomicUsize,
-    places: Semaphore,
+    permits: Semaphore,
     connected: Arc<Notify>,
     clock: SystemClock,
     failures: LogThrottle,
@@ -97,7 +97,7 @@ impl NodePool {
         Self {
             names: names.collect(),
             turn: AtomicUsize::new(0),
-            places: Semaphore::new(CALLS_MAX),
+            permits: Semaphore::new(CALLS_MAX),
             connected: Arc::default(),
             clock: SystemClock::start(),
             failures: LogThrottle::default(),
@@ -161,7 +161,7 @@ impl NodePool {
     ) -> Result<Bytes, Status> {
         let end = Instant::now() + timeout.unwrap_or(USUAL_WAIT).min(WAIT_MAX);
         let answer = async {
-            let _place = self.places.try_acquire().map_err(|_| {
+            let _place = self.permits.try_acquire().map_err(|_| {
                 Status::unavailable(format!("{CALLS_MAX} calls wait for nodes already: add nodes"))
             })?;
             self.send(message, metadata, timeout.map(|_| end)).await

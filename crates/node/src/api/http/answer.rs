@@ -70,7 +70,7 @@ fn write_verdict(out: &mut JsonWriter<'_>, verdict: &LimitVerdict, allowed: bool
     let (limit, json) = (verdict.limit(), &LimitText::of(verdict).json);
     out.written(&json.start);
     out.raw(r#","window_ms":"#).number(Some(verdict.window_length().as_millis()));
-    out.raw(r#","label":"#).number(Some(verdict.label.0));
+    out.raw(r#","label":"#).number(Some(verdict.window_id.0));
     out.written(&json.kind);
     out.raw(r#","allowed":"#).flag(verdict.allowed);
     out.raw(r#","used":"#).number(Some(verdict.used));

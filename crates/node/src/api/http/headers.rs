@@ -91,13 +91,13 @@ fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micr
             let about = ClusterTime(unix_now().as_micros() as u64) + verdict.reset_after;
             window.start(window.id_at(about + verdict.window_length().divided_by(2)))
         }
-        Algorithm::FixedWindow => window.end(verdict.label),
+        Algorithm::FixedWindow => window.end(verdict.window_id),
         // What is used in a sliding window counts until the next one ends.
         Algorithm::SlidingWindow if verdict.reset_after > verdict.window_length() => {
-            window.end(verdict.label.next())
+            window.end(verdict.window_id.next())
         }
         Algorithm::SlidingWindow if verdict.limit().renewal().is_none() => {
-            window.end(verdict.label)
+            window.end(verdict.window_id)
         }
         _ => return Micros::new(unix_now().as_micros() as u64) + verdict.reset_after,
     };

@@ -188,7 +188,7 @@ fn limit_usage(verdict: &LimitVerdict) -> LimitUsage<'_> {
         name: &limit.name,
         quantity: limit.quantity,
         window_ms: verdict.window_length().as_millis(),
-        label: verdict.label.0,
+        label: verdict.window_id.0,
         algorithm: limit.algorithm.as_str(),
         scope: answer::scope(limit),
         consistency: answer::consistency(limit),

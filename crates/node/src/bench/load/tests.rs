@@ -39,17 +39,17 @@ async fn answer(State(server): State<Arc<BenchTestServer>>, _body: String) -> St
 
 /// Serves on a thread of its own, for as long as the test process lives.
 fn serve(server: Arc<BenchTestServer>) -> Target {
-    let (tell, told) = std::sync::mpsc::channel::<SocketAddr>();
+    let (sender, receiver) = std::sync::mpsc::channel::<SocketAddr>();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            tell.send(listener.local_addr().expect("bound")).expect("the test waits");
+            sender.send(listener.local_addr().expect("bound")).expect("the test waits");
             let routes = Router::new().route("/v1/check", post(answer)).with_state(server);
             axum::serve(listener, routes).await.expect("serves");
         });
     });
-    let address = told.recv().expect("the server binds");
+    let address = receiver.recv().expect("the server binds");
     Target::parse(&format!("http://{address}"), &TlsFiles::default()).expect("a plain URL")
 }
 

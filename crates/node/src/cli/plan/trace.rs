@@ -119,9 +119,9 @@ impl Trace {
             let record = record.map_err(|error| error.to_string())?;
             self.check_room()?;
             let column = |name: &str| {
-                let place = header.iter().position(|called| called == name);
-                place
-                    .map(|place| record[place].into())
+                let index = header.iter().position(|called| called == name);
+                index
+                    .map(|index| record[index].into())
                     .ok_or_else(|| format!("no column is called `{name}`"))
             };
             let line = record.position().map_or(0, csv::Position::line);
@@ -244,7 +244,7 @@ fn value_of<'a>(
     identity: &IdentityConfig,
 ) -> Cow<'a, str> {
     // The request line of nginx: `GET /orders?page=2 HTTP/1.1`.
-    let word = |place| text.split(' ').nth(place).unwrap_or_default();
+    let word = |index| text.split(' ').nth(index).unwrap_or_default();
     match (attribute, column) {
         _ if matches!(text, "" | "-") => "".into(),
         ("method", "request") => word(0).into(),

@@ -72,7 +72,7 @@ fn read_domain(
         Err(mistakes) => mistakes,
     };
     resolver.problems.extend(mistakes.into_iter().map(|mistake| {
-        let field = mistake.place.trim_start_matches("field ").trim_matches('"');
+        let field = mistake.location.trim_start_matches("field ").trim_matches('"');
         ConfigProblem {
             line: Some(mistake.line),
             field: format!("envoy.domain.{name}.{field}"),

@@ -40,8 +40,8 @@ pub(super) fn read_jwt(
     claims: Option<Vec<AttributeClaim>>,
     in_use: &mut Vec<HeaderUse>,
 ) -> Option<JwtConfig> {
-    let (table, place) = (raw.get_ref(), raw.span());
-    let usual = Spanned::new(place.clone(), HEADER.to_owned());
+    let (table, location) = (raw.get_ref(), raw.span());
+    let usual = Spanned::new(location.clone(), HEADER.to_owned());
     let header = table.header.as_ref().unwrap_or(&usual);
     let header = super::identity::read_header(
         resolver,
@@ -54,7 +54,7 @@ pub(super) fn read_jwt(
         Some(path) => resolver.path("identity.jwt.keys", path),
         None => {
             let message = "name a JWKS file, or a PEM file with a public key";
-            resolver.missing("identity.jwt.keys", place, message)
+            resolver.missing("identity.jwt.keys", location, message)
         }
     };
     let algorithms = read_algorithms(resolver, &table.algorithms);

@@ -83,7 +83,7 @@ fn read_sender(
     name: &str,
     table: &Spanned<SenderTable>,
 ) -> Option<SenderConfig> {
-    let (raw, place) = (table.get_ref(), format!("webhook.sender.{name}"));
+    let (raw, location) = (table.get_ref(), format!("webhook.sender.{name}"));
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
         let message =
@@ -95,15 +95,15 @@ fn read_sender(
         ("github", SignatureScheme::GitHub),
         ("stripe", SignatureScheme::Stripe),
     ];
-    let scheme = resolver.word(&format!("{place}.signature"), &raw.signature, &schemes);
-    let secrets_file = resolver.path(&format!("{place}.secrets_file"), &raw.secrets_file);
+    let scheme = resolver.word(&format!("{location}.signature"), &raw.signature, &schemes);
+    let secrets_file = resolver.path(&format!("{location}.secrets_file"), &raw.secrets_file);
     let is_usable = |url: &Uri| {
         matches!(url.scheme_str(), Some("http" | "https"))
             && url.authority().is_some_and(|server| !server.as_str().contains('@'))
     };
     let url = raw.deliver_to.get_ref().parse().ok().filter(is_usable);
     let url = url.ok_or("must be a URL without a user, such as \"http://127.0.0.1:3000/hooks\"");
-    let deliver_to = resolver.taken(&format!("{place}.deliver_to"), &raw.deliver_to, url);
+    let deliver_to = resolver.taken(&format!("{location}.deliver_to"), &raw.deliver_to, url);
     Some(SenderConfig {
         name: name.into(),
         scheme: scheme?,

@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
@@ -28,18 +28,18 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
             time::sleep(Duration::from_millis(5)).await;
         }
     };
-    time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("{what} in time"));
+    time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("{what} in time"));
 }
 
 #[tokio::test]
-async fn a_node_that_can_let_nobody_in_any_more_stops_and_says_so() {
+async fn a_node_that_can_accept_no_more_peers_stops_and_reports_it() {
     let home = tempfile::tempdir().unwrap();
     let server = node(home.path()).await;
     let control = Arc::clone(&server.status.control);
     let running = tokio::spawn(server.run(pending(), pending::<bool>));
     let transport = control.network().transport().expect("a cluster");
     transport.close().await;
-    let ended = time::timeout(PATIENCE, running).await.expect("it ends in time").unwrap();
+    let ended = time::timeout(TIMEOUT, running).await.expect("it ends in time").unwrap();
     let Err(error @ ServerError::Limiter(_)) = ended else { panic!("{ended:?}") };
     assert!(error.to_string().contains("cannot receive from peers"), "{error}");
 }
@@ -52,7 +52,7 @@ async fn a_node_that_is_stopped_while_its_transport_breaks_ends_with_an_error_to
     let transport = control.network().transport().expect("a cluster");
     transport.close().await;
     transport.ended().await;
-    let ended = time::timeout(PATIENCE, server.run(async {}, pending::<bool>)).await;
+    let ended = time::timeout(TIMEOUT, server.run(async {}, pending::<bool>)).await;
     let ended = ended.expect("it ends in time");
     assert!(ended.as_ref().is_err_and(ServerError::is_broken), "{ended:?}");
 }
@@ -89,7 +89,7 @@ async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_c
     caller.read_to_end(&mut answer).await.unwrap();
     assert!(answer.starts_with(b"HTTP/1.1 200 "), "{}", answer.escape_ascii());
 
-    let ended = time::timeout(PATIENCE, running).await.expect("it ends in time").unwrap();
+    let ended = time::timeout(TIMEOUT, running).await.expect("it ends in time").unwrap();
     let Err(error @ ServerError::Limiter(_)) = ended else { panic!("{ended:?}") };
     assert!(error.to_string().contains("cannot receive from peers"), "{error}");
     let (path, secret) = (home.path().join("counts"), config.limiter.cluster.unwrap().secret);
@@ -100,7 +100,7 @@ async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_c
 }
 
 #[tokio::test]
-async fn a_copy_of_a_running_node_is_refused_and_says_so() {
+async fn a_copy_of_a_running_node_is_refused_and_reports_it() {
     let home = tempfile::tempdir().unwrap();
     let eu_config = config(home.path(), "eu", None, "");
     let us_config = || config(home.path(), "us", Some(&eu_config), "");
@@ -116,14 +116,14 @@ async fn a_copy_of_a_running_node_is_refused_and_says_so() {
     let copy = start(us_config()).await;
     let copy_status = Arc::clone(&copy.status);
     let copy_running = tokio::spawn(copy.run(pending(), pending::<bool>));
-    let told = |reasons: Vec<String>| {
+    let reported = |reasons: Vec<String>| {
         reasons.iter().any(|r| r.contains("another process runs as us/us-0"))
     };
-    until("the copy says why it is alone", || told(copy_status.ready().reasons)).await;
+    until("the copy says why it is alone", || reported(copy_status.ready().reasons)).await;
     let refused = r#"tidegate_peer_refused_total{reason="duplicate_name"} 0"#;
     assert!(!eu_status.render_metrics().contains(refused));
     assert!(connected(), "{:?}", us_status.ready());
-    assert!(!told(us_status.ready().reasons));
+    assert!(!reported(us_status.ready().reasons));
     for running in [eu_running, us_running, copy_running] {
         running.abort();
     }
@@ -158,7 +158,7 @@ async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
         eu_status.control.limiter().check(CheckRequest::new(&CALLER, 7)).await.unwrap().allowed
     );
     stop.send(()).unwrap();
-    time::timeout(PATIENCE, eu_running).await.expect("it ends in time").unwrap().unwrap();
+    time::timeout(TIMEOUT, eu_running).await.expect("it ends in time").unwrap().unwrap();
     assert_eq!(us_status.control.limiter().usage(&CALLER).await.unwrap().limits[0].used, 7);
     us_running.abort();
 }
@@ -181,6 +181,6 @@ async fn a_region_without_its_store_is_reported_and_does_not_hold_up_a_stop() {
     assert!(status.gate.is_ready());
     assert!(status.render_metrics().contains("tidegate_outbox_changes{region=\"us\"} 1\n"));
     stop.send(()).unwrap();
-    time::timeout(PATIENCE, eu_running).await.expect("it ends in time").unwrap().unwrap();
+    time::timeout(TIMEOUT, eu_running).await.expect("it ends in time").unwrap().unwrap();
     us_running.abort();
 }

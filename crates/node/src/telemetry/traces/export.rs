@@ -75,8 +75,8 @@ impl SpanProcessor for CountingQueue {
     fn on_start(&self, _: &mut Span, _: &Context) {}
 
     fn on_end(&self, span: SpanData) {
-        if let Ok(place) = self.room.try_acquire() {
-            place.forget();
+        if let Ok(permit) = self.room.try_acquire() {
+            permit.forget();
             self.sdk.on_end(span);
         } else {
             self.dropped.inc();

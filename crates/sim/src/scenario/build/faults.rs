@@ -82,60 +82,60 @@ struct FaultBuilder<'a> {
 
 impl FaultBuilder<'_> {
     /// An instant within the load, given from its beginning on.
-    fn moment(&mut self, place: &str, length: file::DurationText) -> SimTime {
+    fn moment(&mut self, location: &str, length: file::DurationText) -> SimTime {
         let at = self.schedule.load_start + length.0;
         if at > self.schedule.load_end {
             let all = self.schedule.load_end.since(self.schedule.load_start).as_millis();
             let ms = length.0.as_millis();
-            self.notes.add(place, format_args!("{ms} ms is after the load's end at {all} ms"));
+            self.notes.add(location, format_args!("{ms} ms is after the load's end at {all} ms"));
         }
         at
     }
 
     fn span(
         &mut self,
-        place: &str,
+        location: &str,
         start: file::DurationText,
         end: file::DurationText,
     ) -> (SimTime, SimTime) {
-        let start = self.moment(&format!("{place}, start"), start);
-        let end = self.moment(&format!("{place}, end"), end);
+        let start = self.moment(&format!("{location}, start"), start);
+        let end = self.moment(&format!("{location}, end"), end);
         if start >= end {
-            self.notes.add(place, "`end` must be after `start`");
+            self.notes.add(location, "`end` must be after `start`");
         }
         (start, end)
     }
 
-    fn node(&mut self, place: &str, name: &str) -> Option<usize> {
+    fn node(&mut self, location: &str, name: &str) -> Option<usize> {
         let at = self.names.iter().position(|node| node == name);
         if at.is_none() {
             let names = self.names.join(", ");
-            self.notes.add(place, format_args!("no node is called `{name}`; there are {names}"));
+            self.notes.add(location, format_args!("no node is called `{name}`; there are {names}"));
         }
         at
     }
 
-    fn region(&mut self, place: &str, name: &str) -> Option<usize> {
-        self.notes.region(place, self.topology, name)
+    fn region(&mut self, location: &str, name: &str) -> Option<usize> {
+        self.notes.region(location, self.topology, name)
     }
 
     /// Finds a node of this name, else a region.
-    fn end(&mut self, place: &str, name: &str) -> Option<NodeSelector> {
+    fn end(&mut self, location: &str, name: &str) -> Option<NodeSelector> {
         match self.names.iter().position(|node| node == name) {
             Some(node) => Some(NodeSelector::Node(node)),
-            None => self.region(place, name).map(NodeSelector::Region),
+            None => self.region(location, name).map(NodeSelector::Region),
         }
     }
 
     /// The pairs of places that a fault of links affects, in one direction.
     fn pairs(
         &mut self,
-        place: &str,
+        location: &str,
         from: &str,
         to: &str,
         both_ways: bool,
     ) -> Vec<(NodeSelector, NodeSelector)> {
-        let Some(from) = self.end(&format!("{place}, from"), from) else { return Vec::new() };
+        let Some(from) = self.end(&format!("{location}, from"), from) else { return Vec::new() };
         let regions = self.topology.regions.len();
         let others: Vec<NodeSelector> = if to == "*" {
             let home = match from {
@@ -144,15 +144,15 @@ impl FaultBuilder<'_> {
             };
             (0..regions).filter(|at| *at != home).map(NodeSelector::Region).collect()
         } else {
-            self.end(&format!("{place}, to"), to).into_iter().collect()
+            self.end(&format!("{location}, to"), to).into_iter().collect()
         };
         let mut pairs = Vec::new();
         for to in others {
             if from == to && matches!(from, NodeSelector::Node(_)) {
-                self.notes.add(place, "`from` and `to` are the same node");
+                self.notes.add(location, "`from` and `to` are the same node");
             }
             if from == to && matches!(from, NodeSelector::Region(_)) {
-                self.notes.add(place, "`from` and `to` are the same region");
+                self.notes.add(location, "`from` and `to` are the same region");
             }
             pairs.push((from, to));
             if both_ways {
@@ -165,10 +165,10 @@ impl FaultBuilder<'_> {
     fn cuts(&mut self, files: &[file::CutTable]) -> Vec<LinkCut> {
         let mut cuts = Vec::new();
         for (n, cut) in files.iter().enumerate() {
-            let place = format!("cut {}", n + 1);
-            let (start, end) = self.span(&place, cut.start, cut.end);
-            let times = self.flaps(&place, cut, start, end);
-            for (from, to) in self.pairs(&place, &cut.from, &cut.to, cut.both_ways) {
+            let location = format!("cut {}", n + 1);
+            let (start, end) = self.span(&location, cut.start, cut.end);
+            let times = self.flaps(&location, cut, start, end);
+            for (from, to) in self.pairs(&location, &cut.from, &cut.to, cut.both_ways) {
                 cuts.extend(times.iter().map(|(start, end)| LinkCut {
                     from,
                     to,
@@ -183,7 +183,7 @@ impl FaultBuilder<'_> {
     /// The times in which a link is down: one, or many if it flaps.
     fn flaps(
         &mut self,
-        place: &str,
+        location: &str,
         cut: &file::CutTable,
         start: SimTime,
         end: SimTime,
@@ -192,7 +192,7 @@ impl FaultBuilder<'_> {
             (None, None) => return vec![(start, end)],
             (Some(on), Some(off)) if on.0 > Micros::ZERO && off.0 > Micros::ZERO => (on.0, off.0),
             _ => {
-                self.notes.add(place, "a flapping link needs `on` and `off`, both above 0: how long it is cut each time, and how long it works in between");
+                self.notes.add(location, "a flapping link needs `on` and `off`, both above 0: how long it is cut each time, and how long it works in between");
                 return Vec::new();
             }
         };
@@ -200,7 +200,7 @@ impl FaultBuilder<'_> {
         let count = end.since(start).0.div_ceil(period.0);
         if count > FLAPS_MAX {
             self.notes.add(
-                place,
+                location,
                 format_args!("cut {count} times; at most {FLAPS_MAX}: lengthen `on` and `off`"),
             );
             return Vec::new();
@@ -214,23 +214,23 @@ impl FaultBuilder<'_> {
     fn link_faults(&mut self, files: &[file::LinkFaultTable]) -> Vec<LinkFault> {
         let mut faults = Vec::new();
         for (n, fault) in files.iter().enumerate() {
-            let place = format!("link_fault {}", n + 1);
-            let (start, end) = self.span(&place, fault.start, fault.end);
+            let location = format!("link_fault {}", n + 1);
+            let (start, end) = self.span(&location, fault.start, fault.end);
             for (field, share) in [
                 ("loss", fault.loss),
                 ("duplication", fault.duplication),
                 ("reorder", fault.reorder),
                 ("corrupt", fault.corrupt),
             ] {
-                self.notes.share(&format!("{place}, {field}"), share);
+                self.notes.share(&format!("{location}, {field}"), share);
             }
             if fault.reorder > 0.0 && fault.reorder_by.is_none() {
                 self.notes.add(
-                    &place,
+                    &location,
                     "`reorder` without `reorder_by`; add the delay, such as `reorder_by = \"200ms\"`",
                 );
             }
-            for (from, to) in self.pairs(&place, &fault.from, &fault.to, fault.both_ways) {
+            for (from, to) in self.pairs(&location, &fault.from, &fault.to, fault.both_ways) {
                 faults.push(LinkFault {
                     from,
                     to,
@@ -256,15 +256,15 @@ impl FaultBuilder<'_> {
         let mut before = self.topology.split();
         let mut configs: Vec<(SimTime, Regions)> = Vec::new();
         for (n, config) in files.iter().enumerate() {
-            let place = format!("config {}", n + 1);
-            let at = self.moment(&format!("{place}, at"), config.at);
+            let location = format!("config {}", n + 1);
+            let at = self.moment(&format!("{location}, at"), config.at);
             if configs.last().is_some_and(|(earlier, _)| *earlier >= at) {
-                self.notes.add(&place, "`at` must be later than in the previous entry");
+                self.notes.add(&location, "`at` must be later than in the previous entry");
             }
             let effective = config.effective.unwrap_or(file::DurationText::ZERO);
-            let effective = self.moment(&format!("{place}, effective"), effective);
+            let effective = self.moment(&format!("{location}, effective"), effective);
             let region = |builder: &mut Self, name: &String| {
-                let at = builder.region(&place, name)?;
+                let at = builder.region(&location, name)?;
                 Some(RegionNumber::of(&builder.topology.regions[at].name))
             };
             let named = config.weights.iter().filter(|(_, weight)| **weight > 0);
@@ -280,7 +280,7 @@ impl FaultBuilder<'_> {
                     before = now;
                 }
                 Err(error) => {
-                    self.notes.add(&format!("{place}, weights"), error);
+                    self.notes.add(&format!("{location}, weights"), error);
                     return Vec::new();
                 }
             }
@@ -291,23 +291,23 @@ impl FaultBuilder<'_> {
     fn restarts(&mut self, files: &[file::RestartTable]) -> Vec<Restart> {
         let mut restarts: Vec<Restart> = Vec::new();
         for (n, restart) in files.iter().enumerate() {
-            let place = format!("restart {}", n + 1);
-            let at = self.moment(&format!("{place}, at"), restart.at);
+            let location = format!("restart {}", n + 1);
+            let at = self.moment(&format!("{location}, at"), restart.at);
             let down = restart.down.map(|length| length.0);
             if let Some(down) = down {
                 self.moment(
-                    &format!("{place}, at + down"),
+                    &format!("{location}, at + down"),
                     file::DurationText(restart.at.0 + down),
                 );
             }
-            let Some(node) = self.node(&place, &restart.node) else { continue };
+            let Some(node) = self.node(&location, &restart.node) else { continue };
             let clock_back = restart.clock_back.unwrap_or(file::DurationText::ZERO).0;
             if clock_back > OFFSET_MAX {
-                self.notes.add(&format!("{place}, clock_back"), "more than a day");
+                self.notes.add(&format!("{location}, clock_back"), "more than a day");
             }
             if down.is_none() && clock_back > Micros::ZERO {
                 self.notes.add(
-                    &format!("{place}, clock_back"),
+                    &format!("{location}, clock_back"),
                     "the node never restarts, since it has no `down`",
                 );
             }
@@ -325,7 +325,7 @@ impl FaultBuilder<'_> {
                 other.node == node && at <= end(other) && other.at <= end(&restart)
             };
             if restarts.iter().any(overlaps) {
-                self.notes.add(&place, "the node is still down from another restart");
+                self.notes.add(&location, "the node is still down from another restart");
             }
             restarts.push(restart);
         }
@@ -335,22 +335,22 @@ impl FaultBuilder<'_> {
     fn pauses(&mut self, files: &[file::PauseTable]) -> Vec<NodePause> {
         let mut pauses: Vec<NodePause> = Vec::new();
         for (n, pause) in files.iter().enumerate() {
-            let place = format!("pause {}", n + 1);
-            let at = self.moment(&format!("{place}, at"), pause.at);
+            let location = format!("pause {}", n + 1);
+            let at = self.moment(&format!("{location}, at"), pause.at);
             self.moment(
-                &format!("{place}, at + lasts"),
+                &format!("{location}, at + lasts"),
                 file::DurationText(pause.at.0 + pause.lasts.0),
             );
             if pause.lasts.0 == Micros::ZERO {
-                self.notes.add(&place, "`lasts` must be above 0");
+                self.notes.add(&location, "`lasts` must be above 0");
             }
-            let Some(node) = self.node(&place, &pause.node) else { continue };
+            let Some(node) = self.node(&location, &pause.node) else { continue };
             let pause = NodePause { node, at, lasts: pause.lasts.0 };
             let overlaps = |other: &NodePause| {
                 other.node == node && at <= other.at + other.lasts && other.at <= at + pause.lasts
             };
             if pauses.iter().any(overlaps) {
-                self.notes.add(&place, "the node is still stopped by another pause");
+                self.notes.add(&location, "the node is still stopped by another pause");
             }
             pauses.push(pause);
         }
@@ -360,9 +360,9 @@ impl FaultBuilder<'_> {
     fn lies(&mut self, files: &[file::LieTable]) -> Vec<Lie> {
         let mut lies = Vec::new();
         for (n, lie) in files.iter().enumerate() {
-            let place = format!("lie {}", n + 1);
-            let (start, end) = self.span(&place, lie.start, lie.end);
-            let node = self.node(&place, &lie.node);
+            let location = format!("lie {}", n + 1);
+            let (start, end) = self.span(&location, lie.start, lie.end);
+            let node = self.node(&location, &lie.node);
             lies.extend(node.map(|node| Lie { node, start, end, claims: lie.claims }));
         }
         lies
@@ -371,8 +371,8 @@ impl FaultBuilder<'_> {
     fn store_faults(&mut self, files: &[file::StoreFaultTable]) -> Vec<StoreFault> {
         let mut faults = Vec::new();
         for (n, fault) in files.iter().enumerate() {
-            let place = format!("store_fault {}", n + 1);
-            let (start, end) = self.span(&place, fault.start, fault.end);
+            let location = format!("store_fault {}", n + 1);
+            let (start, end) = self.span(&location, fault.start, fault.end);
             let shares = [
                 ("late", fault.late),
                 ("twice", fault.twice),
@@ -382,11 +382,11 @@ impl FaultBuilder<'_> {
                 ("refuse", fault.refuse),
             ];
             for (field, share) in shares {
-                self.notes.share(&format!("{place}, {field}"), share);
+                self.notes.share(&format!("{location}, {field}"), share);
             }
             if shares.iter().map(|(_, share)| share).sum::<f64>() > 1.0 {
                 self.notes.add(
-                    &place,
+                    &location,
                     "`late`, `twice`, `never`, `slow`, `gone` and `refuse` add up to more than 1",
                 );
             }
@@ -394,11 +394,11 @@ impl FaultBuilder<'_> {
                 [("late", fault.late, fault.late_by), ("slow", fault.slow, fault.slow_by)]
             {
                 if share > 0.0 && by.is_none() {
-                    self.notes.add(&place, format_args!(
+                    self.notes.add(&location, format_args!(
                         "`{field}` without `{field}_by`; add the delay, such as `{field}_by = \"50ms\"`"));
                 }
             }
-            let Some(region) = self.region(&format!("{place}, region"), &fault.region) else {
+            let Some(region) = self.region(&format!("{location}, region"), &fault.region) else {
                 continue;
             };
             faults.push(StoreFault {
@@ -421,15 +421,18 @@ impl FaultBuilder<'_> {
     fn store_losses(&mut self, files: &[file::StoreLossTable]) -> Vec<StoreLoss> {
         let mut losses = Vec::new();
         for (n, loss) in files.iter().enumerate() {
-            let place = format!("store_loss {}", n + 1);
-            let at = self.moment(&format!("{place}, at"), loss.at);
+            let location = format!("store_loss {}", n + 1);
+            let at = self.moment(&format!("{location}, at"), loss.at);
             let back = loss.back.map(|length| length.0);
             if back.is_some_and(|back| back == Micros::ZERO || back > at.since(SimTime(0))) {
-                self.notes.add(&place, "`back` must be above 0 and not before the run began; leave it out for a store that is empty afterwards");
+                self.notes.add(&location, "`back` must be above 0 and not before the run began; leave it out for a store that is empty afterwards");
             }
             let lingers = loss.lingers.unwrap_or(file::DurationText::ZERO).0;
-            self.moment(&format!("{place}, at + lingers"), file::DurationText(loss.at.0 + lingers));
-            if let Some(region) = self.region(&format!("{place}, region"), &loss.region) {
+            self.moment(
+                &format!("{location}, at + lingers"),
+                file::DurationText(loss.at.0 + lingers),
+            );
+            if let Some(region) = self.region(&format!("{location}, region"), &loss.region) {
                 losses.push(StoreLoss { region, at, back, lingers });
             }
         }
@@ -439,42 +442,42 @@ impl FaultBuilder<'_> {
     fn clocks(&mut self, files: &[file::ClockFaultTable]) -> Vec<ClockFault> {
         let mut clocks = Vec::new();
         for (n, clock) in files.iter().enumerate() {
-            let place = format!("clock {}", n + 1);
+            let location = format!("clock {}", n + 1);
             let by =
                 |length: Option<file::DurationText>| length.unwrap_or(file::DurationText::ZERO).0;
             let (ahead, behind) = (by(clock.ahead), by(clock.behind));
             if clock.ahead.is_some() && clock.behind.is_some() {
-                self.notes.add(&place, "`ahead` and `behind` contradict each other; give one");
+                self.notes.add(&location, "`ahead` and `behind` contradict each other; give one");
             }
             if ahead.max(behind) > OFFSET_MAX {
-                self.notes.add(&place, "must be off by a day at most");
+                self.notes.add(&location, "must be off by a day at most");
             }
             if clock.drift_ppm.abs() > DRIFT_MAX {
                 let message = format!("{}; must be {} to {DRIFT_MAX}", clock.drift_ppm, -DRIFT_MAX);
-                self.notes.add(&format!("{place}, drift_ppm"), message);
+                self.notes.add(&format!("{location}, drift_ppm"), message);
             }
             if ahead == behind && clock.drift_ppm == 0 {
-                self.notes.add(&place, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
+                self.notes.add(&location, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
             }
             let offset = ahead.0 as i64 - behind.0 as i64;
             let drift_ppm = clock.drift_ppm;
             match (&clock.node, &clock.store) {
                 (Some(node), None) => {
                     if clock.at.is_some() {
-                        self.notes.add(&format!("{place}, at"), "a node reads its wall clock once, when it starts: only a store's clock steps");
+                        self.notes.add(&format!("{location}, at"), "a node reads its wall clock once, when it starts: only a store's clock steps");
                     }
-                    if let Some(node) = self.node(&place, node) {
+                    if let Some(node) = self.node(&location, node) {
                         clocks.push(ClockFault::Node { node, offset, drift_ppm });
                     }
                 }
                 (None, Some(region)) => {
-                    let at = clock.at.map(|at| self.moment(&format!("{place}, at"), at));
+                    let at = clock.at.map(|at| self.moment(&format!("{location}, at"), at));
                     let at = at.unwrap_or(SimTime(0));
-                    if let Some(region) = self.region(&format!("{place}, store"), region) {
+                    if let Some(region) = self.region(&format!("{location}, store"), region) {
                         clocks.push(ClockFault::Store { region, at, offset, drift_ppm });
                     }
                 }
-                _ => self.notes.add(&place, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
+                _ => self.notes.add(&location, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
             }
         }
         clocks

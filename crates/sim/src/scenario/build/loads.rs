@@ -43,22 +43,22 @@ pub(super) fn build(
     }
     let mut loads = Vec::new();
     for (n, file) in files.iter().enumerate() {
-        let place = format!("load {}", n + 1);
-        let recording = read_recording(notes, &place, file, folder, topology);
+        let location = format!("load {}", n + 1);
+        let recording = read_recording(notes, &location, file, folder, topology);
         let callers = match &recording {
             Some(recording) if !recording.callers.is_empty() => {
                 LoadCallers::Named(recording.clone())
             }
             _ => LoadCallers::Numbered(file.callers),
         };
-        check_callers(notes, &place, file, &callers);
+        check_callers(notes, &location, file, &callers);
         let start = file.start.map_or(Micros::ZERO, |start| start.0);
         let end = file.end.map(|end| end.0);
         if end.is_some_and(|end| end <= start) {
-            notes.add(&place, "`end` must be after `start`");
+            notes.add(&location, "`end` must be after `start`");
         }
         let mut load = ScenarioLoad {
-            name: file.name.clone().unwrap_or_else(|| place.clone()),
+            name: file.name.clone().unwrap_or_else(|| location.clone()),
             attributes: file.attributes.clone().into_iter().collect(),
             caller: file.caller.clone(),
             callers,
@@ -78,15 +78,15 @@ pub(super) fn build(
             }),
         };
         if files.iter().any(|file| file.streams.is_some()) {
-            check_streams(notes, &place, &load, &matched_limits(&load, policies));
+            check_streams(notes, &location, &load, &matched_limits(&load, policies));
         }
         if let Some(LeasingClients { clients, .. }) = load.leases {
             if !(1..=1_000).contains(&clients) {
-                notes.add(&place, format!("`leases.clients` is {clients}; expected 1 to 1000"));
+                notes.add(&location, format!("`leases.clients` is {clients}; expected 1 to 1000"));
             }
             if file.reserve > 0.0 || file.retries > 0.0 {
                 notes.add(
-                    &place,
+                    &location,
                     "a load with `leases` cannot have `reserve` or `retries`; write a second load",
                 );
             }
@@ -94,14 +94,14 @@ pub(super) fn build(
         for (name, share) in [("reserve", file.reserve), ("retries", file.retries)] {
             if !(0.0..=1.0).contains(&share) {
                 notes.add(
-                    &place,
+                    &location,
                     format_args!("`{name}` is a share of requests; it must be 0 to 1"),
                 );
             }
         }
         let is_fixed = |limit: &&Limit| limit.algorithm == Algorithm::FixedWindow;
         if load.leases.is_some() && !matched_limits(&load, policies).iter().all(is_fixed) {
-            notes.add(&place, "clients take leases of fixed windows only; leave out `leases`");
+            notes.add(&location, "clients take leases of fixed windows only; leave out `leases`");
         }
         let first = load.attributes_of(0);
         let first: Vec<_> = first.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
@@ -111,15 +111,15 @@ pub(super) fn build(
             let message = format_args!(
                 "{met} limits apply to its requests; one check may have at most {LIMITS_MAX}"
             );
-            notes.add(&place, message);
+            notes.add(&location, message);
         }
         match subject(&load, policies) {
             None => notes.add(
-                &place,
+                &location,
                 "no policy applies to its requests; see `match` in the policies and `attributes` here",
             ),
             Some(limit) if recording.is_none() => {
-                load.requests = RequestSource::Random(traffic(notes, &place, file, limit, topology));
+                load.requests = RequestSource::Random(traffic(notes, &location, file, limit, topology));
             }
             Some(_) => {}
         }
@@ -137,61 +137,63 @@ pub(super) fn build(
 
 fn check_streams(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     load: &ScenarioLoad,
     limits: &[&Limit],
 ) {
     let Some(StreamSettings { lasts, reserve, update_every }) = load.streams else {
-        return notes.add(place, "if one load has `streams`, all must have them");
+        return notes.add(location, "if one load has `streams`, all must have them");
     };
     if lasts > Micros::from_secs(3_600) || !(Micros::from_millis(1)..=lasts).contains(&update_every)
     {
         notes.add(
-            place,
+            location,
             "`streams.lasts` must be 1 ms to 1 h, and `streams.update_every` no longer than that",
         );
     }
     if reserve.is_some_and(|reserve| reserve > COST_MAX) {
-        notes.add(place, format_args!("`streams.reserve` must be 0 to {COST_MAX}"));
+        notes.add(location, format_args!("`streams.reserve` must be 0 to {COST_MAX}"));
     }
     if load.reserve > 0.0 || load.retries > 0.0 || load.leases.is_some() {
-        notes.add(place, "a load with `streams` cannot have `reserve`, `retries` or `leases`");
+        notes.add(location, "a load with `streams` cannot have `reserve`, `retries` or `leases`");
     }
     if limits.iter().any(|limit| limit.algorithm == Algorithm::Concurrency) {
-        notes.add(place, "a concurrency limit cannot count the cost of `streams`; leave it out");
+        notes.add(location, "a concurrency limit cannot count the cost of `streams`; leave it out");
     }
 }
 
 fn check_callers(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     file: &file::LoadTable,
     callers: &LoadCallers,
 ) {
     if let LoadCallers::Named(_) = callers {
         if file.caller.is_none() {
-            notes.add(place, "its trace names callers; say which attribute that is, such as `caller = \"api_key\"`");
+            notes.add(location, "its trace names callers; say which attribute that is, such as `caller = \"api_key\"`");
         }
         if file.callers != 1 {
-            notes.add(place, "`callers` beside a trace that names them; leave it out");
+            notes.add(location, "`callers` beside a trace that names them; leave it out");
         }
     }
     if file.callers == 0 {
-        notes.add(place, "`callers` must be 1 or more");
+        notes.add(location, "`callers` must be 1 or more");
     }
     if file.callers > 1 && file.caller.is_none() {
-        notes.add(place, "`callers` without `caller`; name the attribute that identifies them, such as `caller = \"api_key\"`");
+        notes.add(location, "`callers` without `caller`; name the attribute that identifies them, such as `caller = \"api_key\"`");
     }
     let is_recorded = file.trace.is_some() || file.log.is_some();
     if file.callers > 1 && is_recorded && !matches!(callers, LoadCallers::Named(_)) {
-        notes
-            .add(place, "`callers` beside a trace without a column `caller`; add one to the trace");
+        notes.add(
+            location,
+            "`callers` beside a trace without a column `caller`; add one to the trace",
+        );
     }
     if let Some(name) = file.caller.as_ref().filter(|name| file.attributes.contains_key(*name)) {
-        notes.add(place, format_args!("`{name}` is both `caller` and one of `attributes`"));
+        notes.add(location, format_args!("`{name}` is both `caller` and one of `attributes`"));
     }
     if file.attributes.len() >= ATTRIBUTES_MAX {
-        notes.add(place, format_args!("too many attributes; at most {}", ATTRIBUTES_MAX - 1));
+        notes.add(location, format_args!("too many attributes; at most {}", ATTRIBUTES_MAX - 1));
     }
 }
 
@@ -200,7 +202,7 @@ fn matched_limits<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Vec<&'a L
     let attributes = load.attributes_of(0);
     let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
     let limits_of = |policy: &'a Arc<Policy>| {
-        policy.limits_for(&attributes).map(|place| policy.limit(place)).collect::<Vec<_>>()
+        policy.limits_for(&attributes).map(|location| policy.limit(location)).collect::<Vec<_>>()
     };
     policies.policies.iter().filter(|p| p.applies_to(&attributes)).flat_map(limits_of).collect()
 }
@@ -236,17 +238,17 @@ pub(super) fn check_times(
 ) {
     let all = schedule.load_end.since(schedule.load_start);
     for (n, load) in loads.iter().enumerate() {
-        let place = format!("load {}", n + 1);
+        let location = format!("load {}", n + 1);
         if load.end.unwrap_or(load.start) > all {
             let message = format!("it begins or ends after all load, at {} ms", all.as_millis());
-            notes.add(&place, message);
+            notes.add(&location, message);
         }
         if let (RequestSource::Recorded(recording), None) = (&load.requests, load.end)
             && let Some(last) = recording.requests.last().map(|last| load.start.0 + last.at)
             && last >= all.0
         {
             let (last, all) = (last / 1_000, all.as_millis());
-            notes.add(&place, format_args!(
+            notes.add(&location, format_args!(
                 "its trace goes on to {last} ms, and all load ends at {all} ms; lengthen the load, or cut the trace off with `end`"));
         }
     }
@@ -255,61 +257,67 @@ pub(super) fn check_times(
 /// Random requests at a load's rate.
 fn traffic(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     file: &file::LoadTable,
     limit: &Limit,
     topology: &Topology,
 ) -> RandomTraffic {
-    let cost = build_cost(notes, place, file.cost.as_ref());
+    let cost = build_cost(notes, location, file.cost.as_ref());
     // What the limit allows, in requests.
-    let once = allowed(limit, file.callers) / cost.mean();
+    let allowed_requests = allowed(limit, file.callers) / cost.mean();
     let added = file.split.as_ref().filter(|split| split.shape == "flash");
     let added = added.and_then(|split| {
         split.add.map(|add| shapes::mean_of_flash(split, add, limit.window.usual_length()))
     });
     let per_second = match (file.multiple, file.per_second, added) {
-        (Some(multiple), None, None) => multiple * once,
+        (Some(multiple), None, None) => multiple * allowed_requests,
         (None, Some(per_second), None) => per_second,
-        (None, None, Some(mean)) => mean * once,
+        (None, None, Some(mean)) => mean * allowed_requests,
         (_, _, None) => {
-            notes.add(place, "give either `multiple` (of its limit, for every caller) or `per_second` (for all callers together)");
-            once
+            notes.add(location, "give either `multiple` (of its limit, for every caller) or `per_second` (for all callers together)");
+            allowed_requests
         }
         (_, _, Some(_)) => {
-            notes.add(place, "`add` of a flash already sets the rate; leave out `multiple` and `per_second`, or `add`");
-            once
+            notes.add(location, "`add` of a flash already sets the rate; leave out `multiple` and `per_second`, or `add`");
+            allowed_requests
         }
     };
     if !(per_second > 0.0 && per_second <= PER_SECOND_MAX) {
         notes.add(
-            place,
+            location,
             format_args!(
                 "{per_second} requests per second; must be above 0 and at most {PER_SECOND_MAX}"
             ),
         );
     }
     let window = limit.window.usual_length();
-    let shape = shapes::build(notes, place, file, topology, window, per_second / once);
-    let bursts = file.bursty.as_ref().map(|file| shapes::bursts(notes, place, file));
+    let shape =
+        shapes::build(notes, location, file, topology, window, per_second / allowed_requests);
+    let bursts = file.bursty.as_ref().map(|file| shapes::bursts(notes, location, file));
     let (zipf, batch) = (file.zipf, file.batch.unwrap_or(1));
     if zipf.is_some_and(|zipf| !(0.0..=ZIPF_MAX).contains(&zipf)) {
         notes.add(
-            place,
+            location,
             format_args!("`zipf` is an exponent such as 1.0; it must be 0 to {ZIPF_MAX}"),
         );
     }
     if !(1..=BATCH_MAX).contains(&batch) {
-        notes.add(place, format_args!("`batch` is {batch}; a batch has 1 to {BATCH_MAX} checks"));
+        notes
+            .add(location, format_args!("`batch` is {batch}; a batch has 1 to {BATCH_MAX} checks"));
     }
     RandomTraffic { per_second, shape, bursts, cost, zipf, batch }
 }
 
-fn build_cost(notes: &mut ScenarioMistakes, place: &str, file: Option<&file::CostValue>) -> Cost {
+fn build_cost(
+    notes: &mut ScenarioMistakes,
+    location: &str,
+    file: Option<&file::CostValue>,
+) -> Cost {
     use file::Distribution::{Geometric, List, Pareto, Uniform};
-    let told = notes.0.len();
+    let reported = notes.0.len();
     let range = |notes: &mut ScenarioMistakes, least: u64, most: u64| {
         if least < 1 || most > COST_MAX || least > most {
-            notes.add(place, format_args!("`cost` must be 1 to {COST_MAX}, the least first"));
+            notes.add(location, format_args!("`cost` must be 1 to {COST_MAX}, the least first"));
         }
     };
     let cost = match file {
@@ -326,35 +334,35 @@ fn build_cost(notes: &mut ScenarioMistakes, place: &str, file: Option<&file::Cos
             range(notes, pareto.least, pareto.most);
             if !PARETO_SHAPES.contains(&pareto.shape) {
                 let (from, to) = PARETO_SHAPES.into_inner();
-                notes.add(place, format_args!("`cost.pareto.shape` must be {from} to {to}"));
+                notes.add(location, format_args!("`cost.pareto.shape` must be {from} to {to}"));
             }
             Cost::Pareto { shape: pareto.shape, least: pareto.least, most: pareto.most }
         }
         Some(file::CostValue::Drawn(Geometric(mean))) => {
             if !(*mean > 1.0 && *mean <= GEOMETRIC_MEAN_MAX) {
-                notes.add(place, format_args!("`cost.geometric` is the mean; it must be above 1 and at most {GEOMETRIC_MEAN_MAX}"));
+                notes.add(location, format_args!("`cost.geometric` is the mean; it must be above 1 and at most {GEOMETRIC_MEAN_MAX}"));
             }
             Cost::Geometric { mean: *mean }
         }
         Some(file::CostValue::Drawn(List(list))) => {
             if list.is_empty() || list.len() > LIST_MAX {
-                notes.add(place, format_args!("`cost.list` must have 1 to {LIST_MAX} costs"));
+                notes.add(location, format_args!("`cost.list` must have 1 to {LIST_MAX} costs"));
             }
             list.iter().for_each(|(cost, _)| range(notes, *cost, *cost));
             if !list.iter().all(|(_, weight)| *weight > 0.0 && weight.is_finite()) {
-                notes.add(place, "`cost.list` is pairs of a cost and its weight, such as [[1, 9], [50, 1]]; weights must be above 0");
+                notes.add(location, "`cost.list` is pairs of a cost and its weight, such as [[1, 9], [50, 1]]; weights must be above 0");
             }
             Cost::list(list)
         }
     };
     // The mistake is recorded already; the cost is not used.
-    if notes.0.len() == told { cost } else { Cost::Constant(1) }
+    if notes.0.len() == reported { cost } else { Cost::Constant(1) }
 }
 
 /// The requests of a load's `trace` or `log`; `None` if it has neither.
 fn read_recording(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     file: &file::LoadTable,
     folder: &Path,
     topology: &Topology,
@@ -369,9 +377,9 @@ fn read_recording(
         (None, Some(log)) => ("log".into(), log.read(folder, &regions).map_err(|error| error.0)),
         (Some(_), Some(_)) => ("log".into(), Err(vec!["give `trace` or `log`, not both".into()])),
     };
-    shapes::unfit_beside_trace(notes, place, file);
+    shapes::unfit_beside_trace(notes, location, file);
     for mistake in read.as_ref().err().into_iter().flatten() {
-        notes.add(place, format_args!("{source}: {mistake}"));
+        notes.add(location, format_args!("{source}: {mistake}"));
     }
     Some(Arc::new(read.unwrap_or_default()))
 }

@@ -41,23 +41,23 @@ const GOSSIP_MIN: Micros = Micros::from_millis(1);
 struct ScenarioMistakes(Vec<String>);
 
 impl ScenarioMistakes {
-    fn add(&mut self, place: &str, message: impl Display) {
-        self.0.push(format!("{place}: {message}"));
+    fn add(&mut self, location: &str, message: impl Display) {
+        self.0.push(format!("{location}: {message}"));
     }
 
     /// Records a share that is not between 0 and 1.
-    fn share(&mut self, place: &str, share: f64) {
+    fn share(&mut self, location: &str, share: f64) {
         if !(0.0..=1.0).contains(&share) {
-            self.add(place, format_args!("{share} is not a share; write a number from 0 to 1"));
+            self.add(location, format_args!("{share} is not a share; write a number from 0 to 1"));
         }
     }
 
-    fn region(&mut self, place: &str, topology: &Topology, name: &str) -> Option<usize> {
+    fn region(&mut self, location: &str, topology: &Topology, name: &str) -> Option<usize> {
         let at = topology.region(name);
         if at.is_none() {
             let names: Vec<_> = topology.regions.iter().map(|r| r.name.as_str()).collect();
             self.add(
-                place,
+                location,
                 format_args!("no region is called `{name}`; there are {}", names.join(", ")),
             );
         }
@@ -81,11 +81,11 @@ pub(super) fn build(
     if file.retry.is_some() && file.retries == 0 {
         notes.add("retry", "says when clients retry; also say how often, such as `retries = 3`");
     }
-    for (place, most) in
+    for (location, most) in
         [("node.cached_max", file.node.cached_max), ("node.outbox_max", file.node.outbox_max)]
     {
         if !(1..=ENTRIES_MAX).contains(&most) {
-            notes.add(place, format_args!("must be 1 to {ENTRIES_MAX}"));
+            notes.add(location, format_args!("must be 1 to {ENTRIES_MAX}"));
         }
     }
     let mut topology = build_topology(&mut notes, &file.topology);
@@ -152,8 +152,8 @@ fn build_reloads(
     }
     let mut reloads: Vec<Reload> = Vec::new();
     for (n, reload) in written.iter().enumerate() {
-        let place = format!("reload {}", n + 1);
-        let read = policy_text(&reload.policies, &place, folder);
+        let location = format!("reload {}", n + 1);
+        let read = policy_text(&reload.policies, &location, folder);
         let policies_now = match read.and_then(|(text, called)| parse_policies(&text, &called)) {
             Ok(policies) => policies,
             Err(ScenarioError(mistakes)) => {
@@ -162,15 +162,16 @@ fn build_reloads(
             }
         };
         if !differ_in_quantities(policies, &policies_now) {
-            notes.add(&place, "the new policies may differ from the old ones in quantities only");
+            notes
+                .add(&location, "the new policies may differ from the old ones in quantities only");
         }
         let at = schedule.load_start + reload.at.0;
         let ends = at + reload.over.0;
         if ends >= schedule.load_end {
-            notes.add(&place, "ends after the load does");
+            notes.add(&location, "ends after the load does");
         }
         if reloads.last().is_some_and(|before| at <= before.at + before.over) {
-            notes.add(&place, "begins before the previous reload has ended");
+            notes.add(&location, "begins before the previous reload has ended");
         }
         reloads.push(Reload { at, over: reload.over.0, policies: policies_now });
     }
@@ -225,9 +226,9 @@ fn build_topology(notes: &mut ScenarioMistakes, file: &file::TopologyTable) -> T
     let mut topology = Topology::usual(regions, weather);
     for (a, row) in &file.round_trips {
         for (b, length) in row {
-            let place = format!("topology.round_trips.{a}.{b}");
+            let location = format!("topology.round_trips.{a}.{b}");
             let (Some(from), Some(to)) =
-                (notes.region(&place, &topology, a), notes.region(&place, &topology, b))
+                (notes.region(&location, &topology, a), notes.region(&location, &topology, b))
             else {
                 continue;
             };

@@ -36,7 +36,7 @@ const SPAN_MIN: Micros = Micros::from_millis(1);
 /// Builds the shape of a load whose mean is `multiple` times its limit, which has windows of this length.
 pub(super) fn build(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     load: &file::LoadTable,
     topology: &Topology,
     window: Micros,
@@ -45,16 +45,17 @@ pub(super) fn build(
     let regions = topology.regions.len();
     let split = match (&load.split, &load.weights) {
         (split, None) => split.as_ref(),
-        (None, Some(table)) => return weights(notes, place, table, topology),
+        (None, Some(table)) => return weights(notes, location, table, topology),
         (Some(_), Some(_)) => {
-            notes.add(place, "`split` and `weights` contradict each other; give one");
+            notes.add(location, "`split` and `weights` contradict each other; give one");
             None
         }
     };
     let even = || TrafficShape::Still(vec![1.0 / regions as f64; regions]);
     let Some(split) = split else { return even() };
-    unfit_settings(notes, place, split);
-    let region = split.region.as_ref().map_or(Some(0), |name| notes.region(place, topology, name));
+    unfit_settings(notes, location, split);
+    let region =
+        split.region.as_ref().map_or(Some(0), |name| notes.region(location, topology, name));
     let region = region.unwrap_or(0);
     match split.shape.as_str() {
         "uniform" => even(),
@@ -69,28 +70,28 @@ pub(super) fn build(
         }
         "moving" => {
             let share = split.share.unwrap_or(HOP_SHARE);
-            notes.share(&format!("{place}: split.share"), share);
+            notes.share(&format!("{location}: split.share"), share);
             let share = if regions > 1 { share } else { 1.0 };
             TrafficShape::Moving {
                 regions,
-                period: span(notes, place, "period", split.period, HOP),
+                period: span(notes, location, "period", split.period, HOP),
                 share,
             }
         }
         "sine" => {
             let swing = split.swing.unwrap_or(SWING);
-            notes.share(&format!("{place}: split.swing"), swing);
+            notes.share(&format!("{location}: split.swing"), swing);
             TrafficShape::Sine {
                 regions,
-                period: span(notes, place, "period", split.period, DAY),
+                period: span(notes, location, "period", split.period, DAY),
                 swing,
             }
         }
-        "flash" => flash(notes, place, split, [regions, region], window, multiple),
+        "flash" => flash(notes, location, split, [regions, region], window, multiple),
         other => {
             let known = SHAPES.map(|name| format!("\"{name}\"")).join(", ");
             notes.add(
-                place,
+                location,
                 format_args!("`split = \"{other}\"` is unknown; use {known}, or a table `weights`"),
             );
             even()
@@ -99,7 +100,7 @@ pub(super) fn build(
 }
 
 /// Records settings that do not belong to a split's shape.
-fn unfit_settings(notes: &mut ScenarioMistakes, place: &str, split: &file::SplitTable) {
+fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &file::SplitTable) {
     let given = [
         ("region", split.region.is_some()),
         ("period", split.period.is_some()),
@@ -117,13 +118,13 @@ fn unfit_settings(notes: &mut ScenarioMistakes, place: &str, split: &file::Split
         let owners: Vec<_> = owner.map(|(name, _)| format!("\"{name}\"")).collect();
         let owners = owners.join(" and ");
         let message = format_args!("split.{setting} is for {owners}, not for \"{shape}\"");
-        notes.add(place, message);
+        notes.add(location, message);
     }
 }
 
 fn span(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     setting: &str,
     given: Option<file::DurationText>,
     usual: Micros,
@@ -132,7 +133,7 @@ fn span(
     if (SPAN_MIN..=SPAN_MAX).contains(&span) {
         return span;
     }
-    notes.add(place, format_args!("split.{setting} must be 1ms to 400d"));
+    notes.add(location, format_args!("split.{setting} must be 1ms to 400d"));
     usual
 }
 
@@ -151,7 +152,7 @@ pub(super) fn mean_of_flash(split: &file::SplitTable, add: f64, window: Micros) 
 
 fn flash(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     split: &file::SplitTable,
     [regions, region]: [usize; 2],
     window: Micros,
@@ -160,13 +161,13 @@ fn flash(
     let (base, every, lasts) = flash_of(split, window);
     if lasts < SPAN_MIN || every <= lasts || every > SPAN_MAX {
         notes.add(
-            place,
+            location,
             "split.every must be longer than split.lasts, at most 400d, and that 1ms or longer",
         );
         return TrafficShape::Still(vec![1.0; regions]);
     }
     if !(base >= 0.0 && base <= multiple) {
-        notes.add(place, format_args!(
+        notes.add(location, format_args!(
             "split.base is {base} times the limit; must be 0 or more, and not more than the whole load, {multiple}"));
         return TrafficShape::Still(vec![1.0; regions]);
     }
@@ -178,27 +179,27 @@ fn flash(
 /// Reads the table of weights; they need not add up to 1.
 fn weights(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     table: &BTreeMap<String, f64>,
     topology: &Topology,
 ) -> TrafficShape {
     let mut weights = vec![0.0; topology.regions.len()];
     for (name, weight) in table {
         if !(weight.is_finite() && *weight >= 0.0) {
-            notes.add(place, format_args!("weight {weight} of `{name}` must be 0 or more"));
-        } else if let Some(at) = notes.region(place, topology, name) {
+            notes.add(location, format_args!("weight {weight} of `{name}` must be 0 or more"));
+        } else if let Some(at) = notes.region(location, topology, name) {
             weights[at] = *weight;
         }
     }
     let sum: f64 = weights.iter().sum();
     if !(sum.is_finite() && sum > 0.0) {
-        notes.add(place, "`weights` must add up to more than 0");
+        notes.add(location, "`weights` must add up to more than 0");
         return TrafficShape::Still(weights);
     }
     TrafficShape::Still(weights.iter().map(|weight| weight / sum).collect())
 }
 
-pub(super) fn bursts(notes: &mut ScenarioMistakes, place: &str, file: &file::Bursty) -> Bursts {
+pub(super) fn bursts(notes: &mut ScenarioMistakes, location: &str, file: &file::Bursty) -> Bursts {
     let bursts = Bursts {
         rates: file.rates,
         stays: file.stays.map(|length| length.0),
@@ -206,10 +207,10 @@ pub(super) fn bursts(notes: &mut ScenarioMistakes, place: &str, file: &file::Bur
     };
     let [a, b] = bursts.rates;
     if !(a >= 0.0 && b >= 0.0 && (a + b).is_finite() && a + b > 0.0) {
-        notes.add(place, "bursty.rates are two numbers of 0 or more, such as [1.0, 9.0]: how the rates of the two states compare");
+        notes.add(location, "bursty.rates are two numbers of 0 or more, such as [1.0, 9.0]: how the rates of the two states compare");
     }
     if !bursts.stays.iter().all(|stay| (SPAN_MIN..=SPAN_MAX).contains(stay)) {
-        notes.add(place, "bursty.stays are two spans of 1ms to 400d, such as [\"3s\", \"1s\"]: how long the states last on average");
+        notes.add(location, "bursty.stays are two spans of 1ms to 400d, such as [\"3s\", \"1s\"]: how long the states last on average");
     }
     bursts
 }
@@ -217,7 +218,7 @@ pub(super) fn bursts(notes: &mut ScenarioMistakes, place: &str, file: &file::Bur
 /// Records settings that do not apply to a recorded load.
 pub(super) fn unfit_beside_trace(
     notes: &mut ScenarioMistakes,
-    place: &str,
+    location: &str,
     load: &file::LoadTable,
 ) {
     let given = [
@@ -233,7 +234,7 @@ pub(super) fn unfit_beside_trace(
     let recording = if load.trace.is_some() { "trace" } else { "log" };
     for (name, _) in given.into_iter().filter(|(_, given)| *given) {
         notes.add(
-            place,
+            location,
             format_args!(
                 "`{name}` beside `{recording}`, which already contains the requests; leave one out"
             ),

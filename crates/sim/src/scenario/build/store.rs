@@ -61,8 +61,8 @@ fn build_breaker(
     let mut span = |field: &str, span: Micros, least: Micros, most: Micros| {
         if span < least || span > most {
             let [ms, least, most] = [span, least, most].map(Micros::as_millis);
-            let place = format!("store.breaker.{field}");
-            notes.add(&place, format_args!("{ms} ms; must be {least} to {most} ms"));
+            let location = format!("store.breaker.{field}");
+            notes.add(&location, format_args!("{ms} ms; must be {least} to {most} ms"));
         }
     };
     if let Some(p95) = file.p95.0 {

@@ -70,7 +70,7 @@ impl ClusterRouter {
     /// The server that has a slot.
     pub(super) fn owner(&self, slot: u16) -> Result<Arc<Server>, StoreError> {
         let routes = self.routes.load();
-        self.place_of(&routes, slot).map(|place| Arc::clone(&routes.primaries[place]))
+        self.place_of(&routes, slot).map(|index| Arc::clone(&routes.primaries[index]))
     }
 
     fn place_of(&self, routes: &Routes, slot: u16) -> Result<usize, StoreError> {
@@ -95,10 +95,10 @@ impl ClusterRouter {
     pub(super) fn unavailable(&self) -> Vec<String> {
         let Routes { map, primaries } = &**self.routes.load();
         let mut sentences = Vec::new();
-        for (place, server) in primaries.iter().enumerate() {
-            if !server.is_reachable() && map.has_slots(place) {
+        for (index, server) in primaries.iter().enumerate() {
+            if !server.is_reachable() && map.has_slots(index) {
                 let why = server.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
-                let address = &map.primaries[place].address;
+                let address = &map.primaries[index].address;
                 sentences
                     .push(format!("the server {address} of the cluster cannot be used: {why}"));
             }
@@ -124,8 +124,8 @@ impl ClusterRouter {
             let found = named.take().and_then(|address| routes.map.at(&address));
             // An unknown server is used once the slot map has it.
             asking &= found.is_some();
-            let place = found.map_or_else(|| self.place_of(&routes, slot), Ok)?;
-            let server = &routes.primaries[place];
+            let index = found.map_or_else(|| self.place_of(&routes, slot), Ok)?;
+            let server = &routes.primaries[index];
             if sent > 0 && !server.is_reachable() {
                 reason = "it was moved to a server that cannot be reached";
                 break;
@@ -145,7 +145,7 @@ impl ClusterRouter {
             };
             asking = false;
             let is_known = |to: &Address| routes.map.at(to).is_some();
-            match Redirect::of(&error, &routes.map.primaries[place].address) {
+            match Redirect::of(&error, &routes.map.primaries[index].address) {
                 Some(Redirect::Moved(to)) => {
                     self.refresh_soon();
                     named = to.filter(is_known);

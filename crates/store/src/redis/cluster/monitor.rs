@@ -102,7 +102,7 @@ impl ClusterRouter {
         if let Some(map) = SlotMap::merged(&words, self.seeds.are_named()) {
             return Ok(map);
         }
-        let seeds = self.seeds.places.iter();
+        let seeds = self.seeds.addresses.iter();
         let queries: Vec<_> = seeds.map(|(host, port)| self.ask_seed(host, *port)).collect();
         let (words, errors): (Vec<_>, Vec<_>) =
             join_all(queries).await.into_iter().partition(Result::is_ok);

@@ -26,8 +26,8 @@ pub(in crate::redis) fn is_redirect(error: &RedisError) -> bool {
 
 impl Redirect {
     /// Parses an error of the server at an address; `None` if it is no redirection.
-    pub(super) fn of(error: &RedisError, said_by: &Address) -> Option<Self> {
-        let to = || Address::parse(error.redirect_node()?.0, said_by);
+    pub(super) fn of(error: &RedisError, sent_by: &Address) -> Option<Self> {
+        let to = || Address::parse(error.redirect_node()?.0, sent_by);
         match error.kind() {
             ErrorKind::Server(ServerErrorKind::Moved) => Some(Self::Moved(to())),
             ErrorKind::Server(ServerErrorKind::Ask) => Some(Self::Ask(to())),
@@ -43,10 +43,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirections_are_told_from_errors() {
+    fn redirections_are_distinguished_from_errors() {
         let by = Address::new("10.0.0.1", 7_001);
-        let hop = |said: &str| {
-            let value = redis::parse_redis_value(format!("-{said}\r\n").as_bytes()).expect("RESP");
+        let hop = |message: &str| {
+            let value =
+                redis::parse_redis_value(format!("-{message}\r\n").as_bytes()).expect("RESP");
             Redirect::of(&value.extract_error().expect_err("an error"), &by)
         };
         let there = Some(Address::new("10.0.0.2", 7_002));

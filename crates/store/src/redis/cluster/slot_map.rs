@@ -22,12 +22,12 @@ impl Address {
     }
 
     /// Parses `host:port`; `:port` is a port of the host that reported it.
-    pub(super) fn parse(text: &str, said_by: &Self) -> Option<Self> {
+    pub(super) fn parse(text: &str, sent_by: &Self) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let host = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
         let port = port.parse().ok().filter(|port| *port > 0)?;
         match host {
-            "" | "?" => Some(Self { host: said_by.host.clone(), port }),
+            "" | "?" => Some(Self { host: sent_by.host.clone(), port }),
             _ => is_host(host).then(|| Self::new(host, port)),
         }
     }
@@ -88,9 +88,9 @@ struct NodeLine<'a> {
 impl<'a> NodeLine<'a> {
     /// Parses `id ip:port@bus,hostname flags primary ping pong epoch link slots…`, of a primary. `named`: its host's
     /// name is preferred to its address.
-    fn parse(line: &'a str, said_by: &Address, named: bool) -> Option<Self> {
+    fn parse(line: &'a str, sent_by: &Address, named: bool) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
-        let (id, place, flags) = (fields.next()?, fields.next()?, fields.next()?);
+        let (id, index, flags) = (fields.next()?, fields.next()?, fields.next()?);
         let flags: Vec<_> = flags.split(',').collect();
         if !flags.contains(&"master") || flags.contains(&"noaddr") || flags.contains(&"handshake") {
             return None;
@@ -109,8 +109,8 @@ impl<'a> NodeLine<'a> {
             room = room.saturating_sub(range.len());
             fits
         });
-        let (place, more) = place.split_once(',').unwrap_or((place, ""));
-        let by_address = Address::parse(place.split('@').next()?, said_by)?;
+        let (index, more) = index.split_once(',').unwrap_or((index, ""));
+        let by_address = Address::parse(index.split('@').next()?, sent_by)?;
         let name = more.split(',').next().filter(|name| is_host(name));
         let by_name = name.map(|name| Address::new(name, by_address.port));
         let server = match by_name {
@@ -125,11 +125,11 @@ impl SlotMap {
     /// Merges the reports of several servers: each slot belongs to the claim with the highest epoch, since a server
     /// that was cut off reports old ones. `None` if no report has a primary.
     pub(super) fn merged(words: &[(Address, String)], named: bool) -> Option<Self> {
-        let mut places: BTreeMap<&str, u16> = BTreeMap::new();
+        let mut indices: BTreeMap<&str, u16> = BTreeMap::new();
         let mut map = Self { primaries: Vec::new(), owners: vec![0; SLOTS] };
         let mut epochs = vec![0_u64; SLOTS];
-        let lines = words.iter().flat_map(|(said_by, text)| {
-            text.lines().filter_map(move |line| NodeLine::parse(line, said_by, named))
+        let lines = words.iter().flat_map(|(sent_by, text)| {
+            text.lines().filter_map(move |line| NodeLine::parse(line, sent_by, named))
         });
         // Each server reports the lines in another order.
         let mut lines: Vec<_> = lines.collect();
@@ -137,19 +137,19 @@ impl SlotMap {
         for NodeLine { id, server, epoch, slots } in lines {
             // Servers are identified by address: two IDs with one address are one server.
             let same = map.primaries.iter().position(|known| known.address == server.address);
-            let place = match places.get(id).copied().or(same.map(|at| at as u16 + 1)) {
-                Some(place) => place,
+            let index = match indices.get(id).copied().or(same.map(|at| at as u16 + 1)) {
+                Some(index) => index,
                 None if map.primaries.len() >= PRIMARIES_MAX => continue,
                 None => {
                     map.primaries.push(server);
-                    let place = map.primaries.len() as u16;
-                    places.insert(id, place);
-                    place
+                    let index = map.primaries.len() as u16;
+                    indices.insert(id, index);
+                    index
                 }
             };
             for slot in slots.into_iter().flatten().map(usize::from) {
                 if map.owners[slot] == 0 || epoch > epochs[slot] {
-                    (map.owners[slot], epochs[slot]) = (place, epoch);
+                    (map.owners[slot], epochs[slot]) = (index, epoch);
                 }
             }
         }
@@ -176,8 +176,8 @@ impl SlotMap {
     }
 
     /// Whether a primary has any slot.
-    pub(super) fn has_slots(&self, place: usize) -> bool {
-        self.owners.iter().any(|owner| usize::from(*owner) == place + 1)
+    pub(super) fn has_slots(&self, index: usize) -> bool {
+        self.owners.iter().any(|owner| usize::from(*owner) == index + 1)
     }
 }
 

@@ -14,17 +14,17 @@ local function charge_all(stream, key)
   -- Returns the next offset, how many charges follow, whether it refuses its command, the record as it was found, and
   -- the arguments of `write_record`. Returns nothing if it needs the general step.
   local function decide(hash, offset, is_refused)
-    local next_offset, more, caller, label, needed_expiry, quantity, cost, not_before, not_after, max_used, enforce,
+    local next_offset, more, caller, window_id, needed_expiry, quantity, cost, not_before, not_after, max_used, enforce,
       shares_last, basis = read(stream, 12, offset)
     if now < not_before or now >= not_after then return end
-    local found, first_entry, kind, stored_expiry, own_label, tag, used, previous, own_quantity =
-      read_plain(hash, caller, label)
-    if not found or label < own_label or kind == PLAIN_BUCKET and basis ~= BUCKET then return end
+    local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
+      read_plain(hash, caller, window_id)
+    if not found or window_id < own_window_id or kind == PLAIN_BUCKET and basis ~= BUCKET then return end
     if basis ~= RIGHTS and (tag ~= present_tag or kind == PLAIN_RIGHTS) then return end
 
-    if label > own_label then
-      used, previous = 0, label == own_label + 1 and used or 0
-      while first_entry < #found and unpack_bytes('>I5', found, first_entry) < label - 1 do
+    if window_id > own_window_id then
+      used, previous = 0, window_id == own_window_id + 1 and used or 0
+      while first_entry < #found and unpack_bytes('>I5', found, first_entry) < window_id - 1 do
         first_entry = first_entry + ENTRY_BYTES
       end
     end
@@ -59,10 +59,10 @@ local function charge_all(stream, key)
     else
       local total, total_before = used, previous
       for at = first_entry, #found, ENTRY_BYTES do
-        local entry_label, entry_used = unpack_bytes('>I5xxxxxxxxI3', found, at)
-        if entry_label == label then
+        local entry_window_id, entry_used = unpack_bytes('>I5xxxxxxxxI3', found, at)
+        if entry_window_id == window_id then
           total = total + entry_used
-        elseif entry_label == label - 1 then
+        elseif entry_window_id == window_id - 1 then
           total_before = total_before + entry_used
         end
       end
@@ -84,7 +84,7 @@ local function charge_all(stream, key)
     local value = found
     -- A refusal moves a record to its window too, but makes none.
     if found ~= '' or used > 0 and expiry * 1000000 > now then
-      value = pack(HEAD, kind, expiry, label, tag, used, previous, quantity > 0 and quantity or own_quantity)
+      value = pack(HEAD, kind, expiry, window_id, tag, used, previous, quantity > 0 and quantity or own_quantity)
       if first_entry < #found then
         value = value .. level .. sub(found, first_entry)
       elseif level ~= '' then
@@ -96,14 +96,14 @@ local function charge_all(stream, key)
 
   -- Decides the charges of a command from `key` on, and carries them out unless one needs the general step. `admitted`
   -- is the verdict of the earlier ones. Returns the next offset and key, and the command's verdict.
-  local function charge(key, offset, place, admitted)
+  local function charge(key, offset, index, admitted)
     local hash = KEYS[key]
     local next_offset, more, refuses, found, caller, value, stored_expiry, expiry, needed_expiry =
       decide(hash, offset, not admitted)
     if not next_offset then return end
     local next_key, verdict = key + 1, admitted and not refuses
     if more > 0 then
-      next_offset, next_key, verdict = charge(next_key, next_offset, place + 1, verdict)
+      next_offset, next_key, verdict = charge(next_key, next_offset, index + 1, verdict)
       if not next_offset then return end
       if admitted and not refuses and not verdict then
         -- A later charge has refused the command, so this one is taken back before it is written.
@@ -112,7 +112,7 @@ local function charge_all(stream, key)
       end
     end
     if value ~= found then write_record(hash, caller, value, stored_expiry, expiry, needed_expiry) end
-    results[place] = found
+    results[index] = found
     return next_offset, next_key, verdict
   end
 
@@ -120,14 +120,14 @@ local function charge_all(stream, key)
   local function as_general(key, offset)
     local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [RIGHTS] = 9}
     repeat
-      local next_offset, more, caller, label, expiry, quantity, cost, not_before, not_after, max_used, enforce,
+      local next_offset, more, caller, window_id, expiry, quantity, cost, not_before, not_after, max_used, enforce,
         shares_last, basis = read(stream, 12, offset)
       local parameters = basis == COUNT and {next_offset} or {read(stream, counts[basis], next_offset)}
       offset = table.remove(parameters, 1)
       -- The floor of refunds, and an account without transfers.
       if basis == RIGHTS then parameters[10], parameters[11], parameters[12] = 0, 0, 0 end
       command[#command + 1] = {
-        key + #command - 1, CHARGE, label, expiry * 1000000, caller, quantity, cost, not_before, not_after, max_used,
+        key + #command - 1, CHARGE, window_id, expiry * 1000000, caller, quantity, cost, not_before, not_after, max_used,
         enforce, 0, shares_last, basis, parameters,
       }
     until more == 0
@@ -137,23 +137,23 @@ local function charge_all(stream, key)
   local offset = 0
   -- The offset is -1 after the last value.
   while offset >= 0 do
-    local place = #results + 1
+    local index = #results + 1
     local next_offset, next_key, admitted
     if has_written then
-      next_offset, next_key, admitted = charge(key, offset, place + 1, true)
+      next_offset, next_key, admitted = charge(key, offset, index + 1, true)
     else
       -- A full server refuses a script's first write. The general step reports that for this command alone.
       local is_done
-      is_done, next_offset, next_key, admitted = pcall(charge, key, offset, place + 1, true)
+      is_done, next_offset, next_key, admitted = pcall(charge, key, offset, index + 1, true)
       if not is_done and has_written then error(next_offset) elseif not is_done then next_offset = nil end
     end
     if next_offset then
-      results[place], key, offset = admitted and 1 or 0, next_key, next_offset
+      results[index], key, offset = admitted and 1 or 0, next_key, next_offset
     else
       local command
       command, offset = as_general(key, offset)
-      for later = place + 1, place + #command - 1 do results[later] = nil end
-      results[place], key = run_general(command), key + #command - 1
+      for later = index + 1, index + #command - 1 do results[later] = nil end
+      results[index], key = run_general(command), key + #command - 1
     end
   end
   return key

@@ -19,22 +19,22 @@ local function merge_all(stream, key)
   end
 
   -- Merges an entry. Returns the record as it was found, or nil if the merge needs the general step.
-  local function merge(hash, caller, label, needed_expiry, quantity, name, count, of_bucket)
-    local found, first_entry, kind, stored_expiry, own_label, tag, used, previous, own_quantity =
+  local function merge(hash, caller, window_id, needed_expiry, quantity, name, count, of_bucket)
+    local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
       read_plain(hash, caller, 0)
-    if not found or tag ~= present_tag and tag ~= ALL_EPOCHS or label + 1 < own_label then return nil end
+    if not found or tag ~= present_tag and tag ~= ALL_EPOCHS or window_id + 1 < own_window_id then return nil end
     -- Only the general step makes room in a window that is full.
     if #found >= ENTRIES_MAX * ENTRY_BYTES then return nil end
 
     -- A record that only receives keeps three windows: the sender's clock may be ahead.
-    while first_entry < #found and unpack_bytes('>I5', found, first_entry) < label - 2 do
+    while first_entry < #found and unpack_bytes('>I5', found, first_entry) < window_id - 2 do
       first_entry = first_entry + ENTRY_BYTES
     end
     -- The entry takes the place from `at` to just before `behind`.
     local at, known, behind = find(found, name, first_entry, true), 0, nil
     if not at then
       at = #found + 1
-      while at > first_entry and unpack_bytes('>I5', found, at - ENTRY_BYTES) > label do at = at - ENTRY_BYTES end
+      while at > first_entry and unpack_bytes('>I5', found, at - ENTRY_BYTES) > window_id do at = at - ENTRY_BYTES end
       behind = at
     elseif (at - first_entry) % ENTRY_BYTES == 0 then
       known, behind = unpack_bytes('>I3', found, at + NAME_BYTES)
@@ -57,7 +57,7 @@ local function merge_all(stream, key)
     end
     if expiry > PLAIN_NUMBER_MAX then return nil end
 
-    local value = pack(HEAD, kind, expiry, own_label, tag, used, previous, own_quantity) .. level
+    local value = pack(HEAD, kind, expiry, own_window_id, tag, used, previous, own_quantity) .. level
       .. (at > first_entry and sub(found, first_entry, at - 1) or '') .. name .. pack('>I3', count)
       .. (behind < #found and sub(found, behind) or '')
     if value ~= found and expiry * 1000000 > now then
@@ -68,13 +68,13 @@ local function merge_all(stream, key)
 
   local offset = 0
   while offset >= 0 do
-    local next_offset, caller, label, expiry, quantity, name, count, rest = read(stream, 7, offset)
-    local result = name ~= 0 and merge(KEYS[key], caller, label, expiry, quantity, name, count, rest)
+    local next_offset, caller, window_id, expiry, quantity, name, count, rest = read(stream, 7, offset)
+    local result = name ~= 0 and merge(KEYS[key], caller, window_id, expiry, quantity, name, count, rest)
     if not result then
       local operation = rest
       if name ~= 0 then
         local _, region, tag = unpack_bytes('>I5I4I4', name)
-        operation = {key, MERGE, label, expiry * 1000000, caller, quantity, {{label, region, tag, count}}}
+        operation = {key, MERGE, window_id, expiry * 1000000, caller, quantity, {{window_id, region, tag, count}}}
         if rest ~= 0 then operation[8], operation[9], operation[10] = BUCKET, rest[1], rest[2] end
       end
       result = run_general({0, operation})

@@ -9,21 +9,21 @@
 local HEAD, LEVEL_FIELDS = '>BI4I5I4I3I3I4', '>I7I7I7'
 
 -- Reads a record. Returns its bytes or '', the place of its first entry, and its head. An expired record counts as an
--- empty one in window `label`. Returns nothing if the record is not plain.
-local function read_plain(hash, caller, label)
+-- empty one in window `window_id`. Returns nothing if the record is not plain.
+local function read_plain(hash, caller, window_id)
   local found = redis.pcall('HGET', hash, caller)
-  if not found then return '', 1, PLAIN, 0, label, present_tag, 0, 0, 0 end
+  if not found then return '', 1, PLAIN, 0, window_id, present_tag, 0, 0, 0 end
   -- An error is a table, whose length is 0.
   if #found < HEAD_BYTES then return end
-  local kind, expiry, own_label, tag, used, previous, quantity, first_entry = unpack_bytes(HEAD, found)
+  local kind, expiry, own_window_id, tag, used, previous, quantity, first_entry = unpack_bytes(HEAD, found)
   if kind == PLAIN_BUCKET then
     first_entry = first_entry + LEVEL_BYTES
   elseif kind ~= PLAIN and kind ~= PLAIN_RIGHTS then
     return
   end
   if first_entry > #found + 1 or (#found + 1 - first_entry) % ENTRY_BYTES ~= 0 then return end
-  if expiry * 1000000 <= now then return '', 1, PLAIN, expiry, label, present_tag, 0, 0, 0 end
-  return found, first_entry, kind, expiry, own_label, tag, used, previous, quantity
+  if expiry * 1000000 <= now then return '', 1, PLAIN, expiry, window_id, present_tag, 0, 0, 0 end
+  return found, first_entry, kind, expiry, own_window_id, tag, used, previous, quantity
 end
 
 -- The units in a plain record's bucket now, as general/bucket.lua drains them. Returns nil if the quantity has changed,

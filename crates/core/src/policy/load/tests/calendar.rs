@@ -32,7 +32,7 @@ fn a_unit_of_the_calendar_is_a_window() {
 }
 
 #[test]
-fn the_example_says_what_it_shows() {
+fn the_example_states_what_it_shows() {
     let text = include_str!("../../../../../../config/quotas.example.toml");
     let set = PolicySet::parse(text).expect("the example is right");
     let limits: Vec<_> = set.policies.iter().flat_map(|policy| &policy.limits).collect();
@@ -48,10 +48,10 @@ fn the_example_says_what_it_shows() {
 
 #[test]
 fn a_calendar_without_a_zone_is_that_of_utc() {
-    let (said, left_out) =
+    let (message, left_out) =
         (limit("window = \"day\"\ntime_zone = \"UTC\""), limit("window = \"day\""));
     assert_eq!(left_out.window, window(CalendarUnit::Day, "UTC"));
-    assert_eq!(said, left_out);
+    assert_eq!(message, left_out);
 }
 
 #[test]
@@ -86,8 +86,8 @@ fn a_zone_that_is_not_known_is_refused_and_a_near_one_named() {
         ("GMT+99:00", "names are such as"),
     ] {
         let mistake = of_limit(&format!("window = \"day\"\ntime_zone = \"{zone}\""));
-        let place = "8: policy \"p\", limit \"l\", field \"time_zone\": ";
-        assert!(mistake.starts_with(&format!("{place}\"{zone}\" is no time zone")), "{mistake}");
+        let location = "8: policy \"p\", limit \"l\", field \"time_zone\": ";
+        assert!(mistake.starts_with(&format!("{location}\"{zone}\" is no time zone")), "{mistake}");
         assert!(mistake.contains(meant), "{mistake}");
     }
     let mistake = of_limit("window = \"day\"\ntime_zone = 1");
@@ -109,7 +109,7 @@ fn a_length_has_no_zone() {
 }
 
 #[test]
-fn a_mistyped_unit_is_told() {
+fn a_mistyped_unit_is_reported() {
     let mistake = of_limit("window = \"months\"");
     assert!(mistake.contains("or did you mean \"month\"?"), "{mistake}");
 }
@@ -118,9 +118,9 @@ fn a_mistyped_unit_is_told() {
 fn only_fixed_windows_go_by_the_calendar() {
     for algorithm in ["sliding-window", "sliding-log", "token-bucket", "leaky-bucket"] {
         let mistake = of_limit(&format!("window = \"week\"\nalgorithm = \"{algorithm}\""));
-        let place = "8: policy \"p\", limit \"l\", field \"algorithm\": ";
-        let told =
-            format!("{place}{algorithm} needs a window of fixed length, and a calendar week");
-        assert!(mistake.starts_with(&told), "{mistake}");
+        let location = "8: policy \"p\", limit \"l\", field \"algorithm\": ";
+        let reported =
+            format!("{location}{algorithm} needs a window of fixed length, and a calendar week");
+        assert!(mistake.starts_with(&reported), "{mistake}");
     }
 }

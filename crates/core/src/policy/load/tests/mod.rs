@@ -47,7 +47,7 @@ fn of_limit(lines: &str) -> String {
 }
 
 #[test]
-fn the_example_says_what_it_shows() {
+fn the_example_states_what_it_shows() {
     let set = PolicySet::parse(EXAMPLE).expect("the example is right");
     let [policy, companion] = &set.policies[..] else { panic!("two policies") };
     assert_eq!((&*companion.name, &companion.key), ("per-address", &vec![vec![Box::from("ip")]]));
@@ -113,7 +113,7 @@ fn no_policies_are_fine() {
 }
 
 #[test]
-fn all_mistakes_are_told_at_once() {
+fn all_mistakes_are_reported_at_once() {
     let text = r#"# two policies
 [[policy]]
 name = "public-api"
@@ -154,7 +154,7 @@ window = "1d"
 }
 
 #[test]
-fn a_syntax_error_is_told_alone() {
+fn a_syntax_error_is_reported_alone() {
     let mistakes = mistakes("[[policy]]\nname = 1\nkey = [\n[[x\n");
     assert_eq!(mistakes.len(), 1, "{mistakes:?}");
     assert!(mistakes[0].contains(": not TOML: "), "{mistakes:?}");
@@ -163,7 +163,7 @@ fn a_syntax_error_is_told_alone() {
 }
 
 #[test]
-fn tables_are_told_from_lists_of_tables() {
+fn tables_are_distinguished_from_lists_of_tables() {
     let text = "[policy]\nname = \"p\"\n";
     assert_eq!(
         mistakes(text),
@@ -217,7 +217,7 @@ fn a_policy_without_a_name_is_known_by_its_number() {
 }
 
 #[test]
-fn a_policy_says_whom_it_counts_and_limits() {
+fn a_policy_states_whom_it_counts_and_limits() {
     assert!(of_policy("").starts_with("1: policy \"p\", field \"key\": is missing: write key = ["));
     let mistakes = mistakes("[[policy]]\nname = \"p\"\nkey = []\n");
     assert_eq!(
@@ -314,7 +314,7 @@ fn quantities_and_windows_have_ranges() {
 }
 
 #[test]
-fn what_cannot_be_global_says_why_and_what_to_take_instead() {
+fn what_cannot_be_global_gives_the_reason_and_what_to_take_instead() {
     for (lines, why, instead) in [
         ("algorithm = 'sliding-log'", "every request", "sliding-window"),
         ("algorithm = 'concurrency'", "requests end before", "divide the quantity"),
@@ -369,7 +369,7 @@ fn only_a_global_limit_has_a_consistency() {
 }
 
 #[test]
-fn a_bounded_limit_says_by_how_much_it_may_be_exceeded() {
+fn a_bounded_limit_states_by_how_much_it_may_be_exceeded() {
     let of = |lines: &str| {
         let start = "[[policy]]\nname = \"p\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1s\"\nscope = \"global\"\n";
         let set = PolicySet::parse(&format!("{start}{lines}"))?;
@@ -423,7 +423,7 @@ fn limits_and_policies_are_bounded() {
 }
 
 #[test]
-fn two_limits_with_one_number_are_told() {
+fn two_limits_with_one_number_are_reported() {
     let mut names: BTreeMap<LimitId, u32> = BTreeMap::new();
     let (first, second) = (0..)
         .find_map(|n: u32| {

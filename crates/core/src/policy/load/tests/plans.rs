@@ -45,7 +45,7 @@ quantity = { hourly = 9 }
 fn quantities(attributes: &Attributes<'_>) -> Vec<(String, u64)> {
     let policies = PolicySet::parse(PLANS).expect("right");
     let policy = &policies.policies[0];
-    let limits = policy.limits_for(attributes).map(|place| policy.limit(place));
+    let limits = policy.limits_for(attributes).map(|index| policy.limit(index));
     limits.map(|limit| (limit.name.to_string(), limit.quantity)).collect()
 }
 
@@ -67,7 +67,7 @@ fn an_override_counts_before_a_tier_and_a_tier_before_the_limit() {
 #[test]
 fn the_same_limit_has_one_number_with_every_quantity() {
     let policies = PolicySet::parse(PLANS).expect("right");
-    let [burst, hourly] = [0, 1].map(|place| policies.policies[0].limits[place].id);
+    let [burst, hourly] = [0, 1].map(|index| policies.policies[0].limits[index].id);
     let quantity = |found: Option<(&Policy, &Limit)>| found.map(|(_, limit)| limit.quantity);
     assert_eq!(quantity(policies.limit(hourly)), Some(100));
     assert_eq!(quantity(policies.largest_limit(hourly)), Some(5_000));
@@ -123,7 +123,7 @@ fn mistakes_in_plans_are_named_with_their_place() {
         assert_ne!(text, PLANS, "{old}");
         let mistakes = PolicySet::parse(&text).expect_err(new);
         let shown: Vec<_> =
-            mistakes.iter().map(|m| format!("{}: {}", m.place, m.message)).collect();
+            mistakes.iter().map(|m| format!("{}: {}", m.location, m.message)).collect();
         shown.join("\n")
     };
     for (old, new, expected) in [

@@ -132,7 +132,7 @@ fn limit_source<'a>(explained: &ExplainedLimit<'a>) -> LimitSource<'a> {
     let (tier, r#override) = match explained.source {
         QuantitySource::Limit => (None, None),
         QuantitySource::Tier(tier) => (Some(tier), None),
-        QuantitySource::Override(place) => (None, Some(place)),
+        QuantitySource::Override(index) => (None, Some(index)),
     };
     LimitSource {
         name: &explained.limit.name,

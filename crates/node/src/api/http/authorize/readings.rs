@@ -72,14 +72,14 @@ pub(crate) fn choose_route(
     other_routes: &[String],
     budget: &mut MatchBudget,
 ) -> Result<(), AmbiguousRoute> {
-    let Some(place) = pairs.iter().position(|(name, _)| name == "route") else { return Ok(()) };
+    let Some(index) = pairs.iter().position(|(name, _)| name == "route") else { return Ok(()) };
     if other_routes.iter().any(|route| route.len() > AMBIGUOUS_BYTES_MAX) {
         return Err(AmbiguousRoute::TooLong);
     }
     // Each limit is the number of its policy, and its place there. An override has a place of its own.
     let mut limits_of = |route: &str| {
         let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
-        attributes[place].1 = route;
+        attributes[index].1 = route;
         let mut limits = BTreeSet::new();
         for number in policies.candidates(&attributes) {
             let policy = &policies.policies[number];
@@ -91,7 +91,7 @@ pub(crate) fn choose_route(
         }
         limits
     };
-    let usual = limits_of(&pairs[place].1);
+    let usual = limits_of(&pairs[index].1);
     let others: Vec<_> = other_routes.iter().map(|route| limits_of(route)).collect();
     if budget.is_spent() {
         return Err(AmbiguousRoute::TooLong);
@@ -111,7 +111,7 @@ pub(crate) fn choose_route(
         return Err(AmbiguousRoute::OtherLimits);
     }
     let strictest = others.iter().position(|met| *met == all).ok_or(AmbiguousRoute::OtherLimits)?;
-    pairs[place].1 = other_routes[strictest].clone().into();
+    pairs[index].1 = other_routes[strictest].clone().into();
     Ok(())
 }
 

@@ -394,7 +394,7 @@ async fn the_address_may_come_from_the_header_of_a_cdn() {
 }
 
 #[tokio::test]
-async fn an_admission_has_headers_and_no_body_and_a_refusal_says_why() {
+async fn an_admission_has_headers_and_no_body_and_a_refusal_gives_the_reason() {
     let reply = GatewayTest::new(admitted(), "").send(PEER, ask("/v1/authorize/x")).await;
     assert_eq!((reply.status.as_u16(), &*reply.body), (200, ""));
     assert_eq!(reply.header("x-ratelimit-remaining"), Some("4187"));
@@ -465,7 +465,7 @@ impl TokenTest {
 }
 
 #[tokio::test]
-async fn only_a_valid_token_says_who_the_client_is() {
+async fn only_a_valid_token_states_who_the_client_is() {
     let log = CapturedLog::start();
     let test = TokenTest::new("");
     let token = hs256(r#"{"sub":"ann","org":"acme","exp":9999999999}"#);

@@ -67,7 +67,7 @@ async fn reset_is_the_second_at_which_the_window_ends() {
 }
 
 #[tokio::test]
-async fn a_refusal_says_why_and_when_to_come_back() {
+async fn a_refusal_gives_the_reason_and_when_to_come_back() {
     let (_, front) = FakeLimiter::deciding(refused()).into_front();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 429);
@@ -129,7 +129,7 @@ async fn other_reasons_are_named() {
 }
 
 #[tokio::test]
-async fn shadow_and_degraded_are_told() {
+async fn shadow_and_degraded_are_reported() {
     let mut decision = refused();
     (decision.allowed, decision.shadow, decision.degraded) = (true, true, true);
     let (_, front) = FakeLimiter::deciding(decision).into_front();

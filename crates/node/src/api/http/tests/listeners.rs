@@ -83,8 +83,8 @@ async fn our_client_speaks_https_also_after_the_certificate_was_replaced() {
     let server = tls_server(Connections::new(10), None).await;
     let old = server.certificate;
     assert!(client(&server.url, &old).check(&[], 1).await.unwrap().allowed);
-    let stranger = builder(&server.url).build().unwrap().check(&[], 1).await;
-    assert!(matches!(stranger, Err(Error::Unreachable { .. })), "{stranger:?}");
+    let outsider = builder(&server.url).build().unwrap().check(&[], 1).await;
+    assert!(matches!(outsider, Err(Error::Unreachable { .. })), "{outsider:?}");
 
     assert_eq!(server.tls.reload(), Ok(false));
     let new = new_certificate(server.home.path(), "node");
@@ -116,7 +116,7 @@ async fn clients_may_have_to_show_a_certificate() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_never_ends_holds_nobody_up_and_loses_its_place() {
+async fn a_handshake_that_never_ends_delays_no_other_and_loses_its_permit() {
     let connections = Connections::with(QUICK, u64::MAX, 2);
     let server = tls_server(connections.clone(), None).await;
     let mut silent = TcpStream::connect(server.address).await.unwrap();

@@ -117,7 +117,7 @@ async fn attributes_have_bounds() {
 }
 
 #[tokio::test]
-async fn several_mistakes_are_told_at_once() {
+async fn several_mistakes_are_reported_at_once() {
     let body = r#"{"attributes":{"":"x","a":5,"b":"1","b":"2","c":null},"cost":-1,"foo":1}"#;
     let all = ["attributes.", "attributes.a", "attributes.b", "attributes.c", "cost", "foo"];
     assert_eq!(refused_post("/v1/check", body).await, (400, fields(&all)));

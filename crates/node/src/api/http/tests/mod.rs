@@ -216,7 +216,7 @@ fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -
         caller: Caller([1, 2]),
         is_anonymous: false,
         cost: 1,
-        label: WindowId(480_211),
+        window_id: WindowId(480_211),
         allowed: true,
         used,
         remaining: quantity - used,

@@ -35,7 +35,7 @@ async fn what_is_refused_is_not_reserved() {
 }
 
 #[tokio::test]
-async fn a_reservation_says_how_long() {
+async fn a_reservation_states_how_long() {
     let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
     for (body, field) in [
         (r#"{"attributes":{}}"#, "ttl_ms"),
@@ -54,7 +54,7 @@ async fn a_reservation_says_how_long() {
 }
 
 #[tokio::test]
-async fn settling_says_how_much_stays_charged() {
+async fn settling_states_how_much_stays_charged() {
     let fake = FakeLimiter { settles: Ok(2), ..FakeLimiter::deciding(admitted()) };
     let (limiter, front) = fake.into_front();
     let reply = post(&front, "/v1/settle", r#"{"reservation":"t","actual":2}"#).await;
@@ -68,12 +68,12 @@ async fn settling_says_how_much_stays_charged() {
     assert_eq!(reply.status, 200);
     let body = r#"{"attributes":{"api_key":"k"},"cost":4,"label":480211}"#;
     assert_eq!(named(&front, "/v1/refund", "n", body).await.status, 200);
-    let told = [("t".to_owned(), 2), ("t".to_owned(), 0), ("480211 Some(\"n\")".to_owned(), 4)];
-    assert_eq!(*limiter.settled.lock(), told);
+    let reported = [("t".to_owned(), 2), ("t".to_owned(), 0), ("480211 Some(\"n\")".to_owned(), 4)];
+    assert_eq!(*limiter.settled.lock(), reported);
 }
 
 #[tokio::test]
-async fn what_cannot_be_settled_is_told_why() {
+async fn what_cannot_be_settled_is_reported_why() {
     for (error, status, detail) in [
         (
             SettleError::NotFound,

@@ -72,7 +72,7 @@ async fn the_peer_is_the_other_end_of_the_connection() {
 }
 
 #[tokio::test]
-async fn who_sends_too_much_still_hears_why() {
+async fn an_oversized_body_gets_a_413_with_its_reason() {
     let server = start().await;
     let reply = exchange(&server, "POST /v1/check HTTP/1.1", &vec![b' '; 4 << 20]).await;
     assert!(reply.starts_with("HTTP/1.1 413 Payload Too Large\r\n"), "{reply}");
@@ -101,7 +101,7 @@ async fn what_fits_into_a_head_is_checked_and_can_be_looked_up() {
 }
 
 #[tokio::test]
-async fn what_a_connection_in_http_2_may_hold_is_told_to_its_client() {
+async fn what_a_connection_in_http_2_may_hold_is_reported_to_its_client() {
     const MAX_CONCURRENT_STREAMS: u16 = 3;
     const INITIAL_WINDOW_SIZE: u16 = 4;
     const MAX_HEADER_LIST_SIZE: u16 = 6;
@@ -114,7 +114,7 @@ async fn what_a_connection_in_http_2_may_hold_is_told_to_its_client() {
     assert_eq!(head[3], 4, "the first frame has the settings");
     let mut settings = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
     client.read_exact(&mut settings).await.unwrap();
-    let told: std::collections::BTreeMap<u16, u32> = settings
+    let reported: std::collections::BTreeMap<u16, u32> = settings
         .chunks_exact(6)
         .map(|s| (u16::from_be_bytes([s[0], s[1]]), u32::from_be_bytes([s[2], s[3], s[4], s[5]])))
         .collect();
@@ -123,12 +123,12 @@ async fn what_a_connection_in_http_2_may_hold_is_told_to_its_client() {
         (INITIAL_WINDOW_SIZE, 64 << 10),
         (MAX_HEADER_LIST_SIZE, 16 << 10),
     ] {
-        assert_eq!(told.get(&setting), Some(&value), "{told:?}");
+        assert_eq!(reported.get(&setting), Some(&value), "{reported:?}");
     }
 }
 
 #[tokio::test]
-async fn serving_ends_when_told_although_a_connection_is_open() {
+async fn serving_ends_on_request_although_a_connection_is_open() {
     for request in [QUERY, CHECK] {
         let server = start().await;
         let mut idle = TcpStream::connect(server.address).await.unwrap();
@@ -192,7 +192,7 @@ pub(super) async fn one_answer(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn who_says_nothing_or_trickles_after_an_answer_loses_its_place_too() {
+async fn a_client_that_is_silent_or_trickles_after_an_answer_loses_its_permit_too() {
     for (request, trickle) in [(QUERY, false), (QUERY, true), (CHECK, false), (CHECK, true)] {
         let connections = Connections::with(QUICK, u64::MAX, 1);
         let server = start_within(connections.clone()).await;
@@ -212,7 +212,7 @@ async fn who_says_nothing_or_trickles_after_an_answer_loses_its_place_too() {
 }
 
 #[tokio::test]
-async fn beyond_the_bound_a_connection_is_refused_and_told_so() {
+async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     let connections = Connections::new(2);
     let server = start_within(connections.clone()).await;
     let mut held = Vec::new();

@@ -86,19 +86,19 @@ async fn bodies_that_are_announced_and_never_come_take_no_room() {
     let server = start().await;
     let mut strangers = Vec::new();
     for _ in 0..11 {
-        let mut stranger = RawHttp2Client::connect(&server).await;
+        let mut outsider = RawHttp2Client::connect(&server).await;
         for n in 0..100 {
             let path = if n % 2 == 0 { "/v1/check" } else { "/v1/check/batch" };
-            stranger.post(path, None).await.unwrap();
+            outsider.post(path, None).await.unwrap();
         }
-        strangers.push(stranger);
+        strangers.push(outsider);
     }
     // What a stranger sent is read before the answer to its ping.
-    for stranger in &mut strangers {
-        stranger.stream.write_all(&frame(6, 0, 0, b"finished")).await.unwrap();
+    for outsider in &mut strangers {
+        outsider.stream.write_all(&frame(6, 0, 0, b"finished")).await.unwrap();
         let mut seen = Vec::new();
         while !seen.ends_with(b"finished") {
-            assert_ne!(stranger.stream.read_buf(&mut seen).await.unwrap(), 0, "closed");
+            assert_ne!(outsider.stream.read_buf(&mut seen).await.unwrap(), 0, "closed");
         }
     }
     honest_requests_pass(&server).await;
@@ -108,27 +108,27 @@ async fn bodies_that_are_announced_and_never_come_take_no_room() {
 async fn a_client_that_reads_no_answer_is_closed() {
     let connections = Connections::with(QUICK, u64::MAX, 100);
     let server = start_within(connections.clone()).await;
-    let mut stranger = RawHttp2Client::connect(&server).await;
-    stranger.post("/v1/check", Some(br#"{"attributes":{}}"#)).await.unwrap();
-    stranger.closed().await;
+    let mut outsider = RawHttp2Client::connect(&server).await;
+    outsider.post("/v1/check", Some(br#"{"attributes":{}}"#)).await.unwrap();
+    outsider.closed().await;
     assert_eq!(connections.stats().stalled, 1);
 }
 
 #[tokio::test]
-async fn answers_that_nobody_reads_make_room_for_others() {
+async fn unread_answers_make_room_for_others() {
     // No inspection happens during this test: a few answers exceed the bound, and that closes connections.
     let connections = Connections::with(Duration::from_secs(3_600), 4 << 20, 1_000);
     let server = start_within(connections.clone()).await;
     let mut strangers = Vec::new();
     let batch = batch(1_000);
     while connections.stats().stalled < 20 {
-        let mut stranger = RawHttp2Client::connect(&server).await;
+        let mut outsider = RawHttp2Client::connect(&server).await;
         // More would exceed the window that a connection begins with.
         for _ in 0..2 {
             // It may be closed already.
-            let _ = stranger.post("/v1/check/batch", Some(&batch)).await;
+            let _ = outsider.post("/v1/check/batch", Some(&batch)).await;
         }
-        strangers.push(stranger);
+        strangers.push(outsider);
         honest_requests_pass(&server).await;
     }
     strangers.remove(0).closed().await;

@@ -10,7 +10,7 @@ fn region_use(region: &str, used: u64, refunded: u64, staleness: Option<Micros>)
 }
 
 #[tokio::test]
-async fn use_is_told_by_policy_limit_and_region() {
+async fn use_is_reported_by_policy_limit_and_region() {
     let mut decision = admitted();
     decision.limits[0].regions = vec![region_use("eu", 1, 0, Some(Micros::ZERO))];
     decision.limits[1].regions = vec![
@@ -47,7 +47,7 @@ async fn use_is_told_by_policy_limit_and_region() {
 }
 
 #[tokio::test]
-async fn without_a_policy_there_is_nothing_to_tell() {
+async fn without_a_policy_there_is_nothing_to_report() {
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage = Ok(unmatched());
     let (_, front) = fake.into_front();
@@ -55,7 +55,7 @@ async fn without_a_policy_there_is_nothing_to_tell() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_told_is_a_problem() {
+async fn what_cannot_be_reported_is_a_problem() {
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage =
         Err(UsageError::StoreUnavailable { store: "redis", why: "did not answer in time" });

@@ -1,13 +1,13 @@
 -- Changes of a record's own counts, for commands that need drafts.
 
 -- The own counts that an operation works on: used and refunded. Any window but the newest has the previous ones.
-local function counts_of(record, label)
-  if label == record.label then return record.used, record.refunded end
+local function counts_of(record, window_id)
+  if window_id == record.window_id then return record.used, record.refunded end
   return record.previous_used, record.previous_refunded
 end
 
-local function set_counts(record, label, used, refunded)
-  if label == record.label then
+local function set_counts(record, window_id, used, refunded)
+  if window_id == record.window_id then
     record.used, record.refunded = used, refunded
   else
     record.previous_used, record.previous_refunded = used, refunded
@@ -15,27 +15,27 @@ local function set_counts(record, label, used, refunded)
 end
 
 -- Charges as much of a cost as can be counted exactly.
-local function charge(record, label, cost)
-  local used, refunded = counts_of(record, label)
-  set_counts(record, label, min(used + cost, COUNT_MAX), refunded)
+local function charge(record, window_id, cost)
+  local used, refunded = counts_of(record, window_id)
+  set_counts(record, window_id, min(used + cost, COUNT_MAX), refunded)
 end
 
 -- Refunds up to `amount` of the own region's entries in a window, and returns how much.
-local function refund_earlier_epochs(record, label, amount)
+local function refund_earlier_epochs(record, window_id, amount)
   local left = amount
   for _, entry in ipairs(record.entries) do
-    local part = entry[LABEL] == label and entry[REGION] == OWN_REGION and min(left, net_of(entry)) or 0
+    local part = entry[WINDOW_ID] == window_id and entry[REGION] == OWN_REGION and min(left, net_of(entry)) or 0
     if part > 0 then entry[REFUNDED], left = (entry[REFUNDED] or 0) + part, left - part end
   end
   return amount - left
 end
 
 -- Refunds up to `amount` of the own region's use in a window, and returns how much. The present epoch comes first.
-local function refund(record, label, amount)
-  local used, refunded = counts_of(record, label)
+local function refund(record, window_id, amount)
+  local used, refunded = counts_of(record, window_id)
   local present = min(amount, max(used - refunded, 0))
-  set_counts(record, label, used, refunded + present)
-  return present + refund_earlier_epochs(record, label, amount - present)
+  set_counts(record, window_id, used, refunded + present)
+  return present + refund_earlier_epochs(record, window_id, amount - present)
 end
 
 -- The net use of the own counts in the newest window. Under rights, only that counts.

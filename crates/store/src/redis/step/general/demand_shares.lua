@@ -4,16 +4,16 @@
 -- `used` is what counts against the limit now.
 local function share_wait(record, operation, used)
   local has_begun = record.shares_end > 0
-  if operation.shares_last == 0 or operation.label ~= record.label or has_begun and record.shares_end <= now then
+  if operation.shares_last == 0 or operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then
     return nil
   end
   local all, own, refused, own_use = 0, 0, record.previous_refused, own_net(record)
   for _, entry in ipairs(record.entries) do
     local is_own = entry[REGION] == OWN_REGION
-    if entry[LABEL] == record.label - 1 then
+    if entry[WINDOW_ID] == record.window_id - 1 then
       local demand = net_of(entry) + (entry[REFUSED] or 0)
       all, own, refused = all + demand, is_own and own + demand or own, refused + (entry[REFUSED] or 0)
-    elseif entry[LABEL] == record.label and is_own then
+    elseif entry[WINDOW_ID] == record.window_id and is_own then
       own_use = own_use + net_of(entry)
     end
   end
@@ -21,7 +21,7 @@ local function share_wait(record, operation, used)
   all, own = all + demand, own + demand
   -- With its burst, a bucket admits more than the quantity to a caller who is within the limit.
   if all <= operation.quantity or operation.basis == BUCKET and refused == 0 then return nil end
-  local room = max(operation.max_used - used, 0) + total(record, record.label)
+  local room = max(operation.max_used - used, 0) + total(record, record.window_id)
   if own_use + max(operation.amount, 1) <= room * own / all + 0.5 then return nil end
   -- A clock that was set back must not prolong them.
   local latest = now + operation.shares_last

@@ -4,18 +4,18 @@
 -- written if the command is refused. `charged` is written if it is admitted. `moved` says whether anything but time
 -- has moved the meter.
 
-local function operation_of(list, once)
-  local key, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce, refused,
+local function operation_of(list, idempotency)
+  local key, work, window_id, expires, caller, quantity, amount, not_before, not_after, max_used, enforce, refused,
     shares_last, basis, parameters, terms = unpack(list)
   return {
-    key = key, work = work, label = label, expires = expires, caller = caller, quantity = quantity, amount = amount,
+    key = key, work = work, window_id = window_id, expires = expires, caller = caller, quantity = quantity, amount = amount,
     is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = enforce == 1, refused = refused,
     shares_last = shares_last, basis = basis or COUNT, rule = basis and rule_of(basis, parameters),
     request = basis == RIGHTS and rights().request(parameters),
     terms = terms and {id = terms[1], lasts = terms[2], on_expiry = terms[3], max_held = terms[4]},
     changes_hold = work == SETTLE or work == EXTEND or work == CONFIRM or work == REFRESH,
     -- How long a repetition of its command gets the first answer.
-    repeats_for = once and once.millis * 1000 or 0,
+    repeats_for = idempotency and idempotency.millis * 1000 or 0,
   }
 end
 
@@ -30,7 +30,7 @@ end
 
 -- A draft that has only the outcome `lifted` so far.
 local function new_draft(operation)
-  local record, rule = read(operation.key, operation.caller, operation.label), operation.rule
+  local record, rule = read(operation.key, operation.caller, operation.window_id), operation.rule
   if not pcall(unfold, record) then fail_at(operation.key, 'other content') end
   -- The clock was set back. A refusal writes that too: else the meter would stand still until the clock is back.
   local is_ahead = rule and record.meter_list and record.meter_list[READ_AT] > now
@@ -43,7 +43,7 @@ local function copy_of(record)
   local entries = {}
   for i, entry in ipairs(record.entries) do entries[i] = {unpack(entry)} end
   return {
-    key = record.key, caller = record.caller, found = record.found, expires = record.expires, label = record.label,
+    key = record.key, caller = record.caller, found = record.found, expires = record.expires, window_id = record.window_id,
     tag = record.tag, quantity = record.quantity, entries = entries, used = record.used, refunded = record.refunded,
     refused = record.refused, previous_used = record.previous_used, previous_refunded = record.previous_refunded,
     previous_refused = record.previous_refused, shares_end = record.shares_end,
@@ -52,40 +52,40 @@ local function copy_of(record)
   }
 end
 
-local function enter(record, label)
-  if not record.account or label <= record.label then return enter_window(record, label) end
-  rights().enter_term(record, label)
+local function enter(record, window_id)
+  if not record.account or window_id <= record.window_id then return enter_window(record, window_id) end
+  rights().enter_term(record, window_id)
   return true
 end
 
 -- Moves a draft to an operation's epoch and window. Returns false if the record has moved on.
 local function move_draft(draft, operation)
-  local request, work, label = operation.request, operation.work, operation.label
+  local request, work, window_id = operation.request, operation.work, operation.window_id
   for _, record in ipairs(draft.outcomes) do enter_epoch(record, request and ALL_EPOCHS or present_tag) end
   if operation.changes_hold then return true end
   local renews = request and request.renewal and request.access == OPEN and work ~= LIFT
-  if renews and draft.lifted.mark and label == draft.lifted.label + 1 then
+  if renews and draft.lifted.mark and window_id == draft.lifted.window_id + 1 then
     -- Only what is still used at the end of the old term is carried over.
     rights().renew(draft, request, max(request.starts - request.renewal.term, 0), request.starts)
   end
   for _, record in ipairs(draft.outcomes) do
-    if not enter(record, label) then return false end
+    if not enter(record, window_id) then return false end
   end
   -- The record no longer has what counts against the window before the newest, and holds are made in the newest.
   local newest_only = operation.terms and (work == CHARGE or work == RESTORE)
     or operation.basis == SLIDING_WINDOW and (work == CHARGE or work == REPORT or work == PEEK)
-  return not newest_only or label == draft.lifted.label
+  return not newest_only or window_id == draft.lifted.window_id
 end
 
 -- Takes what an operation states, whether its command is admitted or not.
 local function take_facts(record, operation)
-  local request, label = operation.request, operation.label
+  local request, window_id = operation.request, operation.window_id
   record.expires = max(record.expires, operation.expires)
   if operation.quantity > 0 then record.quantity = operation.quantity end
-  if label == record.label then record.refused = min(record.refused + operation.refused, COUNT_MAX) end
+  if window_id == record.window_id then record.refused = min(record.refused + operation.refused, COUNT_MAX) end
   if request then
-    local used, refunded = counts_of(record, label)
-    set_counts(record, label, max(used, request.floor_used), max(refunded, request.floor_refunded))
+    local used, refunded = counts_of(record, window_id)
+    set_counts(record, window_id, max(used, request.floor_used), max(refunded, request.floor_refunded))
   end
 end
 

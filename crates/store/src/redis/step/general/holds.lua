@@ -1,15 +1,15 @@
 -- A record's holds: the translation of crates/core/src/store/hold.rs. They are a long list (lists.lua), the first to
 -- end at the front. A reservation is any hold that does not roll back.
 
-local function new_hold(ends, id, made, label, amount, on_expiry)
-  return {ends = ends, id = id, made = made, label = label, amount = amount, on_expiry = on_expiry}
+local function new_hold(ends, id, made, window_id, amount, on_expiry)
+  return {ends = ends, id = id, made = made, window_id = window_id, amount = amount, on_expiry = on_expiry}
 end
 
 local function make_holds()
   local Holds = {}
   -- Further sums in the row of a page: the number of reservations, their amount, the amount that stays charged on
   -- expiry, and the amount reserved in the window NEWEST_LABEL. No hold is of a later window, or made after LAST_MADE.
-  local RESERVATIONS, RESERVED, KEPT, NEWEST_RESERVED, NEWEST_LABEL, LAST_MADE = 4, 5, 6, 7, 8, 9
+  local RESERVATIONS, RESERVED, KEPT, NEWEST_RESERVED, NEWEST_WINDOW_ID, LAST_MADE = 4, 5, 6, 7, 8, 9
   local ID_FIELD, ID_OFFSET = '<I7', 7
 
   local function reservations_of(hold)
@@ -27,7 +27,7 @@ local function make_holds()
   end
 
   function kind.write(hold)
-    return pack(HOLD_FIELDS, hold.ends, hold.id, hold.made, hold.label, hold.amount, hold.on_expiry)
+    return pack(HOLD_FIELDS, hold.ends, hold.id, hold.made, hold.window_id, hold.amount, hold.on_expiry)
   end
 
   function kind.tally(page, hold, sign)
@@ -37,15 +37,15 @@ local function make_holds()
     if hold.on_expiry == EXPIRY_ROLLBACK then return end
     page[RESERVATIONS], page[RESERVED] = page[RESERVATIONS] + sign, page[RESERVED] + amount
     if hold.on_expiry == EXPIRY_CHARGE then page[KEPT] = page[KEPT] + amount end
-    if hold.label > page[NEWEST_LABEL] then page[NEWEST_LABEL], page[NEWEST_RESERVED] = hold.label, 0 end
-    if hold.label == page[NEWEST_LABEL] then page[NEWEST_RESERVED] = page[NEWEST_RESERVED] + amount end
+    if hold.window_id > page[NEWEST_WINDOW_ID] then page[NEWEST_WINDOW_ID], page[NEWEST_RESERVED] = hold.window_id, 0 end
+    if hold.window_id == page[NEWEST_WINDOW_ID] then page[NEWEST_RESERVED] = page[NEWEST_RESERVED] + amount end
   end
 
   local function is_before(one, other)
     if one.ends ~= other.ends then return one.ends < other.ends end
     if one.id ~= other.id then return one.id < other.id end
     if one.made ~= other.made then return one.made < other.made end
-    if one.label ~= other.label then return one.label < other.label end
+    if one.window_id ~= other.window_id then return one.window_id < other.window_id end
     if one.amount ~= other.amount then return one.amount < other.amount end
     return one.on_expiry < other.on_expiry
   end
@@ -85,10 +85,10 @@ local function make_holds()
   end
 
   -- The amount held in a window by two-phase commits that are not decided.
-  function Holds.undecided(holds, label)
+  function Holds.undecided(holds, window_id)
     local amount = 0
-    holds:walk(function(page) return page[SUM] > page[RESERVED] end, function(hold)
-      if hold.label == label and hold.on_expiry == EXPIRY_ROLLBACK then amount = amount + hold.amount end
+    holds:visit_all(function(page) return page[SUM] > page[RESERVED] end, function(hold)
+      if hold.window_id == window_id and hold.on_expiry == EXPIRY_ROLLBACK then amount = amount + hold.amount end
     end)
     return amount
   end
@@ -97,7 +97,7 @@ local function make_holds()
   function Holds.take_expired(holds, refund)
     local expired = min(holds:count_while(function(hold) return hold.ends <= now end), ENDED_HOLDS_MAX)
     if expired == 0 then return false end
-    holds:walk(function(page, index) return index <= expired and page[SUM] > page[KEPT] end, function(hold)
+    holds:visit_all(function(page, index) return index <= expired and page[SUM] > page[KEPT] end, function(hold)
       if hold.on_expiry ~= EXPIRY_CHARGE then refund(hold) end
     end)
     holds:drop_first(expired)
@@ -109,7 +109,7 @@ local function make_holds()
     local last_made, all = 0, {}
     for _, page in ipairs(holds.pages) do last_made = max(last_made, page[LAST_MADE]) end
     if last_made <= now then return end
-    holds:walk(function() return true end, function(hold, index)
+    holds:visit_all(function() return true end, function(hold, index)
       if hold.made > now then hold.ends, hold.made = now + max(hold.ends - hold.made, 0), now end
       all[index] = hold
     end)
@@ -120,12 +120,12 @@ local function make_holds()
   -- Takes cut(hold) units from each reservation in the wanted pages. Returns whether any has lost some.
   local function lower(holds, is_wanted, cut)
     local has_lowered, twins = false, {}
-    holds:walk(is_wanted, function(hold, index)
+    holds:visit_all(is_wanted, function(hold, index)
       local less = reserved_of(hold) > 0 and cut(hold) or 0
       if less == 0 then return nil end
       if index > 1 and holds:get(index - 1).id == hold.id then twins[#twins + 1] = index end
       has_lowered = true
-      return new_hold(hold.ends, hold.id, hold.made, hold.label, hold.amount - less, hold.on_expiry)
+      return new_hold(hold.ends, hold.id, hold.made, hold.window_id, hold.amount - less, hold.on_expiry)
     end)
     -- The amount decides the order only among holds with one ID.
     for _, index in ipairs(twins) do
@@ -140,24 +140,24 @@ local function make_holds()
   end
 
   -- Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
-  function Holds.empty_through(holds, label)
+  function Holds.empty_through(holds, window_id)
     return lower(holds, function(page) return page[RESERVED] > 0 end, function(hold)
-      return hold.label <= label and hold.amount
+      return hold.window_id <= window_id and hold.amount
     end)
   end
 
   -- Shrinks the reservations of the record's newest window to `most` units together. Those that end first shrink first.
-  function Holds.shrink(holds, label, most)
+  function Holds.shrink(holds, window_id, most)
     local excess = -most
     for _, page in ipairs(holds.pages) do
-      if page[NEWEST_LABEL] == label then excess = excess + page[NEWEST_RESERVED] end
+      if page[NEWEST_WINDOW_ID] == window_id then excess = excess + page[NEWEST_RESERVED] end
     end
     if excess <= 0 then return end
     local function is_wanted(page)
-      return excess > 0 and page[NEWEST_LABEL] == label and page[NEWEST_RESERVED] > 0
+      return excess > 0 and page[NEWEST_WINDOW_ID] == window_id and page[NEWEST_RESERVED] > 0
     end
     lower(holds, is_wanted, function(hold)
-      local less = hold.label == label and min(hold.amount, excess) or 0
+      local less = hold.window_id == window_id and min(hold.amount, excess) or 0
       excess = excess - less
       return less
     end)

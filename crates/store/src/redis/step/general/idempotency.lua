@@ -17,16 +17,16 @@ end
 
 -- The reply to a command that was carried out before, or whose key belongs to another. Returns nil if the command is
 -- new, or replaces the stored progress (compare-and-set).
-local function recall(once, operations)
-  local expected_used, expected_kept = unpack(once.progress, 5, 6)
-  local value = redis.call('GET', KEYS[once.key])
+local function recall(idempotency, operations)
+  local expected_used, expected_kept = unpack(idempotency.progress, 5, 6)
+  local value = redis.call('GET', KEYS[idempotency.key])
   if not value then return expected_used and {{IDEMPOTENCY_MISMATCH}, {}} end
   local is_parsed, stored = pcall(cmsgpack.unpack, value)
   local is_ours = is_parsed and type(stored) == 'table' and stored[VERSION] == ANSWER_VERSION
   if not is_ours or type(stored[PROGRESS]) ~= 'table' then
-    fail_at(once.key, 'no answer that Tidegate stored')
+    fail_at(idempotency.key, 'no answer that Tidegate stored')
   end
-  if stored[FINGERPRINT] ~= once.fingerprint then return {{IDEMPOTENCY_MISMATCH}, {}} end
+  if stored[FINGERPRINT] ~= idempotency.fingerprint then return {{IDEMPOTENCY_MISMATCH}, {}} end
   local used, kept, is_final = unpack(stored[PROGRESS])
   if is_final == 0 and used == expected_used and kept == expected_kept then return nil end
 
@@ -44,11 +44,11 @@ end
 
 -- Stores the command's answer, or the one that it brings. A command that changed nothing may be carried out again. If
 -- its answer were stored, a refused client could fill the store with idempotency keys.
-local function remember(once, answer, has_changed)
+local function remember(idempotency, answer, has_changed)
   local is_admitted = answer[1] == 1
-  if once.millis == 0 or not (is_admitted and (has_changed or once.answer) or once.keeps_refusals) then return end
-  local stored = {ANSWER_VERSION, once.fingerprint, {unpack(once.progress, 1, 4)}, once.nonce, now}
-  append(stored, once.answer or answer)
-  redis.call('SET', KEYS[once.key], cmsgpack.pack(stored), 'PX', string.format('%d', once.millis))
+  if idempotency.millis == 0 or not (is_admitted and (has_changed or idempotency.answer) or idempotency.keeps_refusals) then return end
+  local stored = {ANSWER_VERSION, idempotency.fingerprint, {unpack(idempotency.progress, 1, 4)}, idempotency.nonce, now}
+  append(stored, idempotency.answer or answer)
+  redis.call('SET', KEYS[idempotency.key], cmsgpack.pack(stored), 'PX', string.format('%d', idempotency.millis))
   has_written = true
 end

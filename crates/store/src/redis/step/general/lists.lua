@@ -37,26 +37,26 @@ local function make_lists()
   -- The place of an entry's page, and its first byte there. Behind the last entry is the end of a page that has room.
   local function locate(list, index)
     local pages = list.pages
-    for place = 1, #pages do
-      local length = pages[place][LENGTH]
-      local is_here = index <= length or place == #pages and length < PAGE_MAX
-      if is_here then return place, (index - 1) * list.kind.size + 1 end
+    for position = 1, #pages do
+      local length = pages[position][LENGTH]
+      local is_here = index <= length or position == #pages and length < PAGE_MAX
+      if is_here then return position, (index - 1) * list.kind.size + 1 end
       index = index - length
     end
     return #pages + 1, 1
   end
 
   -- Splits or joins a page that has a new length. So pages stay short, and few.
-  local function balance(list, place)
+  local function balance(list, position)
     local pages, kind = list.pages, list.kind
-    local length, bytes = pages[place][LENGTH], pages[place][CONTENT]
-    if length == 0 then return table.remove(pages, place) end
+    local length, bytes = pages[position][LENGTH], pages[position][CONTENT]
+    if length == 0 then return table.remove(pages, position) end
     if length > PAGE_MAX then
       local half = PAGE_MAX / 2 * kind.size
-      pages[place] = page_of(kind, sub(bytes, 1, half))
-      return table.insert(pages, place + 1, page_of(kind, sub(bytes, half + 1)))
+      pages[position] = page_of(kind, sub(bytes, 1, half))
+      return table.insert(pages, position + 1, page_of(kind, sub(bytes, half + 1)))
     end
-    for left = max(place - 1, 1), min(place, #pages - 1) do
+    for left = max(position - 1, 1), min(position, #pages - 1) do
       if pages[left][LENGTH] + pages[left + 1][LENGTH] <= JOINED_MAX then
         pages[left] = page_of(kind, bytes_of(list, pages[left]) .. bytes_of(list, pages[left + 1]))
         return table.remove(pages, left + 1)
@@ -65,34 +65,34 @@ local function make_lists()
   end
 
   -- Replaces a page by a copy that may be changed. Returns the copy.
-  local function own_page(list, place)
-    local page = list.pages[place] or list.kind.empty
+  local function own_page(list, position)
+    local page = list.pages[position] or list.kind.empty
     list.pages = {unpack(list.pages)}
-    list.pages[place] = {bytes_of(list, page), unpack(page, LENGTH)}
-    return list.pages[place]
+    list.pages[position] = {bytes_of(list, page), unpack(page, LENGTH)}
+    return list.pages[position]
   end
 
   -- Takes `count` entries out of a page from byte `at` on, and puts `entry` there if there is one.
-  local function splice(list, place, at, count, entry)
-    local kind, page = list.kind, own_page(list, place)
+  local function splice(list, position, at, count, entry)
+    local kind, page = list.kind, own_page(list, position)
     local bytes, behind = page[CONTENT], at + count * kind.size
     for old = at, behind - 1, kind.size do kind.tally(page, kind.read(bytes, old), -1) end
     if entry then kind.tally(page, entry, 1) end
     page[CONTENT] = sub(bytes, 1, at - 1) .. (entry and kind.write(entry) or '') .. sub(bytes, behind)
     page[LENGTH] = #page[CONTENT] / kind.size
-    balance(list, place)
+    balance(list, position)
   end
 
   -- The sum of a column of the rows.
   function List:total(column)
     local pages, sum = self.pages, 0
-    for place = 1, #pages do sum = sum + pages[place][column] end
+    for position = 1, #pages do sum = sum + pages[position][column] end
     return sum
   end
 
   function List:get(index)
-    local place, at = locate(self, index)
-    return self.kind.read(bytes_of(self, self.pages[place]), at)
+    local position, at = locate(self, index)
+    return self.kind.read(bytes_of(self, self.pages[position]), at)
   end
 
   function List:last()
@@ -101,16 +101,16 @@ local function make_lists()
 
   -- Replaces `count` entries, which is 0 or 1, by `entry` or by nothing.
   function List:replace(index, count, entry)
-    local place, at = locate(self, index)
-    splice(self, place, at, count, entry)
+    local position, at = locate(self, index)
+    splice(self, position, at, count, entry)
   end
 
   function List:drop_first(count)
     if count == 0 then return end
-    local place, at = locate(self, count)
+    local position, at = locate(self, count)
     local last_dropped = (at - 1) / self.kind.size + 1
-    local is_whole = last_dropped == self.pages[place][LENGTH]
-    self.pages = {unpack(self.pages, is_whole and place + 1 or place)}
+    local is_whole = last_dropped == self.pages[position][LENGTH]
+    self.pages = {unpack(self.pages, is_whole and position + 1 or position)}
     if not is_whole then splice(self, 1, 1, last_dropped) end
   end
 
@@ -174,8 +174,8 @@ local function make_lists()
   end
 
   -- `List:walk` in one page, whose first entry has the index `first`.
-  local function walk_page(list, place, first, is_wanted, visit)
-    local kind, page = list.kind, list.pages[place]
+  local function visit_page(list, position, first, is_wanted, visit)
+    local kind, page = list.kind, list.pages[position]
     local bytes, changed, pieces, copied = bytes_of(list, page), nil, {}, 0
     for skipped = 0, page[LENGTH] - 1 do
       if not is_wanted(page, first + skipped) then break end
@@ -183,7 +183,7 @@ local function make_lists()
       local entry = kind.read(bytes, at)
       local new = visit(entry, first + skipped)
       if new then
-        changed = changed or own_page(list, place)
+        changed = changed or own_page(list, position)
         kind.tally(changed, entry, -1)
         kind.tally(changed, new, 1)
         pieces[#pieces + 1], copied = sub(bytes, copied + 1, at - 1) .. kind.write(new), at + kind.size - 1
@@ -193,10 +193,10 @@ local function make_lists()
   end
 
   -- Calls visit(entry, index), which may return a replacement. It leaves a page unless is_wanted(row, index).
-  function List:walk(is_wanted, visit)
+  function List:visit_all(is_wanted, visit)
     local first = 1
-    for place, page in ipairs(self.pages) do
-      if is_wanted(page, first) then walk_page(self, place, first, is_wanted, visit) end
+    for position, page in ipairs(self.pages) do
+      if is_wanted(page, first) then visit_page(self, position, first, is_wanted, visit) end
       first = first + page[LENGTH]
     end
   end

@@ -3,12 +3,12 @@
 
 -- Merges one entry into a record: into its entries, or into its own counts.
 local function merge_into(record, entry)
-  local label, tag = entry[LABEL], entry[EPOCH]
-  if label + 1 < record.label then return end
+  local window_id, tag = entry[WINDOW_ID], entry[EPOCH]
+  if window_id + 1 < record.window_id then return end
   if entry[REGION] ~= OWN_REGION then return merge_entry(record.entries, entry) end
   if tag == ALL_EPOCHS then
     -- Under rights, the region's own use returns as a floor does. It must not end the window of the account.
-    if entry[USED] == 0 or label > record.label and record.label ~= 0 then return end
+    if entry[USED] == 0 or window_id > record.window_id and record.window_id ~= 0 then return end
     enter_epoch(record, tag)
   elseif tag ~= record.tag then
     if record.tag ~= ALL_EPOCHS then merge_entry(record.entries, entry) end
@@ -17,8 +17,8 @@ local function merge_into(record, entry)
   -- An eviction begins no epoch, so the store's present entry may return too.
   if not has_counted(entry) then return end
   local used, refunded, refused = entry[USED], entry[REFUNDED] or 0, entry[REFUSED] or 0
-  enter_window(record, label)
-  if label == record.label then
+  enter_window(record, window_id)
+  if window_id == record.window_id then
     record.used, record.refunded = max(record.used, used), max(record.refunded, refunded)
     record.refused = max(record.refused, refused)
   else
@@ -39,17 +39,17 @@ end
 
 -- Carries out a merge, and returns its result.
 local function merge(operation)
-  local key, _, label, expires, caller, quantity, entries, basis, parameters, sent = unpack(operation)
+  local key, _, window_id, expires, caller, quantity, entries, basis, parameters, sent = unpack(operation)
   local record, numbers = read(key, caller, 0), {1, 1, NO_DETAIL}
   enter_epoch(record, present_tag)
-  local before = basis and total(record, label)
+  local before = basis and total(record, window_id)
   -- A record that only receives keeps three windows: the sender's clock may be ahead.
-  drop_before(record.entries, label - 2)
+  drop_before(record.entries, window_id - 2)
   for _, entry in ipairs(entries) do merge_into(record, entry) end
   record.expires = max(record.expires, expires)
   if record.quantity == 0 then record.quantity = quantity end
 
-  local growth = basis and total(record, label) - before
+  local growth = basis and total(record, window_id) - before
   if basis and follows(record, quantity, growth, sent) then
     -- A bucket or a log follows the change of the total.
     local rule = rule_of(basis, parameters)

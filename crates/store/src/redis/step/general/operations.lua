@@ -12,19 +12,19 @@ local function weigh(record, operation)
     return record.holds:total(SUM), last and max(last.ends - now, 0) or 0
   end
   -- The store does not know when the window ends.
-  return operation.request and own_net(record) or total(record, record.label), 0
+  return operation.request and own_net(record) or total(record, record.window_id), 0
 end
 
 -- Carries out an operation on a fixed window.
 local function by_counts(record, operation)
-  local work, label = operation.work, operation.label
-  if not has_place(record, operation) then return false, 0, place_wait(record, operation) end
-  if work == REFUND then return true, refund(record, label, operation.amount) end
-  local used = total(record, label)
+  local work, window_id = operation.work, operation.window_id
+  if not can_hold(record, operation) then return false, 0, hold_wait(record, operation) end
+  if work == REFUND then return true, refund(record, window_id, operation.amount) end
+  local used = total(record, window_id)
   if work == REPORT or work == CHARGE and used + max(operation.amount, 1) <= operation.max_used then
     local wait = work == CHARGE and share_wait(record, operation, used)
     if wait then return false, 0, wait end
-    charge(record, label, operation.amount)
+    charge(record, window_id, operation.amount)
     return true, 0
   end
   return work == PEEK or work == LIFT, 0
@@ -32,7 +32,7 @@ end
 
 local function charge_meter(draft, operation)
   local record, rule, cost, ceiling = draft.charged, operation.rule, operation.amount, operation.max_used
-  local algorithm, needed, is_placed = rule.algorithm, max(cost, 1), has_place(record, operation)
+  local algorithm, needed, is_placed = rule.algorithm, max(cost, 1), can_hold(record, operation)
   local has_room
   if algorithm.has_room then
     has_room = algorithm.has_room(record, rule, needed, ceiling)
@@ -40,13 +40,13 @@ local function charge_meter(draft, operation)
     has_room = algorithm.used(record, rule) + needed <= ceiling
   end
   if not (is_placed and has_room) then
-    return false, max(algorithm.wait(record, rule, needed, ceiling), is_placed and 0 or place_wait(record, operation))
+    return false, max(algorithm.wait(record, rule, needed, ceiling), is_placed and 0 or hold_wait(record, operation))
   end
   local wait = operation.shares_last > 0 and share_wait(record, operation, algorithm.used(record, rule))
   if wait then return false, wait end
   local delay = rule.shapes and algorithm.reset(record, rule) or 0
   if record.meter then algorithm.charge(record.meter, rule, cost, now) end
-  charge(record, operation.label, cost)
+  charge(record, operation.window_id, cost)
   draft.moved = draft.moved or cost > 0
   return true, delay
 end
@@ -54,10 +54,10 @@ end
 -- Returns the wait for one more unit.
 local function report_to_meter(draft, operation)
   local record, rule, algorithm = draft.charged, operation.rule, operation.rule.algorithm
-  local countable = COUNT_MAX - max(counts_of(record, operation.label), algorithm.used(record, rule))
+  local countable = COUNT_MAX - max(counts_of(record, operation.window_id), algorithm.used(record, rule))
   local cost = max(min(operation.amount, countable), 0)
   if record.meter then algorithm.report(record.meter, rule, cost, now) end
-  charge(record, operation.label, cost)
+  charge(record, operation.window_id, cost)
   draft.moved = draft.moved or cost > 0
   return algorithm.wait(record, rule, 1, operation.max_used)
 end
@@ -67,7 +67,7 @@ local function refund_to_meter(draft, operation)
   local record, rule, is_reset = draft.charged, operation.rule, operation.amount == COUNT_MAX
   -- A caller that is reset starts anew, whatever was used in earlier windows.
   if is_reset and record.meter then record.meter = rule.algorithm.meter(nil, rule, record) end
-  local refunded = refund(record, operation.label, operation.amount)
+  local refunded = refund(record, operation.window_id, operation.amount)
   if refunded > 0 and record.meter then rule.algorithm.refund(record.meter, rule, refunded, latest_use(rule)) end
   draft.moved = draft.moved or is_reset or refunded > 0
   return refunded
@@ -98,7 +98,7 @@ local function by_places(record, operation)
   local work, cost = operation.work, operation.amount
   if work ~= CHARGE then return work == PEEK or work == LIFT or work == REFUND and cost == COUNT_MAX, 0, 0 end
   local fits = record.holds:total(SUM) + max(cost, 1) <= operation.max_used
-  if fits and (operation.terms or cost == 0) and has_place(record, operation) then return true, 0, 0 end
+  if fits and (operation.terms or cost == 0) and can_hold(record, operation) then return true, 0, 0 end
   return false, 0, Holds.wait(record.holds, max(cost, 1), operation.max_used)
 end
 

@@ -13,9 +13,9 @@ local function fail_at(key, what)
 end
 
 -- With all its fields, a table need not grow.
-local function empty_record(key, caller, label)
+local function empty_record(key, caller, window_id)
   return {
-    key = key, caller = caller, found = false, expires = 0, label = label, tag = present_tag, quantity = 0,
+    key = key, caller = caller, found = false, expires = 0, window_id = window_id, tag = present_tag, quantity = 0,
     entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0, previous_refused = 0,
     shares_end = 0, account_list = false, account = false, meter_list = false, meter = false, hold_pages = false,
     holds = false,
@@ -28,15 +28,15 @@ local ENTRY = '>I5I4I4I3'
 -- Fills a record from a plain one of this kind, and returns its expiry.
 local function parse_plain(record, value, kind)
   local _, expiry, first_entry
-  _, expiry, record.label, record.tag, record.used, record.previous_used, record.quantity, first_entry =
+  _, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quantity, first_entry =
     unpack_bytes(HEAD, value)
   if kind == PLAIN_BUCKET then
     record.meter_list = {BUCKET, unpack_bytes(LEVEL_FIELDS, value, first_entry)}
     first_entry = table.remove(record.meter_list)
   end
   for at = first_entry, #value, ENTRY_BYTES do
-    local label, region, tag, used = unpack_bytes(ENTRY, value, at)
-    merge_entry(record.entries, {label, region, tag, used})
+    local window_id, region, tag, used = unpack_bytes(ENTRY, value, at)
+    merge_entry(record.entries, {window_id, region, tag, used})
   end
   record.account_list = kind == PLAIN_RIGHTS and {0, 0}
   return expiry
@@ -51,10 +51,10 @@ end
 local function parse(record, value)
   local kind = string.byte(value)
   if kind == PLAIN or kind == PLAIN_BUCKET or kind == PLAIN_RIGHTS then return parse_plain(record, value, kind) end
-  local version, expiry, label, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
+  local version, expiry, window_id, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
     account, meter, holds, previous_refused, shares_end = cmsgpack.unpack(value)
   if version ~= RECORD_VERSION then return nil end
-  record.label, record.tag, record.quantity = number_in(label), number_in(tag), number_in(quantity)
+  record.window_id, record.tag, record.quantity = number_in(window_id), number_in(tag), number_in(quantity)
   record.used, record.refunded, record.refused = number_in(used), number_in(refunded), number_in(refused)
   record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
   record.previous_refused, record.shares_end = number_in(previous_refused), number_in(shares_end)
@@ -62,8 +62,8 @@ local function parse(record, value)
   record.hold_pages = holds ~= 0 and holds
   if entries and entries ~= 0 then record.entries = entries end
   for _, entry in ipairs(record.entries) do
-    label = label + entry[LABEL]
-    entry[LABEL], entry[USED] = label, entry[USED] + 0
+    window_id = window_id + entry[WINDOW_ID]
+    entry[WINDOW_ID], entry[USED] = window_id, entry[USED] + 0
   end
   return expiry + 0
 end
@@ -73,15 +73,15 @@ local function log_pages_of(record)
   return meter and meter[KIND] == SLIDING_LOG and meter[LOG_PAGES]
 end
 
--- Reads a caller's record, or makes an empty one in window `label`. `found` is what Redis has, if it is there.
+-- Reads a caller's record, or makes an empty one in window `window_id`. `found` is what Redis has, if it is there.
 -- `expires` is the time that this command needs the record until.
-local function read(key, caller, label)
-  local value, record = redis.call('HGET', KEYS[key], caller), empty_record(key, caller, label)
+local function read(key, caller, window_id)
+  local value, record = redis.call('HGET', KEYS[key], caller), empty_record(key, caller, window_id)
   if not value then return record end
   local is_parsed, expiry = pcall(parse, record, value)
   if not is_parsed then fail_at(key, 'other content') elseif not expiry then fail_at(key, 'another version') end
   record.expires = expiry * 1000000
-  if record.expires <= now then return empty_record(key, caller, label) end
+  if record.expires <= now then return empty_record(key, caller, window_id) end
   record.found = {value = value, expiry = expiry, hold_pages = record.hold_pages, log_pages = log_pages_of(record)}
   return record
 end
@@ -95,18 +95,18 @@ local function packed_plain(record)
   local expiry, account, meter = seconds_of(record.expires), record.account_list, record.meter_list
   if record.hold_pages or record.refunded + record.previous_refunded > 0 then return nil end
   if record.refused + record.previous_refused + record.shares_end > 0 then return nil end
-  if record.label > PLAIN_LABEL_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
+  if record.window_id > PLAIN_WINDOW_ID_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
   if max(expiry, record.quantity) > PLAIN_NUMBER_MAX then return nil end
   -- An account without transfers is two zeros.
   if account and (meter or #account > 2) or meter and (meter[KIND] ~= BUCKET or meter[DEBT]) then return nil end
   local kind = account and PLAIN_RIGHTS or meter and PLAIN_BUCKET or PLAIN
-  local head = pack(HEAD, kind, expiry, record.label, record.tag, record.used, record.previous_used, record.quantity)
+  local head = pack(HEAD, kind, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quantity)
   local pieces = {head}
   if meter then pieces[2] = pack(LEVEL_FIELDS, meter[READ_AT], meter[UNIT], meter[LEVEL]) end
   for _, entry in ipairs(record.entries) do
     local has_more = max(0, unpack(entry, REFUNDED)) > 0
-    if has_more or entry[USED] > PLAIN_COUNT_MAX or entry[LABEL] > PLAIN_LABEL_MAX then return nil end
-    pieces[#pieces + 1] = pack(ENTRY, entry[LABEL], entry[REGION], entry[EPOCH], entry[USED])
+    if has_more or entry[USED] > PLAIN_COUNT_MAX or entry[WINDOW_ID] > PLAIN_WINDOW_ID_MAX then return nil end
+    pieces[#pieces + 1] = pack(ENTRY, entry[WINDOW_ID], entry[REGION], entry[EPOCH], entry[USED])
   end
   return table.concat(pieces)
 end
@@ -115,13 +115,13 @@ end
 local function packed(record, meter, holds)
   local plain = packed_plain(record)
   if plain then return plain end
-  local entries, last = record.entries, record.label
+  local entries, last = record.entries, record.window_id
   for i = 1, #entries do
     local entry = entries[i]
-    entry[LABEL], last = entry[LABEL] - last, entry[LABEL]
+    entry[WINDOW_ID], last = entry[WINDOW_ID] - last, entry[WINDOW_ID]
   end
   local fields = {
-    RECORD_VERSION, seconds_of(record.expires), record.label, record.tag, record.used, record.previous_used,
+    RECORD_VERSION, seconds_of(record.expires), record.window_id, record.tag, record.used, record.previous_used,
     record.quantity, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.refused,
     record.account_list or 0, meter or 0, holds or 0, record.previous_refused, record.shares_end,
   }
@@ -129,10 +129,10 @@ local function packed(record, meter, holds)
   while count > 2 and fields[count] == 0 do count = count - 1 end
   local value = cmsgpack.pack(unpack(fields, 1, count))
   -- The step goes on with the entries, so they get their whole labels back.
-  last = record.label
+  last = record.window_id
   for i = 1, #entries do
-    last = last + entries[i][LABEL]
-    entries[i][LABEL] = last
+    last = last + entries[i][WINDOW_ID]
+    entries[i][WINDOW_ID] = last
   end
   return value
 end
@@ -155,13 +155,13 @@ local function stow(record, letter, pages, found, fields)
     if not is_kept[page[CONTENT]] then fields[page_field(record.caller, letter, page[CONTENT])] = false end
   end
   if not needs_fields then return pages end
-  for place, page in ipairs(pages) do
+  for index, page in ipairs(pages) do
     if type(page[CONTENT]) == 'string' then
       repeat number = number + 1 until not is_kept[number]
       fields[page_field(record.caller, letter, number)] = page[CONTENT]
       page = {number, unpack(page, LENGTH)}
     end
-    stored[place] = page
+    stored[index] = page
   end
   return stored
 end

@@ -11,18 +11,18 @@ end
 -- The hold that an operation makes for its amount.
 local function hold_for(operation)
   local terms = operation.terms
-  return new_hold(now + terms.lasts, terms.id, now, operation.label, operation.amount, terms.on_expiry)
+  return new_hold(now + terms.lasts, terms.id, now, operation.window_id, operation.amount, terms.on_expiry)
 end
 
 -- Refunds a part of a hold, if the record still has its window. A rollback is a refund too: a sibling may have sent
 -- the charge to other regions already.
 local function refund_hold(record, rule, hold, amount)
-  if hold.label > record.label or hold.label + 1 < record.label then return end
+  if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then return end
   if hold.made >= epoch or record.tag == ALL_EPOCHS then
-    amount = refund(record, hold.label, amount)
+    amount = refund(record, hold.window_id, amount)
   else
     -- A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
-    amount = refund_earlier_epochs(record, hold.label, amount)
+    amount = refund_earlier_epochs(record, hold.window_id, amount)
   end
   if amount > 0 and rule and meter_of(record, rule) then
     rule.algorithm.refund_hold(record.meter, rule, amount, hold.made)
@@ -50,17 +50,17 @@ local function change_hold(record, operation)
     -- Under rights the store may have lost an earlier settlement of a hold from before this epoch.
     if not record.account or hold.made >= epoch then refund_hold(record, operation.rule, hold, rest) end
   elseif work == EXTEND then
-    add_hold(record, new_hold(ends, hold.id, hold.made, hold.label, rest, hold.on_expiry))
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, hold.on_expiry))
   elseif not rolls_back then
-    add_hold(record, new_hold(ends, hold.id, hold.made, hold.label, hold.amount, terms.on_expiry))
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, terms.on_expiry))
   end
   return true
 end
 
 -- Whether the record can count a charge exactly, and has room for its hold if it needs one.
-local function has_place(record, operation)
+local function can_hold(record, operation)
   if operation.work ~= CHARGE then return true end
-  local used, refunded = counts_of(record, operation.label)
+  local used, refunded = counts_of(record, operation.window_id)
   -- Without refunds, the limit's own ceiling keeps the count exact.
   if refunded > 0 and used + operation.amount > COUNT_MAX then return false end
   local holds, terms = record.holds, operation.terms
@@ -68,6 +68,6 @@ local function has_place(record, operation)
 end
 
 -- The time until there is room for the hold of a charge.
-local function place_wait(record, operation)
+local function hold_wait(record, operation)
   return operation.terms and Holds.wait(record.holds, operation.amount, operation.terms.max_held) or 0
 end

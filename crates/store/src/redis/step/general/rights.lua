@@ -125,14 +125,14 @@ local function make_rights()
   -- The store does not know their shares. A share is at least the use, so that is the rate at which a bucket drains.
   local function used_elsewhere(record, request)
     local renewal, start = request.renewal, request.starts
-    if not renewal then return (select(2, total(record, record.label))) end
+    if not renewal then return (select(2, total(record, record.window_id))) end
     local used, is_current = 0, {}
     for i = #record.entries, 1, -1 do
       local entry = record.entries[i]
       local net, at, rest, mark = net_of(entry), entry[AT] or 0, entry[REST] or 0, nil
-      if entry[LABEL] == record.label then
+      if entry[WINDOW_ID] == record.window_id then
         mark, is_current[entry[REGION]] = new_mark(max(at, start), rest), true
-      elseif entry[LABEL] == record.label - 1 and not is_current[entry[REGION]] then
+      elseif entry[WINDOW_ID] == record.window_id - 1 and not is_current[entry[REGION]] then
         -- A region without a request in this term still has the use that it will carry over.
         local left = advance(renewal, new_mark(max(at, start - renewal.term, 0), rest), net, net, start)
         net = max(left + (entry[GIVEN] or 0) - (entry[RECEIVED] or 0), 0)
@@ -159,7 +159,7 @@ local function make_rights()
     local record, renewal = draft.lifted, request.renewal
     local net, pages = own_net(record), record.holds and record.holds.pages
     -- A charge that is renewed and then rolled back would be freed twice.
-    if pages then net = max(net - Holds.undecided(record.holds, record.label), 0) end
+    if pages then net = max(net - Holds.undecided(record.holds, record.window_id), 0) end
     local mark = record.mark
     if mark.at < start then mark = carried_mark(renewal, net, start, mark.in_debt) end
     local held = rights.most(request, record.account)
@@ -173,15 +173,15 @@ local function make_rights()
       if pages and outcome ~= record and outcome.holds.pages == pages then
         outcome.holds.pages = record.holds.pages
       elseif pages then
-        Holds.shrink(outcome.holds, outcome.label, refundable(outcome.mark, renewal, left))
+        Holds.shrink(outcome.holds, outcome.window_id, refundable(outcome.mark, renewal, left))
       end
     end
   end
 
   -- Moves a record with an account to a later window. The account ends, and use that renews is carried over.
-  function rights.enter_term(record, label)
-    local account = label == record.label + 1 and record.account
-    enter_window(record, label)
+  function rights.enter_term(record, window_id)
+    local account = window_id == record.window_id + 1 and record.account
+    enter_window(record, window_id)
     record.account, record.account_list = nil, nil
     if not record.mark then return end
     if account then record.used = carried(account, max(record.previous_used - record.previous_refunded, 0)) end
@@ -201,7 +201,7 @@ local function make_rights()
   -- Brings rights that renew up to the time of an operation.
   local function bring_up(draft, operation)
     local request, renewal = operation.request, operation.request.renewal
-    if operation.label ~= draft.lifted.label then
+    if operation.window_id ~= draft.lifted.window_id then
       if operation.work ~= LIFT then return end
       -- The record may have begun its term without the use that is carried over.
       local used = carried(request.account, max(request.floor_used - request.floor_refunded, 0))
@@ -251,19 +251,19 @@ local function make_rights()
   function rights.spend(draft, operation)
     local record, request, work, amount = draft.charged, operation.request, operation.work, operation.amount
     if request.renewal then bring_up(draft, operation) end
-    if operation.label ~= record.label then return work == PEEK or work == LIFT, 0 end
+    if operation.window_id ~= record.window_id then return work == PEEK or work == LIFT, 0 end
     local account = account_with(draft, request)
     local net, most, is_open = own_net(record), rights.most(request, account), request.access == OPEN
     if work == CHARGE then
-      local passes = is_open and fits(record, operation, most) and has_place(record, operation)
-      if passes then charge(record, operation.label, amount) end
+      local passes = is_open and fits(record, operation, most) and can_hold(record, operation)
+      if passes then charge(record, operation.window_id, amount) end
       return passes, 0
     elseif work == REPORT then
       -- Healing takes the maximum of counts, and would swallow a report into a closed store.
       if not is_open then return false, 0 end
       local mark = record.mark
       if mark and amount > 0 and net + amount > most then set_mark(draft, new_mark(mark.at, mark.rest, true)) end
-      charge(record, operation.label, amount)
+      charge(record, operation.window_id, amount)
       return true, 0
     elseif work == TRANSFER then
       local region = operation.max_used

@@ -19,19 +19,19 @@ local function make_sliding_window()
       return {starts = starts, length = length, left = min(max(starts + length - now, 0), length)}
     end,
     used = function(record, rule)
-      return total(record, record.label) + weighted(total(record, record.label - 1), rule.left, rule.length)
+      return total(record, record.window_id) + weighted(total(record, record.window_id - 1), rule.left, rule.length)
     end,
     wait = function(record, rule, cost, ceiling)
-      local current, left, length = total(record, record.label), rule.left, rule.length
+      local current, left, length = total(record, record.window_id), rule.left, rule.length
       if current + cost <= ceiling then
-        return left - until_left(total(record, record.label - 1), ceiling - current - cost, left, length)
+        return left - until_left(total(record, record.window_id - 1), ceiling - current - cost, left, length)
       end
       -- In the next window this one is the previous one.
       return left + length - until_left(current, max(ceiling - cost, 0), length, length)
     end,
     reset = function(record, rule)
-      if total(record, record.label) > 0 then return rule.left + rule.length end
-      return total(record, record.label - 1) > 0 and rule.left or 0
+      if total(record, record.window_id) > 0 then return rule.left + rule.length end
+      return total(record, record.window_id - 1) > 0 and rule.left or 0
     end,
   }
 end

@@ -34,8 +34,8 @@ local function decide(draft, operation)
     operation.held, operation.held_for = holds_in_the_way(record, operation)
   elseif work == REFUND and passes and amount == COUNT_MAX then
     -- A reset has refunded what is held. The end of a hold must not refund later use.
-    local used, given_back = counts_of(record, operation.label)
-    local has_emptied = record.holds and used <= given_back and Holds.empty_through(record.holds, operation.label)
+    local used, given_back = counts_of(record, operation.window_id)
+    local has_emptied = record.holds and used <= given_back and Holds.empty_through(record.holds, operation.window_id)
     has_changed = has_changed or has_emptied
   end
   -- The next operation on this record may have another rule.
@@ -64,7 +64,7 @@ end
 -- The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough.
 local function wrong_window(operations)
   local reply = {WRONG_WINDOW}
-  for _, operation in ipairs(operations) do reply[#reply + 1] = read(operation.key, operation.caller, 0).label end
+  for _, operation in ipairs(operations) do reply[#reply + 1] = read(operation.key, operation.caller, 0).window_id end
   return {reply, {}}
 end
 
@@ -82,10 +82,10 @@ end
 local function add_to_answer(answer, operation, status)
   local used, refunded, others = 0, 0, 0
   if operation.draft then
-    used, refunded = counts_in(operation.draft.outcome, operation.label)
-    others = select(2, total(operation.draft.outcome, operation.label))
+    used, refunded = counts_in(operation.draft.outcome, operation.window_id)
+    others = select(2, total(operation.draft.outcome, operation.window_id))
   end
-  append(answer, {operation.label, operation.passes or 0, used, refunded, others, unpack(status)})
+  append(answer, {operation.window_id, operation.passes or 0, used, refunded, others, unpack(status)})
 end
 
 -- The result of a decided command. If there is an `answer`, each operation is added to it.
@@ -106,12 +106,12 @@ end
 
 return function(command)
   if command[2][2] == MERGE then return merge(command[2]) end
-  local once, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
+  local idempotency, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
   for i = 1, #command - 1 do
-    operations[i] = operation_of(command[i + 1], once)
+    operations[i] = operation_of(command[i + 1], idempotency)
     only_peeks = only_peeks and operations[i].work == PEEK
   end
-  local repeated = once and recall(once, operations)
+  local repeated = idempotency and recall(idempotency, operations)
   if repeated then return repeated end
 
   local drafts, admitted, has_changed = decide_all(operations)
@@ -120,7 +120,7 @@ return function(command)
     draft.outcome = outcome_of(draft, admitted)
     draft.form = stored_form(draft.outcome)
   end
-  local answer = once and {admitted and 1 or 0}
+  local answer = idempotency and {admitted and 1 or 0}
   local result = result_of(operations, admitted, answer)
 
   -- Nothing is read from here on.
@@ -129,6 +129,6 @@ return function(command)
     local is_written = not only_peeks or draft.moved and draft.outcome.tag ~= ALL_EPOCHS
     if is_written then write(draft.outcome, draft.form, draft.usual) end
   end
-  if once then remember(once, answer, has_changed) end
+  if idempotency then remember(idempotency, answer, has_changed) end
   return result
 end

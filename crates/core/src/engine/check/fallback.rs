@@ -1,0 +1,215 @@
+//! Checks that the store does not decide: the policies' `on_store_failure` answers them.
+
+use alloc::vec::Vec;
+use core::sync::atomic::Ordering;
+
+use crate::{
+    algorithm::{Level, LimitStatus, renewal::still_counts},
+    check::{
+        CheckTicket, Decision, Purpose, Reason,
+        plan::{self, PlannedLimit},
+    },
+    counts::{FallbackRequest, Shard},
+    engine::{Engine, reservations::LOOK_AFTER},
+    guard::{Guard, GuardFamily},
+    policy::{Algorithm, OnStoreFailure},
+    store::COUNT_MAX,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+impl<G: GuardFamily> Engine<G> {
+    /// Answers by the policies' `on_store_failure`. Admitted units are written when the store answers again.
+    /// `may_be_charged`: the store may have carried the check out.
+    pub(crate) fn answer_fallback(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        reason: Reason,
+        may_be_charged: bool,
+    ) -> Decision {
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        self.local_answers
+            .answer_once(now, ticket, || self.decide_fallback(now, ticket, reason, may_be_charged))
+    }
+
+    /// The known use of a key in a window: the cached record's, and what waits to be written into it.
+    fn known_use(
+        &self,
+        shard: &Shard,
+        plan: &PlannedLimit,
+        window_id: WindowId,
+        now: ClusterTime,
+    ) -> u64 {
+        // A bucket has one sum for all windows.
+        let shape = self
+            .node
+            .shape_of(plan.limit())
+            .filter(|_| window_id == plan.window_id || plan.limit().bucket().is_none());
+        let unwritten =
+            shape.map_or(0, |shape| shard.unwritten.units(plan.key, &shape, window_id, now));
+        shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(COUNT_MAX)
+    }
+
+    fn decide_fallback(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        reason: Reason,
+        may_be_charged: bool,
+    ) -> Decision {
+        let charges = ticket.purpose == Purpose::Charge;
+        let nodes = self.peers.live_nodes();
+        let cluster = self.node.cluster_time(now);
+        let wanted = |plan: &PlannedLimit| self.fallback_request(now, plan, nodes);
+        let mut taken = Vec::new();
+        let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
+            let wanted = wanted(plan);
+            let took = self.node.with_shard(plan.key, |shard| {
+                let used = self.known_use(shard, plan, plan.window_id, cluster);
+                shard.degraded.take(now, cluster, &wanted, used)
+            });
+            if took {
+                taken.push(wanted);
+            }
+            took
+        });
+        if !(admitted && charges) {
+            for wanted in taken {
+                self.node.with_shard(wanted.key, |shard| shard.degraded.release(&wanted));
+            }
+        }
+        if charges {
+            self.node.clock.with(|clock| clock.handle_count(now));
+        }
+        if admitted && charges && !ticket.is_early_answer {
+            self.sums.add(now, ticket, &passes, may_be_charged);
+        } else if charges && may_be_charged && !ticket.is_early_answer {
+            // No sum follows a refusal, so nothing else would send what the store may have charged.
+            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
+        }
+        if let Some(reserve) = ticket.reserve.filter(|_| charges && may_be_charged) {
+            // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
+            let expired = now + reserve.lasts + LOOK_AFTER;
+            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
+        }
+        let verdicts = ticket.planned.iter().zip(&passes).map(|(plan, passes)| {
+            let used = self
+                .node
+                .with_shard(plan.key, |shard| self.known_use(shard, plan, plan.window_id, cluster));
+            let level = self.fallback_level(now, plan, wanted, used);
+            let never_fits =
+                level.is_some() && plan.cost > plan.limit().capacity().div_ceil(nodes.max(1));
+            // Without a wait, something else than the level refused.
+            let level = level.filter(|level| *passes || never_fits || level.wait > Micros::ZERO);
+            let mut verdict = plan.verdict(
+                *passes,
+                used.saturating_add(plan.limit().capacity() - self.fallback_ceiling(plan, now)),
+                level,
+                cluster,
+            );
+            if level.is_some() {
+                verdict.remaining /= nodes.max(1);
+            }
+            // Only the store knows how long admitted requests have to wait for each other.
+            verdict.delay = None;
+            let needs_store =
+                plan.policy.on_store_failure == OnStoreFailure::Closed || plan.limit().has_rights();
+            if never_fits || needs_store {
+                // Only the store can admit the request, and when it will answer again is unknown.
+                verdict.retry_after = None;
+            }
+            verdict
+        });
+        let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
+        for (plan, verdict) in
+            ticket.planned.iter().zip(&mut limits).filter(|_| ticket.purpose == Purpose::Usage)
+        {
+            let entries = self
+                .node
+                .with_shard(plan.key, |shard| Some(shard.cache.get(&plan.key)?.entries.clone()));
+            self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
+        }
+        plan::decision(admitted, limits, Some(reason))
+    }
+
+    /// Charges a queued report to this node's shares, so that `degrade` refuses when they are used up.
+    pub(crate) fn charge_fallback(
+        &self,
+        now: MonoTime,
+        cluster: ClusterTime,
+        ticket: &CheckTicket,
+    ) {
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        let nodes = self.peers.live_nodes();
+        for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.has_rights()) {
+            let report = self.fallback_request(now, plan, nodes);
+            self.node.with_shard(plan.key, |shard| {
+                let used = self.known_use(shard, plan, plan.window_id, cluster);
+                shard.degraded.report(now, cluster, &report, used);
+            });
+        }
+    }
+
+    fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
+        let (key, window_id, cluster) = (plan.key, plan.window_id, self.node.cluster_time(now));
+        let bucket = plan.limit().bucket().filter(|_| !plan.limit().renews);
+        let (before, level) = self.node.with_shard(key, |shard| {
+            let cached = bucket.zip(shard.cache.get(&key));
+            let cached = cached.map_or(0, |(bucket, record)| {
+                Level::lasting(&bucket, record.empty_at.since(cluster)).used(&bucket)
+            });
+            let unwritten = self.known_use(shard, plan, window_id, cluster)
+                - shard.cache.total(&key, window_id);
+            (
+                self.known_use(shard, plan, window_id.previous(), cluster),
+                cached.saturating_add(unwritten),
+            )
+        });
+        FallbackRequest {
+            key,
+            window_id,
+            ends: plan.limit().term().end(window_id),
+            cost: plan.cost,
+            ceiling: self.fallback_ceiling(plan, now),
+            nodes,
+            bucket: bucket.map(|bucket| (bucket, before)),
+            level,
+        }
+    }
+
+    /// The level of a limit that `degrade` answers for by a bucket.
+    fn fallback_level(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        wanted: impl Fn(&PlannedLimit) -> FallbackRequest,
+        used: u64,
+    ) -> Option<LimitStatus> {
+        if plan.limit().bucket().is_none()
+            || plan.policy.on_store_failure != OnStoreFailure::Degrade
+        {
+            return None;
+        }
+        let wanted = wanted(plan);
+        self.node.with_shard(plan.key, |shard| shard.degraded.bucket_status(now, &wanted, used))
+    }
+
+    /// The most that may be used in the window, as far as is known without the store. The part of the previous window's
+    /// use that still counts is subtracted.
+    fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
+        let (limit, cluster) = (plan.limit(), self.node.cluster_time(now));
+        let before = || {
+            self.node.with_shard(plan.key, |shard| {
+                self.known_use(shard, plan, plan.window_id.previous(), cluster)
+            })
+        };
+        let counts = match limit.algorithm {
+            Algorithm::SlidingWindow if !limit.renews => {
+                still_counts(before(), limit.window.usual_length(), cluster)
+            }
+            Algorithm::SlidingLog => before(),
+            _ => 0,
+        };
+        limit.capacity().saturating_sub(counts)
+    }
+}

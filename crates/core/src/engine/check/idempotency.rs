@@ -1,0 +1,179 @@
+//! Idempotency keys: a repeated request is charged once. A node remembers the answers that it gave without its store,
+//! since no other node has them.
+
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use crate::{
+    check::{CheckSubject, CheckTicket, Decision, Purpose},
+    guard::{Guard, GuardFamily},
+    ids::{Caller, CallerHasher, RequestIdHasher, Secret},
+    memory,
+    store::{Idempotency, IdempotencyRecord, RequestId},
+    time::{Micros, MonoTime, StoreTime},
+};
+
+/// Most remembered answers to requests with an idempotency key that were admitted without the store. Beyond that, the
+/// oldest is dropped.
+const ANSWERED_MAX: usize = 8_192;
+/// The number of locks that these answers are divided among: each is held while a request is decided.
+const PARTS: usize = 64;
+
+/// One part of the remembered answers, by request id.
+#[derive(Debug, Default)]
+pub(super) struct AnswerTable {
+    answered: BTreeMap<RequestId, LocalAnswer>,
+    /// The order in which answers are dropped.
+    oldest: BTreeSet<(MonoTime, RequestId)>,
+}
+
+#[derive(Debug)]
+struct LocalAnswer {
+    of: u64,
+    decision: Decision,
+    until: MonoTime,
+}
+
+impl AnswerTable {
+    fn remember(&mut self, id: RequestId, answered: LocalAnswer) {
+        while self.answered.len() >= ANSWERED_MAX / PARTS
+            && let Some((_, oldest)) = self.oldest.pop_first()
+        {
+            self.answered.remove(&oldest);
+        }
+        if let Some(before) = self.answered.remove(&id) {
+            self.oldest.remove(&(before.until, id));
+        }
+        self.oldest.insert((answered.until, id));
+        self.answered.insert(id, answered);
+    }
+
+    fn recall(&mut self, now: MonoTime, id: &RequestId) -> Option<&LocalAnswer> {
+        while let Some((_, oldest)) =
+            self.oldest.first().copied().filter(|(until, _)| *until <= now)
+        {
+            self.oldest.pop_first();
+            self.answered.remove(&oldest);
+        }
+        self.answered.get(id)
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        let limits =
+            self.answered.values().map(|answered| memory::of_vec(&answered.decision.limits));
+        memory::of_tree(&self.answered) + memory::of_set(&self.oldest) + limits.sum::<usize>()
+    }
+}
+
+/// A remembered answer to an idempotency key.
+pub(super) enum LocalLookup {
+    /// The key is of the same request.
+    Same(Decision),
+    /// The key is of another request.
+    Other,
+}
+
+/// The answers that this node has given without its store, to requests with an idempotency key.
+pub(crate) struct LocalAnswers<G: GuardFamily> {
+    parts: Box<[G::GuardOf<AnswerTable>]>,
+}
+
+impl<G: GuardFamily> LocalAnswers<G> {
+    pub(crate) fn new() -> Self {
+        Self { parts: (0..PARTS).map(|_| Guard::new(AnswerTable::default())).collect() }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.parts.iter().map(|part| part.with(|table| table.memory_bytes())).sum()
+    }
+
+    /// The part that remembers a request. Ids are keyed fingerprints, so their bits are evenly spread.
+    fn part_of(&self, id: &RequestId) -> &G::GuardOf<AnswerTable> {
+        &self.parts[id.0[0] as usize % PARTS]
+    }
+
+    /// Answers a check without the store by `answer`, once per idempotency key: a repeated request gets the same
+    /// answer. A refusal charged nothing and is not remembered, so a repeated request may reach the store.
+    pub(super) fn answer_once(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        answer: impl FnOnce() -> Decision,
+    ) -> Decision {
+        // A client that was answered early has an answer of its own, and this one counts nothing.
+        let idempotency = ticket.idempotency.filter(|_| ticket.purpose == Purpose::Charge);
+        let Some(idempotency) = idempotency else { return answer() };
+        // Under the lock, concurrent requests with one key get one answer.
+        self.part_of(&idempotency.id).with(|named| {
+            let known = named
+                .recall(now, &idempotency.id)
+                .filter(|known| known.of == idempotency.fingerprint);
+            if let Some(known) = known {
+                return known.decision.clone();
+            }
+            let decision = answer();
+            if decision.allowed {
+                let (of, until) = (idempotency.fingerprint, now + idempotency.ttl);
+                named.remember(
+                    idempotency.id,
+                    LocalAnswer { of, decision: decision.clone(), until },
+                );
+            }
+            decision
+        })
+    }
+
+    pub(super) fn find(&self, now: MonoTime, idempotency: &Idempotency) -> Option<LocalLookup> {
+        self.part_of(&idempotency.id).with(|named| {
+            let known = named.recall(now, &idempotency.id)?;
+            let same = known.of == idempotency.fingerprint;
+            Some(if same { LocalLookup::Same(known.decision.clone()) } else { LocalLookup::Other })
+        })
+    }
+}
+
+/// A remembered answer as of now: waiting times have become shorter.
+pub(crate) fn aged_to(first: &IdempotencyRecord, now: StoreTime) -> IdempotencyRecord {
+    let passed = now.since(first.at);
+    let mut first = first.clone();
+    for (_, reply) in &mut first.answer.operations {
+        if let Some(weighed) = &mut reply.status {
+            weighed.wait = Micros(weighed.wait.0.saturating_sub(passed.0));
+            weighed.reset = Micros(weighed.reset.0.saturating_sub(passed.0));
+        }
+    }
+    first
+}
+
+/// The idempotency terms of a check, from the key that its client sent. The rest of a repeated request must be the
+/// same. `nonce` is a unique number by which a node recognizes its own command.
+pub(crate) fn idempotency_of(
+    name: &str,
+    ttl: Micros,
+    nonce: u64,
+    secret: &Secret,
+    subjects: &[CheckSubject<'_>],
+    ticket: &CheckTicket,
+) -> Idempotency {
+    let caller = ticket.planned.first().map_or(Caller([0; 2]), |plan| plan.key.caller);
+    let mut hasher = CallerHasher::new(secret).part("what is asked for");
+    for subject in subjects {
+        let mut attributes = subject.attributes.to_vec();
+        attributes.sort_unstable();
+        hasher = hasher.numbers(&[subject.cost, attributes.len() as u64]);
+        for (name, value) in attributes {
+            hasher = hasher.part(name).part(value);
+        }
+    }
+    let lasts = ticket.reserve.map_or(0, |reserve| reserve.lasts.0);
+    let kind = match ticket.reserve {
+        Some(reserve) => 1 + u64::from(reserve.charge_on_expiry),
+        None if ticket.purpose == Purpose::Report => 3,
+        None => 0,
+    };
+    let of = hasher.numbers(&[kind, lasts]).finish();
+    let id = RequestIdHasher::for_key(secret, name, caller);
+    Idempotency { id, fingerprint: of.0[0] >> 11, nonce, ttl, refusals: false }
+}

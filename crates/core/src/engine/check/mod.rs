@@ -1,0 +1,196 @@
+//! Checks. This is the first half: the limits that apply become one command for the store.
+
+use alloc::boxed::Box;
+use core::sync::atomic::Ordering;
+
+use self::idempotency::{LocalLookup, idempotency_of};
+use super::Engine;
+use crate::{
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, PlanError, Purpose,
+        plan::PlannedLimit,
+    },
+    guard::{Guard, GuardFamily},
+    ids::Secret,
+    policy::{Algorithm, PolicySet, Scope},
+    store::{Counts, HoldTerms, Idempotency, StoreCommand},
+    time::{Micros, MonoTime, StoreTime},
+};
+
+pub(crate) mod complete;
+mod estimate;
+mod fallback;
+pub(crate) mod idempotency;
+pub(crate) mod refusals;
+mod usage;
+
+/// The result of planning a check.
+#[derive(Debug)]
+pub enum CheckPlan {
+    /// No policy applies: the request passes without a store call.
+    Unmatched,
+    /// A tier or an override has lifted every limit that would apply: the request passes without a store call.
+    Unlimited,
+    /// Send the command to the store, then [`Engine::complete`] the ticket.
+    Send(StoreCommand, CheckTicket),
+    /// No room for the account of a limit under rights: do not call the store, complete the ticket with [`StoreFailure::Full`].
+    Full(CheckTicket),
+    /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
+    Replayed(Box<Decision>),
+    /// The idempotency key was used before for another request.
+    IdempotencyMismatch,
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Plans one all-or-nothing command over every limit of every policy that applies to a subject.
+    pub fn plan(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+    ) -> Result<CheckPlan, PlanError> {
+        self.plan_with(policies, secret, now, subjects, purpose, &CheckOptions::default())
+    }
+
+    /// Like [`plan`](Self::plan), with options, which matter only for a charge.
+    pub fn plan_with(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+    ) -> Result<CheckPlan, PlanError> {
+        let limits = CheckLimits::find(policies, secret, subjects, options)?;
+        Ok(self.plan_limits(limits, secret, now, subjects, purpose, options))
+    }
+
+    /// Plans the command for limits that [`CheckLimits::find`] has found, with the same secret, subjects and options.
+    pub fn plan_limits(
+        &self,
+        CheckLimits { planned, has_matched }: CheckLimits,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+    ) -> CheckPlan {
+        if planned.is_empty() {
+            return if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched };
+        }
+        let mut ticket =
+            CheckTicket { reserve: options.reserve, ..CheckTicket::new(purpose, planned, now) };
+        if let Some((name, ttl)) = options.idempotency_key {
+            let nonce = ticket.reserve.map_or_else(|| self.node.hold_id(), |reserve| reserve.id);
+            let idempotency = idempotency_of(name, ttl, nonce.0, secret, subjects, &ticket);
+            ticket.idempotency = Some(idempotency);
+            match self.local_answers.find(now, &idempotency) {
+                Some(LocalLookup::Same(decision)) => {
+                    return CheckPlan::Replayed(Box::new(decision));
+                }
+                Some(LocalLookup::Other) => return CheckPlan::IdempotencyMismatch,
+                None => {}
+            }
+        }
+        if let Some(refusal) = self.refusals.recall(now, &ticket) {
+            return CheckPlan::Replayed(refusal);
+        }
+        let named = ticket.idempotency.filter(|_| ticket.reserve.is_none());
+        for (at, plan) in ticket.planned.iter_mut().enumerate() {
+            let terms = self.reservations.hold_terms(plan, ticket.reserve);
+            let id = named.map(|idempotency| Idempotency::hold_id(idempotency.nonce, at));
+            plan.hold = terms.map(|terms| HoldTerms { id: id.unwrap_or(terms.id), ..terms });
+        }
+        let command = self.build_command(&mut ticket, now, None);
+        // Spent rights need an account in the node, to be restored after a loss.
+        if ticket.planned.iter().all(|plan| plan.countable) {
+            CheckPlan::Send(command, ticket)
+        } else {
+            CheckPlan::Full(ticket)
+        }
+    }
+
+    /// Builds the command for the windows that are current at `now`. The first time, it also checks whether there is
+    /// room for its accounts. `reading` is the newest reading of the store's clock.
+    ///
+    /// A call that timed out is answered without the store, and charged later as a part of a sum. If the store executed
+    /// the call after its timeout, it would charge twice. So commands have a deadline.
+    pub(super) fn build_command(
+        &self,
+        ticket: &mut CheckTicket,
+        now: MonoTime,
+        reading: Option<StoreTime>,
+    ) -> StoreCommand {
+        let (cluster, clock, shows) = self.node.clock.with(|clock| {
+            let cluster = clock.cluster_time(now);
+            (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
+        });
+        ticket.sent_at = now;
+        let with_rights = ticket.planned.iter().any(PlannedLimit::has_rights);
+        let shares =
+            (with_rights && self.node.regions.share_limits()).then(|| self.membership.shares());
+        let again = ticket.is_retry;
+        let charges = ticket.purpose == Purpose::Charge;
+        let suspended = charges && with_rights && self.rights.are_suspended(now);
+        let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
+        for plan in &mut ticket.planned {
+            plan.window_id = plan.limit().term().id_at(cluster);
+            plan.ceiling = plan.limit().capacity();
+            plan.suspended = suspended && plan.has_rights();
+            let shares = shares.as_deref().filter(|_| plan.has_rights());
+            let may_be_hot = charges && self.peers.has_any() && plan.limit().scope == Scope::Global;
+            let may_be_spent = charges
+                && !again
+                && self.node.settings.cached_max > 0
+                && plan.limit().algorithm == Algorithm::FixedWindow
+                && shares.is_none()
+                && !plan.policy.shadow;
+            plan.is_spent = false;
+            plan.shares_last =
+                if may_be_hot { self.peers.shares_last(plan.limit()) } else { Micros::ZERO };
+            let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
+            if shares.is_none() && !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting
+            {
+                continue;
+            }
+            self.node.with_shard(plan.key, |shard| {
+                if let Some(shares) = shares {
+                    let (key, window_id) = (&plan.key, plan.window_id);
+                    let request =
+                        self.rights.request(shard, key, plan.limit(), window_id, cluster, shares);
+                    plan.rights = Some(request.into());
+                    // The store's record, as the newest answer showed it. It includes other sessions' use.
+                    plan.floor = shard
+                        .accounts
+                        .get(key, window_id)
+                        .map_or(Counts::default(), |known| known.counts);
+                    plan.countable &= !charges || again || shard.accounts.has_room(key, window_id);
+                } else if let Some(shape) = self.node.shape_of(plan.limit()) {
+                    // The store lacks what this node has admitted without it.
+                    let unwritten =
+                        shard.unwritten.units(plan.key, &shape, plan.window_id, cluster);
+                    plan.ceiling = plan.ceiling.saturating_sub(unwritten);
+                    plan.is_spent = may_be_spent && {
+                        let known = shard.cache.total(&plan.key, plan.window_id);
+                        known > 0 && known.saturating_add(plan.needed()) > plan.ceiling
+                    };
+                }
+                let ceiling = plan.ceiling;
+                if may_be_hot && !plan.suspended {
+                    self.forecast(shard, plan, now, cluster, !again);
+                }
+                if is_starting {
+                    let kept = self.kept_for_unmet_regions(shard, plan, cluster);
+                    plan.ceiling = plan.ceiling.min(ceiling.saturating_sub(kept));
+                }
+            });
+        }
+        let until = self.node.command_deadline(shows.max(reading));
+        let operations =
+            ticket.planned.iter().map(|plan| plan.operation(ticket.purpose, clock, until));
+        StoreCommand { idempotency: ticket.idempotency, ..StoreCommand::new(operations.collect()) }
+    }
+}

@@ -1,0 +1,125 @@
+//! Usage by region, and by how much a limit may be exceeded, for the answer to a usage query.
+
+use alloc::{format, vec::Vec};
+
+use crate::{
+    algorithm::renewal::still_counts,
+    check::{LimitVerdict, RegionUse, plan::PlannedLimit},
+    engine::Engine,
+    guard::{Guard, GuardFamily},
+    ids::{RegionName, RegionNumber},
+    policy::{Algorithm, Limit, Scope},
+    replication::RegionFreshness,
+    store::{Counts, Entries},
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// A region sends every second, so it is unreachable if its newest frame is older than this.
+const OUT_OF_TOUCH: Micros = Micros::from_millis(2_500);
+/// The shortest time over which a rate is computed.
+const RATE_OVER_MIN: Micros = Micros::from_millis(100);
+
+impl<G: GuardFamily> Engine<G> {
+    /// Adds the counts of each region to a verdict, from all entries of its record.
+    pub(super) fn add_regions(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        entries: &Entries,
+        verdict: &mut LimitVerdict,
+    ) {
+        let (limit, window_id, cluster) =
+            (plan.limit(), plan.window_id, self.node.cluster_time(now));
+        let own = self.node.settings.session.id.region.clone();
+        let mut views =
+            Vec::from([RegionFreshness { region: RegionNumber::OWN, name: own, as_of: Some(now) }]);
+        if limit.scope == Scope::Global {
+            let (unmet, is_known) = self.peers.view.with(|known| {
+                views.extend(known.regions.iter().cloned());
+                (known.unmet, known.knows_all_regions())
+            });
+            // The store has counts of regions that this node has not met yet, and it has no names.
+            for entry in
+                entries.all().iter().filter(|entry| entry.window_id >= window_id.previous())
+            {
+                if views.iter().all(|view| view.region != entry.region)
+                    && let Ok(name) = RegionName::new(&format!("region-{:08x}", entry.region.0))
+                {
+                    views.push(RegionFreshness { region: entry.region, name, as_of: None });
+                }
+            }
+            let unnamed = views
+                .iter()
+                .filter(|view| view.name.as_str().starts_with("region-") && view.as_of.is_none())
+                .count();
+            let exposure =
+                views[1..].iter().map(|view| exposure(limit, entries, view, now, cluster));
+            let exposure = exposure.fold(
+                limit.max_per_term().saturating_mul(unmet.saturating_sub(unnamed) as u64),
+                u64::saturating_add,
+            );
+            verdict.worst_over_admission =
+                is_known.then(|| self.max_over_admission(limit, exposure));
+        }
+        let shares = self
+            .node
+            .with_shard(plan.key, |shard| self.rights.shares_in_answer(shard, plan, cluster));
+        let use_of = |view: &RegionFreshness| {
+            let mut counts = counts_of(entries, view.region, window_id);
+            let number =
+                if view.region == RegionNumber::OWN { self.node.own_region } else { view.region };
+            if let Some(share) = shares.iter().find(|share| share.region == number) {
+                counts = Counts { used: share.level.used, refunded: 0 };
+            } else if limit.scope == Scope::Region {
+                counts.used = verdict.used.saturating_add(counts.refunded);
+            } else if limit.algorithm == Algorithm::SlidingWindow {
+                let before = counts_of(entries, view.region, window_id.previous()).net();
+                counts.used += still_counts(before, limit.window.usual_length(), cluster);
+            }
+            RegionUse { region: view.name.clone(), counts, staleness: view.staleness(now) }
+        };
+        verdict.regions = views.iter().map(use_of).collect();
+    }
+
+    /// The most by which all regions together may exceed a limit. Without rights this is `exposure`, the units in
+    /// flight. With rights it is the sum of their overdrafts, since a region spends its rights regardless of the
+    /// others' use.
+    pub fn max_over_admission(&self, limit: &Limit, exposure: u64) -> u64 {
+        if !limit.has_rights() {
+            return exposure;
+        }
+        self.node.regions.overdrafts(limit.capacity(), limit.consistency.overdraft())
+    }
+}
+
+/// A region's counts in a window, summed over the epochs of its store.
+fn counts_of(entries: &Entries, region: RegionNumber, window_id: WindowId) -> Counts {
+    entries
+        .of(window_id)
+        .filter(|entry| entry.region == region)
+        .fold(Counts::default(), |sum, entry| sum.plus(entry.counts))
+}
+
+/// The most that a region may have admitted beyond its entries: its rate times the age of its counts, at most what is
+/// left to it. An unreachable region counts with all that is left to it. `docs/proofs.md` has the formula.
+fn exposure(
+    limit: &Limit,
+    entries: &Entries,
+    view: &RegionFreshness,
+    now: MonoTime,
+    cluster: ClusterTime,
+) -> u64 {
+    let (window, region) = (limit.term(), view.region);
+    let window_id = window.id_at(cluster);
+    let room = limit.max_per_term().saturating_sub(counts_of(entries, region, window_id).net());
+    let Some(age) = view.staleness(now).filter(|age| *age < OUT_OF_TOUCH) else { return room };
+    let in_age = |window_id, over: Micros| {
+        let of_region = entries.of(window_id).filter(|entry| entry.region == region);
+        let offered: u128 =
+            of_region.map(|entry| u128::from(entry.counts.used + entry.refused)).sum();
+        offered * u128::from(age.0) / u128::from(over.max(RATE_OVER_MIN).0)
+    };
+    let current = in_age(window_id, cluster.since(window.start(window_id)));
+    let before = in_age(window_id.previous(), window.length_of(window_id.previous()));
+    u64::try_from(current.max(before)).unwrap_or(u64::MAX).min(room)
+}

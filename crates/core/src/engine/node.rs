@@ -1,0 +1,160 @@
+//! What all parts of an engine work with: settings, tables of counts, the clock, and the store's epochs.
+
+use alloc::{boxed::Box, collections::BTreeMap};
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::EngineSettings;
+use crate::{
+    check::plan::WindowValidity,
+    clock::HybridClock,
+    counts::Shard,
+    guard::{Guard, GuardFamily},
+    ids::{Caller, Key, RegionNumber, StoreEpoch},
+    invariants::Invariant,
+    partition,
+    policy::{Limit, LimitShape},
+    rights::Regions,
+    store::{Basis, CallerBucket, HoldId, Idempotency, Operation, RequestId, Work},
+    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
+};
+
+/// The newest epoch of a bucket, 0 before the first: read by every check without a guard, written under that of
+/// healing.
+#[derive(Debug, Default)]
+pub(crate) struct BucketEpoch {
+    pub(crate) epoch: AtomicU64,
+    /// Whether it is not the first.
+    pub(crate) anew: AtomicBool,
+    /// The epoch that has all of this session's records under rights.
+    pub(crate) restored: AtomicU64,
+}
+
+/// The state that all parts of an engine share. A subject with state of its own is a part, and no field of this.
+pub(crate) struct NodeState<G: GuardFamily> {
+    pub(crate) settings: EngineSettings,
+    pub(crate) regions: Regions,
+    pub(crate) own_region: RegionNumber,
+    /// When this run began.
+    pub(crate) began: MonoTime,
+    pub(crate) shards: Box<[G::GuardOf<Shard>]>,
+    pub(crate) clock: G::GuardOf<HybridClock>,
+    /// The newest epoch of each of the store's buckets.
+    pub(crate) epochs: Box<[BucketEpoch]>,
+    /// How often each invariant was broken.
+    pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
+    /// State of the pseudo-random generator for decisions.
+    random: AtomicU64,
+}
+
+impl<G: GuardFamily> NodeState<G> {
+    pub(crate) fn new(
+        settings: EngineSettings,
+        now: MonoTime,
+        clock: ClusterTime,
+        seed: u64,
+    ) -> Self {
+        let cached = settings.cached_max.div_ceil(settings.shards);
+        let accounts = settings.accounts_max.div_ceil(settings.shards).max(16);
+        Self {
+            regions: settings.regions.clone(),
+            own_region: RegionNumber::of(&settings.session.id.region),
+            began: now,
+            shards: (0..settings.shards)
+                .map(|_| Guard::new(Shard::new(cached, accounts)))
+                .collect(),
+            clock: Guard::new(HybridClock::new(now, clock, settings.clock_error)),
+            epochs: (0..settings.buckets).map(|_| BucketEpoch::default()).collect(),
+            broken: Guard::new(BTreeMap::new()),
+            random: AtomicU64::new(seed),
+            settings,
+        }
+    }
+
+    /// The cluster time, which determines the current windows.
+    pub(crate) fn cluster_time(&self, now: MonoTime) -> ClusterTime {
+        self.clock.with(|clock| clock.cluster_time(now))
+    }
+
+    pub(crate) fn with_shard<R>(&self, key: Key, f: impl FnOnce(&mut Shard) -> R) -> R {
+        self.shards[partition::shard_of(key.caller, self.shards.len())].with(f)
+    }
+
+    /// Which of the store's buckets a caller is in.
+    pub(crate) fn bucket_of(&self, caller: Caller) -> CallerBucket {
+        CallerBucket::of(caller, self.epochs.len())
+    }
+
+    /// The newest epoch of a bucket.
+    pub(crate) fn epoch_of(&self, bucket: CallerBucket) -> Option<StoreEpoch> {
+        let epoch = self.epochs.get(bucket.index())?.epoch.load(Ordering::Acquire);
+        (epoch > 0).then_some(StoreEpoch(epoch))
+    }
+
+    /// Whether a bucket has begun another epoch since this run began.
+    pub(crate) fn has_new_epoch(&self, bucket: CallerBucket) -> bool {
+        self.epochs.get(bucket.index()).is_some_and(|seen| seen.anew.load(Ordering::Acquire))
+    }
+
+    /// Whether all of this session's records under rights were written into an epoch.
+    pub(crate) fn is_restored(&self, bucket: CallerBucket, epoch: StoreEpoch) -> bool {
+        let seen = self.epochs.get(bucket.index());
+        seen.is_some_and(|seen| seen.restored.load(Ordering::Acquire) == epoch.0)
+    }
+
+    /// The shape of a limit in this cluster; `None` for a concurrency limit.
+    pub(crate) fn shape_of(&self, limit: &Limit) -> Option<LimitShape> {
+        LimitShape::of(limit, self.regions.share_limits())
+    }
+
+    /// An operation on a record that needs no decision, and so no more of its limit than its shape.
+    pub(crate) fn operation_on(
+        &self,
+        key: Key,
+        shape: &LimitShape,
+        window_id: WindowId,
+        work: Work,
+        now: MonoTime,
+    ) -> Operation {
+        let clock = self.clock.with(|clock| clock.store_offset(now));
+        let bounds =
+            WindowValidity::of(shape.window, window_id, clock).with_rights(shape.has_rights());
+        let basis = shape.meter_rule(bounds.starts).map_or(Basis::Count, Basis::Meter);
+        let quantity = if shape.is_global() { shape.quantity } else { 0 };
+        Operation { quantity, ..bounds.operation(key, window_id, basis, work) }
+    }
+
+    /// The deadline of a command that is built now, by the store's clock. There is none if that clock is unknown.
+    pub(crate) fn command_deadline(&self, shows: Option<StoreTime>) -> StoreTime {
+        let until = shows.zip(self.settings.call_max).map(|(shows, max)| shows + max);
+        until.unwrap_or(StoreTime(u64::MAX))
+    }
+
+    /// A number that no other decision has: a step of the generator SplitMix64.
+    pub(crate) fn next_random(&self) -> u64 {
+        let step = 0x9e37_79b9_7f4a_7c15_u64;
+        let mut z = self.random.fetch_add(step, Ordering::Relaxed).wrapping_add(step);
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+
+    /// A new unique id for a hold.
+    pub(crate) fn hold_id(&self) -> HoldId {
+        HoldId((self.next_random() >> 11).max(1))
+    }
+
+    /// The ID of a report without an idempotency key, which the store remembers for `ttl`.
+    pub(crate) fn random_idempotency(&self, ttl: Micros) -> Idempotency {
+        let id = RequestId([self.next_random(), self.next_random()]);
+        Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+    }
+
+    /// Returns `condition`, and counts the invariant as broken if it is false.
+    pub(crate) fn check_invariant(&self, invariant: Invariant, condition: bool) -> bool {
+        if !condition {
+            assert!(!self.settings.strict_invariants, "{invariant} is broken");
+            self.broken.with(|broken| *broken.entry(invariant).or_default() += 1);
+        }
+        condition
+    }
+}

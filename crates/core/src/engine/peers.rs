@@ -1,0 +1,191 @@
+//! The other nodes: the lock of replication, and what checks read of it without that lock.
+
+use alloc::{boxed::Box, sync::Arc, vec::Vec};
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use rand::Rng;
+
+use super::{EngineSettings, gossip_pacing::GossipPacing, node::NodeState};
+use crate::{
+    forecast::RegionLink,
+    guard::{Guard, GuardFamily},
+    ids::RegionNumber,
+    policy::{Consistency, Limit, Scope},
+    replication::{RegionFreshness, Replication},
+    time::{ClusterTime, Micros, MonoTime},
+};
+
+/// With two gossip periods, the time in which a change reaches the furthest region's store.
+const CROSSING: Micros = Micros::from_millis(400);
+
+/// Replication state for the request path: how fresh the other regions' counts are, among others.
+pub(crate) struct ReplicationView {
+    pub(crate) regions: Vec<RegionFreshness>,
+    /// Number of further regions that share limits, and from which no node has ever connected.
+    pub(crate) unmet: usize,
+    /// False while peers are expected and none has ever connected.
+    complete: bool,
+    /// Nodes of this region that are connected, this one included.
+    pub(crate) live_nodes: u64,
+}
+
+impl ReplicationView {
+    /// Whether the other regions are known, by configuration or from peers, or none are expected.
+    pub(crate) fn knows_all_regions(&self) -> bool {
+        self.complete || self.unmet > 0
+    }
+}
+
+/// The state of the other regions, for transfers.
+pub(crate) struct PeerSnapshot {
+    pub(crate) now: MonoTime,
+    pub(crate) cluster: ClusterTime,
+    pub(crate) links: Arc<[RegionLink]>,
+}
+
+impl PeerSnapshot {
+    /// The link to a region that can transfer rights in a window that begins at `start`.
+    pub(crate) fn open_link(
+        &self,
+        region: RegionNumber,
+        start: ClusterTime,
+    ) -> Option<&RegionLink> {
+        self.links.iter().find(|link| link.region == region && start >= link.closed_before)
+    }
+}
+
+/// As of when the counts of all other regions are known. Checks read it without a lock.
+pub(crate) struct StalestRegion(AtomicU64);
+
+impl StalestRegion {
+    /// While a region has never sent any counts.
+    const UNKNOWN: u64 = u64::MAX;
+
+    /// Without other regions.
+    const NONE: u64 = u64::MAX - 1;
+
+    /// Whether there are other regions, or may be.
+    fn has_regions(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != Self::NONE
+    }
+
+    fn update(&self, view: &ReplicationView) {
+        let none = MonoTime(Self::NONE);
+        let start = (view.complete && view.unmet == 0).then_some(none);
+        let stalest = start.and_then(|start| {
+            view.regions.iter().try_fold(start, |oldest, one| Some(oldest.min(one.as_of?)))
+        });
+        self.0.store(stalest.map_or(Self::UNKNOWN, |as_of| as_of.0), Ordering::Relaxed);
+    }
+
+    /// The age of the stalest region's counts: zero without other regions, `None` while one has never sent any.
+    pub(crate) fn age(&self, now: MonoTime) -> Option<Micros> {
+        let as_of = self.0.load(Ordering::Relaxed);
+        (as_of != Self::UNKNOWN).then(|| now.since(MonoTime(as_of)))
+    }
+}
+
+/// The other nodes, of all regions.
+pub(crate) struct Peers<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    pub(crate) replication: G::GuardOf<Replication>,
+    /// Replication state for the request path, so that it never waits for a merge.
+    pub(crate) view: G::GuardOf<ReplicationView>,
+    /// The links to the other regions. Checks read them while they hold a shard.
+    pub(crate) links: G::GuardOf<Arc<[RegionLink]>>,
+    pub(crate) stalest: StalestRegion,
+    pub(crate) pacing: GossipPacing,
+    /// Whether a peer was ever connected.
+    pub(crate) has_any: AtomicBool,
+    /// Whether a peer has a different configuration of regions under the same number.
+    pub(crate) is_misconfigured: AtomicBool,
+}
+
+impl<G: GuardFamily> Peers<G> {
+    pub(crate) fn new(node: Arc<NodeState<G>>, random: Box<dyn Rng + Send>) -> Self {
+        let EngineSettings { session, gossip, outbox_max, regions, .. } = node.settings.clone();
+        let view = ReplicationView {
+            regions: Vec::new(),
+            unmet: regions.iter().count().saturating_sub(1),
+            live_nodes: 1,
+            complete: !node.settings.expects_peers,
+        };
+        let stalest = StalestRegion(AtomicU64::default());
+        stalest.update(&view);
+        let replication = Replication::new(session, gossip, outbox_max, regions, random);
+        Self {
+            replication: Guard::new(replication),
+            view: Guard::new(view),
+            links: Guard::new(Arc::default()),
+            stalest,
+            pacing: GossipPacing::default(),
+            has_any: AtomicBool::new(false),
+            is_misconfigured: AtomicBool::new(false),
+            node,
+        }
+    }
+
+    /// Whether a peer was ever connected.
+    pub(crate) fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
+    /// Nodes of this region that are connected, this one included.
+    pub(crate) fn live_nodes(&self) -> u64 {
+        self.view.with(|view| view.live_nodes)
+    }
+
+    /// The state of the other regions now.
+    pub(crate) fn snapshot(&self, now: MonoTime) -> PeerSnapshot {
+        PeerSnapshot {
+            now,
+            cluster: self.node.cluster_time(now),
+            links: self.links.with(|links| Arc::clone(links)),
+        }
+    }
+
+    /// How long a limit's shares by demand last after their first refusal; zero if it has none.
+    pub(crate) fn shares_last(&self, limit: &Limit) -> Micros {
+        let has_shares = (limit.scope, limit.consistency) == (Scope::Global, Consistency::Eventual)
+            && self.has_any()
+            && self.stalest.has_regions();
+        if has_shares { CROSSING + self.node.settings.gossip.times(2) } else { Micros::ZERO }
+    }
+
+    pub(crate) fn refresh_view(&self, now: MonoTime, replication: &Replication) {
+        let otherwise = replication.misconfigured_peers().next().is_some();
+        self.is_misconfigured.store(otherwise, Ordering::Relaxed);
+        self.view.with(|view| {
+            view.regions = replication.views(now);
+            view.unmet = replication.unmet_regions();
+            view.complete |= replication.has_peers();
+            view.live_nodes = replication.live_nodes() as u64;
+            self.stalest.update(view);
+        });
+        let links = replication.links(now);
+        self.links.with(|known| *known = links);
+    }
+
+    pub(crate) fn follow_clocks(&self, now: MonoTime, replication: &mut Replication) {
+        let Some(news) = replication.poll_clocks(now) else { return };
+        self.node.clock.with(|clock| {
+            clock.handle_others(now, news.others);
+            clock.handle_furthest(news.furthest);
+            if let Some(time) = news.sibling {
+                clock.handle_sibling(now, time);
+            }
+        });
+    }
+
+    /// Moves the changes that wait in the cache to the outboxes.
+    pub(crate) fn queue_changes(&self, replication: &mut Replication) {
+        if !self.pacing.take_changed() {
+            return;
+        }
+        let (mut changes, mut is_whole) = (Vec::new(), true);
+        for shard in &self.node.shards {
+            is_whole &= shard.with(|shard| shard.take_unsent(&mut changes));
+        }
+        replication.queue(changes, is_whole);
+    }
+}

@@ -1,0 +1,452 @@
+//! Merges: changes of other regions, and what the store has lost, enter the store in few calls.
+//!
+//! A frame is acknowledged when the store has all its changes. If the store fails, they are dropped, and their sender
+//! repeats them. A change is acknowledged too if a full store refuses it, or if only its server is down: it would hold
+//! up all others. This node requests a sweep for it later.
+//!
+//! **Read repair.** A change has the weight of all that its sender's store has in the windows that count. If this store has
+//! more, the sender gets the whole record. It would not notice what an eviction or an old dump has taken.
+
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, VecDeque},
+    vec::Vec,
+};
+use core::mem;
+
+use super::Records;
+use crate::{
+    algorithm::Level,
+    counts::{Change, ChangeKind, Extent, Observation, ReplySource, entries_of, own_entries},
+    engine::StoreResult,
+    guard::{Guard, GuardFamily},
+    ids::{Key, RegionNumber, Session},
+    partition::key_hash,
+    policy::{Counting, LimitShape, PolicySet},
+    replication::ReceivedChanges,
+    store::{
+        CallerBucket, Entries, Entry, Merge, Operation, OperationReply, StoreCommand, StoreReply,
+        Work,
+    },
+    store_guard::StoreFailure,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// Merges in one command. Checks wait in Redis while it runs, for less than a millisecond.
+const OPERATIONS_MAX: usize = 128;
+/// Merges under way at a time, so that checks have their share of the store.
+const IN_FLIGHT_MAX: usize = 4 * OPERATIONS_MAX;
+/// Commands under way at a time. On a store with several servers they are small.
+const CALLS_MAX: usize = 32;
+/// The most changes that wait. Further frames are not acknowledged.
+const WAITING_MAX: usize = 131_072;
+/// The pause after a call that failed.
+const RETRY_AFTER: Micros = Micros::from_millis(100);
+/// How long one of the store's servers may be down before changes for it are left to a sweep.
+const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
+/// Unacknowledged changes come again within this time, so an older result says nothing about a server.
+const RESULT_LASTS: Micros = Micros::from_secs(3);
+/// The use of a fresh change has happened within this time.
+const FRESH_SPAN: Micros = Micros::from_secs(2);
+/// A region that lacks what this store had so long ago has missed it. Newer changes are still on their way.
+const SETTLED_AFTER: Micros = Micros::from_secs(1);
+/// Keys whose last weight is remembered for read repair.
+const WEIGHTS: usize = 4_096;
+
+/// Why a change is merged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MergeReason {
+    /// Another region has sent it, in the frame with this receipt.
+    Received { receipt: u64, from: RegionNumber, is_backlog: bool },
+    /// The store has lost it.
+    Lost,
+    /// An operator has reset the caller, and all regions are to learn that.
+    Reset,
+}
+
+/// The merges of a command.
+#[derive(Debug)]
+pub(crate) struct MergeTicket {
+    bucket: CallerBucket,
+    merges: Vec<(Change, MergeReason)>,
+}
+
+/// A frame whose changes are not all merged yet.
+#[derive(Debug)]
+struct OpenFrame {
+    from: Session,
+    /// `None` if it is not to be acknowledged.
+    number: Option<u64>,
+    left: usize,
+}
+
+/// The weight that a key had in this store at a time.
+#[derive(Debug, Clone, Copy)]
+struct WeightSample {
+    key: Key,
+    window_id: WindowId,
+    weight: u64,
+    at: MonoTime,
+}
+
+/// The changes that wait for the store.
+#[derive(Debug, Default)]
+pub(crate) struct MergeQueue {
+    /// A command is for one bucket of the store.
+    waiting: BTreeMap<CallerBucket, VecDeque<(Change, MergeReason)>>,
+    /// The halves of commands that the store has refused for one of their records.
+    halves: Vec<MergeTicket>,
+    /// This node's own merges for a server that is down, and when each is tried again.
+    deferred: VecDeque<(MonoTime, MergeTicket)>,
+    /// The first and the last failure of an outage of single servers.
+    outage: Option<(MonoTime, MonoTime)>,
+    /// When a command last succeeded.
+    merged_at: MonoTime,
+    /// The bucket of the last command.
+    turn: CallerBucket,
+    len: usize,
+    in_flight: usize,
+    calls: usize,
+    not_before: MonoTime,
+    frames: BTreeMap<u64, OpenFrame>,
+    receipts: u64,
+    weights: Box<[Option<WeightSample>]>,
+    stats: MergeStats,
+}
+
+/// Metrics of merges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MergeStats {
+    /// Changes that wait for the store, or are under way.
+    pub waiting: usize,
+    /// Changes that the store has merged.
+    pub merged: u64,
+    /// Changes that the store has refused for good: it was full, their server was down, or their key held something else.
+    pub refused: u64,
+    /// Records that read repair has sent to another region.
+    pub repairs: u64,
+}
+
+impl MergeQueue {
+    pub(crate) fn stats(&self) -> MergeStats {
+        MergeStats { waiting: self.len + self.in_flight, ..self.stats }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.len * (size_of::<(Change, MergeReason)>() + size_of::<Entry>())
+            + size_of_val(&*self.weights)
+    }
+
+    /// Adds a change of this node, if there is room.
+    pub(crate) fn push(&mut self, bucket: CallerBucket, change: Change, reason: MergeReason) {
+        if self.len < 2 * WAITING_MAX {
+            self.len += 1;
+            // A caller waits for it, and not for a sweep's backlog.
+            self.waiting.entry(bucket).or_default().push_front((change, reason));
+        }
+    }
+
+    /// Drops the changes of other regions, since the store cannot be reached.
+    pub(crate) fn drop_received(&mut self) {
+        if !self.frames.is_empty() {
+            self.frames.clear();
+            self.waiting
+                .values_mut()
+                .for_each(|queue| queue.retain(|(_, reason)| !is_received(*reason)));
+            self.waiting.retain(|_, queue| !queue.is_empty());
+            self.len = self.waiting.values().map(VecDeque::len).sum::<usize>()
+                + self.halves.iter().map(|half| half.merges.len()).sum::<usize>()
+                + self.deferred.iter().map(|(_, ticket)| ticket.merges.len()).sum::<usize>();
+        }
+    }
+
+    /// When the next command is due; `None` if none is, or not before an answer comes.
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
+        let is_only_deferred = self.waiting.is_empty() && self.halves.is_empty();
+        let due = if is_only_deferred {
+            self.deferred.front()?.0.max(self.not_before)
+        } else {
+            self.not_before
+        };
+        (self.calls < CALLS_MAX && self.in_flight < IN_FLIGHT_MAX).then_some(due)
+    }
+
+    fn take(&mut self, now: MonoTime) -> Option<MergeTicket> {
+        self.next_call().filter(|due| *due <= now)?;
+        let is_due = self.deferred.front().is_some_and(|(due, _)| *due <= now);
+        let deferred =
+            is_due.then(|| self.deferred.pop_front()).flatten().map(|(_, ticket)| ticket);
+        let ticket = deferred.or_else(|| self.halves.pop()).or_else(|| {
+            let later = self.waiting.range(CallerBucket(self.turn.0 + 1)..).next();
+            self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
+            let queue = self.waiting.get_mut(&self.turn)?;
+            let merges = queue.drain(..queue.len().min(OPERATIONS_MAX)).collect();
+            if queue.is_empty() {
+                self.waiting.remove(&self.turn);
+            }
+            Some(MergeTicket { bucket: self.turn, merges })
+        })?;
+        self.len -= ticket.merges.len();
+        self.in_flight += ticket.merges.len();
+        self.calls += 1;
+        Some(ticket)
+    }
+
+    /// Notes that a server of the store is down. Returns whether that has lasted, while other servers have merged.
+    fn note_outage(&mut self, now: MonoTime) -> bool {
+        let known = self.outage.filter(|(_, last)| now.since(*last) < RESULT_LASTS);
+        let since = known.map_or(now, |(since, _)| since);
+        self.outage = Some((since, now));
+        now.since(since) >= GIVE_UP_AFTER
+            && self.merged_at > since
+            && now.since(self.merged_at) < RESULT_LASTS
+    }
+
+    /// Notes that a merge has ended. Returns the frame to acknowledge, if it was the last of that.
+    fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Session, u64)> {
+        let MergeReason::Received { receipt, .. } = reason else { return None };
+        let frame = self.frames.get_mut(&receipt)?;
+        frame.left -= 1;
+        frame.number = frame.number.filter(|_| is_merged);
+        let frame = (frame.left == 0).then(|| self.frames.remove(&receipt))??;
+        Some((frame.from, frame.number?))
+    }
+
+    /// Whether the sender of a change has missed something, if this store now has `weight`.
+    fn has_missed(&mut self, change: &Change, weight: u64, now: MonoTime) -> bool {
+        if weight <= change.weight {
+            return false;
+        }
+        if self.weights.is_empty() {
+            self.weights = alloc::vec![None; WEIGHTS].into();
+        }
+        let (key, window_id) = (change.key(), change.window_id);
+        let slot = &mut self.weights[key_hash(&key) as usize % WEIGHTS];
+        // A caller that is busy in several regions always has changes on the way.
+        let earlier = slot
+            .filter(|sample| sample.key == key && now.since(sample.at) < SETTLED_AFTER.times(3));
+        if earlier.is_some_and(|sample| now.since(sample.at) < SETTLED_AFTER) {
+            return false;
+        }
+        *slot = Some(WeightSample { key, window_id, weight, at: now });
+        earlier.is_none_or(|sample| sample.window_id == window_id && change.weight < sample.weight)
+    }
+}
+
+const fn is_received(reason: MergeReason) -> bool {
+    matches!(reason, MergeReason::Received { .. })
+}
+
+impl<G: GuardFamily> Records<G> {
+    /// Queues the changes of a frame.
+    pub(crate) fn queue_merges(&self, received: ReceivedChanges) {
+        let ReceivedChanges { from, number, is_backlog, changes } = received;
+        if let (Some(number), true) = (number, changes.is_empty()) {
+            return self
+                .peers
+                .replication
+                .with(|replication| replication.acknowledge(&from, number));
+        }
+        let region = RegionNumber::of(&from.id.region);
+        self.merges.with(|queue| {
+            if changes.is_empty() || queue.len + changes.len() > WAITING_MAX {
+                return;
+            }
+            queue.receipts += 1;
+            queue.len += changes.len();
+            queue.frames.insert(queue.receipts, OpenFrame { from, number, left: changes.len() });
+            let reason =
+                MergeReason::Received { receipt: queue.receipts, from: region, is_backlog };
+            for change in changes {
+                queue
+                    .waiting
+                    .entry(self.node.bucket_of(change.caller))
+                    .or_default()
+                    .push_back((change, reason));
+            }
+        });
+        self.peers.pacing.want_store();
+    }
+
+    /// The operation that merges a change. `is_recent`: its new use has just happened.
+    pub(crate) fn merge_operation(
+        &self,
+        change: &Change,
+        is_recent: bool,
+        now: MonoTime,
+    ) -> Operation {
+        let cluster = self.node.cluster_time(now);
+        // A sender's level has drained since it admitted that use, and must still cover it.
+        let empty_at = if is_recent {
+            change.empty_at.max(cluster - FRESH_SPAN) + FRESH_SPAN
+        } else {
+            change.empty_at
+        };
+        let level =
+            change.shape.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
+        let mut entries = change.entries.all().to_vec();
+        if change.shape.counting == Counting::RenewingRights {
+            // The own counts mean nothing without the time up to which they have renewed. Only accounts restore both.
+            entries.retain(|entry| !entry.is_own());
+        }
+        let merge = Merge { entries, level, is_recent };
+        self.node
+            .operation_on(change.key(), &change.shape, change.window_id, Work::Merge, now)
+            .merging(merge)
+    }
+
+    /// The next command of merges, if one is due.
+    pub(crate) fn poll_merges(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> Option<(StoreCommand, MergeTicket)> {
+        let mut ticket = self.merges.with(|queue| queue.take(now))?;
+        let operation = |(change, reason): &mut (Change, MergeReason)| {
+            let known =
+                policies.limit(change.shape.limit).map(|(_, limit)| self.node.shape_of(limit));
+            let is_alike = |own: LimitShape| {
+                let is_counted_alike =
+                    mem::discriminant(&own.counting) == mem::discriminant(&change.shape.counting);
+                own.window == change.shape.window
+                    && own.scope == change.shape.scope
+                    && is_counted_alike
+            };
+            if known.is_some_and(|own| !own.is_some_and(is_alike)) {
+                // A limit's number stands for its shape. Windows of another length would push the right ones out.
+                let shape =
+                    LimitShape { quantity: 0, counting: Counting::FixedWindow, ..change.shape };
+                *change = Change::copy(change.caller, shape, WindowId(0), &Entries::new());
+            }
+            let is_recent = change.kind == ChangeKind::Fresh
+                && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
+            self.merge_operation(change, is_recent, now)
+        };
+        Some((StoreCommand::new(ticket.merges.iter_mut().map(operation).collect()), ticket))
+    }
+
+    /// Handles the result of a command of merges.
+    pub(crate) fn handle_merged(
+        &self,
+        sent_at: MonoTime,
+        now: MonoTime,
+        ticket: MergeTicket,
+        result: &StoreResult,
+    ) {
+        let MergeTicket { bucket, mut merges } = ticket;
+        let replies = match result {
+            Ok(StoreReply::Done { operations, .. }) if operations.len() == merges.len() => {
+                &operations[..]
+            }
+            _ => &[],
+        };
+        let (cluster, mut deliveries) = (self.node.cluster_time(now), Vec::new());
+        for ((change, reason), reply) in merges.iter().zip(replies) {
+            let source = if *reason == MergeReason::Reset {
+                ReplySource::Change(Extent::All)
+            } else {
+                ReplySource::Merge
+            };
+            let Change { shape, window_id, .. } = *change;
+            self.observe(
+                &Observation { key: change.key(), shape, window_id, reply, source, sent_at },
+                now,
+                cluster,
+                None,
+            );
+            if let MergeReason::Received { from, .. } = reason {
+                deliveries.extend(self.transfers.receive_rights(now, change, *from));
+            }
+        }
+        let is_of_a_record = matches!(result, Err(StoreFailure::Record | StoreFailure::Full));
+        let is_of_a_server = self.node.epochs.len() > 1
+            && matches!(
+                result,
+                Err(StoreFailure::Unreachable
+                    | StoreFailure::Open
+                    | StoreFailure::Refused
+                    | StoreFailure::Unserved)
+            );
+        let mut needs_sweep = matches!(result, Err(StoreFailure::Full));
+        let (mut acknowledged, mut repairs) = (Vec::new(), Vec::new());
+        self.merges.with(|queue| {
+            (queue.calls, queue.in_flight) = (queue.calls - 1, queue.in_flight - merges.len());
+            if is_of_a_record && merges.len() > 1 {
+                // One record must not keep the others out.
+                queue.len += merges.len();
+                let second = MergeTicket { bucket, merges: merges.split_off(merges.len() / 2) };
+                return queue.halves.extend([second, MergeTicket { bucket, merges }]);
+            }
+            let mut is_done = is_of_a_record || !replies.is_empty();
+            if is_of_a_server {
+                let own: Vec<_> =
+                    merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
+                if !own.is_empty() {
+                    queue.len += own.len();
+                    queue
+                        .deferred
+                        .push_back((now + RETRY_AFTER, MergeTicket { bucket, merges: own }));
+                }
+                is_done = queue.note_outage(now) && !merges.is_empty();
+                needs_sweep = is_done;
+            } else if !is_done {
+                queue.not_before = now + RETRY_AFTER;
+            } else if !replies.is_empty() {
+                queue.merged_at = now;
+            }
+            queue.stats.merged += replies.len() as u64;
+            queue.stats.refused += if is_done { (merges.len() - replies.len()) as u64 } else { 0 };
+            for (at, (change, reason)) in merges.into_iter().enumerate() {
+                acknowledged.extend(queue.finish(reason, is_done));
+                match (reason, replies.get(at)) {
+                    (MergeReason::Received { from, .. }, Some(reply))
+                        if change.kind == ChangeKind::Fresh
+                            && queue.has_missed(&change, weigh(&change, reply, cluster), now) =>
+                    {
+                        queue.stats.repairs += 1;
+                        repairs.push((from, repair(&change, reply, cluster)));
+                    }
+                    (MergeReason::Lost | MergeReason::Reset, _) if !is_done => {
+                        queue.push(bucket, change, reason);
+                    }
+                    _ => {}
+                }
+            }
+        });
+        let has_repairs = !repairs.is_empty();
+        self.peers.replication.with(|replication| {
+            acknowledged.iter().for_each(|(from, number)| replication.acknowledge(from, *number));
+            for (region, changes) in repairs {
+                replication.queue_for(&[region], changes);
+                replication.send_soon_to(now, &[region]);
+            }
+            if needs_sweep {
+                replication.handle_refused_merge(now);
+            }
+        });
+        self.peers.pacing.note_change(now, self.node.settings.gossip);
+        if has_repairs {
+            self.peers.pacing.want_frames();
+        }
+        self.transfers.queue_requests(deliveries);
+    }
+}
+
+/// The weight of the record in the reply to a change.
+fn weigh(change: &Change, reply: &OperationReply, now: ClusterTime) -> u64 {
+    let Change { shape, window_id, .. } = change;
+    // The sender of a change in an ended window may have dropped the one before.
+    let windows = if *window_id < shape.window.id_at(now) {
+        *window_id..=*window_id
+    } else {
+        Change::weighed(shape, *window_id)
+    };
+    Change::weigh(windows, reply.entries.all().iter().chain(&own_entries(shape, *window_id, reply)))
+}
+
+/// Copies of all that still counts of the record in the reply to a change.
+fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Change> {
+    let entries = entries_of(&change.shape, change.window_id, reply);
+    let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
+    Change::copies(change.caller, change.shape, &entries, empty_at, now).collect()
+}

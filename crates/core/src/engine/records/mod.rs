@@ -1,0 +1,175 @@
+//! Keeps the store's records and the other regions in step.
+//!
+//! Every reply of the store is cached here, and its change goes to the other regions. [`merge`] writes their changes,
+//! [`refresh`] reads records that have changed without a reply, and [`sweep`] reads all records.
+
+use alloc::sync::Arc;
+
+use self::{
+    merge::{MergeQueue, MergeReason},
+    refresh::RefreshQueue,
+};
+use super::{Rights, node::NodeState, peers::Peers, rights::transfer::Transfers};
+use crate::{
+    check::plan::PlannedLimit,
+    counts::{Observation, ReplySource},
+    guard::{Guard, GuardFamily},
+    policy::{Consistency, Counting, Limit},
+    store::EpochTag,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+pub(crate) mod merge;
+pub(crate) mod refresh;
+mod sweep;
+
+/// The least use, in units, from which a key's demand is watched. For small limits a quarter of the limit is enough.
+const HOT_USED_MIN: u64 = 8;
+/// The greatest age of another region's counts in normal operation.
+const STALENESS_MAX: Micros = Micros::from_millis(500);
+
+/// Takes the store's replies, and the changes of other regions.
+pub(crate) struct Records<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    peers: Arc<Peers<G>>,
+    rights: Arc<Rights<G>>,
+    transfers: Arc<Transfers<G>>,
+    pub(crate) merges: G::GuardOf<MergeQueue>,
+    pub(crate) refreshes: G::GuardOf<RefreshQueue>,
+}
+
+impl<G: GuardFamily> Records<G> {
+    pub(crate) fn new(
+        node: Arc<NodeState<G>>,
+        peers: Arc<Peers<G>>,
+        rights: Arc<Rights<G>>,
+        transfers: Arc<Transfers<G>>,
+    ) -> Self {
+        Self {
+            merges: Guard::new(MergeQueue::default()),
+            refreshes: Guard::new(RefreshQueue::default()),
+            node,
+            peers,
+            rights,
+            transfers,
+        }
+    }
+
+    /// Counts a refused request in the window `window_id` as demand, if other regions decide by that.
+    pub(super) fn note_refused_demand(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        window_id: WindowId,
+    ) {
+        // A request that can never pass is no demand: no region has to keep units free for it.
+        if plan.cost == 0 || plan.cost > plan.limit().capacity() {
+            return;
+        }
+        let is_steady = self.node.with_shard(plan.key, |shard| {
+            let forecast = shard.hot_keys.touch(&plan.key, now)?;
+            forecast.handle_refusal(now, plan.cost);
+            Some(forecast.is_steady())
+        });
+        // A steady caller's next check takes its refusals to the store. A burst has no next check in its window.
+        if is_steady != Some(true)
+            && self.peers.shares_last(plan.limit()) > Micros::ZERO
+            && let Some(shape) = self.node.shape_of(plan.limit())
+        {
+            let is_hot = is_steady.is_some();
+            self.report_refusals(
+                now,
+                plan.key,
+                window_id,
+                shape,
+                if is_hot { 0 } else { plan.cost },
+            );
+        }
+    }
+
+    /// Takes a reply about a record. `limit` is its limit, if the reply is to a client's request.
+    pub(super) fn observe(
+        &self,
+        seen: &Observation<'_>,
+        now: MonoTime,
+        cluster: ClusterTime,
+        limit: Option<&Limit>,
+    ) {
+        if self.node.settings.cached_max == 0 {
+            return;
+        }
+        let (bucket, has_peers) = (self.node.bucket_of(seen.key.caller), self.peers.has_any());
+        let epoch = self.node.epoch_of(bucket).map(EpochTag::of);
+        let hot_window = (has_peers && seen.source != ReplySource::Peek)
+            .then(|| self.hot_window(seen, cluster, limit))
+            .flatten();
+        let follow_up = self.node.with_shard(seen.key, |shard| {
+            if let Some(length) = hot_window {
+                shard.hot_keys.watch(&seen.key, seen.shape, length, now);
+            }
+            // Changes before the first connection reach no outbox, but make this node request a sweep.
+            shard.observe(seen, now, cluster, epoch, has_peers || self.node.settings.expects_peers)
+        });
+        if follow_up.has_unsent {
+            self.peers.pacing.note_change(now, self.node.settings.gossip);
+        }
+        if !follow_up.restore.is_empty() {
+            self.merges.with(|queue| {
+                follow_up
+                    .restore
+                    .into_iter()
+                    .for_each(|change| queue.push(bucket, change, MergeReason::Lost));
+            });
+            self.peers.pacing.want_store();
+        }
+    }
+
+    /// Takes the reply to a background call, unless it is under rights and of a replaced store. Returns whether it did.
+    pub(crate) fn observe_if_current(
+        &self,
+        seen: &Observation<'_>,
+        now: MonoTime,
+        cluster: ClusterTime,
+    ) -> bool {
+        let answer = (seen.key, seen.shape.window, seen.window_id, seen.reply);
+        let is_current = self.rights.note_answer([answer].into_iter());
+        if is_current {
+            self.observe(seen, now, cluster, None);
+        }
+        is_current
+    }
+
+    /// If a reply shows that a key needs a forecast: the length of its limit's window. Most callers never do.
+    fn hot_window(
+        &self,
+        seen: &Observation<'_>,
+        now: ClusterTime,
+        limit: Option<&Limit>,
+    ) -> Option<Micros> {
+        let Observation { shape, window_id, reply, .. } = *seen;
+        let capacity = limit.map_or(shape.quantity, Limit::capacity);
+        let length = limit.map_or(shape.window, |limit| limit.window).usual_length();
+        let used = reply.status.map_or(reply.total(), |status| status.used);
+        let is_hot = if shape.has_rights() {
+            let own = reply.rights.as_ref().is_some_and(|rights| !rights.account.is_empty());
+            let has_transfers = own
+                || reply.entries.of(window_id).any(|entry| entry.given > 0 || entry.received > 0);
+            let is_busy = STALENESS_MAX.times(used) >= now.since(shape.window.start(window_id));
+            let may_run_out =
+                3 * self.node.regions.iter().count() as u64 * (reply.counts.net() + 1) >= capacity;
+            has_transfers
+                || used >= HOT_USED_MIN.min(capacity / 4).max(1) && (is_busy || may_run_out)
+        } else {
+            // At the highest rate that the limit allows, more than a unit must be on the way between regions.
+            let may_be_under_way =
+                u128::from(shape.quantity) * u128::from(STALENESS_MAX.0) >= u128::from(length.0);
+            limit.is_some_and(|limit| limit.consistency == Consistency::Eventual)
+                && may_be_under_way
+                && used >= (capacity / 4).max(1)
+                && reply.entries.all().iter().any(|entry| !entry.is_own())
+        };
+        // A merge does not show the window of rights that renew. Theirs is watched over a short time then.
+        let is_unknown = limit.is_none() && shape.counting == Counting::RenewingRights;
+        is_hot.then_some(if is_unknown { Micros::from_secs(1) } else { length })
+    }
+}

@@ -1,0 +1,181 @@
+//! The engine's inputs and outputs for the network: connections, frames and timers.
+
+use alloc::vec::Vec;
+use core::sync::atomic::Ordering;
+
+use super::Engine;
+use crate::{
+    guard::{Guard, GuardFamily},
+    ids::{NodeId, Session},
+    replication::{PeerStatus, QuarantineNotice, Replication},
+    time::{IDLE_TICK, Micros, MonoTime},
+    wire::FrameError,
+};
+
+/// How often the tables are maintained.
+const UPKEEP: Micros = Micros::from_millis(100);
+
+impl<G: GuardFamily> Engine<G> {
+    /// All peers ever connected, the newest session of each.
+    pub fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
+        self.peers.replication.with(|replication| replication.peers(now))
+    }
+
+    /// Handles a new connection to a peer's session. It replaces an earlier session of the same node, so the caller
+    /// must accept only one at a time. On an error the peer is rejected, and nothing has changed.
+    pub fn handle_connected(&self, now: MonoTime, peer: &Session) -> Result<(), FrameError> {
+        self.peers.replication.with(|replication| {
+            let result = replication.handle_connected(now, peer);
+            self.peers.has_any.store(replication.has_peers(), Ordering::Relaxed);
+            self.peers.refresh_view(now, replication);
+            result
+        })
+    }
+
+    /// Handles a lost connection to a peer's session. Unacknowledged changes go to another node.
+    pub fn handle_disconnected(&self, now: MonoTime, peer: &Session) {
+        self.peers.replication.with(|replication| {
+            replication.handle_disconnected(now, peer);
+            self.peers.refresh_view(now, replication);
+        });
+    }
+
+    /// Forgets a peer that has left the cluster: it no longer counts as a region that cannot be reached.
+    /// Does nothing while it is connected, or was so within the last seconds.
+    pub fn forget_peer(&self, now: MonoTime, node: &NodeId) {
+        self.peers.replication.with(|replication| {
+            replication.forget_peer(node);
+            self.peers.refresh_view(now, replication);
+        });
+    }
+
+    /// Handles a frame from a connected peer. Errors are counted by reason; [`FrameError`] describes what each leaves
+    /// undone. Keep the connection after an error, until [`poll_quarantine`](Self::poll_quarantine) returns the peer.
+    pub fn handle_frame(
+        &self,
+        now: MonoTime,
+        from: &Session,
+        bytes: &[u8],
+    ) -> Result<(), FrameError> {
+        let clock = self.node.clock.with(|clock| clock.reading(now));
+        let (received, result) = self.peers.replication.with(|replication| {
+            let handled = replication.handle_frame(now, clock, from, bytes);
+            if replication.has_requests() {
+                self.peers.pacing.want_transfers();
+            }
+            if replication.take_sweep_news() {
+                self.peers.pacing.want_store();
+            }
+            self.peers.refresh_view(now, replication);
+            self.peers.follow_clocks(now, replication);
+            handled
+        });
+        received.into_iter().for_each(|received| self.records.queue_merges(received));
+        result
+    }
+
+    /// Handles bytes from a connected peer that are not even a frame. No working node sends such.
+    pub fn handle_unreadable(&self, now: MonoTime, from: &Session) {
+        self.peers.replication.with(|replication| {
+            replication.handle_offence(now, from, FrameError::Malformed);
+            self.peers.refresh_view(now, replication);
+        });
+    }
+
+    /// Maintains the tables, and sends unacknowledged changes again. Bounded, and harmless when early.
+    pub fn handle_timeout(&self, now: MonoTime) {
+        let is_due = self.next_upkeep.with(|next| *next <= now);
+        let (epoch, is_leaving) = (self.healing.status().epoch, self.membership.is_leaving());
+        let is_quiet = self.peers.replication.with(|replication| {
+            if is_due || is_leaving {
+                // Changes for a region without a route wait in its outbox too, and not in the cache.
+                self.peers.queue_changes(replication);
+            }
+            if is_leaving {
+                replication.leave();
+            }
+            replication.set_store_epoch(now, epoch.unwrap_or_default());
+            replication.handle_timeout(now);
+            if replication.take_sweep_news() {
+                self.peers.pacing.want_store();
+            }
+            self.peers.follow_clocks(now, replication);
+            if is_due {
+                self.peers.refresh_view(now, replication);
+            }
+            replication.is_quiet(now)
+        });
+        if !is_due {
+            return;
+        }
+        let next = if is_quiet { now.next_tick(UPKEEP) } else { now + UPKEEP };
+        self.next_upkeep.with(|due| *due = next);
+        self.node.clock.with(|clock| clock.handle_timeout(now));
+        self.transfers.collect_debts(now);
+        let (cluster, may_forget) =
+            self.node.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
+        for shard in &self.node.shards {
+            shard.with(|shard| shard.sweep(now, cluster, may_forget));
+        }
+        self.refusals.sweep(now);
+    }
+
+    /// The next frame that is due, and the session it is for. Call until `None`.
+    pub fn poll_frame(&self, now: MonoTime) -> Option<(Session, Vec<u8>)> {
+        let clock = self.node.clock.with(|clock| clock.reading(now));
+        self.peers.replication.with(|replication| {
+            if replication.is_route_due(now) {
+                self.peers.queue_changes(replication);
+            }
+            replication.poll_frame(
+                now,
+                clock,
+                self.peers.pacing.interval(now, self.node.settings.gossip),
+            )
+        })
+    }
+
+    /// Whether to wake the task that sends frames before its deadline. Read it after each check, refund and update, and
+    /// after each background call to the store.
+    pub fn is_urgent(&self) -> bool {
+        self.peers.pacing.is_urgent()
+    }
+
+    /// The next peer that sent impossible values too often. Close its connection, and refuse its node for the given
+    /// time. Call until `None` after frames were handled.
+    pub fn poll_quarantine(&self) -> Option<QuarantineNotice> {
+        self.peers.replication.with(Replication::poll_quarantine)
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout) and [`poll_frame`](Self::poll_frame) again.
+    ///
+    /// For an idle node, this is a multiple of [`IDLE_TICK`]. Its first change [is urgent](Self::is_urgent).
+    pub fn next_deadline(&self, now: MonoTime) -> MonoTime {
+        let upkeep = self.next_upkeep.with(|next| *next);
+        let (frame, has_work) = self
+            .peers
+            .replication
+            .with(|replication| (replication.next_deadline(now), !replication.is_idle(now)));
+        self.peers.pacing.update_idle(now, has_work);
+        let first = frame.unwrap_or(upkeep).min(upkeep);
+        self.defer_if_idle(first).max(now)
+    }
+
+    /// Whether a node that [leaves](Self::leave) may end: the other regions have all its changes, and its siblings know
+    /// that. If it ends sooner, a sibling sweeps.
+    pub fn has_handed_over(&self) -> bool {
+        self.peers
+            .replication
+            .with(|replication| !replication.has_peers() || replication.has_sent_goodbye())
+    }
+
+    /// Whether the node has had nothing to replicate for 10 s, and has no backlog. A node without peers is never idle.
+    pub fn is_idle(&self) -> bool {
+        self.peers.pacing.is_idle()
+    }
+
+    /// Rounds the deadline of periodic work up to a multiple of [`IDLE_TICK`], if the node is idle.
+    pub fn defer_if_idle(&self, deadline: MonoTime) -> MonoTime {
+        if self.is_idle() { (deadline - Micros(1)).next_tick(IDLE_TICK) } else { deadline }
+    }
+}

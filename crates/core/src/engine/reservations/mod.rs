@@ -1,0 +1,317 @@
+//! Reservations (leases): checks whose charge is held until it is settled, or until it expires.
+//!
+//! The store refunds the unused part when any node settles the reservation, or in the first step after it has expired.
+//! A quiet caller has no such step. So the node that made a reservation refreshes its records when its time is over.
+//!
+//! A store in a new epoch may have lost its holds. Their charges stay until the window ends, since it is unknown what
+//! was used. Places of concurrency limits are restored: each node sends the store those that it was granted and that
+//! were not released through it.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+
+use self::places::PlacesTicket;
+use super::{heal::Healing, node::NodeState, records::Records};
+use crate::{
+    check::{CheckTicket, Reservation, ReservationTerms, plan::PlannedLimit},
+    guard::{Guard, GuardFamily},
+    ids::{Key, StoreEpoch},
+    memory,
+    policy::{Algorithm, PolicySet},
+    store::{HoldId, HoldTerms, OnExpiry, StoreCommand},
+    time::{Micros, MonoTime, StoreTime, WindowId},
+};
+
+pub(crate) mod places;
+
+/// Most reservations that this node tracks. The sweep ends the others, if their callers stay quiet.
+pub const RESERVATIONS_MAX: usize = 65_536;
+/// Time from a reservation's expiry to its refresh, since clocks differ.
+pub(crate) const LOOK_AFTER: Micros = Micros::from_millis(500);
+/// How long a store remembers a settlement after the reservation's expiry.
+pub(crate) const SETTLING_KEPT: Micros = Micros::from_secs(900);
+/// The settlement of a reservation that lasts no longer than this is remembered only this long.
+/// Clients with leases settle many, and their records would fill the store.
+pub(crate) const BRIEF: Micros = Micros::from_secs(60);
+/// Time between two tries.
+pub(super) const RETRY_AFTER: Micros = Micros::from_secs(1);
+/// How often expired reservations and lost places are looked for.
+const LOOK_EVERY: Micros = Micros::from_millis(100);
+
+/// Metrics of reservations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReserveStats {
+    /// Reservations that are tracked now.
+    pub open: usize,
+}
+
+/// Reservations (leases) and places of concurrency limits that a node tracks.
+#[derive(Debug, Default)]
+pub(crate) struct OpenReservations {
+    pub(super) by_id: BTreeMap<HoldId, OpenReservation>,
+    /// When each one's time is over.
+    due: BTreeSet<(MonoTime, HoldId)>,
+    /// How many of them have only places of concurrency limits.
+    places: usize,
+    /// Whether a call that restores places is under way.
+    is_restoring: bool,
+    /// When the next call may be due.
+    next_look: MonoTime,
+    /// The number of new store epochs at the last scan for places to restore, and the position of that scan.
+    pub(super) looked: u64,
+    pub(super) looking_at: Option<HoldId>,
+    /// When the next scan may begin, if one is due.
+    pub(super) another: Option<MonoTime>,
+}
+
+#[derive(Debug)]
+pub(super) struct OpenReservation {
+    pub(super) reservation: Reservation,
+    /// The store's epoch for each charge when it was made. For a place, the epoch that it was last restored in.
+    pub(super) epochs: Vec<Option<StoreEpoch>>,
+    /// When its time is over, as far as renewals are known.
+    due: MonoTime,
+    /// Whether it has only places of concurrency limits, which expire by themselves.
+    places_only: bool,
+}
+
+impl OpenReservation {
+    /// Whether its expiry refunds counts.
+    const fn is_refunded(&self) -> bool {
+        !self.places_only && !self.reservation.charge_on_expiry
+    }
+}
+
+impl OpenReservations {
+    fn add(&mut self, open: OpenReservation) {
+        let (others, places) = (self.by_id.len() - self.places, self.places);
+        if open.places_only {
+            if places >= RESERVATIONS_MAX {
+                return;
+            }
+            self.places += 1;
+        } else if others >= RESERVATIONS_MAX {
+            return;
+        }
+        self.due.insert((open.due, open.reservation.id));
+        self.by_id.insert(open.reservation.id, open);
+    }
+
+    fn remove(&mut self, reservation: &Reservation) -> Option<OpenReservation> {
+        let same = self.by_id.get(&reservation.id)?.reservation.ends == reservation.ends;
+        let open = same.then(|| self.by_id.remove(&reservation.id)).flatten()?;
+        self.due.remove(&(open.due, reservation.id));
+        self.places -= usize::from(open.places_only);
+        Some(open)
+    }
+
+    fn take_expired(&mut self, now: MonoTime) -> Vec<OpenReservation> {
+        let mut expired = Vec::new();
+        while let Some((due, id)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
+            self.due.pop_first();
+            // Another reservation may have the id by now.
+            let open = self
+                .by_id
+                .get(&id)
+                .is_some_and(|open| open.due == due)
+                .then(|| self.by_id.remove(&id))
+                .flatten();
+            self.places -= usize::from(open.as_ref().is_some_and(|open| open.places_only));
+            expired.extend(open);
+        }
+        expired
+    }
+
+    /// The keys of the reservations that are refunded when they expire.
+    pub(super) fn refunding_keys(&self) -> Vec<Key> {
+        let refunding = self.by_id.values().filter(|open| open.is_refunded());
+        refunding.flat_map(|open| &open.reservation.charged).map(|charge| charge.key).collect()
+    }
+
+    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So no place
+    /// is restored.
+    pub(super) fn empty_through(&mut self, key: Key, window: WindowId) {
+        let charges = self.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
+        for charge in charges.filter(|charge| charge.key == key && charge.window_id <= window) {
+            charge.cost = 0;
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let charged = self.by_id.values().map(|open| memory::of_vec(&open.reservation.charged));
+        memory::of_tree(&self.by_id) + memory::of_set(&self.due) + charged.sum::<usize>()
+    }
+}
+
+/// Tracks reservations until they are settled, or until they expire.
+pub(crate) struct Reservations<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    records: Arc<Records<G>>,
+    healing: Arc<Healing<G>>,
+    pub(crate) open: G::GuardOf<OpenReservations>,
+}
+
+impl<G: GuardFamily> Reservations<G> {
+    pub(crate) fn new(
+        node: Arc<NodeState<G>>,
+        records: Arc<Records<G>>,
+        healing: Arc<Healing<G>>,
+    ) -> Self {
+        Self { open: Guard::new(OpenReservations::default()), node, records, healing }
+    }
+
+    /// Metrics of reservations.
+    pub(crate) fn stats(&self) -> ReserveStats {
+        self.open.with(|reserved| ReserveStats { open: reserved.by_id.len() })
+    }
+
+    /// The terms of the hold on a planned limit's charge, if it is held.
+    pub(crate) fn hold_terms(
+        &self,
+        plan: &PlannedLimit,
+        reserve: Option<ReservationTerms>,
+    ) -> Option<HoldTerms> {
+        let limit = plan.limit();
+        let lease =
+            (limit.algorithm == Algorithm::Concurrency).then(|| limit.window.usual_length());
+        // A place is always released when its time is over.
+        let charges = lease.is_none() && reserve.is_some_and(|reserve| reserve.charge_on_expiry);
+        let on_expiry = if charges { OnExpiry::Charge } else { OnExpiry::Refund };
+        let (id, lasts) = match (reserve, lease) {
+            (Some(reserve), Some(lease)) => (reserve.id, reserve.lasts.min(lease)),
+            (Some(reserve), None) => (reserve.id, reserve.lasts),
+            (None, Some(lasts)) if plan.cost > 0 => (self.node.hold_id(), lasts),
+            (None, _) => return None,
+        };
+        Some(HoldTerms { id, lasts, on_expiry })
+    }
+
+    /// The reservation that the store has made for a ticket, if any.
+    pub(crate) fn of_ticket(
+        &self,
+        ticket: &CheckTicket,
+        at: StoreTime,
+        passes: impl Iterator<Item = bool>,
+    ) -> Option<Reservation> {
+        let ReservationTerms { id, lasts, charge_on_expiry } = ticket.reserve?;
+        let charged = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
+        let charged = charged.map(|(plan, _)| plan.charge());
+        let charged: Vec<_> = charged.collect();
+        let limits = ticket
+            .planned
+            .iter()
+            .filter_map(|plan| plan.policy.of_request.as_deref().cloned())
+            .collect();
+        (!charged.is_empty()).then(|| Reservation {
+            charge_on_expiry,
+            limits,
+            ..Reservation::new(id, at, lasts, charged)
+        })
+    }
+
+    /// The store's current epoch for each charge of a reservation.
+    pub(super) fn epochs_of(&self, reservation: &Reservation) -> Vec<Option<StoreEpoch>> {
+        let charged = reservation.charged.iter();
+        charged.map(|charged| self.node.epoch_of(self.node.bucket_of(charged.key.caller))).collect()
+    }
+
+    /// Tracks a check's reservation, or its places of concurrency limits, from now on.
+    pub(crate) fn track(
+        &self,
+        now: MonoTime,
+        at: StoreTime,
+        epoch: StoreEpoch,
+        ticket: &CheckTicket,
+        reservation: Option<&Reservation>,
+        passes: impl Iterator<Item = bool>,
+    ) {
+        if ticket.planned.iter().all(|plan| plan.hold.is_none()) {
+            return;
+        }
+        let open = |reservation: Reservation, places_only: bool| {
+            let first = ticket.planned.first().map(|plan| self.node.bucket_of(plan.key.caller));
+            let due = now + reservation.lasts + LOOK_AFTER;
+            // The store may have begun a newer epoch since it answered.
+            let in_force = reservation.charged.iter().map(|charged| {
+                let bucket = self.node.bucket_of(charged.key.caller);
+                if Some(bucket) == first { Some(epoch) } else { self.node.epoch_of(bucket) }
+            });
+            let epochs = in_force.collect();
+            OpenReservation { reservation, epochs, due, places_only }
+        };
+        if let Some(reservation) = reservation {
+            let of_places = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
+            let places_only = ticket.planned.iter().all(of_places);
+            let open = open(reservation.clone(), places_only);
+            self.open.with(|reserved| reserved.add(open));
+            return;
+        }
+        let taken = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
+        for (plan, _) in taken.filter(|_| ticket.reserve.is_none()) {
+            let Some(HoldTerms { id, lasts, .. }) = plan.hold else { continue };
+            let charged = plan.charge();
+            let reservation = Reservation::new(id, at, lasts, [charged].into());
+            self.open.with(|reserved| reserved.add(open(reservation, true)));
+        }
+    }
+
+    /// Ends the tracking of a reservation that is settled for good, if this node has made it.
+    pub(crate) fn close(&self, reservation: &Reservation) {
+        self.open.with(|reserved| reserved.remove(reservation));
+    }
+
+    /// Tracks a reservation until its new expiry, also if another node has made it.
+    pub(crate) fn renew(&self, now: MonoTime, reservation: &Reservation) {
+        let due = now + reservation.renews_for() + LOOK_AFTER;
+        let known = self.open.with(|reserved| reserved.remove(reservation));
+        let open = known.unwrap_or_else(|| OpenReservation {
+            reservation: reservation.clone(),
+            epochs: self.epochs_of(reservation),
+            due,
+            places_only: false,
+        });
+        self.open.with(|reserved| reserved.add(OpenReservation { due, ..open }));
+    }
+
+    /// Refreshes the records of expired reservations, and returns the next command that restores places, if one is due.
+    pub(super) fn poll(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> Option<(StoreCommand, PlacesTicket)> {
+        let (expired, is_restoring) = self.open.with(|reserved| {
+            (!reserved.by_id.is_empty() && reserved.next_look <= now)
+                .then(|| (reserved.take_expired(now), reserved.is_restoring))
+        })?;
+        for open in expired.iter().filter(|open| open.is_refunded()) {
+            for mut plan in PlannedLimit::of_reservation(policies, &open.reservation) {
+                let charge = open.reservation.charged.iter().find(|charge| charge.key == plan.key);
+                plan.window_id = charge.map_or(plan.window_id, |charge| charge.window_id);
+                self.records.refresh_limit(now, &plan);
+            }
+        }
+        // One after the other: checks need the store most when it has just lost its memory.
+        let next = if is_restoring { None } else { self.poll_places(policies, now) };
+        self.open.with(|reserved| match next {
+            Some(_) => reserved.is_restoring = true,
+            None => reserved.next_look = now + LOOK_EVERY,
+        });
+        next
+    }
+
+    /// Makes room for another call about reservations.
+    pub(super) fn end_call(&self, now: MonoTime) {
+        self.open.with(|reserved| {
+            reserved.is_restoring = false;
+            reserved.next_look = now;
+        });
+    }
+
+    /// When the next call about reservations may be due; `None` while there are no reservations.
+    pub(super) fn next_call(&self) -> Option<MonoTime> {
+        self.open.with(|reserved| (!reserved.by_id.is_empty()).then_some(reserved.next_look))
+    }
+}

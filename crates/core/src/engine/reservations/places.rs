@@ -1,0 +1,127 @@
+//! Restores places of concurrency limits in a store that has lost them.
+
+use alloc::vec::Vec;
+use core::ops::Bound;
+
+use super::{OpenReservation, RETRY_AFTER, Reservations};
+use crate::{
+    check::plan::WindowValidity,
+    clock::StoreClockOffset,
+    engine::StoreResult,
+    guard::{Guard, GuardFamily},
+    ids::StoreEpoch,
+    policy::{Algorithm, PolicySet},
+    store::{Basis, HoldId, HoldTerms, OnExpiry, Operation, StoreCommand, StoreReply, Work},
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
+};
+
+/// Reservations that one call examines.
+const LOOKED_AT_ONCE: usize = 4_096;
+
+/// The reservation whose places a command restores.
+#[derive(Debug)]
+pub(crate) struct PlacesTicket {
+    id: HoldId,
+    /// The epochs of the places before.
+    before: Vec<Option<StoreEpoch>>,
+}
+
+impl<G: GuardFamily> Reservations<G> {
+    /// The next command that restores held places in a store with a new epoch, if one is due.
+    pub(super) fn poll_places(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> Option<(StoreCommand, PlacesTicket)> {
+        let begun = self.healing.status().epochs;
+        let (clock, shows) =
+            self.node.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
+        let (shows, cluster) = (shows?, self.node.cluster_time(now));
+        self.open.with(|reserved| {
+            if reserved.looked != begun {
+                (reserved.looked, reserved.another) = (begun, Some(now));
+            }
+            if reserved.looking_at.is_none() && reserved.another.is_some_and(|from| from <= now) {
+                (reserved.looking_at, reserved.another) = (Some(HoldId(0)), None);
+            }
+            for _ in 0..LOOKED_AT_ONCE {
+                let from = Bound::Excluded(reserved.looking_at?);
+                let next = reserved.by_id.range_mut((from, Bound::Unbounded)).next();
+                let Some((id, open)) = next else {
+                    reserved.looking_at = None;
+                    return None;
+                };
+                reserved.looking_at = Some(*id);
+                let (id, in_force) = (*id, self.epochs_of(&open.reservation));
+                let (before, mut operations) = (open.epochs.clone(), Vec::new());
+                for (at, now) in in_force.into_iter().enumerate() {
+                    // Only places are restored here. Counts return as entries, and can no longer be settled.
+                    if open.epochs[at] < now
+                        && let Some(operation) =
+                            restore_operation(policies, open, at, clock, shows, cluster)
+                    {
+                        operations.push(operation);
+                        open.epochs[at] = now;
+                    }
+                }
+                if !operations.is_empty() {
+                    // A place that another node has released is not held again.
+                    let idempotency = open.reservation.idempotency(Micros::ZERO);
+                    let command = StoreCommand {
+                        idempotency: Some(idempotency),
+                        ..StoreCommand::new(operations)
+                    };
+                    return Some((command, PlacesTicket { id, before }));
+                }
+            }
+            None
+        })
+    }
+
+    /// Handles the result of a command that restores places. A failed one is retried.
+    pub(crate) fn handle_places(&self, now: MonoTime, ticket: PlacesTicket, result: &StoreResult) {
+        let is_restored = match result {
+            Ok(StoreReply::Done { operations, .. }) => {
+                operations.iter().all(|operation| operation.passes)
+            }
+            // Another node has released it.
+            Ok(StoreReply::Repeated { .. }) => true,
+            _ => false,
+        };
+        if is_restored {
+            return;
+        }
+        self.open.with(|reserved| {
+            if let Some(open) = reserved.by_id.get_mut(&ticket.id) {
+                open.epochs = ticket.before;
+                // Retried in another scan, so that other places do not wait for this one.
+                reserved.another = Some(reserved.another.unwrap_or(now + RETRY_AFTER));
+            }
+        });
+    }
+}
+
+/// The operation that restores a place. `None` if the charge is not a place, or has expired.
+fn restore_operation(
+    policies: &PolicySet,
+    open: &OpenReservation,
+    at: usize,
+    clock: StoreClockOffset,
+    shows: StoreTime,
+    cluster: ClusterTime,
+) -> Option<Operation> {
+    let charged = open.reservation.charged.get(at)?;
+    let (_, limit) = policies.limit(charged.key.limit)?;
+    let id = open.reservation.id;
+    // A place lasts at most as long as its limit allows.
+    let ends = open.reservation.ends.min(open.reservation.made() + limit.window.usual_length());
+    if limit.algorithm != Algorithm::Concurrency || ends <= shows {
+        return None;
+    }
+    // The record's newest window is the current one.
+    let window_id = limit.window.id_at(cluster);
+    let bounds = WindowValidity::of(limit.window, window_id, clock);
+    let hold = HoldTerms { id, lasts: ends.since(shows), on_expiry: OnExpiry::Refund };
+    let work = Work::Restore { hold, amount: charged.cost };
+    Some(bounds.operation(charged.key, window_id, Basis::Places, work))
+}

@@ -1,0 +1,329 @@
+//! KnownResets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
+//! Its reservations and places then hold nothing.
+//!
+//! Every node of every region receives a reset, and carries it out once. In a region, the first call to the store
+//! refunds the region's own entries. It has an idempotency key, so that the other nodes' calls change nothing. The node
+//! that the operator has called also refunds the other regions' entries, which frees the use of a region that is gone.
+
+use alloc::{collections::BTreeMap, sync::Arc};
+
+use super::{
+    StoreResult,
+    check::refusals::Refusals,
+    node::NodeState,
+    records::{Records, merge::MergeReason},
+    refund::Refunds,
+    reservations::Reservations,
+};
+use crate::{
+    check::plan::WindowValidity,
+    counts::Change,
+    guard::{Guard, GuardFamily},
+    ids::{Caller, Key, LimitId, RequestIdHasher},
+    policy::{Algorithm, Limit, LimitShape, PolicySet},
+    store::{
+        COUNT_MAX, Counts, Entries, Entry, Idempotency, Operation, StoreCommand, StoreReply, Work,
+    },
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// Most resets that a node remembers.
+const RESETS_MAX: usize = 1_024;
+/// How long a reset is remembered. A region that is cut off for no longer still carries it out.
+pub const RESET_KEPT: Micros = Micros::from_secs(86_400);
+/// How long a store remembers it: longer than the nodes of a region take to hear of it. A store in a newer epoch refunds
+/// no rights for as long, since it may have lost the record.
+const STORE_REMEMBERS: Micros = Micros::from_secs(60);
+/// The furthest ahead that the time of a request may be, since clocks differ.
+const AHEAD_MAX: Micros = Micros::from_secs(60);
+/// Time between two tries.
+const RETRY_AFTER: Micros = Micros::from_secs(1);
+
+/// The reset of a caller, under one limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallerReset {
+    /// A random number that no other reset has.
+    pub id: u64,
+    /// When it was requested.
+    pub at: ClusterTime,
+    /// The caller.
+    pub caller: Caller,
+    /// The limit.
+    pub limit: LimitId,
+}
+
+/// A part of a reset: one version of its limit in one window. Each has a command of its own, so that one without effect can be
+/// repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ResetStep {
+    /// Which version of the limit; a canary has two.
+    limit: usize,
+    /// The window before the current one, which still counts in a sliding window.
+    is_previous: bool,
+    /// The region has made the refund already, and the origin only reads the other regions' entries.
+    only_reads: bool,
+}
+
+impl ResetStep {
+    const FIRST: Self = Self { limit: 0, is_previous: false, only_reads: false };
+
+    const fn next(self) -> Self {
+        Self {
+            limit: self.limit + self.is_previous as usize,
+            is_previous: !self.is_previous,
+            only_reads: false,
+        }
+    }
+
+    /// Whether a limit has something to refund in this window.
+    fn applies_to(self, limit: &Limit) -> bool {
+        match limit.algorithm {
+            Algorithm::SlidingWindow if limit.renewal().is_none() => true,
+            // A refund of everything also empties the meters of buckets and logs, and places.
+            _ => !self.is_previous,
+        }
+    }
+}
+
+/// A reset, and how far this node has carried it out.
+#[derive(Debug)]
+struct KnownReset {
+    reset: CallerReset,
+    /// The next step; `None` once all is done.
+    next: Option<ResetStep>,
+    /// Whether the operator has requested it of this node.
+    is_origin: bool,
+    is_under_way: bool,
+    not_before: MonoTime,
+    until: MonoTime,
+}
+
+/// The resets that this node knows, by their number.
+#[derive(Debug, Default)]
+pub(crate) struct KnownResets(BTreeMap<u64, KnownReset>);
+
+/// The step that a command carries out, and the record that it refunds.
+#[derive(Debug)]
+pub(crate) struct ResetTicket {
+    id: u64,
+    step: ResetStep,
+    key: Key,
+    /// `None` for a concurrency limit.
+    shape: Option<LimitShape>,
+    is_origin: bool,
+    window_id: WindowId,
+}
+
+/// Carries out resets, step by step.
+pub(crate) struct Resets<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    records: Arc<Records<G>>,
+    refusals: Arc<Refusals<G>>,
+    refunds: Arc<Refunds<G>>,
+    reservations: Arc<Reservations<G>>,
+    known: G::GuardOf<KnownResets>,
+}
+
+impl<G: GuardFamily> Resets<G> {
+    pub(crate) fn new(
+        node: Arc<NodeState<G>>,
+        records: Arc<Records<G>>,
+        refusals: Arc<Refusals<G>>,
+        refunds: Arc<Refunds<G>>,
+        reservations: Arc<Reservations<G>>,
+    ) -> Self {
+        Self {
+            known: Guard::new(KnownResets::default()),
+            node,
+            records,
+            refusals,
+            refunds,
+            reservations,
+        }
+    }
+
+    /// Queues a reset, as [`Engine::reset_caller`](super::Engine::reset_caller) describes.
+    pub(crate) fn begin(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
+        self.refusals.validity.note_refund(now, &Key { caller: reset.caller, limit: reset.limit });
+        let cluster = self.node.cluster_time(now);
+        let age = cluster.since(reset.at);
+        let is_from_before = age > now.since(self.node.began);
+        if is_from_before || age >= RESET_KEPT || reset.at > cluster + AHEAD_MAX {
+            return true;
+        }
+        self.known.with(|resets| {
+            resets.0.retain(|_, known| now < known.until);
+            if resets.0.contains_key(&reset.id) {
+                return true;
+            }
+            if resets.0.len() >= RESETS_MAX {
+                return false;
+            }
+            let known = KnownReset {
+                reset,
+                next: Some(ResetStep::FIRST),
+                is_origin,
+                is_under_way: false,
+                not_before: now,
+                until: now + RESET_KEPT + AHEAD_MAX,
+            };
+            resets.0.insert(reset.id, known);
+            true
+        })
+    }
+
+    /// The next command of a reset, if one is due.
+    pub(crate) fn poll(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> Option<(StoreCommand, ResetTicket)> {
+        loop {
+            let (reset, step, is_origin) = self.known.with(|resets| {
+                let due = |known: &&mut KnownReset| !known.is_under_way && known.not_before <= now;
+                let mut waiting = resets.0.values_mut().filter(|known| known.next.is_some());
+                let known = waiting.find(due)?;
+                known.is_under_way = true;
+                Some((known.reset, known.next?, known.is_origin))
+            })?;
+            let Some(limit) = policies.versions_of_limit(reset.limit).nth(step.limit) else {
+                self.end_step(reset.id, None, now);
+                continue;
+            };
+            if step.applies_to(limit) {
+                return Some(self.plan(now, reset, is_origin, step, limit));
+            }
+            self.end_step(reset.id, Some(step.next()), now);
+        }
+    }
+
+    fn plan(
+        &self,
+        now: MonoTime,
+        reset: CallerReset,
+        is_origin: bool,
+        step: ResetStep,
+        limit: &Limit,
+    ) -> (StoreCommand, ResetTicket) {
+        let current = limit.term().id_at(self.node.cluster_time(now));
+        let window_id = if step.is_previous { current.previous() } else { current };
+        let key = Key { caller: reset.caller, limit: limit.id };
+        let refund = self.refunds.operation(now, limit, key, window_id, COUNT_MAX);
+        let (clock, shows) = self.node.clock.with(|c| (c.store_offset(now), c.store_time(now)));
+        // The previous window takes no more requests, but still counts.
+        let validity = WindowValidity::of(limit.term(), current, clock);
+        let not_after = validity.until(self.node.command_deadline(shows)).not_after;
+        let step_number = 2 * step.limit as u64 + u64::from(step.is_previous);
+        let idempotency = Idempotency {
+            id: RequestIdHasher::for_reset(reset.id, step_number, reset.caller),
+            fingerprint: 0,
+            nonce: 0,
+            ttl: STORE_REMEMBERS,
+            refusals: false,
+        };
+        // The caller's own quantity is unknown here.
+        let refund = Operation { not_after, quantity: 0, ..refund };
+        let command = if step.only_reads {
+            StoreCommand::new([Operation { work: Work::Refresh, ..refund }].into())
+        } else {
+            StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new([refund].into()) }
+        };
+        (
+            command,
+            ResetTicket {
+                id: reset.id,
+                step,
+                key,
+                shape: self.node.shape_of(limit),
+                is_origin,
+                window_id,
+            },
+        )
+    }
+
+    /// Handles the result of a reset's command. One that refunded nothing although something is used is sent again: the
+    /// store was not reached in time, or cannot refund rights yet.
+    pub(crate) fn handle(
+        &self,
+        sent_at: MonoTime,
+        now: MonoTime,
+        ticket: &ResetTicket,
+        result: &StoreResult,
+    ) {
+        let is_done = match result {
+            Ok(StoreReply::Done { operations, .. }) => {
+                for (shape, reply) in ticket.shape.iter().zip(operations) {
+                    let (key, window_id) = (ticket.key, ticket.window_id);
+                    // A reset does not know the caller's quantity, which the cache may have.
+                    let shape = self.node.with_shard(key, |shard| {
+                        shard.cache.get(&key).map_or(*shape, |record| record.shape)
+                    });
+                    self.refunds.observe(sent_at, now, key, window_id, shape, reply);
+                    if ticket.is_origin && !shape.has_rights() {
+                        self.reset_other_regions(ticket, shape, &reply.entries);
+                    }
+                }
+                ticket.step.only_reads
+                    || operations.iter().all(|op| op.passes && op.counts.net() == 0)
+            }
+            Ok(StoreReply::Repeated { .. })
+                if ticket.is_origin
+                    && ticket
+                        .shape
+                        .is_some_and(|shape| shape.is_global() && !shape.has_rights()) =>
+            {
+                let read = ResetStep { only_reads: true, ..ticket.step };
+                return self.end_step(ticket.id, Some(read), now);
+            }
+            Ok(StoreReply::Repeated { .. }) => {
+                // If it was this node's own call, no node has sent its result.
+                ticket.shape.inspect(|shape| {
+                    self.records.refresh_at(now, ticket.key, *shape, ticket.window_id);
+                });
+                true
+            }
+            Ok(StoreReply::IdempotencyMismatch { .. }) => true,
+            Ok(StoreReply::WrongWindow { .. }) | Err(_) => false,
+        };
+        if is_done {
+            self.reservations
+                .open
+                .with(|reserved| reserved.empty_through(ticket.key, ticket.window_id));
+        }
+        let (next, not_before) =
+            if is_done { (ticket.step.next(), now) } else { (ticket.step, now + RETRY_AFTER) };
+        self.end_step(ticket.id, Some(next), not_before);
+    }
+
+    /// Refunds all that the other regions' entries have, by a merge.
+    fn reset_other_regions(&self, ticket: &ResetTicket, shape: LimitShape, entries: &Entries) {
+        let free = |entry: &Entry| Entry {
+            counts: Counts { refunded: entry.counts.used, ..entry.counts },
+            ..*entry
+        };
+        let freed: Entries =
+            entries.of(ticket.window_id).filter(|entry| entry.counts.net() > 0).map(free).collect();
+        if !freed.is_empty() {
+            let change = Change::copy(ticket.key.caller, shape, ticket.window_id, &freed);
+            self.records.merges.with(|queue| {
+                queue.push(self.node.bucket_of(change.caller), change, MergeReason::Reset);
+            });
+        }
+    }
+
+    fn end_step(&self, id: u64, next: Option<ResetStep>, not_before: MonoTime) {
+        self.known.with(|resets| {
+            if let Some(known) = resets.0.get_mut(&id) {
+                (known.is_under_way, known.next, known.not_before) = (false, next, not_before);
+            }
+        });
+    }
+
+    /// When the next command of a reset is due.
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
+        self.known.with(|resets| {
+            let waiting = resets.0.values().filter(|known| known.next.is_some());
+            waiting.filter(|known| !known.is_under_way).map(|known| known.not_before).min()
+        })
+    }
+}

@@ -1,0 +1,249 @@
+//! What this session does next about the roster of one bucket of its store.
+
+use super::{
+    BucketMembership, Membership, RecordsScan,
+    context::{Founding, RosterContext},
+};
+use crate::{
+    guard::GuardFamily,
+    ids::{ConfigEpoch, RegionNumber, StoreEpoch},
+    rights::{RegionShares, Roster, RosterChange},
+    store::{CallerBucket, RosterCall},
+    time::MonoTime,
+};
+
+/// Members that read all records when another one has left.
+const READERS: usize = 2;
+
+/// What a session does next about a roster.
+pub(super) enum RosterStep {
+    Nothing,
+    Call(RosterCall),
+    /// It is off the roster although it runs: it requests admission under another number.
+    Renumber,
+    /// It needs to determine which windows are in use, but its clock is not settled yet.
+    SettleClock,
+}
+
+/// A bucket of the store, as this session knows it.
+pub(super) struct RosterBucket {
+    pub(super) bucket: CallerBucket,
+    pub(super) epoch: StoreEpoch,
+    /// Whether this session has written all its records back into the bucket in this epoch.
+    pub(super) is_restored: bool,
+}
+
+impl RosterBucket {
+    fn change(&self, change: RosterChange) -> RosterStep {
+        RosterStep::Call(RosterCall::Change(self.epoch, change))
+    }
+}
+
+impl BucketMembership {
+    /// Looks at the roster again after a while.
+    fn wait(&mut self, context: &RosterContext) -> RosterStep {
+        self.is_stale = true;
+        self.not_before = context.now + context.wait;
+        RosterStep::Nothing
+    }
+}
+
+impl<G: GuardFamily> Membership<G> {
+    /// What this session does next about a bucket's roster.
+    pub(super) fn next_step(
+        &self,
+        membership: &mut BucketMembership,
+        bucket: &RosterBucket,
+        context: &RosterContext,
+    ) -> RosterStep {
+        let known =
+            membership.roster.take_if(|(of, _)| *of == bucket.epoch && !membership.is_stale);
+        let Some((epoch, roster)) = known else {
+            if membership.roster.as_ref().is_none_or(|(of, _)| *of != bucket.epoch) {
+                membership.reading = None;
+            }
+            return bucket.change(RosterChange::Read);
+        };
+        let next = self.next_by(&roster, membership, bucket, context);
+        membership.roster = Some((epoch, roster));
+        next
+    }
+
+    fn next_by(
+        &self,
+        roster: &Roster,
+        membership: &mut BucketMembership,
+        bucket: &RosterBucket,
+        context: &RosterContext,
+    ) -> RosterStep {
+        let me = context.me;
+        let is_news = |(region, epoch): &(&RegionNumber, &StoreEpoch)| {
+            roster.facts.founded.get(region).is_none_or(|known| *epoch < known)
+        };
+        // This store is the witness that another region has spent before, should that one lose its store and its nodes.
+        if let Some((region, epoch)) = context.peers.founded.iter().find(is_news) {
+            return bucket.change(RosterChange::Found(*region, *epoch));
+        }
+        if roster.members.contains(&me) && !roster.awaited.contains(&me) {
+            return self.next_of_member(roster, membership, bucket, context);
+        }
+        if context.stops {
+            return RosterStep::Nothing;
+        }
+        // The session is no member. If it never was, it has nothing to report. Otherwise the store may have lost it.
+        if membership.list.is_empty() {
+            return self.next_of_newcomer(roster, membership, bucket, context);
+        }
+        // A session that was a member of this epoch, and is none any more, was removed.
+        let was_removed = membership.member_in == Some(bucket.epoch);
+        if roster.is_whole() || roster.settled.contains(&me) || was_removed {
+            return RosterStep::Renumber;
+        }
+        // A report promises that the records have all that this session knows, so healing comes first.
+        if !bucket.is_restored {
+            return RosterStep::Nothing;
+        }
+        let Some(opens) = context.unused else { return RosterStep::SettleClock };
+        roster.members.iter().for_each(|member| membership.list.note(*member));
+        bucket.change(RosterChange::Report { by: me, list: membership.list.clone(), opens })
+    }
+
+    /// A session that has never been a member requests admission, or begins alone if no member runs any more.
+    fn next_of_newcomer(
+        &self,
+        roster: &Roster,
+        membership: &mut BucketMembership,
+        bucket: &RosterBucket,
+        context: &RosterContext,
+    ) -> RosterStep {
+        let me = context.me;
+        if !roster.candidates.contains(&me) {
+            // A number that a roster has had may be on the lists of others.
+            if membership.asked {
+                return RosterStep::Renumber;
+            }
+            membership.asked = true;
+            return bucket.change(RosterChange::Join { session: me, unspent: membership.unspent });
+        }
+        let has_members = roster.members.iter().any(|member| !context.stopped.contains(member));
+        // A server that was replaced may go on. Other regions report the newer epoch, for the first bucket only.
+        let is_replaced =
+            bucket.bucket == CallerBucket::ALL && bucket.epoch < context.peers.own_epoch;
+        // If several sessions start at once with a store on many servers, one founds all buckets.
+        let is_another_first = self.node.epochs.len() > 1
+            && context.now < MonoTime(self.node.settings.reclaim_after.0)
+            && context.peers.siblings.first().is_some_and(|sibling| *sibling < me);
+        if has_members || is_replaced || is_another_first {
+            return membership.wait(context);
+        }
+        let Some(opens) = context.unused else { return RosterStep::SettleClock };
+        let is_unused = !roster.knows_all
+            && roster.members.is_empty()
+            && !roster.facts.founded.contains_key(&self.node.own_region);
+        let founds = match context.founding {
+            Founding::Unknown if is_unused => return membership.wait(context),
+            Founding::New(_) if is_unused => Some((self.node.own_region, bucket.epoch)),
+            _ => None,
+        };
+        // A new region may spend in running windows. Any other may have used them before its store lost that.
+        let from = if founds.is_some() { Default::default() } else { opens };
+        let shares = RegionShares::begin(&self.node.regions, self.node.own_region, from);
+        let stopped = roster.members.iter().copied().collect();
+        bucket.change(RosterChange::Begin { by: me, stopped, founds, shares, opens })
+    }
+
+    /// What a member does next for the others.
+    fn next_of_member(
+        &self,
+        roster: &Roster,
+        membership: &mut BucketMembership,
+        bucket: &RosterBucket,
+        context: &RosterContext,
+    ) -> RosterStep {
+        let me = context.me;
+        if context.stops {
+            return bucket.change(RosterChange::Remove { by: me, session: me });
+        }
+        let mut present = roster.members.iter().filter(|member| context.has(**member));
+        let rank = present.position(|member| *member == me);
+        // One member acts for all, so that their changes do not race. Readers are two, in case one stops.
+        if rank == Some(0)
+            && let Some(next) = self.next_of_first_member(roster, membership, bucket, context)
+        {
+            return next;
+        }
+        match &membership.reading {
+            Some(RecordsScan { next: Some(page), .. }) => {
+                RosterStep::Call(RosterCall::ReadAccounts(*page))
+            }
+            Some(RecordsScan { sessions, next: None }) => {
+                bucket.change(RosterChange::Cover { by: me, sessions: sessions.clone() })
+            }
+            None if !roster.unread.is_empty() && rank.is_some_and(|rank| rank < READERS) => {
+                let sessions = roster.unread.iter().copied().collect();
+                membership.reading = Some(RecordsScan { sessions, next: Some(0) });
+                RosterStep::Call(RosterCall::ReadAccounts(0))
+            }
+            None => RosterStep::Nothing,
+        }
+    }
+
+    /// The first member that runs removes those that have stopped, opens windows, admits newcomers and has the store
+    /// adopt configurations.
+    fn next_of_first_member(
+        &self,
+        roster: &Roster,
+        membership: &mut BucketMembership,
+        bucket: &RosterBucket,
+        context: &RosterContext,
+    ) -> Option<RosterStep> {
+        let me = context.me;
+        let mut sessions = roster.members.iter().chain(&roster.candidates);
+        if let Some(session) = sessions.find(|session| context.stopped.contains(session)) {
+            return Some(bucket.change(RosterChange::Remove { by: me, session: *session }));
+        }
+        if roster.is_whole() {
+            membership.closed_since = None;
+        } else {
+            let since = *membership.closed_since.get_or_insert(context.now);
+            let is_hopeless = !roster.awaited.iter().any(|session| context.has(*session))
+                && context.now.since(since) >= self.node.settings.reclaim_after;
+            let is_over = roster.opens.is_some_and(|opens| context.is_over(opens));
+            if is_over || (self.node.settings.opens_unproven && is_hopeless) {
+                return Some(bucket.change(RosterChange::Open));
+            }
+        }
+        let siblings = &context.peers.siblings;
+        if let Some(newcomer) = siblings.intersection(&roster.candidates).next().copied() {
+            // Noted before the call: if the store admits it and then loses its data, this session must still name it.
+            membership.list.note(newcomer);
+            return Some(bucket.change(RosterChange::Admit { by: me, newcomer }));
+        }
+        if let Some(change) = self.next_config(&roster.facts.shares, context) {
+            let is_known = context.unused.is_some();
+            return Some(if is_known { bucket.change(change) } else { RosterStep::SettleClock });
+        }
+        // A sibling that is no member yet will request admission.
+        let is_expected = !siblings.is_subset(&roster.members);
+        let is_idle = membership.reading.is_none() && roster.unread.is_empty();
+        (is_expected && is_idle).then(|| membership.wait(context))
+    }
+
+    /// The next change that brings the node's configuration of regions to the store.
+    fn next_config(&self, shares: &RegionShares, context: &RosterContext) -> Option<RosterChange> {
+        let (acting, newest): (ConfigEpoch, _) = (context.acting, shares.newest());
+        if acting == self.node.regions.epoch() && acting > newest.epoch && newest.agreed.is_some() {
+            let from = context.unused.unwrap_or_default().max(newest.agreed.unwrap_or_default());
+            let regions = self.node.regions.clone();
+            return Some(RosterChange::Adopt { regions, own: self.node.own_region, from });
+        }
+        // An empty store begins with the configuration of its node, even if that is not in force yet. If all stores
+        // did, no region has a part by the old one, and waiting would only refuse requests.
+        let is_known = newest.epoch == acting || newest.epoch == self.node.regions.epoch();
+        if !is_known || newest.agreed.is_some() {
+            return None;
+        }
+        let agreed = context.peers.configs.agreed(&self.node.regions, newest.epoch)?;
+        Some(RosterChange::Agree(newest.epoch, agreed))
+    }
+}

@@ -1,0 +1,99 @@
+//! The settings of an engine.
+
+use crate::{
+    ids::{RegionNumber, Session},
+    rights::Regions,
+    time::Micros,
+};
+
+/// The most shards of an engine, and the most buckets of its store.
+const PARTS_MAX: usize = 1_024;
+
+/// Settings of an engine, fixed when it starts.
+#[derive(Debug, Clone)]
+pub struct EngineSettings {
+    /// This run of this node.
+    pub session: Session,
+    /// The gossip period: how often changes are sent to a peer, 1 ms to 10 s.
+    pub gossip: Micros,
+    /// Number of shards of the tables: a power of two, 1 to 1,024.
+    pub shards: usize,
+    /// Number of buckets that the store divides callers into, each with its own epochs: 1, or [`BUCKETS`](crate::store::BUCKETS) if it has
+    /// several servers. A power of two, 1 to 1,024.
+    pub buckets: usize,
+    /// The most records that the node caches. A full cache evicts. 0 for a node without peers whose store is its own
+    /// memory, which needs none.
+    pub cached_max: usize,
+    /// The most checks whose refusal the node remembers, to spare its store. A full table evicts. With 0, the default,
+    /// the store decides every check.
+    pub refusals_max: usize,
+    /// The most changes that wait for one other region. A sweep brings those that found no room.
+    pub outbox_max: usize,
+    /// The most accounts of `strict` and `bounded` limits, one for each key and live window. They are never evicted, so
+    /// beyond that such limits refuse new keys.
+    pub accounts_max: usize,
+    /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
+    /// timeout.
+    pub call_max: Option<Micros>,
+    /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.
+    pub expects_peers: bool,
+    /// The regions that share limits under rights, with their weights; only the own one, if there is no
+    /// cluster.
+    pub regions: Regions,
+    /// Whether running windows reopen in the end if the region has lost its store together with sessions that had
+    /// spent. What these had spent can then be spent again.
+    pub opens_unproven: bool,
+    /// Fencing time: how long a replaced store server may go on before it notices.
+    pub fence: Micros,
+    /// How long a node may be silent before it counts as dead. What it might use then goes to the others.
+    pub reclaim_after: Micros,
+    /// The largest difference between the own store's clock and the median of all regions' before an alarm.
+    pub clock_error: Micros,
+    /// Panic where an invariant is broken, instead of counting it.
+    pub strict_invariants: bool,
+}
+
+impl EngineSettings {
+    /// The defaults: gossip every 50 ms, 64 shards, 262,144 cached records, a clock alarm at 500 ms, 30 s until a silent node
+    /// counts as dead, and panics in debug builds only.
+    pub fn new(session: Session) -> Self {
+        let region = RegionNumber::of(&session.id.region);
+        Self {
+            regions: Regions::alone(region),
+            opens_unproven: false,
+            fence: Micros::ZERO,
+            session,
+            gossip: Micros::from_millis(50),
+            shards: 64,
+            buckets: 1,
+            cached_max: 262_144,
+            refusals_max: 0,
+            outbox_max: 65_536,
+            accounts_max: 4_000_000,
+            call_max: None,
+            expects_peers: false,
+            reclaim_after: Micros::from_secs(30),
+            clock_error: Micros::from_millis(500),
+            strict_invariants: cfg!(debug_assertions),
+        }
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), InvalidSettings> {
+        for (setting, value) in [("shards", self.shards), ("buckets", self.buckets)] {
+            if !value.is_power_of_two() || value > PARTS_MAX {
+                return Err(InvalidSettings { setting, value });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An engine cannot start with these settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("`{setting}` is {value}, and must be a power of two from 1 to {PARTS_MAX}")]
+pub struct InvalidSettings {
+    /// The name of the setting.
+    pub setting: &'static str,
+    /// Its value.
+    pub value: usize,
+}
