@@ -1,39 +1,46 @@
-//! The messages of Envoy's gRPC services, as far as Tidegate reads and writes them.
+//! Envoy's protocols: the messages of its gRPC services, descriptors, xDS, and the ports of envoyproxy/ratelimit.
 //!
-//! They are generated from the files in `proto`. Services and fields have the names and numbers of
-//! [Envoy's API](https://www.envoyproxy.io/docs/envoy/latest/api-v3/service/service). Text that clients of Envoy write
-//! is bytes here, since it may be invalid UTF-8.
+//! The services that need a node's gateway settings are in the node's `api/grpc`.
 
-#![allow(missing_docs, unused_qualifications, clippy::module_inception, reason = "generated code")]
+use std::sync::Arc;
 
-/// Both services as an encoded `FileDescriptorSet`, for reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+use axum::Router;
+use tidegate_grpc::call;
+use tidegate_listener::HttpService;
 
-/// The service behind Envoy's filter `ext_authz`.
-pub mod authorization {
-    /// The path of its only method.
-    pub const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
+pub use messages::{FILE_DESCRIPTOR_SET, authorization, rate_limit, xds};
 
-    include!(concat!(env!("OUT_DIR"), "/envoy.service.auth.v3.rs"));
+pub mod descriptors;
+pub mod front;
+mod health;
+mod messages;
+pub mod ports;
+pub mod xds_client;
+
+/// The longest request for reflection, in bytes. It has the name of a service or a file.
+const REFLECTION_BYTES_MAX: usize = 1 << 10;
+
+/// Whether a process takes calls now.
+pub type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// Serves the gRPC methods of `router`, with health checks and reflection.
+pub fn service(router: Router, is_ready: IsReady) -> HttpService {
+    let router = router.merge(health::routes(is_ready)).merge(reflection());
+    HttpService::new(router.fallback(call::unknown))
 }
 
-/// The service behind Envoy's filter `ratelimit`.
-pub mod rate_limit {
-    /// The path of its only method.
-    pub const SHOULD_RATE_LIMIT: &str =
-        "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-
-    include!(concat!(env!("OUT_DIR"), "/envoy.service.ratelimit.v3.rs"));
-}
-
-/// xDS, by which a management server sends descriptors.
-pub mod xds {
-    /// The path of the method for the state of the world.
-    pub const STREAM_RESOURCES: &str =
-        "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
-    /// The type URL of [`RateLimitConfig`].
-    pub const RATE_LIMIT_CONFIG: &str =
-        "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
-
-    include!(concat!(env!("OUT_DIR"), "/xds.rs"));
+/// Describes the services to tools like `grpcurl`, in both versions of that protocol.
+fn reflection() -> Router {
+    let builder = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let stable = builder().build_v1().expect("the descriptors are constants");
+    let alpha = builder().build_v1alpha().expect("the descriptors are constants");
+    let path =
+        |version| format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
+    Router::new()
+        .route_service(&path("v1"), stable.max_decoding_message_size(REFLECTION_BYTES_MAX))
+        .route_service(&path("v1alpha"), alpha.max_decoding_message_size(REFLECTION_BYTES_MAX))
 }

@@ -4,7 +4,6 @@ use std::{mem::MaybeUninit, net::IpAddr, str};
 
 use axum::http::{HeaderMap, Method, request::Parts, uri::PathAndQuery};
 use httparse::{Header, Status};
-use opentelemetry::propagation::Extractor;
 
 use super::front::{FIELDS_MAX, RemoteIp};
 
@@ -54,16 +53,6 @@ impl<'a> FromIterator<(&'a str, &'a [u8])> for HeaderList<'a> {
     }
 }
 
-/// For the headers that name the caller's span.
-impl Extractor for HeaderList<'_> {
-    fn get(&self, name: &str) -> Option<&str> {
-        self.values(name).next().and_then(|value| str::from_utf8(value).ok())
-    }
-
-    fn keys(&self) -> Vec<&str> {
-        self.0.iter().map(|field| field.name).collect()
-    }
-}
 
 impl<'a> RawRequest<'a> {
     /// The head of a request that hyper has read, without the body.

@@ -4,7 +4,7 @@
 //! `bench` generates load; the server itself is the library. Results go to standard output, logs to standard error;
 //! exit codes are those of `cli::exit`.
 
-use std::process::ExitCode;
+use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use tidegate_core::ids::NodeId;
@@ -71,14 +71,16 @@ enum Command {
 /// Runs the command, and returns the exit code of the process.
 fn main() -> ExitCode {
     let command_line: Vec<_> = std::env::args_os().collect();
-    let ended = if let Some(ignored) = cli::ratelimit::ignored_arguments(&command_line) {
-        cli::ratelimit::run(ignored)
-    } else {
-        match Arguments::try_parse() {
-            Ok(arguments) => run(arguments.command),
-            Err(error) => return usage(&error),
-        }
-    };
+    let ended = match ignored_arguments(&command_line) {
+#[cfg(feature = "envoy")]
+Some(ignored) => cli::ratelimit::run(ignored),
+#[cfg(not(feature = "envoy"))]
+Some(_) => Err(CliError::usage(format!("`ratelimit` {}", tidegate_node::needs_feature("envoy")))),
+None => match Arguments::try_parse() {
+Ok(arguments) => run(arguments.command),
+Err(error) => return usage(&error),
+},
+};
     match ended {
         Ok(exit) => exit.into(),
         Err(failure) => {
@@ -86,6 +88,15 @@ fn main() -> ExitCode {
             failure.exit.into()
         }
     }
+}
+
+/// The number of arguments to ignore, if this command line starts `ratelimit`.
+///
+/// The name may be the first argument too: Docker appends the command `/bin/ratelimit` to an image's entry point.
+fn ignored_arguments(command_line: &[OsString]) -> Option<usize> {
+    let is_its_name = |word: &OsString| Path::new(word).ends_with("ratelimit");
+    let last_name = command_line.iter().take(2).rposition(is_its_name)?;
+    Some(command_line.len() - last_name - 1)
 }
 
 fn run(command: Command) -> Result<Exit, CliError> {
@@ -160,4 +171,24 @@ fn usage(error: &clap::Error) -> ExitCode {
     // If help cannot be printed, that cannot be reported either.
     let _printed = error.print();
     if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_is_that_of_the_program_or_its_first_argument() {
+        for (line, expected) in [
+            ("/bin/ratelimit", Some(0)),
+            ("ratelimit --old=1 serve", Some(2)),
+            ("tidegate /bin/ratelimit", Some(0)),
+            ("/bin/ratelimit /usr/local/bin/ratelimit -v", Some(1)),
+            ("tidegate", None),
+            ("tidegate serve --config ratelimit", None),
+        ] {
+            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
+            assert_eq!(ignored_arguments(&words), expected, "{line}");
+        }
+    }
 }

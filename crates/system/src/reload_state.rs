@@ -1,8 +1,10 @@
-//! Whether the last attempt to reload a file was rejected, for operators who do not read the log.
+//! Reloads files, and keeps whether the last attempt was rejected, for operators who do not read the log.
 
 use parking_lot::Mutex;
-use tokio::task;
+use tokio::{sync::watch, task};
 use tracing::{error, info};
+
+use crate::file_watch::FileWatch;
 
 /// The result of the last reload of policies, or of certificates.
 #[derive(Debug)]
@@ -30,6 +32,22 @@ impl ReloadState {
         *self.rejected.lock() = Some(self.reason_of(error));
     }
 
+    /// Records and logs a reload: whether it has changed anything, or its mistakes.
+    pub fn record(&self, result: &Result<bool, String>) {
+        match result {
+            Ok(has_changed) => {
+                if *has_changed {
+                    info!("{} reloaded", self.what);
+                }
+                self.accept();
+            }
+            Err(error) => {
+                error!("{} not reloaded, the old ones stay in force:\n{error}", self.what);
+                self.reject(error);
+            }
+        }
+    }
+
     /// Whether the last reload was rejected for the same reason.
     pub fn has_rejected(&self, error: &str) -> bool {
         self.reason() == Some(self.reason_of(error))
@@ -54,6 +72,22 @@ impl ReloadState {
     /// What is wrong, as a sentence.
     pub fn reason(&self) -> Option<String> {
         self.rejected.lock().clone()
+    }
+}
+
+/// Runs `reload` whenever the files change or `requests` is signalled, one at a time. It may block. Never returns.
+pub async fn keep_reloading(
+    mut files: FileWatch,
+    mut requests: watch::Receiver<()>,
+    reload: impl Fn() + Clone + Send + 'static,
+) {
+    loop {
+        tokio::select! {
+            // Without a sender no request will come, but the files may still change.
+            Ok(()) = requests.changed() => {}
+            () = files.changed() => {}
+        }
+        run_blocking("reloading files", reload.clone()).await;
     }
 }
 

@@ -6,15 +6,15 @@ use tidegate_system::{
     certs::Validity,
     clock,
     file_watch::FileWatch,
-    reload_state::{ReloadState, run_blocking},
+    reload_state::{ReloadState, keep_reloading},
 };
-use tokio::{sync::Notify, time};
-use tracing::{error, info, warn};
+use tokio::{sync::watch, time};
+use tracing::{error, warn};
 
 use crate::{
     config::ClusterConfig,
     network::ClusterNetwork,
-    telemetry::{Metrics, ReloadResult},
+    telemetry::Metrics,
 };
 
 /// How often the certificate's expiry is checked.
@@ -31,31 +31,28 @@ pub(crate) struct PeerCertificate {
     metrics: Arc<Metrics>,
     pub(crate) state: ReloadState,
     /// Requests a reload although no file has changed.
-    pub(crate) requested: Notify,
+    pub(crate) requests: watch::Sender<()>,
 }
 
 impl PeerCertificate {
     pub(crate) fn new(network: Arc<ClusterNetwork>, metrics: Arc<Metrics>) -> Arc<Self> {
-        let (state, requested) = (ReloadState::new("certificates"), Notify::new());
-        Arc::new(Self { network, metrics, state, requested })
+        let (state, requests) = (ReloadState::new("certificates"), watch::Sender::new(()));
+        Arc::new(Self { network, metrics, state, requests })
     }
 
-    /// Reloads the files whenever one of them changes, one reload at a time. Never returns.
+    /// Reloads the files whenever one of them changes. Never returns.
     pub(crate) async fn keep_reloading(self: &Arc<Self>, cluster: &ClusterConfig) {
-        let paths = [&cluster.ca, &cluster.cert, &cluster.key].map(|path| path.as_path());
-        let mut watch = FileWatch::new(&paths);
-        let mut remind = time::interval(REMIND_EVERY);
-        loop {
-            tokio::select! {
-                () = self.requested.notified() => {}
-                () = watch.changed() => {}
-                _ = remind.tick() => {
-                    remind_of_end(&self.network);
-                    continue;
-                }
+        let files = FileWatch::new(&[&cluster.ca, &cluster.cert, &cluster.key]);
+        let (cluster, this) = (cluster.clone(), Arc::clone(self));
+        let remind = async {
+            loop {
+                remind_of_end(&self.network);
+                time::sleep(REMIND_EVERY).await;
             }
-            let (cluster, this) = (cluster.clone(), Arc::clone(self));
-            run_blocking("reloading certificates", move || this.reload(&cluster)).await;
+        };
+        tokio::select! {
+            () = keep_reloading(files, self.requests.subscribe(), move || this.reload(&cluster)) => {}
+            () = remind => {}
         }
     }
 
@@ -64,41 +61,25 @@ impl PeerCertificate {
         let [ca, cert, key] =
             cluster.read_credentials().map(|file| file.map_err(|error| error.to_string()));
         let replaced = ca.and_then(|ca| self.network.replace_credentials(&ca, &cert?, &key?));
-        match replaced {
-            Ok(false) => self.state.accept(),
-            Ok(true) => {
-                let days = self.network.validity().map(|validity| days_left(validity, now()));
-                info!(days_left = days, "certificates reloaded");
-                self.state.accept();
-                self.metrics.certificates_reloaded(ReloadResult::Loaded);
-                remind_of_end(&self.network);
-            }
-            Err(error) => {
-                error!("certificates not reloaded, the old ones stay in force: {error}");
-                self.state.reject(&error);
-                self.metrics.certificates_reloaded(ReloadResult::Rejected);
-            }
-        }
+self.state.record(&replaced);
+self.metrics.certificates_reloaded(&replaced);
+if replaced == Ok(true) {
+remind_of_end(&self.network);
+}
     }
 }
 
-fn now() -> Duration {
-    clock::unix_time()
-}
 
-fn days_left(validity: Validity, now: Duration) -> u64 {
-    validity.not_after.saturating_sub(now).as_secs() / 86_400
-}
 
 /// What an operator must know and do, if the node's certificate has expired.
 pub(crate) fn expiry_problem(network: &ClusterNetwork) -> Option<String> {
-    let has_expired = end(network.validity()?, now()) == CertificateExpiry::Past;
+    let has_expired = end(network.validity()?, clock::unix_time()) == CertificateExpiry::Past;
     has_expired.then(|| format!("{EXPIRED}: {REMEDY}"))
 }
 
 fn remind_of_end(network: &ClusterNetwork) {
     let Some(validity) = network.validity() else { return };
-    match end(validity, now()) {
+    match end(validity, clock::unix_time()) {
         CertificateExpiry::Far => {}
         CertificateExpiry::Near(left) => {
             let hours = left.as_secs() / 3600;

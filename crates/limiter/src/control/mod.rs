@@ -123,7 +123,7 @@ impl LimiterControl {
 
     /// Reloads the certificates of `[cluster]` soon. Changed files are reloaded without this too.
     pub fn request_reload(&self) {
-        self.certificate.requested.notify_one();
+        self.certificate.requests.send_replace(());
     }
 
     /// Whether the last reload of these certificates was accepted.

@@ -60,6 +60,9 @@ impl From<f64> for SampledValue {
 }
 
 impl MetricsSample {
+    /// The media type of rendered metrics.
+    pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
     /// Adds a gauge without labels.
     pub fn gauge(
         &mut self,

@@ -1,10 +1,11 @@
 //! The protocols that a node speaks to callers and operators.
 //!
-//! [`http`] and [`grpc`] translate between their protocol and the [limiter](tidegate_limiter) that decides.
+//! [`http`] and `grpc` translate between their protocol and the [limiter](tidegate_limiter) that decides.
 //! [`admin`] has the endpoints for operators. All are served by [`tidegate_listener`].
 
 pub mod admin;
+#[cfg(feature = "envoy")]
 pub mod grpc;
 pub mod http;
-pub(crate) mod ratelimit;
+#[cfg(feature = "webhooks")]
 pub mod webhook;

@@ -16,6 +16,7 @@ pub(crate) mod open_files;
 pub(crate) mod output;
 pub(crate) mod plan;
 pub(crate) mod policy;
+#[cfg(feature = "envoy")]
 pub(crate) mod ratelimit;
 pub(crate) mod ready;
 mod request;

@@ -1,7 +1,7 @@
 //! Adapts `listen.connections_max` to the system's limit of open files.
 
 use tidegate_node::{
-    config::{NodeConfig, ratelimit::RatelimitConfig},
+    config::NodeConfig,
     server::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX},
 };
 use tracing::warn;
@@ -12,17 +12,15 @@ use super::{
 };
 
 /// Raises the limit of open files for the configured connections. If the system allows fewer, lowers their number and
-/// logs that, or refuses if none are left.
+/// logs that, or refuses if none are left. `ratelimit` is the number of ports for operators that a process of that name adds.
 pub(crate) fn make_room(
     config: &mut NodeConfig,
-    ratelimit: Option<&RatelimitConfig>,
+    ratelimit: Option<usize>,
 ) -> Result<(), CliError> {
     // Beside `listen.http`, these may each have `listen.connections_max` connections.
     let further = [config.listen.grpc.is_some(), config.webhook.is_some(), ratelimit.is_some()];
     let listeners = 1 + further.into_iter().map(u32::from).sum::<u32>();
-    // `DEBUG_PORT` and `PROMETHEUS_ADDR`.
-    let for_operators = ratelimit.map_or(0, |process| 1 + usize::from(process.metrics.is_some()));
-    let beside = CONNECTIONS_BESIDE_CALLERS_MAX + for_operators * OPERATORS_MAX;
+    let beside = CONNECTIONS_BESIDE_CALLERS_MAX + ratelimit.unwrap_or(0) * OPERATORS_MAX;
     let beside = u32::try_from(beside).expect("it is a few hundred");
     let listen = &mut config.listen;
     let wanted = u32::try_from(listen.connections_max).unwrap_or(u32::MAX);

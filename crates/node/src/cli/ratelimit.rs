@@ -1,9 +1,7 @@
 //! The program under the name `ratelimit`: it ignores its arguments, and reads the environment of envoyproxy/ratelimit.
 
 use std::{
-    ffi::OsString,
     io::{self, Write},
-    path::Path,
     sync::Arc,
 };
 
@@ -24,14 +22,6 @@ use super::{
     open_files,
 };
 
-/// The number of arguments to ignore, if this command line starts `ratelimit`.
-///
-/// The name may be the first argument too: Docker appends the command `/bin/ratelimit` to an image's entry point.
-pub(crate) fn ignored_arguments(command_line: &[OsString]) -> Option<usize> {
-    let is_its_name = |word: &OsString| Path::new(word).ends_with("ratelimit");
-    let last_name = command_line.iter().take(2).rposition(is_its_name)?;
-    Some(command_line.len() - last_name - 1)
-}
 
 /// Runs a node or a front until it has stopped.
 pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
@@ -60,7 +50,7 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     }
     let served = match front {
         Some(front) => {
-            open_files::make_room(&mut node, Some(&process))?;
+            open_files::make_room(&mut node, Some(process.operator_ports()))?;
             let runtime = Runtime::new().map_err(CliError::broken)?;
             let served = runtime.block_on(async {
                 let stop = stop_signal()?;
@@ -120,22 +110,3 @@ fn trace_settings(RatelimitTraces { ratio, attributes }: RatelimitTraces) -> Opt
     settings.inspect_err(|error| warn!("traces are off: {error}")).ok().flatten()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_name_is_that_of_the_program_or_its_first_argument() {
-        for (line, expected) in [
-            ("/bin/ratelimit", Some(0)),
-            ("ratelimit --old=1 serve", Some(2)),
-            ("tidegate /bin/ratelimit", Some(0)),
-            ("/bin/ratelimit /usr/local/bin/ratelimit -v", Some(1)),
-            ("tidegate", None),
-            ("tidegate serve --config ratelimit", None),
-        ] {
-            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
-            assert_eq!(ignored_arguments(&words), expected, "{line}");
-        }
-    }
-}

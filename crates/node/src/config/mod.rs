@@ -14,13 +14,17 @@ use tidegate_core::policy::{DescriptorSettings, IpNetwork};
 use tidegate_limiter::config::{ConfigError, LimiterConfig, Variables, load_file, raw::parse};
 use tidegate_listener::{ListenAddress, ListenTls};
 use tidegate_system::secret::BearerToken;
+#[cfg(feature = "webhooks")]
 use tidegate_webhook::WebhookConfig;
 
-pub use policies::{
-    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
-};
+pub use policies::{CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress};
+#[cfg(feature = "postgres")]
+pub use postgres::PostgresAddress;
 
 mod policies;
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "envoy")]
 pub mod ratelimit;
 mod raw;
 mod resolve;
@@ -43,6 +47,10 @@ pub struct NodeConfig {
     /// The webhooks that it takes; set only for `tidegate webhook`.
     pub webhook: Option<WebhookConfig>,
 }
+
+/// There is no such table without the feature `webhooks`.
+#[cfg(not(feature = "webhooks"))]
+type WebhookConfig = std::convert::Infallible;
 
 /// Settings for the descriptors of Envoy's rate-limit service.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,9 @@ use std::{fmt, path::PathBuf, time::Duration};
 
 use axum::http::uri::Authority;
 use tidegate_system::client_tls::ClientTls;
-use tokio_postgres::config::Host;
+
+pub(super) const SOURCE_EXPECTED: &str = "must be \"file:PATH\", \"dir:PATH\", \"etcd://host:2379/prefix/\" or \
+    \"postgres://user@host/database?table=rate_limits\"";
 
 /// The settings in `[policies]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +49,8 @@ pub enum SourceAddress {
     /// Keys in etcd.
     Etcd(Box<EtcdAddress>),
     /// A table in PostgreSQL.
-    Postgres(Box<PostgresAddress>),
+#[cfg(feature = "postgres")]
+Postgres(Box<super::PostgresAddress>),
 }
 
 /// The keys in etcd whose values are policy files.
@@ -78,18 +81,6 @@ impl fmt::Debug for EtcdLogin {
     }
 }
 
-/// A table with the tiers and quantities of clients.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PostgresAddress {
-    /// How to connect.
-    pub server: tokio_postgres::Config,
-    /// The table, with or without its schema. It needs no quotes in SQL.
-    pub table: String,
-    /// The file or the folder with the policies that the rows refer to.
-    pub base: PathBuf,
-    /// The certificates, if `server` requires TLS.
-    pub tls: ClientTls,
-}
 
 impl fmt::Display for SourceAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -106,21 +97,8 @@ impl fmt::Display for SourceAddress {
                     servers.join(",")
                 )
             }
-            Self::Postgres(address) => {
-                let hosts = address.server.get_hosts().iter().map(|host| match host {
-                    Host::Tcp(name) => name.clone(),
-                    Host::Unix(folder) => folder.display().to_string(),
-                });
-                let PostgresAddress { server, table, base, .. } = &**address;
-                let (hosts, database) =
-                    (hosts.collect::<Vec<_>>().join(","), server.get_dbname().unwrap_or_default());
-                let port = server.get_ports().first().unwrap_or(&5_432);
-                write!(
-                    f,
-                    "{} and postgres://{hosts}:{port}/{database}?table={table}",
-                    base.display()
-                )
-            }
+#[cfg(feature = "postgres")]
+Self::Postgres(address) => address.fmt(f),
         }
     }
 }

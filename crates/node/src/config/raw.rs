@@ -37,6 +37,7 @@ impl ConfigFile {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "it is only refused"))]
 pub(super) struct WebhookTable {
     pub(super) listen: SpannedText,
     pub(super) body_bytes_max: Option<Spanned<u64>>,
@@ -56,6 +57,7 @@ pub(super) struct WebhookTable {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "it is only refused"))]
 pub(super) struct SenderTable {
     pub(super) signature: SpannedText,
     pub(super) secrets_file: SpannedText,

@@ -16,8 +16,6 @@ use tidegate_system::sanitize::sanitize;
 
 use super::texts::elements;
 
-/// The most rows of a table: as many as a policy may have overrides.
-pub(super) const ROWS_MAX: usize = 100_000;
 /// The most wrong rows that a report lists.
 const LISTED_MAX: usize = 10;
 
@@ -144,7 +142,7 @@ fn client_attribute(policy: &Policy) -> Option<&str> {
     Some(policy.key.first()?.first()?)
 }
 
-/// The clients that an override in the document names by themselves, each with its place.
+/// The clients that an override in the document names by themselves, each with its location.
 fn overridden_clients<'a>(
     policy: &'a Policy,
     written: &Draft,

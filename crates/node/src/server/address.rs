@@ -32,6 +32,11 @@ impl ReservedAddress {
         Ok(Self { field, address, socket })
     }
 
+    #[cfg(any(feature = "envoy", feature = "webhooks"))]
+    pub(super) fn if_set(field: &'static str, address: Option<SocketAddr>) -> Result<Option<Self>, ServerError> {
+        address.map(|address| Self::new(field, address)).transpose()
+    }
+
     /// Accepts connections from now on. Fails if another process reserved the address at the same time.
     pub(super) fn listen(self) -> Result<TcpListener, ServerError> {
         let Self { field, address, socket } = self;

@@ -3,83 +3,89 @@
 use std::sync::Arc;
 
 use tidegate_limiter::Limiter;
-use tidegate_listener::Listener;
 use tokio::{sync::watch, task::JoinSet};
 use tracing::info;
 
 use super::{
-    ReservedAddress, ServerError,
+ServerError,
     http_address::HttpAddress,
-    is_ready,
-    ratelimit::RatelimitParts,
     status::NodeStatus,
     supervise::{task_result, unexpected_end},
     until,
 };
 use crate::{
-    api::{self, grpc::RateLimitService, http::Api},
-    config::EnvoyConfig,
+    api::{self, http::Api},
+    config::NodeConfig,
 };
 
 /// The addresses that open when the node can decide.
 pub(super) struct CallerAddresses {
     pub(super) http: HttpAddress,
-    pub(super) grpc: Option<ReservedAddress>,
-    pub(super) webhook: Option<ReservedAddress>,
+    #[cfg(feature = "envoy")]
+pub(super) grpc: Option<super::ReservedAddress>,
+    /// Set if the process was started as `ratelimit`. Its ports are open from the start.
+    #[cfg(feature = "envoy")]
+pub(super) ratelimit: Option<super::envoy::RatelimitParts>,
+    #[cfg(feature = "webhooks")]
+pub(super) webhook: Option<super::ReservedAddress>,
+}
+
+impl CallerAddresses {
+    /// Whether descriptors come from a management server.
+    pub(super) fn has_xds(&self) -> bool {
+        #[cfg(feature = "envoy")]
+return self.ratelimit.as_ref().is_some_and(super::envoy::RatelimitParts::has_xds);
+        #[cfg(not(feature = "envoy"))]
+false
+    }
 }
 
 /// Completes when the node has `stopped` and all requests are answered, or when a listener fails.
 pub(super) async fn serve(
-    CallerAddresses { http, grpc, webhook }: CallerAddresses,
-    ratelimit: Option<RatelimitParts>,
+    addresses: CallerAddresses,
     api: Api<Limiter>,
-    envoy: &EnvoyConfig,
+    #[cfg_attr(not(feature = "envoy"), expect(unused_variables))] config: &NodeConfig,
     status: &Arc<NodeStatus>,
     stopped: watch::Receiver<bool>,
 ) -> Result<(), ServerError> {
     let stop = || until(stopped.clone());
     let (api, connections) = (Arc::new(api), status.listeners.clone());
     let mut servers = JoinSet::new();
+    #[cfg(feature = "envoy")]
+let mut is_ready = super::is_ready(&status.gate);
     let may_open = async {
-        let is_ready = match ratelimit {
-            Some(parts) => parts.start(&api, status, &mut servers, &stopped).await,
-            None => is_ready(&status.gate),
-        };
+        #[cfg(feature = "envoy")]
+if let Some(parts) = addresses.ratelimit {
+            is_ready = parts.start(&api, status, &mut servers, &stopped).await;
+        }
         status.control.started().await;
-        is_ready
     };
-    let is_ready = tokio::select! {
+    tokio::select! {
         biased;
         () = stop() => return Ok(()),
-        is_ready = may_open => is_ready,
-    };
-    let http = http.listen().await?;
-    let grpc = grpc.map(ReservedAddress::listen).transpose()?;
-    let webhook = webhook.map(ReservedAddress::listen).transpose()?;
+        () = may_open => {}
+    }
+    let http = addresses.http.listen().await?;
+    #[cfg(feature = "envoy")]
+let grpc = addresses.grpc.map(super::ReservedAddress::listen).transpose()?;
+    #[cfg(feature = "webhooks")]
+let webhook = addresses.webhook.map(super::ReservedAddress::listen).transpose()?;
     info!(http = %http.address()?, "checks are accepted");
     status.gate.open();
-
     servers.spawn(api::http::serve(http, Arc::clone(&api), connections.http, stop()));
-    if let Some(grpc) = grpc {
+    #[cfg(feature = "envoy")]
+if let Some(grpc) = grpc {
         info!(grpc = %grpc.local_addr()?, "calls over gRPC are accepted");
-        let listener = Listener::tcp(grpc, status.certificate.tls.clone());
-        let service = Arc::new(RateLimitService::new(
-            api,
-            envoy,
-            Arc::clone(status.control.limiter().metrics()),
-        ));
+        let listener = tidegate_listener::Listener::tcp(grpc, status.certificate.tls.clone());
+        let metrics = Arc::clone(status.control.limiter().metrics());
+        let service = Arc::new(api::grpc::RateLimitService::new(api, &config.envoy, metrics));
         servers.spawn(api::grpc::serve(listener, service, is_ready, connections.grpc, stop()));
     }
-    if let Some((listener, webhooks)) = webhook.zip(status.webhooks.clone()) {
+    #[cfg(feature = "webhooks")]
+if let Some((listener, webhooks)) = webhook.zip(status.webhooks.clone()) {
         info!(webhook = %listener.local_addr()?, "webhooks are accepted");
-        let listener = Listener::tcp(listener, None);
-        servers.spawn(api::webhook::serve(
-            listener,
-            Arc::clone(&webhooks),
-            connections.webhook,
-            stop(),
-        ));
-        let stopped = stopped.clone();
+        let (queues, stopped) = (Arc::clone(&webhooks), stopped.clone());
+        servers.spawn(api::webhook::serve(listener.into(), queues, connections.webhook, stop()));
         servers.spawn(async move {
             webhooks.run(stopped).await;
             Ok(())

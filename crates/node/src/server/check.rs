@@ -22,6 +22,7 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     };
     check(policies::check(config).map_err(ServerError::Policies));
     check(descriptors::read_configured(config).map(drop).map_err(ServerError::Descriptors));
+    #[cfg(feature = "webhooks")]
     check(
         config
             .webhook

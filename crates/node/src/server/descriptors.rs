@@ -11,7 +11,7 @@ use tidegate_core::policy::{Descriptors, Draft};
 use tidegate_limiter::{LimiterControl, telemetry::ReloadResult};
 use tidegate_system::{
     file_watch::FileWatch,
-    reload_state::{ReloadState, run_blocking},
+    reload_state::{ReloadState, keep_reloading},
 };
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -171,29 +171,21 @@ impl NodeDescriptors {
         self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);
     }
 
-    /// Reloads the folder whenever it changes or `asked` is signalled. Never returns.
-    pub(super) async fn keep_reloading(self: &Arc<Self>, mut asked: watch::Receiver<()>) {
-        let config = &self.config;
-        let Some(folder) = &config.envoy.folder else { return std::future::pending().await };
-        let (listed, ignore_dot_files) = (folder.clone(), config.envoy.ignore_dot_files);
-        let mut watch = FileWatch::of_list(move || {
+    /// Reloads the folder whenever it changes or `requests` is signalled. Never returns.
+    pub(super) async fn keep_reloading(self: Arc<Self>, requests: watch::Receiver<()>) {
+        let config = &self.config.envoy;
+        let Some(folder) = config.folder.clone() else { return std::future::pending().await };
+        let (listed, ignore_dot_files) = (folder.clone(), config.ignore_dot_files);
+        let files = FileWatch::of_list(move || {
             // Other files are not read. A broken link among them must not hide changes.
             let mut files = files_in(&listed, ignore_dot_files).ok()?;
             files.retain(|file| *file == listed || is_yaml(file));
             Some(files)
         });
-        loop {
-            tokio::select! {
-                // Without a sender no request will come, but the files may still change.
-                Ok(()) = asked.changed() => {}
-                () = watch.changed() => {}
-            }
-            let (folder, this) = (folder.clone(), Arc::clone(self));
-            let reload = move || match read_documents(&folder, &this.config.envoy) {
-                Ok(documents) => drop(this.put_in_force(&documents)),
-                Err(mistakes) => this.reject(&mistakes),
-            };
-            run_blocking("reloading descriptors", reload).await;
-        }
+        let reload = move || match read_documents(&folder, &self.config.envoy) {
+            Ok(documents) => drop(self.put_in_force(&documents)),
+            Err(mistakes) => self.reject(&mistakes),
+        };
+        keep_reloading(files, requests, reload).await;
     }
 }

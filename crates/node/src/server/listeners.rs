@@ -17,11 +17,12 @@ pub const OPERATORS_MAX: usize = 256;
 /// refused.
 pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWAY_MAX;
 
-/// The connections of all listeners. Each has its own places, so that the clients of one cannot fill another.
+/// The connections of all listeners. Each has its own bound, so that the clients of one cannot fill another.
 #[derive(Clone)]
 pub(super) struct Listeners {
     pub(super) http: Arc<Connections>,
     pub(super) grpc: Arc<Connections>,
+    #[cfg(feature = "webhooks")]
     pub(super) webhook: Arc<Connections>,
     pub(super) admin: Arc<Connections>,
 }
@@ -31,6 +32,7 @@ impl Listeners {
         let http = Connections::new(config.connections_max);
         Self {
             grpc: http.beside(config.grpc_connection_age),
+            #[cfg(feature = "webhooks")]
             webhook: http.beside(config.grpc_connection_age).open_to_strangers(),
             http,
             admin: Connections::new(OPERATORS_MAX).open_to_strangers(),

@@ -20,6 +20,7 @@ impl NodeStatus {
         self.add_listeners(&mut out);
         self.add_reloads(&mut out);
         canary::add_metrics(self.policies.as_deref(), &mut out);
+        #[cfg(feature = "webhooks")]
         if let Some(webhooks) = &self.webhooks {
             webhooks.add_metrics(&mut out);
         }
@@ -48,13 +49,13 @@ impl NodeStatus {
                 tls.validity().not_after.as_secs(),
             );
         }
-        let mut listeners = vec![
+        let listeners = [
             ("http", self.listeners.http.stats()),
             ("grpc", self.listeners.grpc.stats()),
             ("admin", self.listeners.admin.stats()),
         ];
-        listeners
-            .extend(self.webhooks.is_some().then(|| ("webhook", self.listeners.webhook.stats())));
+#[cfg(feature = "webhooks")]
+let listeners: Vec<_> = listeners.into_iter().chain(self.webhooks.is_some().then(|| ("webhook", self.listeners.webhook.stats()))).collect();
         let each = |count: fn(&ConnectionStats) -> u64| {
             listeners.iter().map(move |(listener, stats)| ([("listener", *listener)], count(stats)))
         };

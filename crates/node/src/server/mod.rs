@@ -10,6 +10,7 @@ use tidegate_limiter::{
 };
 use tidegate_listener::Listener;
 use tidegate_system::clock;
+#[cfg(feature = "webhooks")]
 use tidegate_webhook::Webhooks;
 use tokio::{net::TcpListener, sync::watch};
 use tracing::{error, info, warn};
@@ -19,27 +20,26 @@ use crate::{
         self,
         http::{Api, Gateway, IsReady},
     },
-    config::{self, NodeConfig},
+    config::NodeConfig,
     telemetry::{TraceSettings, Tracer},
 };
 
 use address::{ReservedAddress, listen};
 use callers::CallerAddresses;
-use certificate::ListenerCertificate;
 use descriptors::NodeDescriptors;
 use http_address::HttpAddress;
 use listeners::{CallerGate, Listeners};
 use parts::{faults, http_tls, listener_tls, token_verifier};
 use policies::{NodePolicies, PolicyState};
-use ratelimit::RatelimitParts;
+use reload::{ListenerCertificate, TokenKeys};
 use status::NodeStatus;
 use supervise::{task_result, unexpected_end};
-use token_keys::TokenKeys;
 
 pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
 pub use error::ServerError;
-pub use front::run_front;
+#[cfg(feature = "envoy")]
+pub use envoy::run_front;
 pub use listeners::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
 pub use wan::{WanError, WanLinks};
@@ -47,25 +47,23 @@ pub use wan::{WanError, WanLinks};
 mod address;
 mod callers;
 mod canary;
-mod certificate;
 mod check;
 mod descriptors;
+#[cfg(feature = "envoy")]
+mod envoy;
 mod error;
-mod front;
 mod http_address;
 mod listeners;
 mod metrics;
 mod parts;
 mod policies;
-mod ratelimit;
+mod reload;
 mod status;
 mod store_check;
 mod supervise;
 #[cfg(test)]
 mod tests;
-mod token_keys;
 mod wan;
-mod xds;
 
 /// Options of a node beside its configuration.
 #[derive(Debug, Default)]
@@ -77,14 +75,14 @@ pub struct Options {
     /// Where traces are sent. `None`: they are off.
     pub traces: Option<TraceSettings>,
     /// Set if the process was started as `ratelimit`.
-    pub ratelimit: Option<config::ratelimit::RatelimitConfig>,
+    #[cfg(feature = "envoy")]
+    pub ratelimit: Option<crate::config::ratelimit::RatelimitConfig>,
 }
 
 /// A node that has started its limiter and reserved its addresses, and does not serve requests yet.
 pub struct Server {
     addresses: CallerAddresses,
     admin: TcpListener,
-    ratelimit: Option<RatelimitParts>,
     status: Arc<NodeStatus>,
     tasks: LimiterTasks,
     tracer: Option<Tracer>,
@@ -122,21 +120,19 @@ impl Server {
 
         let http =
             HttpAddress::reserve(&config.listen.http, http_tls(&config, tls.as_ref())).await?;
-        let grpc = config
-            .listen
-            .grpc
-            .map(|address| ReservedAddress::new("listen.grpc", address))
-            .transpose()?;
-        let webhook =
-            config.webhook.as_ref().map(|own| ReservedAddress::new("webhook.listen", own.listen));
-        let webhook = webhook.transpose()?;
+        #[cfg(feature = "envoy")]
+let grpc = ReservedAddress::if_set("listen.grpc", config.listen.grpc)?;
+#[cfg(feature = "webhooks")]
+let webhook = ReservedAddress::if_set("webhook.listen", config.webhook.as_ref().map(|own| own.listen))?;
         let admin = listen("listen.admin", config.listen.admin).await?;
+        #[cfg(feature = "envoy")]
         let ratelimit = match options.ratelimit {
-            Some(process) => Some(RatelimitParts::bind(process, &config).await?),
+            Some(process) => Some(envoy::RatelimitParts::bind(process, &config).await?),
             None => None,
         };
 
         // Peers learn of this node now, so a start that fails should have failed before.
+        #[cfg(feature = "webhooks")]
         config
             .webhook
             .iter()
@@ -145,6 +141,7 @@ impl Server {
         let tasks = limiter.spawn()?;
         let control = || Arc::clone(tasks.control());
         let (limiter, own) = (tasks.control().limiter(), tasks.control().config());
+        #[cfg(feature = "webhooks")]
         let webhooks = config.webhook.as_ref().map(|webhook| Webhooks::new(webhook, own, limiter));
         let status = Arc::new(NodeStatus {
             control: control(),
@@ -155,14 +152,18 @@ impl Server {
             descriptors: NodeDescriptors::new(config.clone(), control()),
             certificate: ListenerCertificate::new(tls, Arc::clone(&metrics)),
             token_keys,
+            #[cfg(feature = "webhooks")]
             webhooks: webhooks.transpose().map_err(ServerError::Webhooks)?.map(Arc::new),
             admin_token: config.listen.admin_token.clone(),
         });
         let tracer = options
             .traces
             .map(|settings| Tracer::new(settings, &own.id, &metrics, limiter.clock()));
-        let addresses = CallerAddresses { http, grpc, webhook };
-        Ok(Self { addresses, admin, ratelimit, status, tasks, tracer, config })
+        let addresses = CallerAddresses { http, #[cfg(feature = "envoy")]
+grpc, #[cfg(feature = "envoy")]
+ratelimit, #[cfg(feature = "webhooks")]
+webhook };
+        Ok(Self { addresses, admin, status, tasks, tracer, config })
     }
 
     /// The address for checks. Connections are refused until the node can decide. An error if it is a Unix socket.
@@ -185,7 +186,7 @@ impl Server {
             if time.is_zero() || !status.gate.has_opened() {
                 return;
             }
-            info!(?time, "draining: `/readyz` is a 503, and clients are asked to leave");
+            info!(?time, "draining: `/readyz` is a 503, and clients are requests to leave");
             status.gate.drain();
             status.listeners.http.drain();
             tokio::time::sleep(time).await;
@@ -204,7 +205,7 @@ impl Server {
         stop: impl Future<Output = ()>,
         reload: impl AsyncFnMut() -> bool,
     ) -> Result<(), ServerError> {
-        let Self { addresses, admin, ratelimit, status, mut tasks, tracer, config } = self;
+        let Self { addresses, admin, status, mut tasks, tracer, config } = self;
         let limiter = status.control.limiter();
         let session = limiter.engine().session();
         info!(
@@ -212,8 +213,7 @@ impl Server {
             http = %addresses.http.shown()?, admin = %admin.local_addr()?, store = ?limiter.store(),
             policy_hash = %limiter.policies().hash, time_zones = DATA_VERSION, "started"
         );
-        let has_xds = ratelimit.as_ref().is_some_and(RatelimitParts::has_xds);
-        if config.policies.is_none() && config.envoy.folder.is_none() && !has_xds {
+        if config.policies.is_none() && config.envoy.folder.is_none() && !addresses.has_xds() {
             warn!(
                 "there is no policy, so every request is allowed: name a policy file in `policies`"
             );
@@ -234,20 +234,20 @@ impl Server {
             is_ready: config.listen.health.then(|| is_ready(&status.gate)),
             tracer: tracer.clone(),
         };
-        let http = callers::serve(addresses, ratelimit, api, &config.envoy, &status, http_stopped);
+        let http = callers::serve(addresses, api, &config, &status, http_stopped);
         let mut http = Box::pin(http).fuse();
         let operators = Arc::clone(&status.listeners.admin);
         let admin = Listener::tcp(admin, http_tls(&config, status.certificate.tls.as_ref()));
         let admin = api::admin::serve(admin, status.clone(), operators, until(admin_stopped));
         let mut admin = tokio::spawn(admin);
-        let asked = watch::Sender::new(());
+        let requests = watch::Sender::new(());
         let mut reloads = Box::pin(async {
             tokio::select! {
-                () = keep_asking(reload, &asked, &status.control) => "the wait for reload signals",
-                () = policies::keep_current(asked.subscribe(), status.policies.as_ref()) => "the watcher of policies",
-                () = status.descriptors.keep_reloading(asked.subscribe()) => "the watcher of descriptors",
-                () = status.certificate.keep_reloading(asked.subscribe()) => "the watcher of certificates",
-                () = status.token_keys.keep_reloading(asked.subscribe()) => "the watcher of keys for tokens",
+                () = forward_requests(reload, &requests, &status.control) => "the wait for reload signals",
+                () = policies::keep_current(requests.subscribe(), status.policies.as_ref()) => "the watcher of policies",
+                () = status.descriptors.clone().keep_reloading(requests.subscribe()) => "the watcher of descriptors",
+                () = status.certificate.clone().keep_reloading(requests.subscribe()) => "the watcher of certificates",
+                () = status.token_keys.clone().keep_reloading(requests.subscribe()) => "the watcher of keys for tokens",
             }
         });
 
@@ -293,14 +293,14 @@ impl Server {
     }
 }
 
-/// Forwards the requests of `reload` to `asked` and the limiter, until `reload` returns false.
-async fn keep_asking(
+/// Forwards the requests of `reload` to the watchers and the limiter, until `reload` returns false.
+async fn forward_requests(
     mut reload: impl AsyncFnMut() -> bool,
-    asked: &watch::Sender<()>,
+    requests: &watch::Sender<()>,
     control: &LimiterControl,
 ) {
     while reload().await {
-        asked.send_replace(());
+        requests.send_replace(());
         control.request_reload();
     }
 }

@@ -240,6 +240,7 @@ pub(super) fn check(node: &NodeConfig) -> Result<(), String> {
     let texts = match &config.source {
         SourceAddress::File(path) => source::read_file(path)?,
         SourceAddress::Folder(path) => source::read_folder(path)?,
+        #[cfg(feature = "postgres")]
         SourceAddress::Postgres(address) => source::read_path(&address.base)?,
         SourceAddress::Etcd(_) => return Ok(()),
     };
@@ -319,35 +320,34 @@ pub(super) fn version_view(version: &PolicyVersion) -> VersionView {
     }
 }
 
-/// Follows the source, and drives the canary. `asked` requests a reload. Never returns.
+/// Follows the source, and drives the canary. `requests` signals a reload. Never returns.
 pub(super) async fn keep_current(
-    mut asked: watch::Receiver<()>,
+    mut requests: watch::Receiver<()>,
     policies: Option<&Arc<NodePolicies>>,
 ) {
     let Some(policies) = policies else {
-        while asked.changed().await.is_ok() {
+        while requests.changed().await.is_ok() {
             info!("cannot reload policies: the configuration names no policy file");
         }
         return pending().await;
     };
     let source = source::open(&policies.config.source);
-    tokio::join!(follow(source, asked, policies), canary::drive(policies));
+    tokio::join!(follow(source, requests, policies), canary::drive(policies));
 }
 
 /// Reads the source whenever it changes, one read at a time, so that the latest wins.
 async fn follow(
     mut source: Box<dyn PolicySource>,
-    mut asked: watch::Receiver<()>,
+    mut requests: watch::Receiver<()>,
     policies: &Arc<NodePolicies>,
 ) {
     // A server notifies only a client that has read from it. The watch of a file begins with a change.
-    let is_server =
-        matches!(policies.config.source, SourceAddress::Etcd(_) | SourceAddress::Postgres(_));
+    let is_server = !matches!(policies.config.source, SourceAddress::File(_) | SourceAddress::Folder(_));
     let mut wait = if is_server { Duration::ZERO } else { READ_EVERY };
     loop {
         let cause = tokio::select! {
             // Without a sender no request will come, but the source may still change.
-            Ok(()) = asked.changed() => ReadCause::Signal,
+            Ok(()) = requests.changed() => ReadCause::Signal,
             () = source.changed() => ReadCause::Change,
             () = time::sleep(wait) => ReadCause::Timer,
         };

@@ -13,14 +13,14 @@ use tidegate_limiter::{
     LimiterControl, RateLimiter as _, RecentCheck, UsageError, telemetry::Metrics,
 };
 use tidegate_system::secret::BearerToken;
+#[cfg(feature = "webhooks")]
 use tidegate_webhook::Webhooks;
 
 use super::{
-    certificate::ListenerCertificate,
     descriptors::NodeDescriptors,
     listeners::{CallerGate, Listeners},
     policies::NodePolicies,
-    token_keys::TokenKeys,
+    reload::{ListenerCertificate, TokenKeys},
 };
 use crate::api::admin::{
     Admin, ClusterView, Fault, FaultControl, FaultView, NodeProblem, PolicyControl, ProblemKind,
@@ -38,6 +38,7 @@ pub(super) struct NodeStatus {
     pub(super) certificate: Arc<ListenerCertificate>,
     pub(super) token_keys: Arc<TokenKeys>,
     /// Set in `tidegate webhook`.
+    #[cfg(feature = "webhooks")]
     pub(super) webhooks: Option<Arc<Webhooks>>,
     pub(super) admin_token: Option<BearerToken>,
 }
@@ -87,6 +88,7 @@ impl Admin for NodeStatus {
         for (kind, why) in self.policies.iter().flat_map(|policies| policies.problems()) {
             add(kind, why);
         }
+        #[cfg(feature = "webhooks")]
         for why in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
             add(ProblemKind::Webhooks, why);
         }
@@ -104,6 +106,7 @@ impl Admin for NodeStatus {
         self.control.limiter().policies()
     }
 
+    #[cfg(feature = "webhooks")]
     fn webhooks(&self) -> Option<&Webhooks> {
         self.webhooks.as_deref()
     }

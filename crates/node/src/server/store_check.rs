@@ -138,6 +138,7 @@ pub async fn check_store(
 }
 
 /// The trials of one store.
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "two fields are for their trial"))]
 struct Trials<'a> {
     config: NodeConfig,
     store: &'a Arc<Store>,
@@ -166,6 +167,7 @@ impl Trials<'_> {
         report.add("clock", Limits::Some, self.clock().await.map_err(|error| error.to_string()));
         report.add("lost counts", Limits::Some, Ok(self.losses().to_owned()));
         report.add("strict, bounded", Limits::Some, self.rights().await);
+        #[cfg(feature = "webhooks")]
         report.add("webhooks", Limits::All, self.webhooks().await);
         // Last, since it takes a round trip for each bucket.
         report.add("global limits", Limits::Some, self.sweep().await);
@@ -306,6 +308,7 @@ impl Trials<'_> {
         }
     }
 
+    #[cfg(feature = "webhooks")]
     async fn webhooks(&self) -> Result<String, String> {
         const REMEDY: &str = "If you run `tidegate webhook`, give it another Redis";
         if self.is_spread {

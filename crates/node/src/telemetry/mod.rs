@@ -1,7 +1,29 @@
 //! Where a node's telemetry goes: logs to stderr, and traces to a collector of OpenTelemetry.
 
+use axum::http::HeaderMap;
+use tidegate_listener::request::HeaderList;
+
 pub use logs::{BadLogFilter, LogFormat, init_logs, init_logs_with};
 pub use traces::{BadTraceSettings, TraceSettings, Tracer};
 
 mod logs;
+#[cfg_attr(not(feature = "traces"), path = "no_traces.rs")]
 mod traces;
+
+/// The headers of a request, which may name its caller's span.
+pub trait TraceHeaders {
+    /// The first value of a header, if it is text.
+    fn text(&self, name: &str) -> Option<&str>;
+}
+
+impl TraceHeaders for HeaderMap {
+    fn text(&self, name: &str) -> Option<&str> {
+        self.get(name)?.to_str().ok()
+    }
+}
+
+impl TraceHeaders for HeaderList<'_> {
+    fn text(&self, name: &str) -> Option<&str> {
+        str::from_utf8(self.values(name).next()?).ok()
+    }
+}

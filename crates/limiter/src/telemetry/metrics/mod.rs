@@ -490,7 +490,12 @@ impl Metrics {
     }
 
     /// Counts a reload of the certificates.
-    pub fn certificates_reloaded(&self, result: ReloadResult) {
+    pub fn certificates_reloaded(&self, reload: &Result<bool, String>) {
+        let result = match reload {
+            Ok(false) => return,
+            Ok(true) => ReloadResult::Loaded,
+            Err(_) => ReloadResult::Rejected,
+        };
         self.certificate_reloads.get_or_create(&ReloadLabels { result }).inc();
     }
 

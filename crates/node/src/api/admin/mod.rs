@@ -16,12 +16,13 @@ use tidegate_core::{
     ids::Caller,
     policy::{Attributes, Limit, Policy, PolicySet},
 };
-use tidegate_limiter::{RecentCheck, UsageError, telemetry::Metrics};
+use tidegate_limiter::{RecentCheck, UsageError, telemetry::{Metrics, MetricsSample}};
 use tidegate_listener::{
     Connections, HttpService, ListenAddress, Listener, UNIX_PEER, connections, method_not_allowed,
     not_found, response,
 };
 use tidegate_system::secret::BearerToken;
+#[cfg(feature = "webhooks")]
 use tidegate_webhook::Webhooks;
 
 use super::http::openapi;
@@ -45,10 +46,9 @@ mod policies;
 mod reset;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "webhooks")]
 mod webhooks;
 
-/// The format that metrics are written in.
-pub(super) const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The status of a node, for operators. Every method but `usage` answers from memory, without waiting.
 pub trait Admin: Send + Sync + 'static {
@@ -81,6 +81,7 @@ pub trait Admin: Send + Sync + 'static {
     fn policy_control(&self) -> Option<&dyn PolicyControl>;
 
     /// The queues of webhooks; `None` unless the process is `tidegate webhook`.
+    #[cfg(feature = "webhooks")]
     fn webhooks(&self) -> Option<&Webhooks>;
 
     /// Reads from the store how much the caller of a request has used, and charges nothing.
@@ -123,7 +124,10 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
             }
         }
     };
-    let router = Router::new()
+    let router = Router::new();
+#[cfg(feature = "webhooks")]
+let router = router.merge(webhooks::routes());
+    let router = router
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/v1/cluster", get(cluster))
@@ -133,7 +137,6 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::get))
         .merge(policies::routes())
-        .merge(webhooks::routes())
         .merge(console::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
@@ -168,6 +171,6 @@ async fn cluster(State(node): AdminState) -> Response {
 }
 
 async fn metrics(State(node): AdminState) -> Response {
-    ([(CONTENT_TYPE, HeaderValue::from_static(METRICS_TYPE))], node.render_metrics())
+    ([(CONTENT_TYPE, HeaderValue::from_static(MetricsSample::MEDIA_TYPE))], node.render_metrics())
         .into_response()
 }

@@ -3,18 +3,13 @@
 use std::{net::IpAddr, sync::Arc};
 
 use axum::{extract::State, http::StatusCode, response::Response};
-use opentelemetry_http::HeaderExtractor;
-use tidegate_envoy::authorization::{
-    self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest,
-    OkHttpResponse, Peer, check_response::HttpResponse,
-};
+use tidegate_envoy::authorization::{self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest, OkHttpResponse, Peer, check_response::HttpResponse};
 use tidegate_limiter::RateLimiter;
-use tidegate_listener::{
-    UNIX_PEER, problem::HttpProblem, request::HeaderList, response::RawResponse,
-};
+use tidegate_listener::{UNIX_PEER, problem::HttpProblem, request::HeaderList, response::RawResponse};
 use tonic::{Code, Status};
+use tidegate_grpc::call::GrpcCall;
 
-use super::{RateLimitService, call::GrpcCall};
+use super::RateLimitService;
 use crate::api::http::authorize::{self, ClientRequest};
 
 /// The most headers of a request: ten times Envoy's default. Empty ones take far more memory than their bytes.
@@ -54,7 +49,7 @@ async fn decide<L: RateLimiter>(
         headers: headers_of(&http),
         peer: attributes.source.and_then(address_of).unwrap_or(UNIX_PEER),
     };
-    let trace = api.http.trace(&HeaderExtractor(&call.metadata));
+    let trace = api.http.trace(&call.metadata);
     let answer =
         authorize::answer_client(&api.http, &request, call.deadline(), trace.as_ref()).await;
     Ok(answer.unwrap_or_else(RawResponse::from))

@@ -7,8 +7,9 @@ use std::{io, sync::Arc};
 use axum::{Router, response::Response, routing::post};
 use prost::Message;
 use tidegate_envoy::{authorization::CHECK, rate_limit::SHOULD_RATE_LIMIT};
+use tidegate_grpc::call;
 use tidegate_limiter::{RateLimiter, telemetry::Metrics};
-use tidegate_listener::{Connections, HttpService, Listener, connections};
+use tidegate_listener::{Connections, Listener, connections};
 use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tonic::Status;
 use tracing::warn;
@@ -17,15 +18,8 @@ use super::http::{Api, IsReady};
 use crate::config::EnvoyConfig;
 
 mod authorization;
-mod call;
-pub(crate) mod client;
-mod descriptors;
-pub(crate) mod forward;
-mod health;
 mod rate_limit;
 
-/// The longest request for reflection, in bytes. It has the name of a service or a file.
-const REFLECTION_BYTES_MAX: usize = 1 << 10;
 
 /// What Envoy's services need. [`decide`](Self::decide) answers a call of the rate-limit service.
 pub struct RateLimitService<L> {
@@ -71,25 +65,7 @@ pub async fn serve<L: RateLimiter>(
     let router = Router::new()
         .route(SHOULD_RATE_LIMIT, post(rate_limit::should_rate_limit::<L>))
         .route(CHECK, post(authorization::check::<L>))
-        .with_state(service)
-        .merge(health::routes(is_ready))
-        .merge(reflection())
-        .fallback(call::unknown);
-    connections::serve(listener, HttpService::new(router), (), connections, shutdown).await
+        .with_state(service);
+    connections::serve(listener, tidegate_envoy::service(router, is_ready), (), connections, shutdown).await
 }
 
-/// Describes the services to tools like `grpcurl`, in both versions of that protocol.
-fn reflection() -> Router {
-    let builder = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(tidegate_envoy::FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    let stable = builder().build_v1().expect("the descriptors are constants");
-    let alpha = builder().build_v1alpha().expect("the descriptors are constants");
-    let path =
-        |version| format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
-    Router::new()
-        .route_service(&path("v1"), stable.max_decoding_message_size(REFLECTION_BYTES_MAX))
-        .route_service(&path("v1alpha"), alpha.max_decoding_message_size(REFLECTION_BYTES_MAX))
-}

@@ -4,34 +4,15 @@
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
-use opentelemetry_http::HeaderExtractor;
-use tidegate_core::{
-    check::{CheckSubject, Decision, LimitVerdict},
-    policy::{MatchBudget, TimeUnit},
-    time::{CalendarUnit, Window},
-};
-use tidegate_envoy::rate_limit::{
-    Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
-    rate_limit::Unit,
-};
-use tidegate_limiter::{
-    CheckRequest, DescriptorRequest, RateLimiter,
-    bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
-    telemetry::TraceSpan,
-};
+use tidegate_core::{check::{CheckSubject, Decision, LimitVerdict}, policy::{MatchBudget, TimeUnit}, time::{CalendarUnit, Window}};
+use tidegate_envoy::{rate_limit::{Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse, rate_limit::Unit}, descriptors::{self, capped, code, cost_of, to_unit, whole_seconds}};
+use tidegate_limiter::{CheckRequest, DescriptorRequest, RateLimiter, bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX}, telemetry::TraceSpan};
 use tidegate_system::clock;
 use tonic::Status;
+use tidegate_grpc::call::GrpcCall;
 
-use super::{
-    RateLimitService,
-    call::GrpcCall,
-    descriptors::{self, capped, code, cost_of, to_unit, whole_seconds},
-};
-use crate::api::http::{
-    AmbiguousRoute, Api,
-    attributes::{AttributePairs, borrowed},
-    choose_route, headers,
-};
+use super::RateLimitService;
+use crate::api::http::{AmbiguousRoute, Api, attributes::{AttributePairs, borrowed}, choose_route, headers};
 
 pub(super) async fn should_rate_limit<L: RateLimiter>(
     State(service): State<Arc<RateLimitService<L>>>,
@@ -40,7 +21,7 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
     if let Some(reason) = call.too_large() {
         return service.respond(Ok(service.refuse(reason)));
     }
-    let trace = service.http.trace(&HeaderExtractor(&call.metadata));
+    let trace = service.http.trace(&call.metadata);
     let result = match call.message() {
         Ok(request) => service.decide(&request, call.deadline(), trace.as_ref()).await,
         Err(status) => Err(status),

@@ -8,7 +8,6 @@ use axum::{
     extract::{Request, State},
     http::StatusCode,
 };
-use opentelemetry_http::HeaderExtractor;
 use tidegate_core::check::Decision;
 use tidegate_limiter::{CheckRequest, RateLimiter};
 use tidegate_listener::{
@@ -28,7 +27,7 @@ pub(crate) async fn post<L: RateLimiter>(
                        need a key one by one";
         return Err(HttpProblem::field("Idempotency-Key", message));
     }
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let body = body::read(request.into_body(), BATCH_BYTES_MAX).await?;
     let batch = json::batch(&body)?;
     let attributes = borrowed(&batch.pairs);

@@ -6,7 +6,6 @@ use axum::{
     extract::{Request, State},
     http::StatusCode,
 };
-use opentelemetry_http::HeaderExtractor;
 use tidegate_core::check::Decision;
 use tidegate_limiter::{
     CheckRequest, RateLimiter, bounds::IDEMPOTENCY_KEY_BYTES_MAX, telemetry::TraceSpan,
@@ -24,7 +23,7 @@ pub(crate) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let length = AnswerLength::preferred(&request.headers().into());
     let access = api.authenticate(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
@@ -58,7 +57,7 @@ pub(crate) async fn get<L: RateLimiter>(
     let query = query::attributes(request.uri().query().unwrap_or_default())?;
     let attributes = borrowed(&query.attributes);
     let cost = query.cost.unwrap_or(1);
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let trace = trace.as_ref();
     let check = CheckRequest { idempotency_key, trace, ..CheckRequest::new(&attributes, cost) };
     api.decide(check, AnswerLength::preferred(&headers)).await

@@ -7,7 +7,6 @@ use axum::{
     http::StatusCode,
     routing::{any, get, post},
 };
-use opentelemetry::propagation::Extractor;
 use tidegate_core::ids::RegionName;
 use tidegate_limiter::{RateLimiter, telemetry::TraceSpan};
 use tidegate_listener::{
@@ -22,7 +21,7 @@ use tidegate_listener::{
 };
 use tidegate_system::secret::BearerToken;
 
-use crate::telemetry::Tracer;
+use crate::telemetry::{TraceHeaders, Tracer};
 
 pub use authorize::{Gateway, path::route_of};
 
@@ -79,7 +78,7 @@ impl<L> Api<L> {
     }
 
     /// The caller's span, to which those of this request belong. `None` if it is not traced.
-    pub(crate) fn trace(&self, headers: &impl Extractor) -> Option<TraceSpan> {
+    pub(crate) fn trace(&self, headers: &impl TraceHeaders) -> Option<TraceSpan> {
         self.tracer.as_ref()?.caller(headers)
     }
 }

@@ -7,7 +7,6 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use opentelemetry_http::HeaderExtractor;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tidegate_core::time::WindowId;
@@ -90,7 +89,7 @@ pub(crate) async fn reserve<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let access = api.authenticate(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
     let (body, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
@@ -117,7 +116,7 @@ pub(crate) async fn report<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let access = api.authenticate(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
     access?;
@@ -139,7 +138,7 @@ pub(crate) async fn settle<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let is_gateway = api.authenticate(&request.headers().into()).is_ok();
     let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
     let SettleBody { reservation, actual, is_final } = read(&body)?;
@@ -160,7 +159,7 @@ pub(crate) async fn refund<L: RateLimiter>(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     const SPAN: &str = "rate_limit.refund";
-    let trace = api.trace(&HeaderExtractor(request.headers()));
+    let trace = api.trace(request.headers());
     let (key, body) = key_and_body(request).await?;
     if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
     {

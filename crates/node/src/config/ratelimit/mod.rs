@@ -10,6 +10,7 @@ use std::{
 
 use axum::http::{HeaderName, uri::Authority};
 use rustls::pki_types::ServerName;
+use tidegate_envoy::{front::FrontConfig, xds_client::XdsConfig};
 use tidegate_system::client_tls::ClientTls;
 
 use super::NodeConfig;
@@ -62,26 +63,13 @@ pub struct RatelimitConfig {
     pub xds: Option<XdsConfig>,
 }
 
-/// The management server that sends descriptors.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct XdsConfig {
-    /// Its host and port.
-    pub server: Authority,
-    /// `None`: plain text.
-    pub tls: Option<ClientTls>,
-    /// The name by which it selects the descriptors.
-    pub node_id: String,
-    /// Whether calls are accepted before it has sent any.
-    pub is_optional: bool,
-}
 
-/// The nodes to which a front passes calls on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FrontConfig {
-    /// Their hosts and gRPC ports. A name may have several addresses.
-    pub nodes: Vec<Authority>,
-    /// `None`: plain text.
-    pub tls: Option<ClientTls>,
+
+impl RatelimitConfig {
+    /// How many ports are for operators: `DEBUG_PORT`, and `PROMETHEUS_ADDR` if it is served.
+    pub fn operator_ports(&self) -> usize {
+        1 + usize::from(self.metrics.is_some())
+    }
 }
 
 /// The variables `TRACING_*`.

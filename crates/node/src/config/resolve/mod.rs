@@ -9,12 +9,14 @@ use tidegate_limiter::config::{ConfigError, Resolver};
 use tidegate_listener::ListenAddress;
 
 use super::{ListenConfig, NodeConfig, raw};
+use crate::needs_feature;
 
 mod envoy;
 mod identity;
 mod jwt;
 mod listen;
 mod policies;
+#[cfg(feature = "webhooks")]
 mod webhook;
 
 const HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
@@ -43,11 +45,17 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
     let listen = read_listen(resolver, &raw.listen);
     let identity = identity::read_identity(resolver, &raw.identity);
     let envoy = envoy::read_envoy(resolver, &raw.envoy);
-    let store = limiter.as_ref().map(|limiter| &limiter.store);
-    let webhook = raw
-        .webhook
-        .as_ref()
-        .map_or(Some(None), |table| webhook::read_webhook(resolver, table, store).map(Some));
+    let webhook = raw.webhook.as_ref().map_or(Some(None), |table| {
+        #[cfg(feature = "webhooks")]
+return webhook::read_webhook(resolver, table, limiter.as_ref().map(|own| &own.store)).map(Some);
+        #[cfg(not(feature = "webhooks"))]
+resolver.refuse("webhook", table, needs_feature("webhooks"))
+    });
+    for (field, text) in [("listen.grpc", &raw.listen.grpc), ("envoy.descriptors", &raw.envoy.descriptors)] {
+        if let Some(text) = text.as_ref().filter(|_| !cfg!(feature = "envoy")) {
+            resolver.refuse::<()>(field, text, needs_feature("envoy"));
+        }
+    }
     Some(NodeConfig {
         limiter: limiter?,
         policies: policies?,

@@ -7,20 +7,17 @@ use percent_encoding::percent_decode_str;
 use tidegate_core::{ids::NodeId, policy::parse_percent, time::Micros};
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use tidegate_system::client_tls::ClientTls;
-use tokio_postgres::config::{Host, SslMode};
 use toml::Spanned;
 
-use crate::config::{
-    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, PostgresAddress, SourceAddress,
-    raw::{CanaryTable, PoliciesSetting, PoliciesTable},
-};
+use crate::{config::{
+    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress,
+    policies::SOURCE_EXPECTED, raw::{CanaryTable, PoliciesSetting, PoliciesTable},
+}, needs_feature};
 
 /// 5 %, in millionths.
 const FIVE_PERCENT: u32 = 50_000;
 const WATCH: Micros = Micros::from_secs(600);
 const WATCH_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(86_400);
-const SOURCE_EXPECTED: &str = "must be \"file:PATH\", \"dir:PATH\", \"etcd://host:2379/prefix/\" or \
-    \"postgres://user@host/database?table=rate_limits\"";
 
 pub(super) fn read_policies(
     resolver: &mut Resolver<'_>,
@@ -53,8 +50,6 @@ pub(super) fn read_policies(
 
 fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<SourceAddress> {
     let tls = read_source_tls(resolver, table)?;
-    let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
-    let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
     let url = table.source.get_ref();
     let source = match url.split_once(':') {
         Some(("file", path)) if !path.is_empty() => {
@@ -63,17 +58,25 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         Some(("dir", path)) if !path.is_empty() => {
             Ok(SourceAddress::Folder(resolver.directory.join(path)))
         }
+        Some(("etcd" | "etcds", _)) if !cfg!(feature = "etcd") => Err(needs_feature("etcd")),
         Some(("etcd", rest)) => etcd(rest, None),
         Some(("etcds", rest)) => etcd(rest, Some(tls)),
-        Some(("postgres" | "postgresql", _)) => postgres(url, base, tls),
+#[cfg(feature = "postgres")]
+Some(("postgres" | "postgresql", _)) => {
+let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
+let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
+let address = crate::config::PostgresAddress::parse(url, base, tls);
+address.map(|address| SourceAddress::Postgres(address.into()))
+}
+#[cfg(not(feature = "postgres"))]
+Some(("postgres" | "postgresql", _)) => Err(needs_feature("postgres")),
         _ => Err(SOURCE_EXPECTED.into()),
     };
     let source = resolver.taken("policies.source", &table.source, source)?;
     let (has_tls, has_base) = match &source {
         SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
-        SourceAddress::Postgres(postgres) => {
-            (postgres.server.get_ssl_mode() == SslMode::Require, true)
-        }
+        #[cfg(feature = "postgres")]
+SourceAddress::Postgres(postgres) => (postgres.has_tls(), true),
         _ => (false, false),
     };
     if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
@@ -160,53 +163,6 @@ fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, String> {
     Ok(SourceAddress::Etcd(Box::new(EtcdAddress { servers, prefix: prefix.into(), login, tls })))
 }
 
-/// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
-fn postgres(url: &str, base: PathBuf, tls: ClientTls) -> Result<SourceAddress, String> {
-    let (server, query) = url.split_once('?').unwrap_or((url, ""));
-    let (mut table, mut others) = ("rate_limits", Vec::new());
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        match parameter.strip_prefix("table=") {
-            Some(name) => table = name,
-            // The server's certificate is verified in any case.
-            None if parameter == "sslmode=verify-full" => others.push("sslmode=require"),
-            None => others.push(parameter),
-        }
-    }
-    let is_plain = |name: &str| {
-        name.starts_with(|first: char| first.is_ascii_lowercase())
-            && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
-    };
-    if !table.splitn(2, '.').all(is_plain) {
-        return Err("must name a table of small letters, digits and \"_\", such as table=billing.rate_limits".into());
-    }
-    let mut server: tokio_postgres::Config =
-        format!("{server}?{}", others.join("&")).parse().map_err(|error| {
-            let cause =
-                std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-            format!("is no URL of PostgreSQL: {cause}")
-        })?;
-    if server.get_hosts().iter().any(|host| matches!(host, Host::Tcp(name) if name.contains('@'))) {
-        return Err(
-            "has a password with \"@\": write %40, or take it from a variable such as ${PASSWORD}"
-                .into(),
-        );
-    }
-    if server.get_hosts().is_empty() {
-        return Err(SOURCE_EXPECTED.into());
-    }
-    if others.contains(&"sslmode=prefer") {
-        return Err("has sslmode=prefer, which is not supported: write require or disable".into());
-    }
-    if server.get_ssl_mode() != SslMode::Require {
-        server.ssl_mode(SslMode::Disable);
-    }
-    Ok(SourceAddress::Postgres(Box::new(PostgresAddress {
-        server,
-        table: table.into(),
-        base,
-        tls,
-    })))
-}
 
 #[cfg(test)]
 mod tests {

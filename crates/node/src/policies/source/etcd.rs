@@ -12,13 +12,10 @@ use prost::Message;
 use tidegate_system::sanitize::sanitize;
 use tokio::{sync::oneshot, time};
 use tonic::{Code, Status};
+use tidegate_grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages};
 
 use super::{PolicySource, READ_MAX, SourceError};
-use crate::{
-    api::grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages},
-    config::EtcdAddress,
-    policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
-};
+use crate::{config::EtcdAddress, policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX}};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const RANGE: &str = "/etcdserverpb.KV/Range";

@@ -11,8 +11,10 @@ use crate::config::SourceAddress;
 pub use files::read_path;
 pub(crate) use files::{read_file, read_folder};
 
+#[cfg(feature = "etcd")]
 mod etcd;
 mod files;
+#[cfg(feature = "postgres")]
 mod postgres;
 
 /// How long a source may take to return all that it has.
@@ -49,8 +51,12 @@ pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
     match address {
         SourceAddress::File(path) => Box::new(files::FileSource::file(path)),
         SourceAddress::Folder(path) => Box::new(files::FileSource::folder(path)),
+        #[cfg(feature = "etcd")]
         SourceAddress::Etcd(address) => Box::new(etcd::EtcdSource::new((**address).clone())),
-        SourceAddress::Postgres(address) => {
+#[cfg(not(feature = "etcd"))]
+SourceAddress::Etcd(_) => unreachable!("the configuration refuses it"),
+#[cfg(feature = "postgres")]
+SourceAddress::Postgres(address) => {
             Box::new(postgres::PostgresSource::new((**address).clone()))
         }
     }

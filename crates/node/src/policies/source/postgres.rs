@@ -16,9 +16,12 @@ use crate::{
     config::PostgresAddress,
     policies::{
         PolicyTexts,
-        clients::{ClientRow, ClientTable, ROWS_MAX},
+        clients::{ClientRow, ClientTable},
     },
 };
+
+/// The most rows of a table: as many as a policy may have overrides.
+const ROWS_MAX: usize = 100_000;
 
 pub(super) struct PostgresSource {
     address: PostgresAddress,

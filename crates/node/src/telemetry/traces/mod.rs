@@ -21,6 +21,8 @@ use tidegate_system::clock::SystemClock;
 use tokio::task;
 use tracing::{info, warn};
 
+use super::TraceHeaders;
+
 pub use settings::{BadTraceSettings, TraceSettings};
 
 mod export;
@@ -84,14 +86,14 @@ impl Tracer {
     /// The caller's span, to which those of its request belong. `None` if the caller does not sample it.
     ///
     /// A request that names no span (W3C Trace Context) begins new traces.
-    pub fn caller(&self, headers: &impl Extractor) -> Option<TraceSpan> {
+    pub fn caller(&self, headers: &impl TraceHeaders) -> Option<TraceSpan> {
         // Most requests are not sampled. The SDK would take 4,000 instructions to find out.
-        let caller = headers.get("traceparent").filter(|_| self.follows_caller);
+        let caller = headers.text("traceparent").filter(|_| self.follows_caller);
         if caller.is_some_and(|span| span.ends_with("-00")) {
             return None;
         }
         let propagator = TraceContextPropagator::new();
-        let span = propagator.extract_with_context(&Context::new(), &TraceHeaders(headers));
+        let span = propagator.extract_with_context(&Context::new(), &TraceContext(headers));
         Some(TraceSpan::of_caller(self.sdk.clone(), span))
     }
 
@@ -105,14 +107,14 @@ impl Tracer {
 }
 
 /// `traceparent` and `tracestate` of a request.
-struct TraceHeaders<'a>(&'a dyn Extractor);
+struct TraceContext<'a>(&'a dyn TraceHeaders);
 
-impl Extractor for TraceHeaders<'_> {
+impl Extractor for TraceContext<'_> {
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).filter(|value| value.len() <= STATE_BYTES_MAX)
+        self.0.text(name).filter(|value| value.len() <= STATE_BYTES_MAX)
     }
 
     fn keys(&self) -> Vec<&str> {
-        self.0.keys()
+        vec!["traceparent", "tracestate"]
     }
 }

@@ -7,7 +7,6 @@ use serde::Serialize;
 use tidegate_core::policy::{Policy, PolicySet};
 use tidegate_limiter::telemetry::{LimitTraffic, RequestCounts};
 use tidegate_listener::response;
-use tidegate_webhook::{SenderStatus, Webhooks};
 
 use crate::api::admin::{AdminState, ClusterView, NodeProblem, PolicyControl, PolicyStatus};
 
@@ -29,7 +28,8 @@ struct NodeStatus<'a> {
     policies_left_out: usize,
     attributes: Vec<&'a str>,
     release: Option<PolicyStatus>,
-    webhooks: Option<Vec<SenderStatus>>,
+#[cfg(feature = "webhooks")]
+webhooks: Option<Vec<tidegate_webhook::SenderStatus>>,
 }
 
 #[derive(Serialize)]
@@ -62,7 +62,8 @@ pub(super) async fn status(State(node): AdminState) -> Response {
         policies_left_out: policies.len().saturating_sub(POLICIES_MAX),
         attributes: attribute_names(&in_force),
         release: node.policy_control().map(PolicyControl::status),
-        webhooks: node.webhooks().map(Webhooks::status),
+        #[cfg(feature = "webhooks")]
+webhooks: node.webhooks().map(tidegate_webhook::Webhooks::status),
     };
     response::json(StatusCode::OK, &status)
 }

@@ -20,17 +20,18 @@ use tidegate_listener::{
 };
 use tonic::Status;
 
-pub(super) const MEDIA_TYPE: &str = "application/grpc";
+pub(crate) const MEDIA_TYPE: &str = "application/grpc";
 /// A message follows one byte that says whether it is compressed, and four with its length.
-pub(super) const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// Envoy's default timeout for its rate-limit service.
 const USUAL_TIMEOUT: Duration = Duration::from_millis(20);
 /// The most of a timeout that is left for the network.
 const MARGIN_MAX: Duration = Duration::from_millis(5);
 
 /// A call whose request has arrived.
-pub(super) struct GrpcCall {
-    pub(super) metadata: HeaderMap,
+pub struct GrpcCall {
+    /// Its headers.
+    pub metadata: HeaderMap,
     body: Result<RequestBody<'static>, HttpProblem>,
 }
 
@@ -46,28 +47,28 @@ impl<S: Sync> FromRequest<S> for GrpcCall {
 
 impl GrpcCall {
     /// The reason, if the message is too large. A client of Envoy can cause that, so it must not let a request pass.
-    pub(super) fn too_large(&self) -> Option<&str> {
+    pub fn too_large(&self) -> Option<&str> {
         let problem = self.body.as_ref().err()?;
         (problem.status == StatusCode::PAYLOAD_TOO_LARGE).then_some(&problem.detail)
     }
 
     /// The request.
-    pub(super) fn message<M: Message + Default>(&self) -> Result<M, Status> {
+    pub fn message<M: Message + Default>(&self) -> Result<M, Status> {
         decode(self.bytes()?)
     }
 
     /// The encoded request, with its prefix.
-    pub(super) fn bytes(&self) -> Result<&[u8], Status> {
+    pub fn bytes(&self) -> Result<&[u8], Status> {
         self.body.as_deref().map_err(|problem| Status::unavailable(&problem.detail))
     }
 
     /// The caller's timeout, if it has sent one.
-    pub(super) fn timeout(&self) -> Option<Duration> {
+    pub fn timeout(&self) -> Option<Duration> {
         parse_timeout(self.metadata.get("grpc-timeout")?.to_str().ok()?)
     }
 
     /// How long a check may wait for the store, so that its answer arrives within the caller's timeout.
-    pub(super) fn deadline(&self) -> Duration {
+    pub fn deadline(&self) -> Duration {
         deadline_within(self.metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()))
     }
 }
@@ -85,7 +86,7 @@ fn require_grpc(request: &Request) -> Result<(), HttpProblem> {
 }
 
 /// Reads one message with its prefix.
-pub(crate) fn decode<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
+pub fn decode<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
     match body.split_first_chunk::<PREFIX_BYTES>() {
         Some(([0, length @ ..], message))
             if u32::from_be_bytes(*length) as usize == message.len() =>
@@ -120,7 +121,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 /// Answers a call of a method that does not exist.
-pub(super) async fn unknown(request: Request) -> Response {
+pub async fn unknown(request: Request) -> Response {
     match require_grpc(&request) {
         Ok(()) => Status::unimplemented(
             "there is no such method; Envoy's services are served in version 3",
@@ -131,7 +132,7 @@ pub(super) async fn unknown(request: Request) -> Response {
 }
 
 /// The response with one message, or with an error.
-pub(super) fn respond(result: Result<impl Message, Status>) -> Response {
+pub fn respond(result: Result<impl Message, Status>) -> Response {
     match result {
         Ok(message) => succeed(stream::iter([encode(&message)])),
         Err(status) => status.into_http(),
@@ -139,7 +140,7 @@ pub(super) fn respond(result: Result<impl Message, Status>) -> Response {
 }
 
 /// A message with its prefix.
-pub(crate) fn encode(message: &impl Message) -> Bytes {
+pub fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
@@ -149,7 +150,7 @@ pub(crate) fn encode(message: &impl Message) -> Bytes {
 }
 
 /// The response with any number of [encoded](encode) messages.
-pub(super) fn succeed(messages: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+pub fn succeed(messages: impl Stream<Item = Bytes> + Send + 'static) -> Response {
     let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
     let frames = messages.map(Frame::data).chain(stream::iter([Frame::trailers(trailers)]));
     let mut response = Response::new(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>))));

@@ -1,29 +1,17 @@
 //! What a node adds when it is started as `ratelimit`: the ports of envoyproxy/ratelimit, and the xDS client.
 
-use std::{
-    io,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{io, sync::{Arc, Once}, time::Duration};
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
-use opentelemetry_http::HeaderExtractor;
-use tidegate_envoy::rate_limit::{RateLimitRequest, RateLimitResponse};
+use tidegate_envoy::{rate_limit::{RateLimitRequest, RateLimitResponse}, xds_client::XdsClient, ports::{self, RatelimitBackend}};
 use tidegate_limiter::Limiter;
+use tidegate_listener::connections;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
 use tonic::Status;
+use tidegate_grpc::client;
 
-use super::{ServerError, listen, listeners::Listeners, status::NodeStatus, until, xds::XdsClient};
-use crate::{
-    api::{
-        admin::Admin as _,
-        grpc::{RateLimitService, client},
-        http::{Api, IsReady},
-        ratelimit::{self, RatelimitBackend},
-    },
-    config::{NodeConfig, ratelimit::RatelimitConfig},
-};
+use crate::{server::{ServerError, listen, listeners::Listeners, status::NodeStatus, until}, api::{admin::Admin as _, grpc::RateLimitService, http::{Api, IsReady}}, config::{NodeConfig, ratelimit::RatelimitConfig}};
 
 /// How long a node waits for its first descriptors although it may start without. Otherwise each new replica would
 /// let its first calls pass.
@@ -51,7 +39,7 @@ impl RatelimitPorts {
         Ok(Self { http, debug, metrics })
     }
 
-    /// Serves each port in a task of `servers`, with as many places as its like among `listeners`.
+    /// Serves each port in a task of `servers`, with as many connections as its like among `listeners`.
     pub(super) fn serve(
         self,
         backend: &Arc<dyn RatelimitBackend>,
@@ -60,28 +48,28 @@ impl RatelimitPorts {
         stopped: &watch::Receiver<bool>,
     ) {
         let metrics = self.metrics.map(|(port, path)| {
-            (port, ratelimit::metrics(Arc::clone(backend), path), &listeners.admin)
+            (port, ports::metrics(Arc::clone(backend), path), &listeners.admin)
         });
         let others = [
-            (self.http, ratelimit::http(Arc::clone(backend)), &listeners.http),
-            (self.debug, ratelimit::debug(Arc::clone(backend)), &listeners.admin),
+            (self.http, ports::http(Arc::clone(backend)), &listeners.http),
+            (self.debug, ports::debug(Arc::clone(backend)), &listeners.admin),
         ];
         for (port, service, bound) in others.into_iter().chain(metrics) {
             let (connections, stop) = (bound.beside(CONNECTION_AGE), until(stopped.clone()));
-            servers.spawn(ratelimit::serve(port.into(), service, (), connections, stop));
+            servers.spawn(connections::serve(port.into(), service, (), connections, stop));
         }
     }
 }
 
 /// The additions to a node, before it runs.
-pub(super) struct RatelimitParts {
+pub(crate) struct RatelimitParts {
     ports: RatelimitPorts,
     process: RatelimitConfig,
     config: NodeConfig,
 }
 
 impl RatelimitParts {
-    pub(super) async fn bind(
+    pub(in crate::server) async fn bind(
         process: RatelimitConfig,
         config: &NodeConfig,
     ) -> Result<Self, ServerError> {
@@ -91,13 +79,13 @@ impl RatelimitParts {
     }
 
     /// Whether descriptors come from a management server.
-    pub(super) const fn has_xds(&self) -> bool {
+    pub(in crate::server) const fn has_xds(&self) -> bool {
         self.process.xds.is_some()
     }
 
     /// Starts the ports and the xDS client in tasks of `servers`. Returns the health check, once the node may accept
     /// calls.
-    pub(super) async fn start(
+    pub(in crate::server) async fn start(
         self,
         api: &Arc<Api<Limiter>>,
         status: &Arc<NodeStatus>,
@@ -122,9 +110,10 @@ impl RatelimitParts {
         if let Some(xds) = xds {
             let is_optional = xds.is_optional;
             let (has_loaded, loaded) = watch::channel(false);
-            let client = Arc::new(XdsClient {
+            let descriptors = Arc::clone(&status.descriptors);
+let client = Arc::new(XdsClient {
                 xds,
-                descriptors: Arc::clone(&status.descriptors),
+                put_in_force: Box::new(move |documents| descriptors.put_in_force(documents)),
                 has_loaded,
             });
             let stop = until(stopped.clone());
@@ -184,7 +173,7 @@ impl RatelimitBackend for NodeBackend {
                 "the node is starting, or waits for descriptors by xDS",
             ));
         }
-        let trace = self.api.trace(&HeaderExtractor(headers));
+        let trace = self.api.trace(headers);
         self.service.decide(&request, self.deadline, trace.as_ref()).await
     }
 

@@ -1,19 +1,13 @@
 //! Translates the messages of `ShouldRateLimit` to and from calls to a domain of descriptors.
 
-use tidegate_core::{
-    check::{CallDescriptor, DescriptorAnswer, DescriptorStatus, DescriptorUse},
-    policy::{Rate, TimeUnit},
-    time::Micros,
-};
-use tidegate_envoy::rate_limit::{
-    self as messages, Code, Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
-    rate_limit::Unit,
-};
+use tidegate_core::{check::{CallDescriptor, DescriptorAnswer, DescriptorStatus, DescriptorUse}, policy::{Rate, TimeUnit}, time::Micros};
 use tidegate_limiter::bounds::COST_MAX;
 use tonic::Status;
 
+use crate::rate_limit::{self as messages, Code, Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse, rate_limit::Unit};
+
 /// The descriptors of a request.
-pub(super) fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Status> {
+pub fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Status> {
     let mut descriptors = Vec::with_capacity(request.descriptors.len());
     for (index, descriptor) in request.descriptors.iter().enumerate() {
         let limit = descriptor.limit.as_ref().map(|limit| {
@@ -40,12 +34,12 @@ pub(super) fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>
 }
 
 /// A descriptor's cost. A huge one is refused like any that exceeds its limit.
-pub(super) fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
+pub fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
     descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(COST_MAX)
 }
 
 /// The response. `headers` names those for the limit, the remaining units and the reset, if they are wanted.
-pub(super) fn to_message(
+pub fn to_message(
     answer: DescriptorAnswer,
     headers: Option<&[String; 3]>,
 ) -> RateLimitResponse {
@@ -101,7 +95,8 @@ fn status_of(status: DescriptorStatus) -> messages::DescriptorStatus {
     }
 }
 
-pub(super) const fn to_unit(unit: TimeUnit) -> Unit {
+/// Envoy's name of a unit.
+pub const fn to_unit(unit: TimeUnit) -> Unit {
     match unit {
         TimeUnit::Second => Unit::Second,
         TimeUnit::Minute => Unit::Minute,
@@ -114,16 +109,17 @@ pub(super) const fn to_unit(unit: TimeUnit) -> Unit {
 }
 
 /// Envoy's numbers have 32 bits.
-pub(super) fn capped(units: u64) -> u32 {
+pub fn capped(units: u64) -> u32 {
     u32::try_from(units).unwrap_or(u32::MAX)
 }
 
 /// A time, rounded up. Envoy would round down.
-pub(super) fn whole_seconds(time: Micros) -> prost_types::Duration {
+pub fn whole_seconds(time: Micros) -> prost_types::Duration {
     prost_types::Duration { seconds: time.as_secs_ceil().cast_signed(), nanos: 0 }
 }
 
-pub(super) fn code(passes: bool) -> i32 {
+/// `OK`, or `OVER_LIMIT`.
+pub fn code(passes: bool) -> i32 {
     if passes { Code::Ok.into() } else { Code::OverLimit.into() }
 }
 

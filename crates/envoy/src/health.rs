@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use axum::{Router, extract::State, response::Response, routing::post};
 use futures_util::{StreamExt as _, stream};
+use tidegate_grpc::call::{self, GrpcCall};
 use tokio::time::sleep;
 use tonic::Status;
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
 };
 
-use super::call::{self, GrpcCall};
-use crate::api::http::IsReady;
+use crate::IsReady;
 
 /// The path of the method for one check.
 pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";

@@ -4,31 +4,17 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use axum::body::Body;
+use axum::{body::Body, http::uri::Authority};
 use futures_util::stream;
 use prost::Message as _;
 use tidegate_core::policy::Draft;
-use tidegate_envoy::{
-    rate_limit::rate_limit::Unit,
-    xds::{
-        DiscoveryRequest, DiscoveryResponse, ErrorDetail, Node, RATE_LIMIT_CONFIG, RateLimitConfig,
-        RateLimitDescriptor, RateLimitPolicy, STREAM_RESOURCES,
-    },
-};
-use tidegate_system::sanitize::sanitize;
-use tokio::{
-    sync::{mpsc, watch},
-    task,
-    time::{self, Instant},
-};
+use tidegate_grpc::client::{self, GrpcTarget, ResponseMessages};
+use tidegate_system::{client_tls::ClientTls, sanitize::sanitize};
+use tokio::{sync::{mpsc, watch}, task, time::{self, Instant}};
 use tonic::{Code, Status};
 use tracing::{error, info, warn};
 
-use super::descriptors::NodeDescriptors;
-use crate::{
-    api::grpc::client::{self, GrpcTarget, ResponseMessages},
-    config::ratelimit::XdsConfig,
-};
+use crate::{rate_limit::rate_limit::Unit, xds::{DiscoveryRequest, DiscoveryResponse, ErrorDetail, Node, RATE_LIMIT_CONFIG, RateLimitConfig, RateLimitDescriptor, RateLimitPolicy, STREAM_RESOURCES}};
 
 /// The largest response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -39,17 +25,35 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The pause before a repeated NACK. Some servers answer each NACK at once with the same resources.
 const NACK_PAUSE: Duration = Duration::from_secs(1);
 
+/// The management server that sends descriptors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct XdsConfig {
+    /// Its host and port.
+    pub server: Authority,
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
+    /// The name by which it selects the descriptors.
+    pub node_id: String,
+    /// Whether calls are accepted before it has sent any.
+    pub is_optional: bool,
+}
+
+/// Puts documents in force if all are valid, or returns their mistakes. Each has the name of its source. It may block.
+pub type LoadDescriptors = Box<dyn Fn(&[(String, Draft)]) -> Result<(), String> + Send + Sync>;
+
 /// Puts in force what the management server sends. The last valid descriptors stay while it is unreachable.
-pub(super) struct XdsClient {
-    pub(super) xds: XdsConfig,
-    pub(super) descriptors: Arc<NodeDescriptors>,
+pub struct XdsClient {
+    /// The server.
+    pub xds: XdsConfig,
+    /// Takes each response.
+    pub put_in_force: LoadDescriptors,
     /// Becomes true with the first valid response.
-    pub(super) has_loaded: watch::Sender<bool>,
+    pub has_loaded: watch::Sender<bool>,
 }
 
 impl XdsClient {
     /// Subscribes again and again, with exponential back-off. Never returns.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let mut pause = PAUSE_MIN;
         loop {
             let began = Instant::now();
@@ -119,7 +123,7 @@ impl XdsClient {
             let documents: Result<Vec<_>, _> = resources.iter().map(document).collect();
             let documents =
                 documents.inspect_err(|error| error!("descriptors not reloaded: {error}"))?;
-            client.descriptors.put_in_force(&documents)
+            (client.put_in_force)(&documents)
         };
         task::spawn_blocking(load).await.map_err(|error| error.to_string())?
     }

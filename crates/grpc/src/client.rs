@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 
 use super::call::{MEDIA_TYPE, PREFIX_BYTES};
 
-pub(crate) use super::call::{decode, encode};
+pub use super::call::{decode, encode};
 
 /// How long a connection may take to open, with its handshakes.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
@@ -42,22 +42,25 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 const PING_EVERY: Duration = Duration::from_secs(310);
 
 /// An open connection in HTTP/2.
-pub(crate) struct GrpcConnection {
-    pub(crate) sender: SendRequest<Body>,
+pub struct GrpcConnection {
+    /// Sends calls.
+    pub sender: SendRequest<Body>,
     /// Completes when the connection takes no more calls.
-    pub(crate) closed: AbortOnDropHandle<()>,
+    pub closed: AbortOnDropHandle<()>,
 }
 
 /// A server, and how to connect to it.
 #[derive(Debug, Clone)]
-pub(crate) struct GrpcTarget {
-    pub(crate) server: Authority,
-    pub(crate) tls: Option<ClientTls>,
+pub struct GrpcTarget {
+    /// Its host and port.
+    pub server: Authority,
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
 }
 
 impl GrpcTarget {
     /// Connects to an address of the server. Certificates are read anew, so that they can be replaced.
-    pub(crate) async fn connect(
+    pub async fn connect(
         &self,
         address: impl ToSocketAddrs,
     ) -> Result<GrpcConnection, String> {
@@ -77,7 +80,7 @@ impl GrpcTarget {
     }
 
     /// A call of the method with this path.
-    pub(crate) fn request(&self, path: &'static str, body: Body) -> Request<Body> {
+    pub fn request(&self, path: &'static str, body: Body) -> Request<Body> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let uri = Uri::builder().scheme(scheme).authority(self.server.clone()).path_and_query(path);
         let mut request = Request::new(body);
@@ -102,21 +105,21 @@ async fn handshake(
 }
 
 /// Reads the files for TLS with HTTP/2. An error names the variable.
-pub(crate) fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
+pub fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
     let mut config = tls_config(tls)?;
     config.alpn_protocols = vec![b"h2".into()];
     Ok(Arc::new(config).into())
 }
 
 /// The status of a call whose connection has failed.
-pub(crate) fn broken(error: &hyper::Error) -> Status {
+pub fn broken(error: &hyper::Error) -> Status {
     Status::unavailable(with_causes(error))
 }
 
 /// Whether the server has declared that it did not process a call, so that it is safe to send again (RFC 9113, 8.7).
 ///
 /// A server's GOAWAY fails only the calls after the last one that it processes, and those that were about to be written.
-pub(crate) fn was_not_processed(error: &hyper::Error) -> bool {
+pub fn was_not_processed(error: &hyper::Error) -> bool {
     let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
     cause.filter(|cause| cause.is_remote()).is_some_and(|cause| match cause.reason() {
         Some(h2::Reason::NO_ERROR) => cause.is_go_away(),
@@ -133,7 +136,7 @@ fn with_causes(error: &dyn Error) -> String {
 }
 
 /// The messages of a response.
-pub(crate) struct ResponseMessages {
+pub struct ResponseMessages {
     body: Incoming,
     received: BytesMut,
     bytes_max: usize,
@@ -141,7 +144,7 @@ pub(crate) struct ResponseMessages {
 
 impl ResponseMessages {
     /// Reads messages of at most `bytes_max` each. Fails if the head of the response has an error.
-    pub(crate) fn new(response: Response<Incoming>, bytes_max: usize) -> Result<Self, Status> {
+    pub fn new(response: Response<Incoming>, bytes_max: usize) -> Result<Self, Status> {
         if response.status() != StatusCode::OK {
             return Err(Status::unavailable(format!("HTTP status {}", response.status())));
         }
@@ -150,7 +153,7 @@ impl ResponseMessages {
     }
 
     /// The next message with its prefix, or `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some([_, length @ ..]) = self.received.first_chunk::<PREFIX_BYTES>() {
                 let length = u32::from_be_bytes(*length) as usize;
@@ -170,7 +173,7 @@ impl ResponseMessages {
     }
 
     /// The only message of a response, with its prefix.
-    pub(crate) async fn only(mut self) -> Result<Bytes, Status> {
+    pub async fn only(mut self) -> Result<Bytes, Status> {
         // A response that is dropped before its end would reset its stream.
         match (self.next().await?, self.next().await?) {
             (Some(message), None) => Ok(message),

@@ -1,44 +1,20 @@
 //! The front: a process with the ports of envoyproxy/ratelimit that counts nothing, and passes calls on to nodes.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::{Arc, atomic::{AtomicBool, Ordering::Relaxed}}, time::Duration};
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
 use prometheus_client::{encoding::text, metrics::gauge::ConstGauge, registry::Registry};
-use tidegate_envoy::rate_limit::{RateLimitRequest, RateLimitResponse};
-use tidegate_listener::{Listener, ServerTls};
-use tidegate_system::file_watch::FileWatch;
-use tidegate_system::reload_state::run_blocking;
+use tidegate_envoy::{rate_limit::{RateLimitRequest, RateLimitResponse}, front::{self, NodePool, FrontConfig}, ports::RatelimitBackend};
+use tidegate_limiter::telemetry::Metrics;
+use tidegate_listener::{Listener, connections};
 use tokio::{sync::watch, task::JoinSet, time};
 use tonic::Status;
-use tracing::{error, info};
+use tracing::info;
+use tidegate_grpc::client;
 
-use super::{
-    LAST_ANSWERS_MAX, ServerError, listen, listener_tls,
-    listeners::Listeners,
-    ratelimit::RatelimitPorts,
-    supervise::{task_result, unexpected_end},
-    until,
-};
-use crate::{
-    api::{
-        grpc::{
-            client,
-            forward::{self, NodePool},
-        },
-        ratelimit::RatelimitBackend,
-    },
-    config::{
-        NodeConfig,
-        ratelimit::{FrontConfig, RatelimitConfig},
-    },
-};
+use crate::{server::{LAST_ANSWERS_MAX, ServerError, listen, listener_tls, listeners::Listeners, reload::ListenerCertificate, supervise::{task_result, unexpected_end}, until}, config::{NodeConfig, ratelimit::RatelimitConfig}};
+use super::ratelimit::RatelimitPorts;
 
 /// How long a node may take for a request to `/json`.
 const JSON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,13 +44,10 @@ pub async fn run_front(
     let (listeners, mut servers) = (Listeners::new(&config.listen), JoinSet::new());
     let (stop_servers, stopped) = watch::channel(false);
     ports.serve(&backend, &listeners, &mut servers, &stopped);
-    servers.spawn(forward::serve(
-        Listener::tcp(grpc, tls.clone()),
-        Arc::clone(&nodes),
-        Arc::new(move || backend.is_healthy()),
-        Arc::clone(&listeners.grpc),
-        until(stopped),
-    ));
+    let service = front::service(Arc::clone(&nodes), Arc::new(move || backend.is_healthy()));
+    let (grpc, bound) = (Listener::tcp(grpc, tls.clone()), Arc::clone(&listeners.grpc));
+    servers.spawn(connections::serve(grpc, service, (), bound, until(stopped)));
+    let certificate = ListenerCertificate::new(tls, Arc::new(Metrics::new()));
     let drain = async {
         stop.await;
         state.is_draining.store(true, Relaxed);
@@ -84,7 +57,7 @@ pub async fn run_front(
     tokio::select! {
         () = drain => {}
         () = nodes.maintain() => {}
-        () = keep_reloading(tls) => {}
+        () = certificate.keep_reloading(watch::channel(()).1) => {}
         Some(ended) = servers.join_next() => return Err(unexpected_end("a listener", task_result(ended))),
     }
     stop_servers.send_replace(true);
@@ -93,22 +66,6 @@ pub async fn run_front(
     Ok(())
 }
 
-/// Keeps the certificate of the gRPC port up to date. Never returns.
-async fn keep_reloading(tls: Option<Arc<ServerTls>>) {
-    let Some(tls) = tls else { return std::future::pending().await };
-    let paths = tls.paths();
-    let mut watch = FileWatch::new(&paths);
-    loop {
-        watch.changed().await;
-        let tls = Arc::clone(&tls);
-        let reload = move || match tls.reload() {
-            Ok(false) => {}
-            Ok(true) => info!("the certificate of the gRPC port was reloaded"),
-            Err(error) => error!("the old certificate of the gRPC port stays in force: {error}"),
-        };
-        run_blocking("reloading certificates", reload).await;
-    }
-}
 
 struct FrontBackend {
     nodes: Arc<NodePool>,

@@ -5,31 +5,19 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use axum::{
-    Router,
-    body::Body,
-    extract::State,
-    http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE},
-    response::{IntoResponse as _, Response},
-    routing::any,
-};
-use tidegate_envoy::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
-use tidegate_listener::{
-    HttpService,
-    body::{self, MESSAGE_BYTES_MAX},
-    not_found, response,
-};
+use axum::{Router, body::Body, extract::State, http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE}, response::{IntoResponse as _, Response}, routing::any};
+use tidegate_limiter::telemetry::MetricsSample;
+use tidegate_listener::{HttpService, body::{self, MESSAGE_BYTES_MAX}, not_found, response};
 use tonic::Status;
 
-use super::admin::METRICS_TYPE;
+use crate::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
 
-pub(crate) use tidegate_listener::connections::serve;
 
 mod json;
 
 /// What is behind the endpoints: a node, or a front.
 #[async_trait]
-pub(crate) trait RatelimitBackend: Send + Sync + 'static {
+pub trait RatelimitBackend: Send + Sync + 'static {
     /// Answers `ShouldRateLimit`.
     async fn decide(
         &self,
@@ -53,13 +41,13 @@ pub(crate) trait RatelimitBackend: Send + Sync + 'static {
 type Backend = Arc<dyn RatelimitBackend>;
 
 /// The endpoints on `PORT`.
-pub(crate) fn http(backend: Backend) -> HttpService {
+pub fn http(backend: Backend) -> HttpService {
     let router = Router::new().route("/healthcheck", any(healthcheck)).route("/json", any(decide));
     HttpService::new(router.fallback(not_found).with_state(backend))
 }
 
 /// The endpoints on `DEBUG_PORT`. They change nothing. Every other path lists them, so a probe may use any.
-pub(crate) fn debug(backend: Backend) -> HttpService {
+pub fn debug(backend: Backend) -> HttpService {
     let router = Router::new()
         .route("/rlconfig", any(async |State(it): State<Backend>| it.descriptors()))
         .route("/stats", any(async |State(it): State<Backend>| it.stats()))
@@ -68,13 +56,13 @@ pub(crate) fn debug(backend: Backend) -> HttpService {
 }
 
 /// The metrics on `PROMETHEUS_ADDR`, at this path.
-pub(crate) fn metrics(backend: Backend, path: String) -> HttpService {
+pub fn metrics(backend: Backend, path: String) -> HttpService {
     // As a route, a path with braces would be a pattern.
     let metrics = move |uri: Uri| async move {
         if uri.path() != path {
             return not_found().await.into_response();
         }
-        ([(CONTENT_TYPE, METRICS_TYPE)], backend.metrics()).into_response()
+        ([(CONTENT_TYPE, MetricsSample::MEDIA_TYPE)], backend.metrics()).into_response()
     };
     HttpService::new(Router::new().fallback(any(metrics)))
 }

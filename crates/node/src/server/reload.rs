@@ -1,15 +1,42 @@
-//! Reloads the keys that verify clients' tokens when their file changes or on request.
+//! The listeners' certificate and the keys for tokens. They are reloaded when their files change, or on request. Invalid
+//! files change nothing.
 
-use std::sync::Arc;
+use std::{future::pending, sync::Arc};
 
+use tidegate_limiter::telemetry::Metrics;
+use tidegate_listener::ServerTls;
 use tidegate_system::{
     file_watch::FileWatch,
-    reload_state::{ReloadState, run_blocking},
+    reload_state::{ReloadState, keep_reloading},
 };
 use tokio::sync::watch;
-use tracing::{error, info};
 
 use crate::jwt::TokenVerifier;
+
+/// The certificate of all listeners, if they have one.
+pub(super) struct ListenerCertificate {
+    pub(super) tls: Option<Arc<ServerTls>>,
+    pub(super) state: ReloadState,
+    metrics: Arc<Metrics>,
+}
+
+impl ListenerCertificate {
+    pub(super) fn new(tls: Option<Arc<ServerTls>>, metrics: Arc<Metrics>) -> Arc<Self> {
+        Arc::new(Self { tls, state: ReloadState::new("certificates of `listen.cert`"), metrics })
+    }
+
+    /// Never returns.
+    pub(super) async fn keep_reloading(self: Arc<Self>, requests: watch::Receiver<()>) {
+        let Some(tls) = self.tls.clone() else { return pending().await };
+        let files = FileWatch::new(&tls.paths());
+        let reload = move || {
+            let result = tls.reload();
+            self.state.record(&result);
+            self.metrics.certificates_reloaded(&result);
+        };
+        keep_reloading(files, requests, reload).await;
+    }
+}
 
 /// The keys that verify the tokens of clients.
 pub(super) struct TokenKeys {
@@ -20,42 +47,15 @@ pub(super) struct TokenKeys {
 
 impl TokenKeys {
     pub(super) fn new(verifier: Option<TokenVerifier>) -> Arc<Self> {
-        Arc::new(Self {
-            verifier: verifier.map(Arc::new),
-            reload: ReloadState::new("keys for tokens"),
-        })
+        let reload = ReloadState::new("keys for tokens");
+        Arc::new(Self { verifier: verifier.map(Arc::new), reload })
     }
 
-    /// Reloads the keys whenever their file changes or `asked` is signalled, one reload at a time. A file with a
-    /// mistake changes nothing. Never returns.
-    pub(super) async fn keep_reloading(self: &Arc<Self>, mut asked: watch::Receiver<()>) {
-        let Some(tokens) = &self.verifier else { return std::future::pending().await };
-        let paths = [tokens.key_file()];
-        let mut watch = FileWatch::new(&paths);
-        loop {
-            tokio::select! {
-                // Without a sender no request will come, but the file may still change.
-                Ok(()) = asked.changed() => {}
-                () = watch.changed() => {}
-            }
-            let (tokens, this) = (Arc::clone(tokens), Arc::clone(self));
-            run_blocking("reloading the keys for tokens", move || reload(&tokens, &this.reload))
-                .await;
-        }
-    }
-}
-
-fn reload(tokens: &TokenVerifier, state: &ReloadState) {
-    match tokens.reload() {
-        Ok(false) => state.accept(),
-        Ok(true) => {
-            info!("keys for tokens reloaded");
-            state.accept();
-        }
-        Err(error) => {
-            error!("keys for tokens not reloaded, the old ones stay in force: {error}");
-            state.reject(&error);
-        }
+    /// Never returns.
+    pub(super) async fn keep_reloading(self: Arc<Self>, requests: watch::Receiver<()>) {
+        let Some(tokens) = self.verifier.clone() else { return pending().await };
+        let files = FileWatch::new(&[tokens.key_file()]);
+        keep_reloading(files, requests, move || self.reload.record(&tokens.reload())).await;
     }
 }
 

@@ -2,50 +2,24 @@
 //!
 //! A call goes to a second node only if the first cannot have processed it. So no call is charged twice.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::{Arc, atomic::{AtomicUsize, Ordering::Relaxed}}, time::Duration};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use axum::{
-    Router,
-    body::Body,
-    extract::State,
-    http::{HeaderMap, HeaderValue},
-    response::Response,
-    routing::post,
-};
+use axum::{Router, body::Body, extract::State, http::{HeaderMap, HeaderValue, uri::Authority}, response::Response, routing::post};
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
 use hyper::client::conn::http2::SendRequest;
 use prometheus_client::metrics::counter::Counter;
-use tidegate_envoy::rate_limit::{Code, RateLimitResponse, SHOULD_RATE_LIMIT};
-use tidegate_listener::{Connections, HttpService, Listener, connections};
-use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
-use tokio::{
-    net,
-    sync::{Notify, Semaphore},
-    time::{self, Instant},
-};
+use tidegate_grpc::{call::{self, GrpcCall}, client::{GrpcConnection, GrpcTarget, ResponseMessages, broken, was_not_processed}};
+use tidegate_listener::HttpService;
+use tidegate_system::{client_tls::ClientTls, clock::SystemClock, log_throttle::LogThrottle};
+use tokio::{net, sync::{Notify, Semaphore}, time::{self, Instant}};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
-use tonic_health::pb::{
-    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
-};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
 use tracing::{info, warn};
 
-use super::{
-    call::{self, GrpcCall},
-    client::{GrpcConnection, GrpcTarget, ResponseMessages, broken, was_not_processed},
-    health, reflection,
-};
-use crate::{api::http::IsReady, config::ratelimit::FrontConfig};
+use crate::{rate_limit::{Code, RateLimitResponse, SHOULD_RATE_LIMIT}, IsReady, health};
 
 /// The most addresses of one name that are used.
 const ADDRESSES_MAX: usize = 64;
@@ -66,8 +40,17 @@ const CHECK_MAX: Duration = Duration::from_secs(1);
 /// How often names are looked up.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
 
+/// The nodes to which a front passes calls on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FrontConfig {
+    /// Their hosts and gRPC ports. A name may have several addresses.
+    pub nodes: Vec<Authority>,
+    /// `None`: plain text.
+    pub tls: Option<ClientTls>,
+}
+
 /// The nodes behind a front.
-pub(crate) struct NodePool {
+pub struct NodePool {
     /// The nodes of each name in `TIDEGATE_FRONT`.
     names: Vec<(GrpcTarget, ArcSwap<Vec<Arc<NodeLink>>>)>,
     turn: AtomicUsize,
@@ -76,9 +59,9 @@ pub(crate) struct NodePool {
     clock: SystemClock,
     failures: LogThrottle,
     /// Calls that a node has decided.
-    pub(crate) answered: Counter,
+    pub answered: Counter,
     /// Calls that ended with an error.
-    pub(crate) failed: Counter,
+    pub failed: Counter,
 }
 
 /// The connection to one node.
@@ -90,7 +73,8 @@ struct NodeLink {
 }
 
 impl NodePool {
-    pub(crate) fn new(config: &FrontConfig) -> Self {
+    /// A pool without connections. [`maintain`](Self::maintain) opens them.
+    pub fn new(config: &FrontConfig) -> Self {
         let names = config.nodes.iter().map(|server| {
             (GrpcTarget { server: server.clone(), tls: config.tls.clone() }, ArcSwap::default())
         });
@@ -107,7 +91,7 @@ impl NodePool {
     }
 
     /// Keeps a connection to each address of each name. Never returns.
-    pub(crate) async fn maintain(&self) {
+    pub async fn maintain(&self) {
         join_all(self.names.iter().map(|(target, links)| self.follow(target, links))).await;
     }
 
@@ -142,7 +126,7 @@ impl NodePool {
     }
 
     /// The connections to all healthy nodes.
-    pub(crate) fn healthy(&self) -> Vec<(&GrpcTarget, Arc<SendRequest<Body>>)> {
+    pub fn healthy(&self) -> Vec<(&GrpcTarget, Arc<SendRequest<Body>>)> {
         let mut found = Vec::new();
         for (target, links) in &self.names {
             found.extend(
@@ -153,7 +137,7 @@ impl NodePool {
     }
 
     /// Passes an encoded request on to a node, and returns its encoded answer.
-    pub(crate) async fn call(
+    pub async fn call(
         &self,
         message: Bytes,
         metadata: &HeaderMap,
@@ -161,7 +145,7 @@ impl NodePool {
     ) -> Result<Bytes, Status> {
         let end = Instant::now() + timeout.unwrap_or(USUAL_WAIT).min(WAIT_MAX);
         let answer = async {
-            let _place = self.permits.try_acquire().map_err(|_| {
+            let _permit = self.permits.try_acquire().map_err(|_| {
                 Status::unavailable(format!("{CALLS_MAX} calls wait for nodes already: add nodes"))
             })?;
             self.send(message, metadata, timeout.map(|_| end)).await
@@ -283,21 +267,10 @@ async fn check_health(target: &GrpcTarget, sender: &mut SendRequest<Body>) -> Re
     }
 }
 
-/// Passes calls on until `shutdown` completes and the calls under way are answered.
-pub(crate) async fn serve(
-    listener: Listener,
-    nodes: Arc<NodePool>,
-    is_ready: IsReady,
-    connections: Arc<Connections>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let router = Router::new()
-        .route(SHOULD_RATE_LIMIT, post(should_rate_limit))
-        .with_state(nodes)
-        .merge(health::routes(is_ready))
-        .merge(reflection())
-        .fallback(call::unknown);
-    connections::serve(listener, HttpService::new(router), (), connections, shutdown).await
+/// The gRPC services of a front.
+pub fn service(nodes: Arc<NodePool>, is_ready: IsReady) -> HttpService {
+    let router = Router::new().route(SHOULD_RATE_LIMIT, post(should_rate_limit));
+    crate::service(router.with_state(nodes), is_ready)
 }
 
 async fn should_rate_limit(State(nodes): State<Arc<NodePool>>, call: GrpcCall) -> Response {

@@ -1,0 +1,39 @@
+//! The messages of Envoy's gRPC services, as far as Tidegate reads and writes them.
+//!
+//! They are generated from the files in `proto`. Services and fields have the names and numbers of
+//! [Envoy's API](https://www.envoyproxy.io/docs/envoy/latest/api-v3/service/service). Text that clients of Envoy write
+//! is bytes here, since it may be invalid UTF-8.
+
+#![allow(missing_docs, unused_qualifications, clippy::module_inception, reason = "generated code")]
+
+/// Both services as an encoded `FileDescriptorSet`, for reflection.
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The service behind Envoy's filter `ext_authz`.
+pub mod authorization {
+    /// The path of its only method.
+    pub const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
+
+    include!(concat!(env!("OUT_DIR"), "/envoy.service.auth.v3.rs"));
+}
+
+/// The service behind Envoy's filter `ratelimit`.
+pub mod rate_limit {
+    /// The path of its only method.
+    pub const SHOULD_RATE_LIMIT: &str =
+        "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+
+    include!(concat!(env!("OUT_DIR"), "/envoy.service.ratelimit.v3.rs"));
+}
+
+/// xDS, by which a management server sends descriptors.
+pub mod xds {
+    /// The path of the method for the state of the world.
+    pub const STREAM_RESOURCES: &str =
+        "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
+    /// The type URL of [`RateLimitConfig`].
+    pub const RATE_LIMIT_CONFIG: &str =
+        "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
+
+    include!(concat!(env!("OUT_DIR"), "/xds.rs"));
+}

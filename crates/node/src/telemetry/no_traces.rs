@@ -1,0 +1,50 @@
+//! In place of traces, without the feature `traces`. A variable that would turn them on is refused.
+
+use std::env;
+
+use tidegate_core::ids::NodeId;
+use tidegate_limiter::telemetry::{Metrics, TraceSpan};
+use tidegate_system::clock::SystemClock;
+
+use super::TraceHeaders;
+
+/// There are none.
+#[derive(Debug)]
+pub enum TraceSettings {}
+
+/// The variable that would turn traces on.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {}", .0, crate::needs_feature("traces"))]
+pub struct BadTraceSettings(&'static str);
+
+impl TraceSettings {
+    /// Fails if the environment names a collector.
+    pub fn from_environment() -> Result<Option<Self>, BadTraceSettings> {
+        let names = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
+        let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
+        names.into_iter().find(is_set).map_or(Ok(None), |name| Err(BadTraceSettings(name)))
+    }
+
+    #[cfg(feature = "envoy")]
+    #[doc(hidden)]
+    pub fn turned_on(_: f64, _: Vec<(&str, String)>) -> Result<Option<Self>, BadTraceSettings> {
+        Err(BadTraceSettings("TRACING_ENABLED"))
+    }
+}
+
+/// There is none.
+#[derive(Debug, Clone)]
+pub enum Tracer {}
+
+impl Tracer {
+    #[expect(clippy::needless_pass_by_value, reason = "as with the feature")]
+    pub(crate) fn new(settings: TraceSettings, _: &NodeId, _: &Metrics, _: SystemClock) -> Self {
+        match settings {}
+    }
+
+    pub(crate) fn caller(&self, _: &impl TraceHeaders) -> Option<TraceSpan> {
+        match *self {}
+    }
+
+    pub(crate) async fn stop(self) {}
+}
