@@ -12,8 +12,8 @@ from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
-from compare import GENERATOR_CORE, HERE, KEY, SERVER_CORE, Load, Node, Request, Server
-from compare import cpu_seconds, dev_cluster, free_port
+from harness import GENERATOR_CORE, HERE, KEY, SERVER_CORE, Load, Node, Program, Redis, Request, cpu_seconds
+from harness import dev_cluster, free_port
 
 ORDERS = Request("GET", "/api/orders", headers=KEY)
 ROUNDS, CALLERS = 5, 10
@@ -21,19 +21,13 @@ ROUNDS, CALLERS = 5, 10
 CLIENTS, QUANTITY, WINDOW, WINDOWS, PER_SECOND = 20, 15_000, 10, 6, 2_000
 
 
-def service(arguments, limiter, url, *more):
-    port = free_port()
-    return Server(SERVER_CORE, port, arguments.service, limiter, url, "--listen", f"127.0.0.1:{port}", *more)
-
-
 def speed(arguments, directory, keep):
     """The service has one core. The load generator shares the other one with the node or Redis."""
-    port = free_port()
-    redis = keep(Server(GENERATOR_CORE, port, "redis-server", "--port", port, "--save", ""))
+    redis = keep(Redis(directory))
     node = keep(Node(arguments.tidegate, directory, HERE / "one-limit.toml", core=GENERATOR_CORE))
     backends = {"nothing": None, "governor": None, "redis": redis, "client": node, "leases": node}
-    url = lambda limiter: f"redis://127.0.0.1:{port}" if limiter == "redis" else node.url
-    services = {name: keep(service(arguments, name, url(name), "--closed", "--timeout", 1000)) for name in backends}
+    url = lambda limiter: redis.url if limiter == "redis" else node.url
+    services = {name: keep(Program(arguments.service, name, url(name), "--closed", "--timeout", 1000)) for name in backends}
     rows = {}
     for _ in range(ROUNDS):
         for connections in (1, 32):
@@ -81,7 +75,7 @@ async def failures(arguments, directory, keep):
     print("| node | fails | first five requests | later ones | status |\n|---|---|--:|--:|--:|")
     for state, port in ports.items():
         for mode, more in (("open", []), ("closed", ["--closed"])):
-            server = keep(service(arguments, "client", f"http://127.0.0.1:{port}", *more))
+            server = keep(Program(arguments.service, "client", f"http://127.0.0.1:{port}", *more))
             connection, times, statuses = await asyncio.open_connection("127.0.0.1", server.port), [], set()
             for _ in range(1_000):
                 began = time.monotonic()
@@ -102,7 +96,7 @@ async def kills(arguments, nodes):
 
     async def run(url):
         while time.time() < end:
-            server = await asyncio.to_thread(service, arguments, "leases", url, "--closed", "--timeout", 1000)
+            server = await asyncio.to_thread(Program, arguments.service, "leases", url, "--closed", "--timeout", 1000)
             connection, due = await asyncio.open_connection("127.0.0.1", server.port), time.time()
             dies = min(end, due + random.expovariate(1 / arguments.lifetime))
             try:

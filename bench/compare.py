@@ -11,181 +11,20 @@ import json
 import os
 import platform
 import signal
-import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from urllib.request import urlopen
 
-SERVER_CORE, GENERATOR_CORE = 0, 1
-CONNECTIONS = 64
-ONE, MANY = 1, 100_000
+from harness import GENERATOR_CORE, HERE, MANY, ONE, PLENTY, REQUESTS, SERVER_CORE, Load, Node, Program, Redis, Request
+from harness import Server, core_seconds, cpu_seconds, free_port
+
 WARM_UP = 1
 # If other processes take more than this part of the server's core, the measurement is repeated once. The better one
 # counts.
 DISTURBED, TRIES = 0.03, 2
-TICKS = os.sysconf("SC_CLK_TCK")
-HERE = Path(__file__).resolve().parent
-# No limit is ever used up, so that all requests cost the same.
-PLENTY = 1_000_000_000
-
-
-@dataclass(frozen=True)
-class Request:
-    """What the load generator sends. `key-000000` becomes the caller's key."""
-
-    method: str
-    path: str
-    body: str = ""
-    headers: dict = field(default_factory=dict)
-    # How many checks it has.
-    checks: int = 1
-
-
-CHECK = '{"attributes":{"api_key":"key-000000","route":"/api/orders"},"cost":1}'
-JSON = {"Content-Type": "application/json"}
-KEY = {"X-API-Key": "key-000000"}
-REQUESTS = {
-    "bare": Request("GET", "/"),
-    "nginx": Request("GET", "/", headers=KEY),
-    "throttlecrab": Request(
-        "POST",
-        "/throttle",
-        json.dumps({"key": "key-000000", "max_burst": PLENTY, "count_per_period": PLENTY, "period": 1}),
-        JSON,
-    ),
-    "check": Request("POST", "/v1/check", CHECK, JSON),
-    "minimal": Request("POST", "/v1/check", CHECK, {**JSON, "Prefer": "return=minimal"}),
-    "authorize": Request("GET", "/v1/authorize/api/orders", headers=KEY),
-    "batch": Request("POST", "/v1/check/batch", '{"checks":[' + ",".join([CHECK] * 100) + "]}", JSON, 100),
-}
-
-
-def cpu_seconds(pid):
-    """The CPU time of a process and its threads, in seconds."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
-
-
-def core_seconds(core):
-    """How long processes and other virtual machines have used a core, in seconds.
-
-    Interrupts do not count, since most of them belong to the measured connections.
-    """
-    for line in Path("/proc/stat").read_text().splitlines():
-        name, *ticks = line.split()
-        if name == f"cpu{core}":
-            user, nice, system, _idle, _iowait, _irq, _softirq, steal = map(int, ticks[:8])
-            return (user + nice + system + steal) / TICKS
-    raise SystemExit(f"this machine has no core {core}; two are needed")
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
-class Server:
-    """A child process, pinned to a core, that listens on a port."""
-
-    def __init__(self, core, port, *command):
-        self.port = port
-        self.process = subprocess.Popen(
-            ["taskset", "-c", str(core), *map(str, command)],
-            stdout=subprocess.DEVNULL,
-            env={**os.environ, "RUST_LOG": "warn"},
-        )
-        deadline = time.monotonic() + 10
-        while not self.answers():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"{command[0]} does not listen on port {port}")
-            time.sleep(0.02)
-
-    @property
-    def pid(self):
-        return self.process.pid
-
-    @property
-    def url(self):
-        return f"http://127.0.0.1:{self.port}"
-
-    def answers(self):
-        try:
-            socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
-            return True
-        except OSError:
-            return False
-
-    def pids(self):
-        """The processes that serve, whose CPU time counts."""
-        return [self.pid]
-
-    def signal(self, number):
-        for pid in self.pids():
-            os.kill(pid, number)
-
-    def end(self):
-        self.signal(signal.SIGCONT)
-        self.process.terminate()
-        self.process.wait()
-
-
-class Node(Server):
-    """A node. `settings` may have more of the top level, and further tables."""
-
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings=""):
-        http, self.admin = free_port(), free_port()
-        config = directory / f"node-{http}.toml"
-        config.write_text(
-            f'policies = "{policies}"\n{settings}'
-            f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\ndeadline = "10s"\n'
-            + (self.store(redis, http) if redis else store)
-        )
-        super().__init__(core, http, tidegate, "serve", "--config", config)
-        self.await_ready()
-
-    @staticmethod
-    def store(redis, http):
-        # With a long timeout, a pause of the machine does not count as a failed store.
-        return (
-            f'[store]\nkind = "redis"\nurl = "redis://127.0.0.1:{redis.port}/0"\n'
-            f'timeout = "1s"\nnamespace = "bench-{http}"\n'
-        )
-
-    def get(self, path):
-        try:
-            with urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as answer:
-                return answer.read().decode()
-        except OSError:
-            return None
-
-    def await_ready(self):
-        deadline = time.monotonic() + 10
-        while self.get("/readyz") is None:
-            if time.monotonic() > deadline:
-                raise SystemExit("a node does not become ready")
-            time.sleep(0.02)
-
-    def store_errors(self):
-        samples = (self.get("/metrics") or "").splitlines()
-        return sum(float(s.split()[-1]) for s in samples if s.startswith("tidegate_store_errors_"))
-
-
-@contextmanager
-def dev_cluster(tidegate, policies, *more):
-    """Runs three regions with a node each, on the ports from 19000. Yields the nodes' ready lines."""
-    command = [tidegate, "dev", "--regions", "eu,us,ap", "--policies", policies, "--base-port", "19000", *more]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, "RUST_LOG": "error"}) as dev:
-        try:
-            yield [json.loads(dev.stdout.readline()) for _ in range(3)]
-        finally:
-            dev.terminate()
 
 
 class Nginx(Server):
@@ -244,26 +83,6 @@ class Measurement:
     disturbed: float
 
 
-class Load:
-    """wrk, pinned to the generator's core."""
-
-    def __init__(self, directory, connections=CONNECTIONS):
-        self.connections = connections
-        self.report = directory / "report.json"
-
-    def run(self, server, request, keys, seconds):
-        headers = [f"{name}={value}" for name, value in request.headers.items()]
-        subprocess.run(
-            ["taskset", "-c", str(GENERATOR_CORE), "wrk", "-t1", f"-c{self.connections}", f"-d{seconds}s"]
-            + ["-s", str(HERE / "load.lua"), server.url, "--", str(keys)]
-            + [request.method, request.path, request.body, *headers],
-            check=True,
-            stdout=subprocess.DEVNULL,
-            env={**os.environ, "REPORT": str(self.report)},
-        )
-        return json.loads(self.report.read_text())
-
-
 @dataclass
 class Contender:
     """One row of the table."""
@@ -304,13 +123,8 @@ class Contender:
 
 def contenders(arguments, directory, redis):
     """The servers to compare. The bare handler comes first."""
-    port = free_port()
     found = [
-        Contender(
-            "bare axum handler",
-            Server(SERVER_CORE, port, arguments.bare, "--listen", f"127.0.0.1:{port}"),
-            REQUESTS["bare"],
-        ),
+        Contender("bare axum handler", Program(arguments.bare), REQUESTS["bare"]),
         Contender("nginx `limit_req`", Nginx(directory), REQUESTS["nginx"]),
     ]
     if arguments.throttlecrab:
@@ -399,9 +213,8 @@ def main():
     os.sched_setaffinity(0, {GENERATOR_CORE})
 
     with tempfile.TemporaryDirectory(prefix="tidegate-bench-") as name:
-        directory, port = Path(name), free_port()
-        settings = ["--port", port, "--save", "", "--appendonly", "no", "--dir", directory]
-        redis = Server(GENERATOR_CORE, port, "redis-server", *settings)
+        directory = Path(name)
+        redis = Redis(directory)
         try:
             results, failed = measure(arguments, directory, redis)
         finally:

@@ -12,7 +12,7 @@ import struct
 import time
 from pathlib import Path
 
-from compare import MANY, ONE, PLENTY, SERVER_CORE, Server, cpu_seconds, free_port
+from harness import MANY, ONE, PLENTY, SERVER_CORE, Program, Server, cpu_seconds, free_port
 
 CONNECTIONS, STREAMS = 8, 16
 ROUNDS, SECONDS = 5, 2
@@ -40,7 +40,7 @@ def sized(text):
 
 # HPACK: POST and http, then the other fields. The first call adds them to the table, and later ones refer to it.
 FIRST_HEAD = b"\x83\x86" + b"".join(b"\x40" + sized(name.encode()) + sized(value.encode()) for name, value in FIELDS.items())
-LATER_HEAD = b"\x83\x86" + bytes(0x80 | 61 + place for place in range(len(FIELDS), 0, -1))
+LATER_HEAD = b"\x83\x86" + bytes(0x80 | 61 + index for index in range(len(FIELDS), 0, -1))
 
 
 def message(caller):
@@ -121,8 +121,7 @@ def node(tidegate, directory, values):
 
 
 def compare(tidegate, directory):
-    port = free_port()
-    empty = Server(SERVER_CORE, port, Path(tidegate).parent / "examples/empty_grpc", "--listen", f"127.0.0.1:{port}")
+    empty = Program(Path(tidegate).parent / "examples/empty_grpc")
     small, large = node(tidegate, directory, [""]), node(tidegate, directory, (f"route-{n}" for n in range(LEAVES)))
     one, many = (itertools.cycle([message(caller) for caller in range(callers)]) for callers in (ONE, MANY))
     rows = {

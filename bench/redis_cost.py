@@ -17,8 +17,8 @@ from http.client import HTTPConnection
 from itertools import product
 from pathlib import Path
 
-from compare import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, SERVER_CORE, Load, Node, Server, cpu_seconds, free_port
-from many_callers import RedisCluster, metric, resident, send_callers
+from harness import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, SERVER_CORE, Load, Node, Program, Redis, RedisCluster
+from harness import cpu_seconds, free_port, open_loop, send_callers
 
 TEXTBOOK = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
 HOURLY = 'quantity = 5000, window = "1h"'
@@ -32,18 +32,6 @@ LIMITS = {
     "a `strict` fixed window": [f'{HOURLY}, consistency = "strict"'],
 }
 CHECK = REQUESTS["check"]
-
-
-class Redis(Server):
-    """One server, with the methods of `RedisCluster`."""
-
-    def __init__(self, directory):
-        port = free_port()
-        super().__init__(GENERATOR_CORE, port, "redis-server", "--port", port, "--save", "", "--dir", directory)
-        self.servers = [self]
-
-    url = property(lambda self: f"redis://127.0.0.1:{self.port}")
-    query, memory = RedisCluster.query, RedisCluster.memory
 
 
 def cpu_of(*servers):
@@ -109,8 +97,7 @@ class Trial(ExitStack):
 
     def bare(self):
         """Microseconds of CPU for a request to the bare handler."""
-        port = free_port()
-        server = self.own(Server(SERVER_CORE, port, self.arguments.bare, "--listen", f"127.0.0.1:{port}"))
+        server = self.own(Program(self.arguments.bare))
         return self.cost(server, [[server]], REQUESTS["bare"], 1)[1]
 
 
@@ -174,12 +161,11 @@ def regions(trial):
         send_callers(node.port, 0, MANY, name=name)
         settle()
     groups = [stores[:1], stores[1:], nodes[:1], nodes[1:]]
-    sent = lambda: sum(metric(node, "tidegate_peer_bytes_total", 'direction="sent"') for node in nodes)
-    merged = lambda: sum(metric(node, "tidegate_merges_total") for node in nodes[1:])
+    sent = lambda: sum(node.metric("tidegate_peer_bytes_total", 'direction="sent"') for node in nodes)
+    merged = lambda: sum(node.metric("tidegate_merges_total") for node in nodes[1:])
     before = [*(cpu_of(*group) for group in groups), sent(), merged()]
     # An open loop, since the merges must keep up on two cores.
-    command = [trial.program, "bench", "--url", nodes[0].url, "--json", "--rate", "5000", "--duration", "10s"]
-    count = json.loads(subprocess.check_output([*command, "--keys", str(MANY)], stderr=subprocess.DEVNULL))["sent"]
+    count = open_loop(trial.program, nodes[0], 5_000, 10, MANY)["sent"]
     settle()
     after = [*(cpu_of(*group) for group in groups), sent(), merged()]
     own, others, node, other_nodes, crossed, merges = ((now - at) / count for now, at in zip(after, before))
@@ -204,7 +190,7 @@ def regions(trial):
         yield "merging one change: textbook scripts", others / merges / textbook
     yield "the textbook script: µs", textbook
     yield "bytes of Redis for a caller", (stores[0].memory() - empty) / (2 * MANY)
-    yield "MiB of the busy node", resident(nodes[0]) / 2**20
+    yield "MiB of the busy node", nodes[0].resident() / 2**20
 
 
 def memory(trial):
@@ -221,8 +207,7 @@ def memory(trial):
 def latency(trial):
     """Milliseconds of a check at 2,000 a second. That is a tenth of the highest rate of 0.1, or less."""
     node = trial.node(policy([HOURLY]), trial.own(Redis(trial.directory)))
-    command = [trial.program, "bench", "--url", node.url, "--json", "--rate", "2000", "--duration", "5s", "--keys", str(MANY)]
-    found = json.loads(subprocess.check_output(command, stderr=subprocess.DEVNULL))["latency_us"]
+    found = open_loop(trial.program, node, 2_000, 5, MANY)["latency_us"]
     return [(name, found[name] / 1000) for name in ("p50", "p99")]
 
 
@@ -231,10 +216,10 @@ def refusals(trial):
     redis = trial.own(Redis(trial.directory))
     node = trial.node(policy(['quantity = 10, window = "400d"']), redis)
     trial.cost(node, [], callers=100)
-    asked = lambda: metric(node, "rate_limit_store_seconds_count", 'op="check"')
-    before = asked()
+    calls = lambda: node.metric("rate_limit_store_seconds_count", 'op="check"')
+    before = calls()
     requests, of_redis = trial.cost(node, [[redis]], callers=100)
-    yield "% of the requests that call Redis", (asked() - before) / requests * 100
+    yield "% of the requests that call Redis", (calls() - before) / requests * 100
     yield "µs of Redis for a request", of_redis
 
 

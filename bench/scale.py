@@ -14,9 +14,8 @@ from pathlib import Path
 import grpc_calls
 import many_callers
 import two_builds
-from compare import GENERATOR_CORE, HERE, ONE, REQUESTS, SERVER_CORE, Contender, Load, Node, Server, free_port
-
-CALLERS = 100_000
+from compare import Contender
+from harness import GENERATOR_CORE, HERE, MANY, ONE, REQUESTS, SERVER_CORE, Load, Node, Program, Redis
 
 
 def policies(directory, number):
@@ -51,13 +50,10 @@ def many_policies(arguments, directory):
 
 def latency_under_load(arguments, directory):
     """The bare handler gets the same rates as the node. It shows how much of p99 is the machine's."""
-    examples, port = Path(arguments.tidegate).parent / "examples", free_port()
-    bare = Server(SERVER_CORE, port, examples / "bare", "--listen", f"127.0.0.1:{port}")
-    redis = None
-    if arguments.store == "redis":
-        # The generator never sleeps, so Redis shares the node's core.
-        port = free_port()
-        redis = Server(SERVER_CORE, port, "redis-server", "--port", port, "--save", "", "--dir", directory)
+    examples = Path(arguments.tidegate).parent / "examples"
+    bare = Program(examples / "bare")
+    # The generator never sleeps, so Redis shares the node's core.
+    redis = Redis(directory, core=SERVER_CORE) if arguments.store == "redis" else None
     node = Node(arguments.tidegate, directory, HERE / "one-limit.toml", redis)
 
     def paced(kind, server, rate):
@@ -67,7 +63,7 @@ def latency_under_load(arguments, directory):
     rows = {0.1: [], 0.25: [], 0.5: []}
     try:
         for _ in range(5):
-            highest = Load(directory).run(node, REQUESTS["check"], CALLERS, 2)
+            highest = Load(directory).run(node, REQUESTS["check"], MANY, 2)
             for part, rounds in rows.items():
                 rate = int(part * highest["requests"] / highest["seconds"])
                 rounds.append((rate, *paced("node", node, rate), *paced("bare", bare, rate)))

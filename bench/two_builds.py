@@ -8,7 +8,7 @@ import statistics
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
-from compare import GENERATOR_CORE, HERE, MANY, ONE, REQUESTS, Load, Node, Server, cpu_seconds, free_port
+from harness import HERE, MANY, ONE, REQUESTS, Load, Node, Redis, cpu_seconds
 
 ROUNDS, SECONDS = 5, 2
 # The request, the callers, and the store.
@@ -36,8 +36,7 @@ def ratios(programs, directory, request, callers, store):
     with ExitStack() as servers, ThreadPoolExecutor() as threads:
         redis, nodes = None, []
         if store == "Redis":
-            port = free_port()
-            redis = Server(GENERATOR_CORE, port, "redis-server", "--port", port, "--save", "", "--dir", directory)
+            redis = Redis(directory)
             servers.callback(redis.end)
         for program in programs:
             nodes.append(Node(program, directory, HERE / "one-limit.toml", redis))

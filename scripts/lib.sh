@@ -73,9 +73,9 @@ run_tests() {
     fi
 }
 
-# Builds the node as it is shipped, and provides Redis and wrk. Arguments name further targets.
+# Builds the node as it is shipped, and provides Redis and wrk. Arguments name programs of bench/programs.
 build_for_measuring() {
     need_cargo
     need redis wrk
-    step "build" cargo build --locked --profile dist -p tidegate-node --bin tidegate "$@"
+    step "build" cargo build --locked --profile dist -p tidegate-node -p tidegate-bench --bin tidegate "$@"
 }

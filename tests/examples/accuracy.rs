@@ -53,7 +53,7 @@ struct Arguments {
     quantity: u64,
     /// How many windows are measured for each mode and load.
     #[arg(long, default_value_t = 20)]
-    labels: u64,
+    windows: u64,
     /// Instead, injects faults for this time, and checks that no `strict` limit is exceeded.
     #[arg(long, value_name = "SECONDS")]
     faults: Option<u64>,
@@ -118,7 +118,7 @@ async fn main() -> Result<ExitCode, Failed> {
                 let nodes = regions.iter().map(|region| cluster.node(&format!("{region}-0")));
                 let nodes = nodes.zip(parts(spread, regions.len()));
                 let load = CheckLoad::open_with_shares(nodes, &[flow], SEED);
-                load.wait_for_windows(arguments.labels + WARM_UP as u64 + 2).await;
+                load.wait_for_windows(arguments.windows + WARM_UP as u64 + 2).await;
                 let results = load.stop().await;
                 let predicted =
                     simulated(&sim, regions, arguments.quantity, consistency, spread, multiple)?;
@@ -167,7 +167,7 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
         let nodes: Vec<_> =
             regions.iter().map(|region| cluster.node(&format!("{region}-0"))).collect();
         for (consistency, policies) in &groups {
-            let within = Duration::from_secs(30 + 3 * arguments.labels);
+            let within = Duration::from_secs(30 + 3 * arguments.windows);
             for node in &nodes {
                 node.admits(&[("route", &policies[1].route)], within).await;
             }
@@ -178,7 +178,7 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
                 SEED,
             );
             let per_second: f64 = flows.iter().map(|flow| flow.per_second).sum();
-            load.wait_for_answers(per_second as u64 * arguments.labels).await;
+            load.wait_for_answers(per_second as u64 * arguments.windows).await;
             let results = load.stop().await;
             write!(out, "| {store}, {spread}, {multiple}x | `{consistency}` |")?;
             for policy in policies {

@@ -35,7 +35,7 @@ pub struct CustomerTrial {
 }
 
 impl CustomerTrial {
-    /// A customer whose own region has the place `home`. `limit` has the limit's fields, separated by commas. `number`
+    /// A customer whose own region has the index `home`. `limit` has the limit's fields, separated by commas. `number`
     /// is unique in a cluster. The requests come `delay` later than in the script, so that bursts need not collide.
     ///
     /// # Panics

@@ -170,7 +170,7 @@ mod tests {
                 answered: sent,
                 allowed: true,
                 degraded: false,
-                label: 0,
+                window_id: 0,
                 delay: Micros(0),
             };
             let mut answers = [quick; 11];

@@ -144,11 +144,11 @@ impl Site {
 
     /// A node to start, with a certificate of this site's authority.
     pub fn spec(&self, region: &str, node: &str) -> TestNodeSpec {
-        self.location_under("ca", region, node)
+        self.spec_under("ca", region, node)
     }
 
     /// A node to start, with a certificate of the authority in the directory of this name.
-    pub fn location_under(&self, authority: &str, region: &str, node: &str) -> TestNodeSpec {
+    pub fn spec_under(&self, authority: &str, region: &str, node: &str) -> TestNodeSpec {
         let certificate = self.home().join(format!("{authority}-{region}-{node}"));
         let ca = self.home().join(authority);
         let names = ["certs", "node", "--region", region, "--node", node];

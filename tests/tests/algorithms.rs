@@ -185,7 +185,7 @@ fn by_window(answers: &[TimedAnswer]) -> BTreeMap<u64, (u64, u64)> {
     let mut windows = BTreeMap::<_, (u64, u64)>::new();
     // A node that has just started may refuse without its store.
     for answer in answers.iter().filter(|answer| !answer.degraded) {
-        let (admitted, refused) = windows.entry(answer.label).or_default();
+        let (admitted, refused) = windows.entry(answer.window_id).or_default();
         *if answer.allowed { admitted } else { refused } += 1;
     }
     windows

@@ -114,7 +114,7 @@ async fn a_peer_without_a_certificate_is_refused() {
 async fn a_node_of_another_authority_is_refused() {
     let pair = Pair::start().await;
     pair.site.authority("foreign");
-    let spec = pair.site.location_under("foreign", "ap", "ap-0");
+    let spec = pair.site.spec_under("foreign", "ap", "ap-0");
     let config = pair.site.config(&spec, &[]).replace("ca/ca.pem", "foreign/ca.pem");
     let seed = format!(r#"seeds = ["127.0.0.1:{}"]"#, pair.port);
     let ap = pair.site.serve_ready(&spec, &config.replace("seeds = []", &seed)).await;

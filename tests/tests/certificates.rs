@@ -102,7 +102,7 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
 async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
     let site = Site::new(POLICIES);
     site.authority("new");
-    let eu_spec = site.location_under("new", "eu", "eu-0");
+    let eu_spec = site.spec_under("new", "eu", "eu-0");
     let us_spec = site.spec("us", "us-0");
     let pem = |authority: &str| {
         fs::read_to_string(site.home().join(authority).join("ca.pem")).expect("it is there")

@@ -93,7 +93,7 @@ async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     let region = region(2, policies).await;
     let load = CheckLoad::closed(region.nodes(), &[("/", "k"); CLIENTS]);
     let window = |results: &LoadResults| {
-        results.answers.get("/").and_then(|all| all.last()).map_or(0, |last| last.label)
+        results.answers.get("/").and_then(|all| all.last()).map_or(0, |last| last.window_id)
     };
     load.wait_for_answers(1).await;
     load.wait_for_more("windows begin", 3, window).await;
@@ -103,7 +103,7 @@ async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     assert_eq!((results.degraded.0, results.errors), (0, 0), "{:?}", results.first_error);
     let mut admitted = BTreeMap::<_, u64>::new();
     for answer in &results.answers["/"] {
-        *admitted.entry(answer.label).or_default() += u64::from(answer.allowed);
+        *admitted.entry(answer.window_id).or_default() += u64::from(answer.allowed);
     }
     assert!(admitted.values().all(|sum| *sum <= 500), "{admitted:?}");
     assert!(admitted.values().filter(|sum| **sum > 0).count() >= 2, "{admitted:?}");

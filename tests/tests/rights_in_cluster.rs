@@ -56,7 +56,7 @@ pub(crate) fn regions_on(eu: &RedisCluster, us: &RedisCluster, policies: &str) -
 fn seconds(results: &LoadResults) -> BTreeMap<u64, u64> {
     let mut seconds = BTreeMap::new();
     for (window, sum) in results.windows.iter().filter(|(_, sum)| sum.quantity == QUANTITY) {
-        *seconds.entry(window.label).or_default() += sum.admitted;
+        *seconds.entry(window.window_id).or_default() += sum.admitted;
     }
     seconds
 }

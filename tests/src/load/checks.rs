@@ -46,7 +46,7 @@ pub struct CallerWindow {
     /// The `api_key` of the caller.
     pub api_key: String,
     /// The number of the window.
-    pub label: u64,
+    pub window_id: u64,
 }
 
 /// The results of the requests in a window.
@@ -65,7 +65,7 @@ pub struct Sum {
 /// An answered request, with its times by the clock of this machine.
 #[derive(Debug, Clone, Copy)]
 pub struct TimedAnswer {
-    /// The place of its node among those of the load.
+    /// The index of its node among those of the load.
     pub node: usize,
     /// When it was sent.
     pub sent: ClusterTime,
@@ -76,7 +76,7 @@ pub struct TimedAnswer {
     /// Whether it was decided without the store.
     pub degraded: bool,
     /// The number of the window of its first limit.
-    pub label: u64,
+    pub window_id: u64,
     /// How long a shaper has asked the client to wait.
     pub delay: Micros,
 }
@@ -172,7 +172,7 @@ impl LoadResults {
                     answered,
                     allowed: answer.allowed,
                     degraded: answer.check.degraded,
-                    label: answer.check.limits.first().map_or(0, |limit| limit.label),
+                    window_id: answer.check.limits.first().map_or(0, |limit| limit.label),
                     delay: Micros::from_millis(answer.check.delay_ms.unwrap_or(0)),
                 });
                 self.late.push((late, Duration::from_micros(answered.since(sent).0)));
@@ -182,7 +182,7 @@ impl LoadResults {
                     answer.check.limits.iter().filter(|limit| limit.algorithm == "fixed-window")
                 {
                     let (route, api_key) = (stats.route.clone(), stats.api_key.clone());
-                    let window = CallerWindow { route, api_key, label: verdict.label };
+                    let window = CallerWindow { route, api_key, window_id: verdict.label };
                     let sum = self.windows.entry(window).or_default();
                     sum.offered += 1;
                     sum.admitted += u64::from(answer.allowed);
@@ -414,8 +414,8 @@ mod tests {
     fn windows_that_were_not_filled_are_left_out() {
         let mut results = LoadResults::default();
         let sums = [(9, 9), (200, 100), (200, 110), (80, 76), (200, 100), (1, 1)];
-        for (label, (offered, admitted)) in (0..).zip(sums) {
-            let window = CallerWindow { route: "/r".into(), api_key: "k".into(), label };
+        for (window_id, (offered, admitted)) in (0..).zip(sums) {
+            let window = CallerWindow { route: "/r".into(), api_key: "k".into(), window_id };
             results.windows.insert(window, Sum { offered, admitted, quantity: 100, degraded: 0 });
         }
         let found = results.accuracy(1);

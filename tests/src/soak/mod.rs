@@ -78,7 +78,7 @@ const KEY_BYTES_MAX: u64 = 640;
 /// keys of 30 limits.
 const EMPTY_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// The least that a node must free for each record that it drops, in bytes. A record has an entry of 72 bytes or more,
-/// and a leak frees none. The record's place in the table stays, for reuse.
+/// and a leak frees none. The record's slot in the table stays, for reuse.
 const FREED_BYTES_MIN: u64 = 16;
 /// Fewer removed keys than this show nothing. The node for webhooks has about five keys.
 const REMOVED_MIN: u64 = 20;

@@ -227,7 +227,9 @@ pub(super) fn limits(results: &LoadResults) -> BTreeMap<String, LimitSummary> {
         if limit.over.len() >= OVER_SHOWN {
             continue;
         }
-        limit.over.push(format!("label {}: {} of {}", window.label, sum.admitted, sum.quantity));
+        limit
+            .over
+            .push(format!("window {}: {} of {}", window.window_id, sum.admitted, sum.quantity));
     }
     limits
 }

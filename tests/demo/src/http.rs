@@ -1,4 +1,4 @@
-//! Asks nodes over HTTP.
+//! Sends requests to nodes over HTTP.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use hyper_util::{
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// Nobody waits longer for an answer.
+/// How long a request may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client that keeps its connections.
@@ -26,8 +26,8 @@ impl Http {
         Self(Client::builder(TokioExecutor::new()).build(connector))
     }
 
-    /// Sends one request; the answer's status and JSON (null if it has no body).
-    pub(crate) async fn ask(
+    /// Sends one request. Returns the answer's status and JSON, which is null without a body.
+    pub(crate) async fn request(
         &self,
         method: Method,
         url: &str,
@@ -58,13 +58,13 @@ impl Http {
     }
 
     /// Sends one request that must be answered 200.
-    pub(crate) async fn done(
+    pub(crate) async fn request_ok(
         &self,
         method: Method,
         url: &str,
         body: Option<&Value>,
     ) -> Result<Value, String> {
-        match self.ask(method.clone(), url, body).await? {
+        match self.request(method.clone(), url, body).await? {
             (StatusCode::OK, json) => Ok(json),
             (status, json) => Err(format!("{method} {url}: {status} {json}")),
         }

@@ -1,4 +1,4 @@
-//! Load on all regions at once, and what was seen of it.
+//! Load on all regions at once, and its results.
 
 use std::{
     collections::BTreeMap,
@@ -14,13 +14,13 @@ use super::{
     http::Http,
 };
 
-/// So much older may be what a region knew when the store decided than when it asked: the way to
-/// the store, and clocks that are read in whole milliseconds.
+/// How much the counts of other regions can age until the store decides: the way to the store, and clocks that are read
+/// in whole milliseconds.
 const DECISION: Duration = Duration::from_millis(10);
 /// The assumed age of counts from a region that has sent nothing yet. Nodes connect within this time of their start.
 const STALENESS_AT_START: Duration = Duration::from_secs(2);
 
-/// A load: so many requests to each region, evenly over a time.
+/// Requests to each region, spread evenly over a time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load<'a> {
     /// Chooses the policy.
@@ -36,7 +36,7 @@ pub(crate) struct Load<'a> {
 pub(crate) struct Tally {
     pub(crate) offered: u64,
     pub(crate) admitted: u64,
-    /// By label of the limit's window.
+    /// By the id of the limit's window.
     windows: BTreeMap<u64, WindowTally>,
 }
 
@@ -45,8 +45,8 @@ pub(crate) struct Tally {
 struct WindowTally {
     /// When each request was sent, from the start of the load.
     sent: Vec<Duration>,
-    /// The same of those that were admitted, and how old the region's knowledge of others was then;
-    /// `None` if it had not heard of one yet.
+    /// When each admitted request was sent, and how old the counts of other regions were then.
+    /// The age is `None` if a region had sent nothing yet.
     admitted: Vec<(Duration, Option<Duration>)>,
     /// The longest that an answer took: a request is decided between its sending and its answer.
     slowest: Duration,
@@ -62,17 +62,16 @@ struct Answer {
     sent: Duration,
     took: Duration,
     allowed: bool,
-    label: u64,
+    window_id: u64,
     staleness: Option<Duration>,
 }
 
 impl Load<'_> {
-    /// Puts the load on. Every request is answered, or this is an error: what became of an
-    /// unanswered request nobody knows, and nothing would add up any more.
+    /// Sends the load. A request without an answer is an error: it may have been charged, so no sum would be exact.
     pub(crate) async fn put_on(&self, cluster: &Cluster) -> Result<LoadCounts, String> {
         let start = Instant::now();
         let mut requests = JoinSet::new();
-        let mut seen = LoadCounts::default();
+        let mut counts = LoadCounts::default();
         for number in 0..self.each {
             sleep_until(
                 (start + self.over.mul_f64(f64::from(number) / f64::from(self.each))).into(),
@@ -80,24 +79,24 @@ impl Load<'_> {
             .await;
             for (index, region) in REGIONS.iter().enumerate() {
                 let url = format!("{}/v1/check", cluster.node(region).url());
-                let ask = ask(cluster.http.clone(), url, self.route.to_owned(), start);
-                requests.spawn(async move { (index, ask.await) });
+                let answer = check(cluster.http.clone(), url, self.route.to_owned(), start);
+                requests.spawn(async move { (index, answer.await) });
             }
             while let Some(answered) = requests.try_join_next() {
                 let (index, answer) = answered.map_err(|error| error.to_string())?;
-                seen.count(index, answer)?;
+                counts.count(index, answer)?;
             }
         }
         while let Some(answered) = requests.join_next().await {
             let (index, answer) = answered.map_err(|error| error.to_string())?;
-            seen.count(index, answer)?;
+            counts.count(index, answer)?;
         }
-        Ok(seen)
+        Ok(counts)
     }
 }
 
 impl WindowTally {
-    /// The most requests that can have been decided within any stretch of time so long.
+    /// The most requests that can have been decided within any `stretch` of time.
     fn most_within(&self, stretch: Duration) -> u64 {
         let mut sent = self.sent.clone();
         sent.sort_unstable();
@@ -113,7 +112,7 @@ impl WindowTally {
         most as u64
     }
 
-    /// How old the region's knowledge of others was when it last admitted something.
+    /// How old the counts of other regions were at this region's last admission.
     fn last_staleness(&self) -> Option<Duration> {
         let last = self.admitted.iter().map(|(sent, _)| *sent).max().unwrap_or_default();
         // Any of those under way at that time may have been decided last.
@@ -126,15 +125,15 @@ impl WindowTally {
 
 impl LoadCounts {
     fn count(&mut self, index: usize, answer: Result<Answer, String>) -> Result<(), String> {
-        let Answer { sent, took, allowed, label, staleness } = answer?;
+        let Answer { sent, took, allowed, window_id, staleness } = answer?;
         let tally = &mut self.0[index];
         tally.offered += 1;
-        let in_label = tally.windows.entry(label).or_default();
-        in_label.sent.push(sent);
-        in_label.slowest = in_label.slowest.max(took);
+        let in_window = tally.windows.entry(window_id).or_default();
+        in_window.sent.push(sent);
+        in_window.slowest = in_window.slowest.max(took);
         if allowed {
             tally.admitted += 1;
-            in_label.admitted.push((sent, staleness));
+            in_window.admitted.push((sent, staleness));
         }
         Ok(())
     }
@@ -147,7 +146,7 @@ impl LoadCounts {
         self.0.iter().map(|tally| tally.admitted).sum()
     }
 
-    /// The labels of which the load covered every instant: all but the first and the last.
+    /// The windows that the load covered completely: all but the first and the last.
     pub(crate) fn whole_windows(&self) -> Vec<u64> {
         let windows = self.0.iter().flat_map(|tally| tally.windows.keys().copied());
         let all: std::collections::BTreeSet<u64> = windows.collect();
@@ -156,37 +155,37 @@ impl LoadCounts {
     }
 
     /// The most that all regions may admit of `limit` in one window, under `plain` and `eventual`. It is the
-    /// limit, and what the others admitted while the news was on its way to the region that admitted last.
-    pub(crate) fn bound(&self, limit: u64, label: u64) -> u64 {
-        let tallies = self.in_label(label);
-        let unheard_by = |last: usize| -> u64 {
+    /// limit, and what the others admitted while their counts were on the way to the region that admitted last.
+    pub(crate) fn bound(&self, limit: u64, window_id: u64) -> u64 {
+        let tallies = self.in_window(window_id);
+        let unreceived_by = |last: usize| -> u64 {
             let age = tallies[last].last_staleness().unwrap_or(STALENESS_AT_START) + DECISION;
             let others = tallies.iter().enumerate().filter(|(index, _)| *index != last);
             others.map(|(_, tally)| tally.most_within(age).min(limit)).sum()
         };
-        limit + (0..REGIONS.len()).map(unheard_by).max().unwrap_or(0)
+        limit + (0..REGIONS.len()).map(unreceived_by).max().unwrap_or(0)
     }
 
     /// Requests sent in one window.
-    pub(crate) fn offered_in(&self, label: u64) -> u64 {
-        self.in_label(label).iter().map(|tally| tally.sent.len() as u64).sum()
+    pub(crate) fn offered_in(&self, window_id: u64) -> u64 {
+        self.in_window(window_id).iter().map(|tally| tally.sent.len() as u64).sum()
     }
 
     /// Requests admitted in one window.
-    pub(crate) fn admitted_in(&self, label: u64) -> u64 {
-        self.in_label(label).iter().map(|tally| tally.admitted.len() as u64).sum()
+    pub(crate) fn admitted_in(&self, window_id: u64) -> u64 {
+        self.in_window(window_id).iter().map(|tally| tally.admitted.len() as u64).sum()
     }
 
     /// What each region answered in one window.
-    fn in_label(&self, label: u64) -> [WindowTally; 3] {
-        [0, 1, 2].map(|index| self.0[index].windows.get(&label).cloned().unwrap_or_default())
+    fn in_window(&self, window_id: u64) -> [WindowTally; 3] {
+        [0, 1, 2].map(|index| self.0[index].windows.get(&window_id).cloned().unwrap_or_default())
     }
 }
 
-async fn ask(http: Http, url: String, route: String, start: Instant) -> Result<Answer, String> {
+async fn check(http: Http, url: String, route: String, start: Instant) -> Result<Answer, String> {
     let sent = start.elapsed();
     let body = json!({ "attributes": { "api_key": "demo", "route": route }, "cost": 1 });
-    let (status, answer) = http.ask(Method::POST, &url, Some(&body)).await?;
+    let (status, answer) = http.request(Method::POST, &url, Some(&body)).await?;
     let wrong = || format!("POST {url}: {status} {answer}");
     let allowed = match status {
         StatusCode::OK => true,
@@ -194,11 +193,11 @@ async fn ask(http: Http, url: String, route: String, start: Instant) -> Result<A
         _ => return Err(wrong()),
     };
     let limit: &Value = &answer["limits"][0];
-    let label = limit["label"].as_u64().ok_or_else(wrong)?;
+    let window_id = limit["label"].as_u64().ok_or_else(wrong)?;
     if answer["degraded"] == true {
         return Err(format!("{} (the store did not decide)", wrong()));
     }
     let took = start.elapsed() - sent;
     let staleness = limit["staleness_ms"].as_u64().map(Duration::from_millis);
-    Ok(Answer { sent, took, allowed, label, staleness })
+    Ok(Answer { sent, took, allowed, window_id, staleness })
 }

@@ -124,7 +124,7 @@ fn send(address: SocketAddr, subject: Subject, requests: usize) -> Result<(), Fa
 
 /// A node's endpoints with the memory store, and nothing else of a node.
 fn api() -> Result<Api<Limiter>, Failed> {
-    let policies = PolicySet::parse(include_str!("../../../bench/one-limit.toml"))
+    let policies = PolicySet::parse(include_str!("../../one-limit.toml"))
         .map_err(|mistakes| format!("{mistakes:?}"))?;
     let clock = SystemClock::start();
     let id = NodeId::new("eu", "eu-0")?;

@@ -39,8 +39,8 @@ const BUCKET: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n[[policy.li
 const KINDS: [(&str, Option<&str>); 4] = [
     ("governor", None),
     ("bucket", Some(BUCKET)),
-    ("one-limit", Some(include_str!("../../../bench/one-limit.toml"))),
-    ("two-limits", Some(include_str!("../../../bench/two-limits.toml"))),
+    ("one-limit", Some(include_str!("../../one-limit.toml"))),
+    ("two-limits", Some(include_str!("../../two-limits.toml"))),
 ];
 
 /// Measures decisions in process.

@@ -29,7 +29,7 @@ const WIPED: &str = "eu";
 /// Requests to each region before the cut, and during it.
 const BEFORE: u32 = 300;
 const DURING: u32 = 400;
-/// How soon all regions must know the exact sum again.
+/// How soon all regions must have the exact sum again.
 const CONVERGENCE: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(10);
 
@@ -90,32 +90,33 @@ impl Story {
             .map_err(|error| error.to_string())?;
         let [region, eventual, strict] =
             POLICIES.map(|(route, _)| Load { route, each, over: self.burst });
-        let seen: [LoadCounts; 3] = tokio::try_join!(
+        let counts: [LoadCounts; 3] = tokio::try_join!(
             region.put_on(cluster),
             eventual.put_on(cluster),
             strict.put_on(cluster)
         )?
         .into();
-        let windows = seen[0].whole_windows();
+        let windows = counts[0].whole_windows();
         if windows.is_empty() {
             return Err("the load covered no whole window".into());
         }
         let rows: Vec<Row> = POLICIES
             .into_iter()
-            .zip(&seen)
-            .map(|((_, name), seen)| row(name, seen, &windows))
+            .zip(&counts)
+            .map(|((_, name), counts)| row(name, counts, &windows))
             .collect();
         say::line(&render(&rows));
 
-        let [_, eventual, strict] = &seen;
-        let within =
-            |label: &u64| eventual.admitted_in(*label) <= eventual.bound(PER_WINDOW, *label);
+        let [_, eventual, strict] = &counts;
+        let within = |window_id: &u64| {
+            eventual.admitted_in(*window_id) <= eventual.bound(PER_WINDOW, *window_id)
+        };
         self.promise(
             windows.iter().all(within),
             "`eventual`: exceeded by no more than was admitted while counts were on their way"
                 .into(),
         );
-        let exact = windows.iter().all(|&label| strict.admitted_in(label) <= PER_WINDOW);
+        let exact = windows.iter().all(|&window_id| strict.admitted_in(window_id) <= PER_WINDOW);
         self.promise(exact, "`strict`: no window was over the limit".into());
         let used = rows.iter().all(|row| row.needless * 20 <= row.limit);
         self.promise(used, "every policy admitted at least 95 % of its limit".into());
@@ -126,10 +127,10 @@ impl Story {
     async fn one_quota(&mut self, cluster: &Cluster) -> Result<u64, String> {
         say::act(2, "A `strict` quota of 3000 a day, spent in all regions");
         let load = Load { route: QUOTA, each: BEFORE, over: self.before };
-        let seen = load.put_on(cluster).await?;
-        let sum = seen.admitted();
+        let counts = load.put_on(cluster).await?;
+        let sum = counts.admitted();
         let took = exact_everywhere(cluster, sum).await?;
-        say::line(&format!("   {sum} admitted. {}", knows(took)));
+        say::line(&format!("   {sum} admitted. {}", describe_convergence(took)));
         self.promise(took.is_ok(), format!("every region counts all {sum} within 2 s"));
         Ok(sum)
     }
@@ -139,10 +140,13 @@ impl Story {
         say::act(3, "ap is cut off, and all regions go on");
         cluster.cut_off(CUT).await?;
         let load = Load { route: QUOTA, each: DURING, over: self.cut };
-        let seen = load.put_on(cluster).await?;
-        let sum = before + seen.admitted();
-        let views = beliefs(cluster).await?;
-        say::line(&format!("   {} admitted during the cut. Each region counts:", seen.admitted()));
+        let counts = load.put_on(cluster).await?;
+        let sum = before + counts.admitted();
+        let views = used_by_region(cluster).await?;
+        say::line(&format!(
+            "   {} admitted during the cut. Each region counts:",
+            counts.admitted()
+        ));
         say::line(&format!("   {}. The real sum is {sum}.", worded(views)));
         let apart = views[0] != sum && views[2] != sum;
         self.promise(apart, "the cut worked: neither side received the counts of the other".into());
@@ -150,7 +154,7 @@ impl Story {
         say::act(4, "The cut heals");
         cluster.heal().await?;
         let took = exact_everywhere(cluster, sum).await?;
-        say::line(&format!("   {}", knows(took)));
+        say::line(&format!("   {}", describe_convergence(took)));
         let when = took.map_or("not at all".into(), |took| format!("{} ms", took.as_millis()));
         self.promise(
             took.is_ok(),
@@ -159,13 +163,13 @@ impl Story {
         Ok(sum - before)
     }
 
-    /// Wipes a store, then asks for three times what is left.
+    /// Wipes a store, then requests three times what is left.
     async fn wiped_and_spent(&mut self, cluster: &mut Cluster, before: u64) -> Result<(), String> {
         say::act(5, "The store of eu loses its data, and clients request three times the rest");
         let done = cluster.wipe_store(WIPED).await?;
         say::line(&format!("   {done}."));
         let took = exact_everywhere(cluster, before).await?;
-        say::line(&format!("   {}", knows(took)));
+        say::line(&format!("   {}", describe_convergence(took)));
         self.promise(
             took.is_ok(),
             format!("after the loss every region still counts all {before}"),
@@ -175,9 +179,9 @@ impl Story {
         // Three regions, three times the rest: the whole rest to each.
         let each = u32::try_from(rest).map_err(|error| error.to_string())?;
         let load = Load { route: QUOTA, each, over: self.after };
-        let seen = load.put_on(cluster).await?;
-        let sum = before + seen.admitted();
-        say::line(&format!("   {} requested, {} admitted.", seen.offered(), seen.admitted()));
+        let counts = load.put_on(cluster).await?;
+        let sum = before + counts.admitted();
+        say::line(&format!("   {} requested, {} admitted.", counts.offered(), counts.admitted()));
         let took = exact_everywhere(cluster, sum).await?;
         self.promise(
             took.is_ok(),
@@ -220,10 +224,10 @@ impl Story {
 }
 
 /// What a limit did in these windows.
-fn row(name: &'static str, seen: &LoadCounts, windows: &[u64]) -> Row {
+fn row(name: &'static str, counts: &LoadCounts, windows: &[u64]) -> Row {
     let mut row = Row { name, ..Row::default() };
-    for &label in windows {
-        let (requests, admitted) = (seen.offered_in(label), seen.admitted_in(label));
+    for &window_id in windows {
+        let (requests, admitted) = (counts.offered_in(window_id), counts.admitted_in(window_id));
         row.requests += requests;
         row.limit += PER_WINDOW;
         row.admitted += admitted;
@@ -233,8 +237,8 @@ fn row(name: &'static str, seen: &LoadCounts, windows: &[u64]) -> Row {
     row
 }
 
-/// What each region knows to be used of the daily quota.
-async fn beliefs(cluster: &Cluster) -> Result<[u64; 3], String> {
+/// The use of the daily quota that each region reports.
+async fn used_by_region(cluster: &Cluster) -> Result<[u64; 3], String> {
     let mut views = [0; 3];
     for (view, region) in views.iter_mut().zip(REGIONS) {
         *view = cluster.used(region, QUOTA).await?;
@@ -242,14 +246,14 @@ async fn beliefs(cluster: &Cluster) -> Result<[u64; 3], String> {
     Ok(views)
 }
 
-/// Waits until every region knows the exact sum: after which time, or what they know instead.
+/// Waits until every region has the exact sum. Returns how long that took, or else their sums.
 async fn exact_everywhere(
     cluster: &Cluster,
     sum: u64,
 ) -> Result<Result<Duration, [u64; 3]>, String> {
     let start = Instant::now();
     loop {
-        let views = beliefs(cluster).await?;
+        let views = used_by_region(cluster).await?;
         let took = start.elapsed();
         if views == [sum; 3] {
             return Ok(Ok(took));
@@ -261,7 +265,7 @@ async fn exact_everywhere(
     }
 }
 
-fn knows(took: Result<Duration, [u64; 3]>) -> String {
+fn describe_convergence(took: Result<Duration, [u64; 3]>) -> String {
     match took {
         Ok(took) => format!("Every region has the exact sum after {} ms.", took.as_millis()),
         Err(views) => format!("After 2 s the regions still have other sums: {}.", worded(views)),

@@ -27,7 +27,7 @@ const BASE_PORTS: [u16; 5] = [18000, 19000, 20000, 21000, 22000];
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What `dev` says of a node that is ready.
+/// The line that `dev` prints for a node that is ready.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Node {
     region: String,
@@ -62,7 +62,7 @@ enum NoStart {
 }
 
 impl Cluster {
-    /// Starts the cluster, and waits until every region knows every other and admits requests.
+    /// Starts the cluster, and waits until every region is connected with every other and admits requests.
     pub(crate) async fn start(arguments: &Arguments) -> Result<Self, String> {
         for base in BASE_PORTS {
             match Self::start_at(arguments, base).await {
@@ -166,12 +166,12 @@ impl Cluster {
         let url = format!("{}/v1/check", self.nodes[region].url());
         let attributes = json!({ "api_key": "warm-up", "route": "/demo/strict" });
         let check = json!({ "attributes": attributes, "cost": 1 });
-        self.http.done(Method::POST, &url, Some(&check)).await.is_ok()
+        self.http.request_ok(Method::POST, &url, Some(&check)).await.is_ok()
     }
 
     async fn sees_all_others(&self, region: &str) -> bool {
         let url = format!("http://{}/v1/cluster", self.nodes[region].admin);
-        let Ok(view) = self.http.done(Method::GET, &url, None).await else { return false };
+        let Ok(view) = self.http.request_ok(Method::GET, &url, None).await else { return false };
         let connected = |other: &&str| {
             view["regions"].as_array().is_some_and(|regions| {
                 regions.iter().any(|r| r["region"] == **other && r["state"] == "connected")
@@ -186,7 +186,7 @@ impl Cluster {
             let to = if node.region == region { "*" } else { region };
             let url = format!("http://{}/v1/faults", node.admin);
             let fault = json!({ "to": to, "cut": true });
-            self.http.done(Method::PUT, &url, Some(&fault)).await?;
+            self.http.request_ok(Method::PUT, &url, Some(&fault)).await?;
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl Cluster {
     pub(crate) async fn heal(&self) -> Result<(), String> {
         for node in self.nodes.values() {
             let url = format!("http://{}/v1/faults", node.admin);
-            let (status, body) = self.http.ask(Method::DELETE, &url, None).await?;
+            let (status, body) = self.http.request(Method::DELETE, &url, None).await?;
             if !status.is_success() {
                 return Err(format!("DELETE {url}: {status} {body}"));
             }
@@ -203,10 +203,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// What a region knows about one limit of one caller: its net use over all regions.
+    /// A caller's net use of one limit in all regions, as one region reports it.
     pub(crate) async fn used(&self, region: &str, route: &str) -> Result<u64, String> {
         let url = format!("{}/v1/usage?api_key=demo&route={route}", self.nodes[region].url());
-        let usage = self.http.done(Method::GET, &url, None).await?;
+        let usage = self.http.request_ok(Method::GET, &url, None).await?;
         let used: &Value = &usage["policies"][0]["limits"][0]["used"];
         used.as_u64().ok_or_else(|| format!("GET {url}: no `used` in {usage}"))
     }

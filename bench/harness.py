@@ -1,0 +1,310 @@
+"""What all measurements share: servers that are pinned to a core, and three ways to load them.
+
+`Load` finds the highest rate, `open_loop` keeps a given rate, and `send_callers` fills a store.
+"""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.request import urlopen
+
+SERVER_CORE, GENERATOR_CORE = 0, 1
+CONNECTIONS = 64
+ONE, MANY = 1, 100_000
+# The checks in a batch of `send_callers`.
+BATCH = 1_000
+TICKS = os.sysconf("SC_CLK_TCK")
+HERE = Path(__file__).resolve().parent
+# No limit is ever used up, so that all requests cost the same.
+PLENTY = 1_000_000_000
+
+
+@dataclass(frozen=True)
+class Request:
+    """What the load generator sends. `key-000000` becomes the caller's key."""
+
+    method: str
+    path: str
+    body: str = ""
+    headers: dict = field(default_factory=dict)
+    # How many checks it has.
+    checks: int = 1
+
+
+CHECK = '{"attributes":{"api_key":"key-000000","route":"/api/orders"},"cost":1}'
+JSON = {"Content-Type": "application/json"}
+KEY = {"X-API-Key": "key-000000"}
+REQUESTS = {
+    "bare": Request("GET", "/"),
+    "nginx": Request("GET", "/", headers=KEY),
+    "throttlecrab": Request(
+        "POST",
+        "/throttle",
+        json.dumps({"key": "key-000000", "max_burst": PLENTY, "count_per_period": PLENTY, "period": 1}),
+        JSON,
+    ),
+    "check": Request("POST", "/v1/check", CHECK, JSON),
+    "minimal": Request("POST", "/v1/check", CHECK, {**JSON, "Prefer": "return=minimal"}),
+    "authorize": Request("GET", "/v1/authorize/api/orders", headers=KEY),
+    "batch": Request("POST", "/v1/check/batch", '{"checks":[' + ",".join([CHECK] * 100) + "]}", JSON, 100),
+}
+
+
+def cpu_seconds(pid):
+    """The CPU time of a process and its threads, in seconds."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / TICKS
+
+
+def core_seconds(core):
+    """How long processes and other virtual machines have used a core, in seconds.
+
+    Interrupts do not count, since most of them belong to the measured connections.
+    """
+    for line in Path("/proc/stat").read_text().splitlines():
+        name, *ticks = line.split()
+        if name == f"cpu{core}":
+            user, nice, system, _idle, _iowait, _irq, _softirq, steal = map(int, ticks[:8])
+            return (user + nice + system + steal) / TICKS
+    raise SystemExit(f"this machine has no core {core}; two are needed")
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+class Server:
+    """A child process, pinned to a core, that listens on a port."""
+
+    def __init__(self, core, port, *command):
+        self.port = port
+        self.process = subprocess.Popen(
+            ["taskset", "-c", str(core), *map(str, command)],
+            stdout=subprocess.DEVNULL,
+            env={**os.environ, "RUST_LOG": "warn"},
+        )
+        deadline = time.monotonic() + 10
+        while not self.answers():
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                raise SystemExit(f"{command[0]} does not listen on port {port}")
+            time.sleep(0.02)
+
+    @property
+    def pid(self):
+        return self.process.pid
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.port}"
+
+    def answers(self):
+        try:
+            socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
+            return True
+        except OSError:
+            return False
+
+    def pids(self):
+        """The processes that serve, whose CPU time counts."""
+        return [self.pid]
+
+    def signal(self, number):
+        for pid in self.pids():
+            os.kill(pid, number)
+
+    def end(self):
+        self.signal(signal.SIGCONT)
+        self.process.terminate()
+        self.process.wait()
+
+
+class Program(Server):
+    """A server of `bench/programs`, on the server's core."""
+
+    def __init__(self, *command):
+        port = free_port()
+        super().__init__(SERVER_CORE, port, *command, "--listen", f"127.0.0.1:{port}")
+
+
+class RedisStore:
+    """The Redis `servers` of one region."""
+
+    def query(self, *command):
+        """The answers of all servers."""
+        return [subprocess.check_output(["redis-cli", "-p", str(one.port), *command], text=True) for one in self.servers]
+
+    def memory(self):
+        used = [line for answer in self.query("info", "memory") for line in answer.splitlines()]
+        return sum(int(line.split(":")[1]) for line in used if line.startswith("used_memory:"))
+
+
+class Redis(Server, RedisStore):
+    """One Redis server, which writes no files."""
+
+    def __init__(self, directory, *settings, core=GENERATOR_CORE):
+        port = free_port()
+        super().__init__(core, port, "redis-server", "--port", port, "--save", "", "--dir", directory, *settings)
+        self.servers = [self]
+
+    @property
+    def url(self):
+        return f"redis://127.0.0.1:{self.port}"
+
+
+class RedisCluster(RedisStore):
+    """Three servers, which share the callers."""
+
+    def __init__(self, directory, hz):
+        self.servers = []
+        for at in range(3):
+            home = directory / f"redis-{at}"
+            home.mkdir()
+            bus = ["--cluster-enabled", "yes", "--cluster-port", free_port()]
+            self.servers.append(Redis(home, "--hz", hz, *bus))
+        addresses = [f"127.0.0.1:{server.port}" for server in self.servers]
+        create = ["redis-cli", "--cluster", "create", *addresses, "--cluster-yes"]
+        subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
+        self.url = f"redis-cluster://{addresses[0]}"
+        deadline = time.monotonic() + 30
+        while not all("cluster_state:ok" in answer for answer in self.query("cluster", "info")):
+            if time.monotonic() > deadline:
+                raise SystemExit("the Redis Cluster does not become ready")
+            time.sleep(0.1)
+
+    def records(self):
+        """Estimates the records from the hashes of a sample of keys. Reading all keys would hold up the servers."""
+        sample = """local keys, fields = redis.call('DBSIZE'), 0
+            for _ = 1, math.min(keys, 1000) do
+                local key = redis.call('RANDOMKEY')
+                if key and key:match('}%x+$') then fields = fields + redis.call('HLEN', key) end
+            end
+            return math.floor(fields * keys / math.max(1, math.min(keys, 1000)))"""
+        return sum(map(int, self.query("eval", sample, "0")))
+
+    def end(self):
+        for server in self.servers:
+            server.end()
+
+
+class Node(Server):
+    """A node. `settings` may have more of the top level, and further tables."""
+
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings=""):
+        http, self.admin = free_port(), free_port()
+        config = directory / f"node-{http}.toml"
+        config.write_text(
+            f'policies = "{policies}"\n{settings}'
+            f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\ndeadline = "10s"\n'
+            + (self.store(redis, http) if redis else store)
+        )
+        super().__init__(core, http, tidegate, "serve", "--config", config)
+        self.await_ready()
+
+    @staticmethod
+    def store(redis, http):
+        # With a long timeout, a pause of the machine does not count as a failed store.
+        return (
+            f'[store]\nkind = "redis"\nurl = "redis://127.0.0.1:{redis.port}/0"\n'
+            f'timeout = "1s"\nnamespace = "bench-{http}"\n'
+        )
+
+    def get(self, path):
+        try:
+            with urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as answer:
+                return answer.read().decode()
+        except OSError:
+            return None
+
+    def await_ready(self):
+        deadline = time.monotonic() + 10
+        while self.get("/readyz") is None:
+            if time.monotonic() > deadline:
+                raise SystemExit("a node does not become ready")
+            time.sleep(0.02)
+
+    def metric(self, name, label=""):
+        """The sum of all series that begin with `name` and contain `label`."""
+        samples = self.get("/metrics")
+        if samples is None:
+            raise SystemExit("the node does not answer /metrics")
+        return sum(float(one.split()[-1]) for one in samples.splitlines() if one.startswith(name) and label in one)
+
+    def store_errors(self):
+        return self.metric("tidegate_store_errors_")
+
+    def resident(self):
+        """Its resident memory, in bytes."""
+        status = Path(f"/proc/{self.pid}/status").read_text()
+        return int(status.split("VmRSS:")[1].split()[0]) * 1024
+
+
+@contextmanager
+def dev_cluster(tidegate, policies, *more):
+    """Runs three regions with a node each, on the ports from 19000. Yields the nodes' ready lines."""
+    command = [tidegate, "dev", "--regions", "eu,us,ap", "--policies", policies, "--base-port", "19000", *more]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, "RUST_LOG": "error"}) as dev:
+        try:
+            yield [json.loads(dev.stdout.readline()) for _ in range(3)]
+        finally:
+            dev.terminate()
+
+
+class Load:
+    """wrk, pinned to the generator's core."""
+
+    def __init__(self, directory, connections=CONNECTIONS):
+        self.connections = connections
+        self.report = directory / "report.json"
+
+    def run(self, server, request, keys, seconds):
+        headers = [f"{name}={value}" for name, value in request.headers.items()]
+        subprocess.run(
+            ["taskset", "-c", str(GENERATOR_CORE), "wrk", "-t1", f"-c{self.connections}", f"-d{seconds}s"]
+            + ["-s", str(HERE / "load.lua"), server.url, "--", str(keys)]
+            + [request.method, request.path, request.body, *headers],
+            check=True,
+            stdout=subprocess.DEVNULL,
+            env={**os.environ, "REPORT": str(self.report)},
+        )
+        return json.loads(self.report.read_text())
+
+
+def open_loop(tidegate, node, rate, seconds, callers, *more):
+    """Sends `rate` checks a second by `tidegate bench`, on the generator's core. Returns its report."""
+    command = ["taskset", "-c", GENERATOR_CORE, tidegate, "bench", "--url", node.url, "--json"]
+    command += ["--rate", rate, "--duration", f"{seconds}s", "--keys", callers, *more]
+    return json.loads(subprocess.check_output(list(map(str, command)), stderr=subprocess.DEVNULL))
+
+
+def send_callers(port, first, last, per_second=None, name="caller-{:09}"):
+    """Sends one check for each caller, in batches. Returns the seconds that it took, and how many were admitted."""
+    head = "POST /v1/check/batch HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\nContent-Length: "
+    started, admitted = time.monotonic(), 0
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+        answers = connection.makefile("rb")
+        for begin in range(first, last, BATCH):
+            if per_second:
+                time.sleep(max(0, started + (begin - first) / per_second - time.monotonic()))
+            checks = ",".join(
+                f'{{"attributes":{{"api_key":"{name.format(caller)}","route":"/api/orders"}}}}'
+                for caller in range(begin, min(begin + BATCH, last))
+            )
+            body = f'{{"checks":[{checks}]}}'
+            connection.sendall(f"{head}{len(body)}\r\n\r\n{body}".encode())
+            status, length = answers.readline(), 0
+            while (line := answers.readline()) not in (b"\r\n", b""):
+                if line.lower().startswith(b"content-length:"):
+                    length = int(line.split(b":")[1])
+            answer = answers.read(length)
+            if b" 200 " not in status:
+                raise SystemExit(f"a batch failed: {status} {answer[:200]}")
+            admitted += answer.count(b'{"allowed":true')
+    return time.monotonic() - started, admitted
