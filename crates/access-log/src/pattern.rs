@@ -47,8 +47,8 @@ impl LinePattern {
 
     /// The name and the value of each column of a line.
     pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<Vec<(&'a str, &'a str)>, String> {
-        let unfit = |text: &str, location: &str| {
-            format!("it does not fit the format: expected `{text}` {location}")
+        let unfit = |text: &str, position: &str| {
+            format!("it does not fit the format: expected `{text}` {position}")
         };
         let mut rest =
             line.strip_prefix(&self.prefix).ok_or_else(|| unfit(&self.prefix, "at its start"))?;

@@ -7,7 +7,7 @@ use hyper::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 
-use crate::error::{Error, Problem};
+use crate::error::Error;
 
 pub(crate) const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(crate) const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
@@ -169,16 +169,12 @@ pub(crate) trait ReadAnswer: Sized + Send + 'static {
 
     fn read_or_error(node: &str, response: Response<Bytes>) -> Result<Self, Error> {
         let status = response.status().as_u16();
-        Self::read(&response).ok_or_else(|| {
-            match serde_json::from_slice::<Problem>(response.body()) {
-                Ok(problem) if status >= 400 => Error::Refused(problem),
-                _ => {
-                    let excerpt = String::from_utf8_lossy(response.body())
-                        .chars()
-                        .take(EXCERPT_CHARS)
-                        .collect();
-                    Error::NotUnderstood { url: node.to_owned(), status, excerpt }
-                }
+        Self::read(&response).ok_or_else(|| match serde_json::from_slice(response.body()) {
+            Ok(problem) if status >= 400 => Error::Refused(problem),
+            _ => {
+                let text = String::from_utf8_lossy(response.body());
+                let excerpt = text.chars().take(EXCERPT_CHARS).collect();
+                Error::NotUnderstood { url: node.to_owned(), status, excerpt }
             }
         })
     }
@@ -197,12 +193,7 @@ impl ReadAnswer for Answer {
         let header =
             |name: &HeaderName| Some((name.clone(), response.headers().get(name)?.clone()));
         let headers = RATE_LIMIT_HEADERS.iter().filter_map(header).collect();
-        matches!(status, 200 | 429).then_some(Self {
-            status,
-            allowed: check.allowed,
-            headers,
-            check,
-            raw,
-        })
+        let answer = Self { status, allowed: check.allowed, headers, check, raw };
+        matches!(status, 200 | 429).then_some(answer)
     }
 }

@@ -85,11 +85,8 @@ impl Call {
         }
         let checks =
             checks.iter().map(|&(attributes, cost)| CheckBody { attributes, cost, more: () });
-        Self::post(
-            Endpoint::Post("check/batch"),
-            &BatchBody { checks: checks.collect() },
-            BATCH_BYTES_MAX,
-        )
+        let body = BatchBody { checks: checks.collect() };
+        Self::post(Endpoint::Post("check/batch"), &body, BATCH_BYTES_MAX)
     }
 
     pub(crate) fn reserve(
@@ -99,12 +96,9 @@ impl Call {
     ) -> Result<Self, Error> {
         let ttl_ms = u64::try_from(options.ttl.as_millis()).unwrap_or(u64::MAX);
         let more = json!({ "on_expiry": options.on_expiry, "ttl_ms": ttl_ms });
-        Self::post(
-            Endpoint::Post("reserve"),
-            &CheckBody { attributes, cost, more },
-            BODY_BYTES_MAX,
-        )?
-        .with_key(options.idempotency_key)
+        let body = CheckBody { attributes, cost, more };
+        Self::post(Endpoint::Post("reserve"), &body, BODY_BYTES_MAX)?
+            .with_key(options.idempotency_key)
     }
 
     pub(crate) fn settle(reservation: &str, actual: u64) -> Result<Self, Error> {

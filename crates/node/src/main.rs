@@ -107,7 +107,7 @@ fn run(command: Command) -> Result<Exit, CliError> {
             commands::start_logs(commands::LogFormat::Text)?;
             dev::run(&asked)
         }
-        Command::Check(asked) => check(&asked),
+        Command::Check(asked) => runtime()?.block_on(commands::check(&asked)),
         Command::Ready(asked) => runtime()?.block_on(cli::ready::ready(&asked)),
         Command::Usage(asked) => runtime()?.block_on(caller::usage(&asked)),
         Command::Reset(asked) => runtime()?.block_on(caller::reset(&asked)),
@@ -147,12 +147,6 @@ fn serve(asked: Serve, takes_webhooks: bool) -> Result<Exit, CliError> {
     }
     commands::serve(&commands::ServeOptions { config, enable_faults, wan, takes_webhooks })?;
     Ok(Exit::Done)
-}
-
-fn check(asked: &Check) -> Result<Exit, CliError> {
-    let answer = runtime()?.block_on(commands::check(asked))?;
-    output::line(&answer.body);
-    Ok(if answer.allowed { Exit::Done } else { Exit::No })
 }
 
 fn certs(asked: &Certs) -> Result<Exit, CliError> {

@@ -73,11 +73,8 @@ impl KeyExtractor for HeaderKeyExtractor {
         if values.next().is_some() {
             return Err(KeyMissing(StatusCode::BAD_REQUEST));
         }
-        Ok(Vec::from_iter(
-            value.map(|value| {
-                (self.attribute, String::from_utf8_lossy(value.as_bytes()).into_owned())
-            }),
-        ))
+        let text = value.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        Ok(Vec::from_iter(text.map(|text| (self.attribute, text))))
     }
 }
 

@@ -23,8 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub(super) struct Target {
     url: Uri,
-    /// `host:port`.
-    address: String,
+    /// `host:port`, for messages.
+    pub(super) address: String,
     host: HeaderValue,
     connector: Connector,
 }
@@ -53,11 +53,6 @@ impl Target {
         let address = format!("{}:{port}", authority.host());
         let connector = connector(&uri, files).map_err(|error| error.to_string())?;
         Ok(Self { url: uri, address, host, connector })
-    }
-
-    /// `host:port`, for messages.
-    pub(super) fn address(&self) -> &str {
-        &self.address
     }
 }
 
@@ -94,7 +89,7 @@ impl Connection {
     }
 
     /// Sends one request. After an error the connection is unusable.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         &mut self,
         target: &Target,
         body: Bytes,
@@ -119,7 +114,7 @@ impl Connection {
         match status {
             StatusCode::OK => Ok(BenchAnswer::Allowed),
             StatusCode::TOO_MANY_REQUESTS => Ok(BenchAnswer::Refused),
-            other => Err(format!("{} answered {other}", target.address())),
+            other => Err(format!("{} answered {other}", target.address)),
         }
     }
 }

@@ -29,15 +29,11 @@ const OPEN_LOOP_CONNECTIONS: u32 = 4096;
 const CLOSED_LOOP_CONNECTIONS: u32 = 64;
 
 /// Runs the load, and prints the report.
-pub(crate) fn run(asked: &Bench) -> Result<Exit, CliError> {
-    let targets = asked
-        .url
-        .iter()
-        .map(|url| Target::parse(url, &asked.tls))
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(CliError::usage)?;
-    let requests = Requests::new(&asked.attributes, asked.keys).map_err(CliError::usage)?;
-    let connections = asked.connections.unwrap_or(match asked.rate {
+pub(crate) fn run(args: &Bench) -> Result<Exit, CliError> {
+    let targets = args.url.iter().map(|url| Target::parse(url, &args.tls).map_err(CliError::usage));
+    let targets = targets.collect::<Result<Vec<_>, _>>()?;
+    let requests = Requests::new(&args.attributes, args.keys).map_err(CliError::usage)?;
+    let connections = args.connections.unwrap_or(match args.rate {
         RequestRate::PerSecond(_) => OPEN_LOOP_CONNECTIONS,
         RequestRate::Max => CLOSED_LOOP_CONNECTIONS,
     });
@@ -51,15 +47,15 @@ pub(crate) fn run(asked: &Bench) -> Result<Exit, CliError> {
         );
     }
     let connections = allowed.connections.max(1);
-    let schedule = Schedule::new(asked.rate, asked.duration);
+    let schedule = Schedule::new(args.rate, args.duration);
     let load = Load { targets, requests: Arc::new(requests), schedule, connections };
     let report =
         LocalSet::new().block_on(&runtime()?, load.run()).map_err(CliError::unreachable)?;
     if let Some(error) = &report.first_error {
         tracing::warn!(errors = report.errors, "the first error: {error}");
     }
-    if asked.json {
-        output::json(&report.summary());
+    if args.json {
+        output::json(&report);
     } else {
         output::line(&report.table());
     }

@@ -4,21 +4,20 @@ use std::time::Duration;
 
 use super::RequestRate;
 
-/// The instants at which the requests of one run are due.
-#[derive(Debug, Clone, Copy, PartialEq)]
+/// The instants at which requests are due: all those of a run, or those of one lane.
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Schedule {
     rate: RequestRate,
-    duration: Duration,
+    /// How long requests are due.
+    pub(super) duration: Duration,
+    lane: u64,
+    lanes: u64,
+    taken: u64,
 }
 
 impl Schedule {
     pub(super) fn new(rate: RequestRate, duration: Duration) -> Self {
-        Self { rate, duration }
-    }
-
-    /// How long requests are due.
-    pub(super) fn duration(&self) -> Duration {
-        self.duration
+        Self { rate, duration, lane: 0, lanes: 1, taken: 0 }
     }
 
     /// The time between two requests; `None` in a closed loop.
@@ -30,31 +29,19 @@ impl Schedule {
     }
 
     /// The part of the schedule for lane `lane` of `lanes`: every `lanes`th request.
-    pub(super) fn lane(self, lane: usize, lanes: usize) -> LaneSchedule {
-        let taken = 0;
-        LaneSchedule { schedule: self, lane: lane as u64, lanes: lanes as u64, taken }
+    pub(super) fn lane(self, lane: usize, lanes: usize) -> Self {
+        Self { lane: lane as u64, lanes: lanes as u64, ..self }
     }
-}
 
-/// The requests that are due to one target.
-#[derive(Debug)]
-pub(super) struct LaneSchedule {
-    schedule: Schedule,
-    lane: u64,
-    lanes: u64,
-    taken: u64,
-}
-
-impl LaneSchedule {
     /// Takes the next request if it is due at `now`: the instant at which it was due.
     pub(super) fn take(&mut self, now: Duration) -> Option<Duration> {
-        let due = match self.schedule.rate {
+        let due = match self.rate {
             RequestRate::PerSecond(rate) => {
                 Duration::from_secs_f64((self.taken * self.lanes + self.lane) as f64 / rate)
             }
             RequestRate::Max => now,
         };
-        (due <= now && due < self.schedule.duration).then(|| {
+        (due <= now && due < self.duration).then(|| {
             self.taken += 1;
             due
         })
@@ -62,9 +49,9 @@ impl LaneSchedule {
 
     /// How many requests were due in all; in a closed loop those that were taken.
     pub(super) fn offered(&self) -> u64 {
-        match self.schedule.rate {
+        match self.rate {
             RequestRate::PerSecond(rate) => {
-                let all = (self.schedule.duration.as_secs_f64() * rate).ceil() as u64;
+                let all = (self.duration.as_secs_f64() * rate).ceil() as u64;
                 all.saturating_sub(self.lane).div_ceil(self.lanes)
             }
             RequestRate::Max => self.taken,
@@ -78,7 +65,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn drained(lane: &mut LaneSchedule, now: Duration) -> Vec<u128> {
+    fn drained(lane: &mut Schedule, now: Duration) -> Vec<u128> {
         std::iter::from_fn(|| lane.take(now)).map(|due| due.as_millis()).collect()
     }
 
@@ -96,7 +83,7 @@ mod tests {
         let schedule = Schedule::new(RequestRate::PerSecond(10.0), SECOND);
         let mut lanes: Vec<_> = (0..3).map(|lane| schedule.lane(lane, 3)).collect();
         assert_eq!(drained(&mut lanes[1], SECOND), [100, 400, 700]);
-        assert_eq!(lanes.iter().map(LaneSchedule::offered).collect::<Vec<_>>(), [4, 3, 3]);
+        assert_eq!(lanes.iter().map(Schedule::offered).collect::<Vec<_>>(), [4, 3, 3]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The arguments of each command.
 
-use std::{convert::Infallible, fmt, path::PathBuf, str::FromStr};
+use std::{fmt, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidegate_core::time::Micros;
@@ -32,12 +32,10 @@ pub(crate) struct Serve {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct GivenUrl(pub(crate) String);
 
-impl FromStr for GivenUrl {
-    type Err = Infallible;
-
-    /// Accepts any text. The node's configuration validates the URL.
-    fn from_str(text: &str) -> Result<Self, Infallible> {
-        Ok(Self(text.to_owned()))
+/// Accepts any text. The node's configuration validates the URL.
+impl From<String> for GivenUrl {
+    fn from(text: String) -> Self {
+        Self(text)
     }
 }
 

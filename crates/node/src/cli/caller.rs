@@ -1,7 +1,5 @@
 //! `tidegate usage` and `tidegate reset`: what a caller has used, and a new start for it.
 
-use std::fmt::Write as _;
-
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -11,33 +9,26 @@ use super::{
     arguments::{Reset, Usage},
     exit::{CliError, Exit},
     output,
-    request::NodeRequest,
+    request::NodeListener,
 };
 
 /// From this age on, the count of another region is marked as old.
 const OLD_COUNTS_MS: u64 = 5_000;
 
 /// Prints what a caller has used, and which of its requests were refused lately.
-pub(crate) async fn usage(asked: &Usage) -> Result<Exit, CliError> {
+pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
     let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
     let pairs =
-        asked.attributes.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
-    let request = NodeRequest {
-        method: Method::GET,
-        url: &asked.url,
-        listener: "listen.http",
-        path: format!("/v1/usage?{}", pairs.collect::<Vec<_>>().join("&")),
-        body: String::new(),
-        token_file: None,
-        tls: &asked.tls,
-    };
-    let answer = request.send().await?;
-    if asked.json {
+        args.attributes.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
+    let path = format!("/v1/usage?{}", pairs.collect::<Vec<_>>().join("&"));
+    let node = NodeListener::new(&args.url, "listen.http", &args.tls);
+    let answer = node.send(Method::GET, &path, None).await?;
+    if args.json {
         output::json(&answer);
         return Ok(Exit::Done);
     }
     let now_ms = clock::unix_millis();
-    let policies = answer["policies"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let policies = items(&answer["policies"]);
     for policy in policies {
         output::line(policy_text(policy, now_ms).trim_end());
     }
@@ -51,36 +42,21 @@ pub(crate) async fn usage(asked: &Usage) -> Result<Exit, CliError> {
 }
 
 /// Frees a caller in all regions, and lists the limits.
-pub(crate) async fn reset(asked: &Reset) -> Result<Exit, CliError> {
+pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
     let attributes: serde_json::Map<_, _> =
-        asked.attributes.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-    let request = NodeRequest {
-        method: Method::POST,
-        url: &asked.url,
-        listener: "listen.admin",
-        path: "/v1/reset".to_owned(),
-        body: json!({
-            "attributes": attributes,
-            "policy": asked.policy,
-            "limit": asked.limit,
-            "dry_run": asked.dry_run,
-        })
-        .to_string(),
-        token_file: asked.access.token_file.as_deref(),
-        tls: &asked.access.tls,
-    };
-    let answer = request.send().await?;
-    let verb = if asked.dry_run { "would reset" } else { "resetting" };
-    for limit in answer["limits"].as_array().into_iter().flatten() {
-        let name = |field: &str| limit[field].as_str().unwrap_or_default().to_owned();
+        args.attributes.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
+    let (policy, limit, dry_run) = (&args.policy, &args.limit, args.dry_run);
+    let body =
+        json!({ "attributes": attributes, "policy": policy, "limit": limit, "dry_run": dry_run });
+    let node = NodeListener::admin(&args.url, &args.access);
+    let answer = node.send(Method::POST, "/v1/reset", Some(body)).await?;
+    let verb = if args.dry_run { "would reset" } else { "resetting" };
+    for limit in items(&answer["limits"]) {
+        let (name, policy) = (text_of(&limit["limit"]), text_of(&limit["policy"]));
         let whom = key_text(&limit["key"]).unwrap_or_else(|| "all callers".to_owned());
-        output::line(&format!(
-            "{verb} limit {} of policy {} for {whom}",
-            name("limit"),
-            name("policy")
-        ));
+        output::line(&format!("{verb} limit {name} of policy {policy} for {whom}"));
     }
-    if asked.dry_run {
+    if args.dry_run {
         return Ok(Exit::Done);
     }
     super::print_error(
@@ -92,64 +68,61 @@ pub(crate) async fn reset(asked: &Reset) -> Result<Exit, CliError> {
 /// The attributes that identify a caller, such as `api_key=k, route=/x`; `None` without any.
 fn key_text(key: &Value) -> Option<String> {
     let pairs = key.as_object().into_iter().flatten();
-    let pairs: Vec<_> = pairs
-        .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
-        .collect();
+    let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={}", text_of(value))).collect();
     (!pairs.is_empty()).then(|| pairs.join(", "))
 }
 
 /// One policy: its caller, each limit on a line, and the recent checks.
 fn policy_text(policy: &Value, now_ms: u64) -> String {
-    let mut text = policy["policy"].as_str().unwrap_or_default().to_owned();
-    if let Some(key) = key_text(&policy["key"]) {
-        text = format!("{text}, {key}");
-    }
-    text.push('\n');
-    for limit in policy["limits"].as_array().into_iter().flatten() {
-        let number = |field: &str| limit[field].as_u64().unwrap_or_default();
-        let regions = limit["regions"].as_object().into_iter().flatten();
-        let regions = regions.map(|(region, one)| {
-            let used = one["used"].as_u64().unwrap_or_default();
-            format!(
-                "{region} {}",
-                used.saturating_sub(one["refunded"].as_u64().unwrap_or_default())
-            )
-        });
-        let regions: Vec<_> = regions.collect();
-        let regions =
-            if regions.len() > 1 { format!(" ({})", regions.join(", ")) } else { String::new() };
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            text,
-            "  {}: {} of {} used{regions}, resets in {}",
-            limit["name"].as_str().unwrap_or_default(),
-            number("used"),
-            number("quantity"),
-            duration_text(number("reset_after_ms"))
-        );
+    let key = key_text(&policy["key"]).map(|key| format!(", {key}")).unwrap_or_default();
+    let mut text = format!("{}{key}\n", text_of(&policy["policy"]));
+    for limit in items(&policy["limits"]) {
+        text += &limit_line(limit);
         text.extend(missing_units(limit).map(|note| format!("    {note}\n")));
     }
-    for check in policy["recent"].as_array().into_iter().flatten() {
-        let number = |field: &str| check[field].as_u64().unwrap_or_default();
-        let result = match (check["allowed"] == true, check["shadow"] == true) {
-            (true, true) => "admitted, but refused in shadow mode",
-            (true, false) => "admitted",
-            (false, _) => "refused",
-        };
-        let reason =
-            check["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
-        let times = match number("times") {
-            1 => String::new(),
-            times => format!(" {times} times"),
-        };
-        let _ = writeln!(
-            text,
-            "  {} ago: {result}{times} by {}{reason}",
-            duration_text(now_ms.saturating_sub(number("at_ms"))),
-            check["limit"].as_str().unwrap_or_default(),
-        );
-    }
+    text.extend(items(&policy["recent"]).iter().map(|check| check_line(check, now_ms)));
     text
+}
+
+/// `  hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m`
+fn limit_line(limit: &Value) -> String {
+    let regions = limit["regions"].as_object().into_iter().flatten().map(|(region, one)| {
+        format!("{region} {}", number(&one["used"]).saturating_sub(number(&one["refunded"])))
+    });
+    let regions: Vec<_> = regions.collect();
+    let regions =
+        if regions.len() > 1 { format!(" ({})", regions.join(", ")) } else { String::new() };
+    let (used, quantity) = (number(&limit["used"]), number(&limit["quantity"]));
+    let (name, reset) = (text_of(&limit["name"]), duration_text(number(&limit["reset_after_ms"])));
+    format!("  {name}: {used} of {quantity} used{regions}, resets in {reset}\n")
+}
+
+/// `  2 s ago: refused 3 times by hourly (limit)`
+fn check_line(check: &Value, now_ms: u64) -> String {
+    let result = match (check["allowed"] == true, check["shadow"] == true) {
+        (true, true) => "admitted, but refused in shadow mode",
+        (true, false) => "admitted",
+        (false, _) => "refused",
+    };
+    let reason = check["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let times = match number(&check["times"]) {
+        1 => String::new(),
+        times => format!(" {times} times"),
+    };
+    let age = duration_text(now_ms.saturating_sub(number(&check["at_ms"])));
+    format!("  {age} ago: {result}{times} by {}{reason}\n", text_of(&check["limit"]))
+}
+
+fn text_of(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn number(value: &Value) -> u64 {
+    value.as_u64().unwrap_or_default()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Why a limit's figures may not explain a refusal: counts that are old, and units that other regions cannot pass on.
@@ -160,10 +133,8 @@ fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
         Some(format!("the count of {region} is {} old: it may have used more", duration_text(age)))
     });
     let stranded = limit["rights"]["stranded"].as_u64().filter(|units| *units > 0);
-    old.chain(
-        stranded
-            .map(|units| format!("{units} units are with regions that are unreachable or closed")),
-    )
+    let note = |units| format!("{units} units are with regions that are unreachable or closed");
+    old.chain(stranded.map(note))
 }
 
 /// A time in its two largest units: `2 h 5 m`, `12 s`, `340 ms`.

@@ -9,31 +9,23 @@ use super::{
     caller::duration_text,
     exit::{CliError, Exit},
     output,
-    request::NodeRequest,
+    request::NodeListener,
 };
 
 /// Sends the command, and prints the state after it. `status` ends with 1 while the source's policies are rejected or
 /// rolled back.
-pub(crate) async fn run(asked: &CanaryArguments) -> Result<Exit, CliError> {
-    let (method, path) = match asked.action {
+pub(crate) async fn run(args: &CanaryArguments) -> Result<Exit, CliError> {
+    let (method, path) = match args.action {
         CanaryAction::Status => (Method::GET, "/v1/policies"),
         CanaryAction::Start => (Method::POST, "/v1/policies/canary/start"),
         CanaryAction::Promote => (Method::POST, "/v1/policies/canary/promote"),
         CanaryAction::Abort => (Method::POST, "/v1/policies/canary/abort"),
     };
-    let request = NodeRequest {
-        method,
-        url: &asked.url,
-        listener: "listen.admin",
-        path: path.into(),
-        body: String::new(),
-        token_file: asked.access.token_file.as_deref(),
-        tls: &asked.access.tls,
-    };
-    let status: PolicyStatus = serde_json::from_value(request.send().await?).map_err(|error| {
+    let answer = NodeListener::admin(&args.url, &args.access).send(method, path, None).await?;
+    let status: PolicyStatus = serde_json::from_value(answer).map_err(|error| {
         CliError::broken(format_args!("the node's answer cannot be read: {error}"))
     })?;
-    if asked.json {
+    if args.json {
         output::json(&status);
     } else {
         output::line(&text(&status));
@@ -41,7 +33,7 @@ pub(crate) async fn run(asked: &CanaryArguments) -> Result<Exit, CliError> {
     let is_rolled_back =
         status.canary.is_some_and(|canary| canary.state == CanaryState::RolledBack);
     let has_failed =
-        asked.action == CanaryAction::Status && (is_rolled_back || status.error.is_some());
+        args.action == CanaryAction::Status && (is_rolled_back || status.error.is_some());
     Ok(if has_failed { Exit::No } else { Exit::Done })
 }
 

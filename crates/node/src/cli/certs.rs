@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tidegate_core::{ids::NodeId, time::Micros};
-use tidegate_system::certs;
+use tidegate_system::{certs, clock};
 
 use super::{exit::CliError, print_error};
 
@@ -12,7 +12,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Writes a new certificate authority, `ca.pem` and `ca.key`, to `out`.
 pub(crate) fn write_ca(out: &Path, valid: Option<Micros>) -> Result<(), CliError> {
-    certs::make_ca(out, valid.map(lifetime)).map_err(CliError::usage)
+    certs::make_ca(out, valid.map(clock::duration)).map_err(CliError::usage)
 }
 
 /// Writes `node.pem` and `node.key` for one node, signed by the authority in `ca`, to `out`. Warns if the authority
@@ -23,8 +23,9 @@ pub(crate) fn write_node(
     out: &Path,
     valid: Option<Micros>,
 ) -> Result<(), CliError> {
-    let made = certs::make_node(ca, id, out, valid.map(lifetime)).map_err(CliError::usage)?;
-    let wanted = valid.map_or(certs::NODE_LIFETIME, lifetime);
+    let made =
+        certs::make_node(ca, id, out, valid.map(clock::duration)).map_err(CliError::usage)?;
+    let wanted = valid.map_or(certs::NODE_LIFETIME, clock::duration);
     if made + HOUR < wanted {
         let hours = made.as_secs() / 3_600;
         print_error(&format_args!(
@@ -35,8 +36,4 @@ pub(crate) fn write_node(
         ));
     }
     Ok(())
-}
-
-fn lifetime(valid: Micros) -> Duration {
-    Duration::from_micros(valid.0)
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use hyper::Method;
+use tidegate_client::Error as ClientError;
 use tidegate_listener::runtime_builder;
 use tidegate_node::{
     config::NodeConfig,
@@ -19,7 +20,7 @@ use super::{
     connect,
     exit::{CliError, Exit},
     open_files, output,
-    request::NodeRequest,
+    request::NodeListener,
 };
 
 /// How long threads that read files may take to end, once all else has ended.
@@ -38,15 +39,6 @@ pub(crate) struct ServeOptions {
     pub(crate) wan: Option<PathBuf>,
     /// Whether the command is `tidegate webhook`.
     pub(crate) takes_webhooks: bool,
-}
-
-/// A node's answer to a check.
-#[derive(Debug)]
-pub(crate) struct NodeAnswer {
-    /// Whether the request may pass.
-    pub(crate) allowed: bool,
-    /// The answer's body, JSON on one line.
-    pub(crate) body: String,
 }
 
 /// Starts logging to standard error.
@@ -135,33 +127,21 @@ pub(super) fn stopped_by(error: ServerError) -> CliError {
     }
 }
 
-/// Sends one check to a node.
-pub(crate) async fn check(asked: &Check) -> Result<NodeAnswer, CliError> {
-    let client = connect::client(&asked.url, &asked.tls)?;
-    let attributes: Vec<(&str, &str)> =
-        asked.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    match client.check(&attributes, asked.cost).await {
-        Ok(answer) => {
-            let body = String::from_utf8_lossy(&answer.raw).trim_end().to_owned();
-            Ok(NodeAnswer { allowed: answer.allowed, body })
-        }
-        Err(
-            error @ (tidegate_client::Error::Refused(_) | tidegate_client::Error::TooLong { .. }),
-        ) => Err(CliError::usage(error)),
-        Err(error) => Err(CliError::unreachable(error)),
-    }
+/// Sends one check to a node, and prints the answer.
+pub(crate) async fn check(args: &Check) -> Result<Exit, CliError> {
+    let client = connect::client(&args.url, &args.tls)?;
+    let attributes: Vec<_> =
+        args.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let answer = client.check(&attributes, args.cost).await.map_err(|error| match error {
+        ClientError::Refused(_) | ClientError::TooLong { .. } => CliError::usage(error),
+        _ => CliError::unreachable(error),
+    })?;
+    output::line(String::from_utf8_lossy(&answer.raw).trim_end());
+    Ok(if answer.allowed { Exit::Done } else { Exit::No })
 }
 
-/// Requests the node whose `listen.admin` is at `url` to open its region's limits under rights.
+/// Opens the `strict` and `bounded` limits of a region, through the node whose `listen.admin` is at `url`.
 pub(crate) async fn open(url: &str, region: &str, access: &AdminAccess) -> Result<(), CliError> {
-    let request = NodeRequest {
-        method: Method::POST,
-        url,
-        listener: "listen.admin",
-        path: "/v1/cluster/open".to_owned(),
-        body: serde_json::json!({ "region": region }).to_string(),
-        token_file: access.token_file.as_deref(),
-        tls: &access.tls,
-    };
-    request.send().await.map(drop)
+    let (node, body) = (NodeListener::admin(url, access), serde_json::json!({ "region": region }));
+    node.send(Method::POST, "/v1/cluster/open", Some(body)).await.map(drop)
 }

@@ -1,6 +1,6 @@
 //! How commands connect to a node, over TLS if its URL begins with `https://`.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fmt::Display, fs, path::Path, time::Duration};
 
 use hyper::Uri;
 use tidegate_client::{Certificates, Client, Connector};
@@ -10,26 +10,16 @@ use super::{arguments::TlsFiles, exit::CliError};
 /// How long a command waits for a check. Its node may be far away.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The contents of the files that a command was given.
-struct TlsTexts {
-    ca: Option<Vec<u8>>,
-    client: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-impl TlsTexts {
-    fn read(files: &TlsFiles) -> Result<Self, CliError> {
-        let ca = files.ca.as_deref().map(read).transpose()?;
-        let client = match (&files.cert, &files.key) {
-            (Some(cert), Some(key)) => Some((read(cert)?, read(key)?)),
-            _ => None,
-        };
-        Ok(Self { ca, client })
-    }
-
-    fn certificates(&self) -> Certificates<'_> {
-        let client = self.client.as_ref().map(|(cert, key)| (&**cert, &**key));
-        Certificates { ca: self.ca.as_deref(), client }
-    }
+/// Reads the certificates that a command was given, and builds something with them.
+fn with_certificates<T, E: Display>(
+    files: &TlsFiles,
+    build: impl FnOnce(Certificates<'_>) -> Result<T, E>,
+) -> Result<T, CliError> {
+    let [ca, cert, key] =
+        [&files.ca, &files.cert, &files.key].map(|file| file.as_deref().map(read).transpose());
+    let (ca, cert, key) = (ca?, cert?, key?);
+    let client = cert.as_deref().zip(key.as_deref());
+    build(Certificates { ca: ca.as_deref(), client }).map_err(CliError::usage)
 }
 
 /// Reads a file that a command was given.
@@ -40,13 +30,11 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
 
 /// Connects to nodes at URLs like this one.
 pub(crate) fn connector(url: &Uri, files: &TlsFiles) -> Result<Connector, CliError> {
-    let texts = TlsTexts::read(files)?;
-    Connector::new(url, &texts.certificates()).map_err(CliError::usage)
+    with_certificates(files, |certificates| Connector::new(url, &certificates))
 }
 
 /// A client of the node at `url`.
 pub(super) fn client(url: &str, files: &TlsFiles) -> Result<Client, CliError> {
-    let texts = TlsTexts::read(files)?;
-    let client = Client::builder().node(url).timeout(TIMEOUT).certificates(texts.certificates());
-    client.build().map_err(CliError::usage)
+    let client = || Client::builder().node(url).timeout(TIMEOUT);
+    with_certificates(files, |certificates| client().certificates(certificates).build())
 }

@@ -22,7 +22,8 @@ impl From<Exit> for ExitCode {
 }
 
 /// Why a command failed: an exit code, and a message for an operator.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct CliError {
     /// How the process ends.
     pub(crate) exit: Exit,
@@ -48,11 +49,5 @@ impl CliError {
     /// Changes the message, and keeps the exit code.
     pub(crate) fn reworded(self, change: impl FnOnce(&str) -> String) -> Self {
         Self { message: change(&self.message), ..self }
-    }
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }

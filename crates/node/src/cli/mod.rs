@@ -19,7 +19,7 @@ pub(crate) mod policy;
 #[cfg(feature = "envoy")]
 pub(crate) mod ratelimit;
 pub(crate) mod ready;
-mod request;
+pub(crate) mod request;
 pub(crate) mod store;
 
 /// A runtime on this thread alone: commands other than `serve` need no more, and what `dev` forks must be forked by the

@@ -97,11 +97,6 @@ fn descriptors(path: &Path, merge_domains: bool) -> Result<Result<Descriptors, S
     Ok(descriptors)
 }
 
-/// Refuses a policy file with mistakes; the error lists all of them.
-pub(crate) fn validate_policies(file: &Path) -> Result<(), CliError> {
-    load(file).map(drop)
-}
-
 /// Explains what the policies in a file mean for a request with these attributes.
 pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Exit, CliError> {
     let policies = load(file)?;
@@ -118,8 +113,8 @@ pub(crate) fn explain(file: &Path, attributes: &[(String, String)]) -> Result<Ex
     Ok(Exit::No)
 }
 
-/// The policies of a file or a folder.
-fn load(path: &Path) -> Result<PolicySet, CliError> {
+/// The policies of a file or a folder. The error lists all mistakes.
+pub(crate) fn load(path: &Path) -> Result<PolicySet, CliError> {
     texts(path)?.validate().map_err(CliError::usage)
 }
 

@@ -1,6 +1,6 @@
 //! Requests to a running node, for commands that print or change something there.
 
-use std::{error::Error, fmt, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
@@ -8,11 +8,16 @@ use hyper::{
     body::Bytes,
     header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue},
 };
-use hyper_util::{client::legacy as http, rt::TokioExecutor};
+use hyper_util::{
+    client::legacy::{Client, connect::Connect},
+    rt::TokioExecutor,
+};
 use serde_json::Value;
+use tidegate_client::root_cause;
+use tokio::time::timeout;
 
 use super::{
-    arguments::TlsFiles,
+    arguments::{AdminAccess, TlsFiles},
     connect::{self, connector},
     exit::CliError,
 };
@@ -21,90 +26,94 @@ use super::{
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// A request to a node.
-#[derive(Debug)]
-pub(crate) struct NodeRequest<'a> {
-    pub(crate) method: Method,
+/// One listener of a node.
+pub(super) struct NodeListener<'a> {
     /// Where the node listens, without a path.
-    pub(crate) url: &'a str,
+    url: &'a str,
     /// The setting that `url` belongs to, for error messages.
-    pub(crate) listener: &'static str,
-    pub(crate) path: String,
-    /// JSON; empty for none.
-    pub(crate) body: String,
+    setting: &'static str,
     /// The file with the operators' token, if the node requires it.
-    pub(crate) token_file: Option<&'a Path>,
-    pub(crate) tls: &'a TlsFiles,
+    token_file: Option<&'a Path>,
+    tls: &'a TlsFiles,
 }
 
-/// An answer of a node.
-pub(crate) struct NodeReply {
-    pub(crate) status: StatusCode,
-    /// The body; null if it is no JSON.
-    pub(crate) json: Value,
-}
+impl<'a> NodeListener<'a> {
+    /// A listener that needs no token.
+    pub(super) fn new(url: &'a str, setting: &'static str, tls: &'a TlsFiles) -> Self {
+        Self { url, setting, token_file: None, tls }
+    }
 
-impl NodeRequest<'_> {
-    /// Sends the request, and returns the answer's JSON. An answer that is no success becomes an error with its detail.
-    pub(crate) async fn send(self) -> Result<Value, CliError> {
-        let (url, listener) = (self.full_url(), self.listener);
-        let NodeReply { status, json } = self.reply().await?;
+    /// `listen.admin`, with the operators' token if one is given.
+    pub(super) fn admin(url: &'a str, access: &'a AdminAccess) -> Self {
+        let token_file = access.token_file.as_deref();
+        Self { token_file, ..Self::new(url, "listen.admin", &access.tls) }
+    }
+
+    /// Sends a request, and returns the answer's JSON. An answer that is no success becomes an error with its detail.
+    pub(super) async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Value, CliError> {
+        let (status, json) = self.reply(method, path, body).await?;
         if status.is_success() {
             return Ok(json);
         }
         let detail = json["detail"].as_str().unwrap_or("the answer has no details");
-        let mut text = format!("{url}: {status}: {detail}{}", field_errors(&json));
+        let mut text = format!("{}: {status}: {detail}", self.url_of(path));
+        text.extend(json["errors"].as_array().into_iter().flatten().filter_map(|error| {
+            Some(format!("; {}: {}", error["field"].as_str()?, error["message"].as_str()?))
+        }));
         if detail == "there is no such path" {
-            text += &format!("; is that `{listener}` of a node?");
+            text += &format!("; is that `{}` of a node?", self.setting);
         }
-        Err(if status == StatusCode::BAD_REQUEST {
-            CliError::usage(text)
-        } else {
-            CliError::broken(text)
-        })
+        match status {
+            StatusCode::BAD_REQUEST => Err(CliError::usage(text)),
+            _ => Err(CliError::broken(text)),
+        }
     }
 
-    fn full_url(&self) -> String {
-        format!("{}{}", self.url.trim_end_matches('/'), self.path)
-    }
-
-    /// Sends the request, and returns the answer, whatever its status.
-    pub(crate) async fn reply(self) -> Result<NodeReply, CliError> {
-        let url = self.full_url();
+    /// Sends a request, and returns the answer whatever its status. A body that is no JSON becomes null.
+    pub(super) async fn reply(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<(StatusCode, Value), CliError> {
+        let (url, setting) = (self.url_of(path), self.setting);
         let mut request = Request::builder()
-            .method(self.method)
+            .method(method)
             .uri(&url)
             .header(CONTENT_TYPE, "application/json")
-            .body(Full::<Bytes>::from(self.body))
+            .body(body.map(|json| json.to_string()).unwrap_or_default().into())
             .map_err(|error| CliError::usage(format_args!("{url}: {error}")))?;
         if let Some(file) = self.token_file {
             request.headers_mut().insert(AUTHORIZATION, authorization(file)?);
         }
-        let unreachable = |why: &dyn fmt::Display| {
-            let listener = self.listener;
-            CliError::unreachable(format_args!(
-                "{url}: {why}; does the node run, and is that its `{listener}`?"
-            ))
-        };
-        let connector = connector(request.uri(), self.tls)?;
-        let client = http::Client::builder(TokioExecutor::new()).build(connector);
-        let answer = async {
-            let response =
-                client.request(request).await.map_err(|error| unreachable(&root_cause(&error)))?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-            Ok((status, body.map_err(|error| unreachable(&error))?.to_bytes()))
-        };
-        let (status, body) = tokio::time::timeout(ANSWER_MAX, answer)
-            .await
-            .unwrap_or_else(|_| Err(unreachable(&"no answer came")))?;
-        Ok(NodeReply { status, json: serde_json::from_slice(&body).unwrap_or_default() })
+        let answer = timeout(ANSWER_MAX, fetch(connector(request.uri(), self.tls)?, request)).await;
+        let (status, body) = answer.unwrap_or(Err("no answer came".into())).map_err(|why| {
+            let hint = format!("does the node run, and is that its `{setting}`?");
+            CliError::unreachable(format_args!("{url}: {why}; {hint}"))
+        })?;
+        Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
+    }
+
+    fn url_of(&self, path: &str) -> String {
+        format!("{}{path}", self.url.trim_end_matches('/'))
     }
 }
 
-/// The innermost error, such as "Connection refused". The outer ones only name a stage.
-fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    error.source().map_or(error, root_cause)
+/// Sends a request on a new connection, and reads the whole answer. The error is a reason, such as "Connection refused".
+pub(crate) async fn fetch(
+    connector: impl Connect + Clone + Send + Sync + 'static,
+    request: Request<Full<Bytes>>,
+) -> Result<(StatusCode, Bytes), String> {
+    let client = Client::builder(TokioExecutor::new()).build(connector);
+    let response = client.request(request).await.map_err(|error| root_cause(&error))?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+    Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
 }
 
 /// The header with the token in a file.
@@ -115,13 +124,4 @@ fn authorization(file: &Path) -> Result<HeaderValue, CliError> {
         .map_err(|_| CliError::usage(format_args!("{} is not a token", file.display())))?;
     value.set_sensitive(true);
     Ok(value)
-}
-
-/// The mistakes that an answer lists, as the end of a sentence.
-fn field_errors(answer: &Value) -> String {
-    let errors = answer["errors"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let texts = errors.iter().filter_map(|error| {
-        Some(format!("; {}: {}", error["field"].as_str()?, error["message"].as_str()?))
-    });
-    texts.collect()
 }

@@ -19,10 +19,10 @@ use super::{
 const SUBJECT_CHARS: usize = 16;
 
 /// Tries the store, and prints a line for each trial.
-pub(crate) async fn check(asked: &StoreCheck) -> Result<Exit, CliError> {
-    let config = match &asked.config {
+pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
+    let config = match &args.config {
         Some(file) => NodeConfig::load(Some(file)).map_err(CliError::usage)?,
-        None => config_of_options(asked)?,
+        None => config_of_options(args)?,
     };
     let mut terminate = signal(SignalKind::terminate()).map_err(CliError::broken)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::broken)?;
@@ -55,19 +55,19 @@ fn print(StoreFinding { subject, result, .. }: &StoreFinding) {
 }
 
 /// The configuration of a node whose `[store]` has the options, which are named as its settings.
-fn config_of_options(asked: &StoreCheck) -> Result<NodeConfig, CliError> {
+fn config_of_options(args: &StoreCheck) -> Result<NodeConfig, CliError> {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let settings = [
         ("kind", Some("redis".to_owned())),
-        ("url", asked.url.as_ref().map(|url| url.0.clone())),
-        ("namespace", asked.namespace.clone()),
-        ("trust", asked.trust.clone()),
-        ("password_file", path(&asked.password_file)),
-        ("sentinel_password_file", path(&asked.sentinel_password_file)),
-        ("ca", path(&asked.ca)),
-        ("cert", path(&asked.cert)),
-        ("key", path(&asked.key)),
-        ("tls_name", asked.tls_name.clone()),
+        ("url", args.url.as_ref().map(|url| url.0.clone())),
+        ("namespace", args.namespace.clone()),
+        ("trust", args.trust.clone()),
+        ("password_file", path(&args.password_file)),
+        ("sentinel_password_file", path(&args.sentinel_password_file)),
+        ("ca", path(&args.ca)),
+        ("cert", path(&args.cert)),
+        ("key", path(&args.key)),
+        ("tls_name", args.tls_name.clone()),
     ];
     // A JSON string is a TOML string too.
     let line = |(name, value): (&str, Option<String>)| {

@@ -33,9 +33,9 @@ impl ExecChild {
 /// Becomes the program. Returns only if it cannot.
 ///
 /// The kernel sends the signal when the *thread* that forked ends. So that thread must live as long as its process.
-pub(crate) fn run(asked: &ExecChild) -> Result<Exit, CliError> {
-    die_with_parent(asked.parent)?;
-    let (program, arguments) = asked.command.split_first().expect("clap asks for one at least");
+pub(crate) fn run(args: &ExecChild) -> Result<Exit, CliError> {
+    die_with_parent(args.parent)?;
+    let (program, arguments) = args.command.split_first().expect("clap requires one at least");
     let error = Command::new(program).args(arguments).exec();
     Err(CliError::usage(format_args!("cannot start {}: {error}", program.display())))
 }

@@ -36,15 +36,15 @@ pub(super) fn write(
     wan: Wan,
 ) -> Result<Vec<NodeFiles>, CliError> {
     let ca = root.join("ca");
-    made(&ca)?;
+    create_directory(&ca)?;
     certs::write_ca(&ca, None)?;
     let secret = root.join("secret");
-    written(&secret, &fresh_secret())?;
+    write_file(&secret, &fresh_secret())?;
     let mut files = Vec::new();
     for region in regions {
         for node in &region.nodes {
             let home = root.join(node.id.node.as_str());
-            made(&home)?;
+            create_directory(&home)?;
             certs::write_node(&ca, &node.id, &home, None)?;
             let shared = Shared { policies, token, ca: &ca, secret: &secret, regions };
             let own = NodeFiles {
@@ -52,8 +52,8 @@ pub(super) fn write(
                 wan: home.join("wan.toml"),
                 log: home.join("log"),
             };
-            written(&own.config, &node_toml(node, &region.store, &home, &shared))?;
-            written(&own.wan, &wan::file(&region.name, regions, wan))?;
+            write_file(&own.config, &node_toml(node, &region.store, &home, &shared))?;
+            write_file(&own.wan, &wan::file(&region.name, regions, wan))?;
             files.push(own);
         }
     }
@@ -63,7 +63,7 @@ pub(super) fn write(
 /// Creates the directory of a region's own Redis below `root`.
 pub(super) fn redis_home(root: &Path, region: &str) -> Result<PathBuf, CliError> {
     let home = root.join("redis").join(region);
-    made(&home)?;
+    create_directory(&home)?;
     Ok(home)
 }
 
@@ -134,11 +134,11 @@ fn quoted(path: &Path) -> String {
     serde_json::Value::from(path.to_string_lossy().replace("${", "$${")).to_string()
 }
 
-fn made(directory: &Path) -> Result<(), CliError> {
+fn create_directory(directory: &Path) -> Result<(), CliError> {
     fs::create_dir_all(directory).map_err(|error| unwritable(directory, &error))
 }
 
-fn written(file: &Path, text: &str) -> Result<(), CliError> {
+fn write_file(file: &Path, text: &str) -> Result<(), CliError> {
     fs::write(file, text).map_err(|error| unwritable(file, &error))
 }
 

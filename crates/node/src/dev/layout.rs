@@ -10,7 +10,6 @@ use tidegate_core::ids::NodeId;
 use crate::cli::{
     arguments::{Dev, StoreChoice},
     commands::without_credentials,
-    exit::CliError,
 };
 
 /// More regions would reach the ports of the next hundred.
@@ -73,11 +72,10 @@ pub(super) struct RegionLayout {
 }
 
 /// Lays out the requested cluster, or returns why that is impossible.
-pub(super) fn regions(asked: &Dev) -> Result<Vec<RegionLayout>, CliError> {
-    refuse_contradictions(asked)?;
-    let mut regions = (0..asked.regions.len())
-        .map(|index| region(asked, index))
-        .collect::<Result<Vec<_>, _>>()?;
+pub(super) fn regions(args: &Dev) -> Result<Vec<RegionLayout>, String> {
+    refuse_contradictions(args)?;
+    let mut regions =
+        (0..args.regions.len()).map(|index| region(args, index)).collect::<Result<Vec<_>, _>>()?;
     let seeds: Vec<_> = regions.iter().map(|region| region.nodes[0].cluster).collect();
     let neighbour = regions[0].nodes.get(1).map(|node| node.cluster);
     for node in regions.iter_mut().flat_map(|region| &mut region.nodes) {
@@ -93,67 +91,65 @@ pub(super) fn regions(asked: &Dev) -> Result<Vec<RegionLayout>, CliError> {
     Ok(regions)
 }
 
-fn refuse_contradictions(asked: &Dev) -> Result<(), CliError> {
-    let names = &asked.regions;
+fn refuse_contradictions(args: &Dev) -> Result<(), String> {
+    let names = &args.regions;
     if names.len() > REGIONS_MAX {
         let count = names.len();
-        return Err(CliError::usage(format_args!(
+        return Err(format!(
             "--regions names {count} regions; a local cluster has at most {REGIONS_MAX}"
-        )));
-    }
-    if let Some(twice) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
-        return Err(CliError::usage(format_args!("--regions names `{}` twice", twice.1)));
-    }
-    if asked.nodes_per_region > 1 && asked.store == StoreChoice::Memory {
-        return Err(CliError::usage(
-            "--nodes-per-region above 1 needs --store redis: the nodes of a region share one store, \
-             and a memory store is inside one node",
         ));
     }
-    let urls = asked.redis_url.len();
-    if urls > 0 && asked.store == StoreChoice::Memory {
-        return Err(CliError::usage("--redis-url needs --store redis"));
+    if let Some(twice) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
+        return Err(format!("--regions names `{}` twice", twice.1));
+    }
+    if args.nodes_per_region > 1 && args.store == StoreChoice::Memory {
+        return Err("--nodes-per-region above 1 needs --store redis: the nodes of a region share one store, \
+             and a memory store is inside one node".into());
+    }
+    let urls = args.redis_url.len();
+    if urls > 0 && args.store == StoreChoice::Memory {
+        return Err("--redis-url needs --store redis".into());
     }
     if urls > 0 && urls != names.len() {
-        return Err(CliError::usage(format_args!(
+        return Err(format!(
             "--redis-url names {urls} stores for {} regions; it takes one per region, in their order",
             names.len()
-        )));
+        ));
     }
     Ok(())
 }
 
-fn region(asked: &Dev, index: usize) -> Result<RegionLayout, CliError> {
-    let name = &asked.regions[index];
-    let own = loopback(asked.base_port, 0, index, 4)?;
-    let store = match (asked.store, asked.redis_url.get(index)) {
+fn region(args: &Dev, index: usize) -> Result<RegionLayout, String> {
+    let name = &args.regions[index];
+    let own = loopback(args.base_port, 0, index, 4)?;
+    let store = match (args.store, args.redis_url.get(index)) {
         (StoreChoice::Memory, _) => DevStore::Memory,
         (StoreChoice::Redis, None) => DevStore::OwnRedis(own),
         (StoreChoice::Redis, Some(url)) => {
             DevStore::GivenRedis { url: url.0.clone(), namespace: format!("tidegate-{index}") }
         }
     };
-    let nodes = (0..asked.nodes_per_region).map(|number| node_layout(asked, index, number));
+    let nodes = (0..args.nodes_per_region).map(|number| node_layout(args, index, number));
     Ok(RegionLayout { name: name.clone(), store, nodes: nodes.collect::<Result<_, _>>()? })
 }
 
-fn node_layout(asked: &Dev, index: usize, number: u16) -> Result<NodeLayout, CliError> {
-    let region = &asked.regions[index];
+fn node_layout(args: &Dev, index: usize, number: u16) -> Result<NodeLayout, String> {
+    let region = &args.regions[index];
     let id = NodeId::new(region, &format!("{region}-{number}"))
-        .map_err(|error| CliError::usage(format_args!("--regions: {error}")))?;
-    let port = |offset| loopback(asked.base_port, number, index, offset);
+        .map_err(|error| format!("--regions: {error}"))?;
+    let port = |offset| loopback(args.base_port, number, index, offset);
     let (http, grpc, admin, cluster) = (port(0)?, port(1)?, port(2)?, port(3)?);
     Ok(NodeLayout { id, http, grpc, admin, cluster, seeds: Vec::new() })
 }
 
 /// Port `base + 100 * node + 10 * region + offset`.
-fn loopback(base: u16, node: u16, region: usize, offset: u16) -> Result<SocketAddrV4, CliError> {
+fn loopback(base: u16, node: u16, region: usize, offset: u16) -> Result<SocketAddrV4, String> {
     let port = usize::from(base) + 100 * usize::from(node) + 10 * region + usize::from(offset);
     let port = u16::try_from(port).map_err(|_| {
-        CliError::usage(format_args!(
+        format!(
             "--base-port {base} is too high: this cluster would need port {port}, and ports end at \
              65535"
-        ))
+        )
     })?;
     Ok(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port))
 }
@@ -165,7 +161,7 @@ mod tests {
     use super::*;
     use crate::{Arguments, Command};
 
-    fn asked(arguments: &str) -> Dev {
+    fn parsed(arguments: &str) -> Dev {
         let words = "tidegate dev --policies p.toml".split(' ').chain(arguments.split(' '));
         match Arguments::try_parse_from(words).expect("fits the tree").command {
             Command::Dev(dev) => dev,
@@ -174,13 +170,13 @@ mod tests {
     }
 
     fn refusal(arguments: &str) -> String {
-        regions(&asked(arguments)).expect_err("contradicts itself").to_string()
+        regions(&parsed(arguments)).expect_err("contradicts itself").to_string()
     }
 
     #[test]
     fn ports_follow_region_and_node() {
         let laid =
-            regions(&asked("--regions eu,us --store redis --nodes-per-region 2")).expect("fits");
+            regions(&parsed("--regions eu,us --store redis --nodes-per-region 2")).expect("fits");
         let us_1 = &laid[1].nodes[1];
         assert_eq!(us_1.id.to_string(), "us/us-1");
         let ports = [us_1.http, us_1.grpc, us_1.admin, us_1.cluster].map(|at| at.port());
@@ -191,8 +187,8 @@ mod tests {
 
     #[test]
     fn the_password_of_a_given_store_is_not_shown() {
-        let asked = asked("--regions eu --store redis --redis-url redis://me:p@ss@redis.test:1/0");
-        let store = &regions(&asked).expect("fits")[0].store;
+        let args = parsed("--regions eu --store redis --redis-url redis://me:p@ss@redis.test:1/0");
+        let store = &regions(&args).expect("fits")[0].store;
         assert_eq!(store.name(), "redis://redis.test:1/0");
         let DevStore::GivenRedis { url, .. } = store else { panic!("{store:?}") };
         assert_eq!(url, "redis://me:p@ss@redis.test:1/0", "the node is told it all");
@@ -200,8 +196,8 @@ mod tests {
 
     #[test]
     fn all_nodes_start_from_the_first_and_that_one_from_another_region() {
-        let laid =
-            regions(&asked("--regions eu,us,ap --store redis --nodes-per-region 2")).expect("fits");
+        let laid = regions(&parsed("--regions eu,us,ap --store redis --nodes-per-region 2"))
+            .expect("fits");
         let first = laid[0].nodes[0].cluster;
         for node in laid.iter().flat_map(|region| &region.nodes) {
             let expected = if node.cluster == first { laid[1].nodes[0].cluster } else { first };
@@ -211,10 +207,10 @@ mod tests {
 
     #[test]
     fn a_lone_region_starts_from_its_own_second_node_or_alone() {
-        let alone = regions(&asked("--regions eu")).expect("fits");
+        let alone = regions(&parsed("--regions eu")).expect("fits");
         assert!(alone[0].nodes[0].seeds.is_empty());
         let pair =
-            regions(&asked("--regions eu --store redis --nodes-per-region 2")).expect("fits");
+            regions(&parsed("--regions eu --store redis --nodes-per-region 2")).expect("fits");
         assert_eq!(pair[0].nodes[0].seeds, [pair[0].nodes[1].cluster]);
     }
 

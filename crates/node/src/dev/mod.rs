@@ -3,31 +3,26 @@
 //! [`layout`] decides which nodes there are, [`ports`] checks that their ports are free, [`files`] writes their
 //! configuration. One [`supervisor`] runs for each child. Everything runs on the main thread: see [`exec_child`].
 
-use std::{
-    env,
-    ffi::OsString,
-    net::SocketAddrV4,
-    path::{Path, PathBuf},
-};
+use std::{env, ffi::OsString, io, net::SocketAddrV4, path::PathBuf};
 
-use serde::Serialize;
 use tempfile::TempDir;
 use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    task::JoinSet,
+    signal::unix::{SignalKind, signal},
+    task::{JoinError, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
 
 use self::{
     files::NodeFiles,
     layout::{DevStore, NodeLayout, RegionLayout},
-    supervisor::{ChildSupervisor, ReadyHook},
+    ready::ReadyMessage,
+    supervisor::ChildSupervisor,
 };
 use crate::cli::{
     arguments::Dev,
     commands,
     exit::{CliError, Exit},
-    output, policy, runtime,
+    policy, runtime,
 };
 
 pub(crate) mod exec_child;
@@ -42,13 +37,14 @@ mod wan;
 const REDIS: &str = "redis-server";
 
 /// Runs the cluster until a signal stops it, or until it fails.
-pub(crate) fn run(asked: &Dev) -> Result<Exit, CliError> {
-    let regions = layout::regions(asked)?;
-    policy::validate_policies(&asked.policies)?;
+pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
+    let regions = layout::regions(args).map_err(CliError::usage)?;
+    policy::load(&args.policies)?;
     runtime()?.block_on(async {
         // Before the first file and the first child: from here on no signal ends this process without stopping them.
-        let signals = Signals::new()?;
-        LocalCluster::prepare(asked, regions)?.run(signals).await
+        let signal = stop_signal()
+            .map_err(|error| CliError::broken(format_args!("cannot receive signals: {error}")))?;
+        LocalCluster::prepare(args, regions)?.run(signal).await
     })
 }
 
@@ -65,7 +61,7 @@ struct LocalCluster {
 }
 
 impl LocalCluster {
-    fn prepare(asked: &Dev, regions: Vec<RegionLayout>) -> Result<Self, CliError> {
+    fn prepare(args: &Dev, regions: Vec<RegionLayout>) -> Result<Self, CliError> {
         let own_redis = regions.iter().any(|region| matches!(region.store, DevStore::OwnRedis(_)));
         if own_redis && !is_installed(REDIS) {
             return Err(CliError::usage(
@@ -77,44 +73,43 @@ impl LocalCluster {
         let executable = env::current_exe().map_err(|error| {
             CliError::broken(format_args!("cannot find its own executable: {error}"))
         })?;
-        let policies = std::path::absolute(&asked.policies)
+        let policies = std::path::absolute(&args.policies)
             .map_err(|error| CliError::usage(format_args!("--policies: {error}")))?;
         let root = tempfile::Builder::new().prefix("tidegate-dev-").tempdir().map_err(|error| {
             CliError::broken(format_args!("cannot make a temporary directory: {error}"))
         })?;
-        let token = asked.token_file.as_ref().map(std::fs::canonicalize).transpose();
+        let token = args.token_file.as_ref().map(std::fs::canonicalize).transpose();
         let token =
             token.map_err(|error| CliError::usage(format_args!("--token-file: {error}")))?;
-        let files = files::write(root.path(), &regions, &policies, token.as_deref(), asked.wan)?;
+        let files = files::write(root.path(), &regions, &policies, token.as_deref(), args.wan)?;
         for node in &files {
             // A URL of --redis-url may be invalid; better reported before the first child starts.
             commands::validate_config(&node.config)?;
         }
         let stop = CancellationToken::new();
-        Ok(Self { regions, files, executable, restart: asked.restart, stop, root })
+        Ok(Self { regions, files, executable, restart: args.restart, stop, root })
     }
 
-    async fn run(self, mut signals: Signals) -> Result<Exit, CliError> {
-        let mut keepers = JoinSet::new();
+    async fn run(self, signal: impl Future<Output = &'static str>) -> Result<Exit, CliError> {
+        let mut supervisors = JoinSet::new();
         let mut files = self.files.iter();
         for region in &self.regions {
             if let DevStore::OwnRedis(address) = region.store {
-                keepers.spawn(self.redis(&region.name, address)?.run());
+                supervisors.spawn(self.redis(&region.name, address)?.run());
             }
             for (node, files) in region.nodes.iter().zip(&mut files) {
-                let ready = self.readiness(region, node, files);
-                keepers.spawn(self.node(node, files).run_with_hook(Some(ready)));
+                supervisors.spawn(self.node(region, node, files).run());
             }
         }
         let mut broken = tokio::select! {
-            name = signals.next() => {
+            name = signal => {
                 tracing::info!("{name}: stopping");
                 None
             }
-            Some(ended) = keepers.join_next() => failure_of(ended),
+            Some(ended) = supervisors.join_next() => failure_of(ended),
         };
         self.stop.cancel();
-        while let Some(ended) = keepers.join_next().await {
+        while let Some(ended) = supervisors.join_next().await {
             broken = broken.or(failure_of(ended));
         }
         if let Err(error) = self.root.close() {
@@ -132,115 +127,60 @@ impl LocalCluster {
                 .into();
         command.extend(["--daemonize", "no", "--dir"].map(OsString::from));
         command.push(home.clone().into());
-        Ok(self.keeper(format!("Redis of {region}"), command, home.join("log")))
+        Ok(self.supervisor(format!("Redis of {region}"), command, home.join("log")))
     }
 
-    fn node(&self, node: &NodeLayout, files: &NodeFiles) -> ChildSupervisor {
-        let command = vec![
-            self.executable.clone().into(),
-            "serve".into(),
-            "--config".into(),
-            files.config.clone().into(),
-            "--enable-faults".into(),
-            "--wan".into(),
-            files.wan.clone().into(),
-        ];
-        self.keeper(node.id.node.to_string(), command, files.log.clone())
+    fn node(&self, region: &RegionLayout, node: &NodeLayout, files: &NodeFiles) -> ChildSupervisor {
+        let mut command: Vec<OsString> = vec![self.executable.clone().into(), "serve".into()];
+        command.extend(["--config".into(), files.config.clone().into(), "--enable-faults".into()]);
+        command.extend(["--wan".into(), files.wan.clone().into()]);
+        let ready_message = Some(ReadyMessage {
+            region: node.id.region.to_string(),
+            node: node.id.node.to_string(),
+            http: node.http,
+            grpc: node.grpc,
+            admin: node.admin,
+            cluster: node.cluster,
+            // The supervisor sets `pid` and `restarts` at each start.
+            pid: 0,
+            store: region.store.name(),
+            config: files.config.clone(),
+            restarts: 0,
+        });
+        let name = node.id.node.to_string();
+        ChildSupervisor { ready_message, ..self.supervisor(name, command, files.log.clone()) }
     }
 
-    fn keeper(&self, name: String, command: Vec<OsString>, log: PathBuf) -> ChildSupervisor {
+    fn supervisor(&self, name: String, command: Vec<OsString>, log: PathBuf) -> ChildSupervisor {
         let (executable, stop) = (self.executable.clone(), self.stop.clone());
-        ChildSupervisor { name, executable, command, log, restart: self.restart, stop }
-    }
-
-    /// Prints the ready line whenever the node has become ready.
-    fn readiness(
-        &self,
-        region: &RegionLayout,
-        node: &NodeLayout,
-        files: &NodeFiles,
-    ) -> ReadyHook<impl Fn(u32, u64) + use<>> {
-        let (id, http, admin, cluster) =
-            (node.id.clone(), node.http.to_string(), node.admin.to_string(), node.cluster);
-        let (store, config) = (region.store.name(), files.config.clone());
-        let grpc = node.grpc.to_string();
-        let announce = move |pid, restarts| {
-            output::json(&ReadyMessage {
-                region: id.region.as_str(),
-                node: id.node.as_str(),
-                http: &http,
-                grpc: &grpc,
-                admin: &admin,
-                cluster: &cluster.to_string(),
-                pid,
-                store: &store,
-                config: &config,
-                restarts,
-            });
-        };
-        ReadyHook { admin: node.admin, announce }
+        let restart = self.restart;
+        ChildSupervisor { name, executable, command, log, restart, stop, ready_message: None }
     }
 }
 
-/// The line on standard output for a node that has become ready.
-#[derive(Debug, Serialize)]
-struct ReadyMessage<'a> {
-    region: &'a str,
-    node: &'a str,
-    http: &'a str,
-    grpc: &'a str,
-    admin: &'a str,
-    cluster: &'a str,
-    pid: u32,
-    store: &'a str,
-    config: &'a Path,
-    restarts: u64,
-}
-
-/// The signals that stop the cluster.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hang_up: Signal,
-}
-
-impl Signals {
-    fn new() -> Result<Self, CliError> {
-        let listen = |kind| {
-            signal(kind)
-                .map_err(|error| CliError::broken(format_args!("cannot receive signals: {error}")))
-        };
-        Ok(Self {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-            hang_up: listen(SignalKind::hangup())?,
-        })
-    }
-
-    /// Waits for the next signal and returns its name.
-    async fn next(&mut self) -> &'static str {
+/// Listens for the signals that stop the cluster. The future returns the name of the first one.
+fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
+    Ok(async move {
         tokio::select! {
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.hang_up.recv() => "SIGHUP",
+            _ = interrupt.recv() => "SIGINT",
+            _ = terminate.recv() => "SIGTERM",
+            _ = hang_up.recv() => "SIGHUP",
         }
-    }
+    })
 }
 
-fn failure_of(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> Option<CliError> {
-    match ended {
-        Ok(Ok(())) => None,
-        Ok(Err(failure)) => Some(failure),
-        Err(error) => Some(CliError::broken(format_args!(
-            "the supervisor of a child process failed: {error}"
-        ))),
-    }
+fn failure_of(ended: Result<Result<(), CliError>, JoinError>) -> Option<CliError> {
+    let failed = |error| format!("the supervisor of a child process failed: {error}");
+    ended.unwrap_or_else(|error| Err(CliError::broken(failed(error)))).err()
 }
 
 /// Whether a program of this name is in `PATH`.
 fn is_installed(program: &str) -> bool {
     env::var_os("PATH")
-        .is_some_and(|path| env::split_paths(&path).any(|index| index.join(program).is_file()))
+        .is_some_and(|path| env::split_paths(&path).any(|folder| folder.join(program).is_file()))
 }
 
 #[cfg(test)]
@@ -250,15 +190,15 @@ mod tests {
     #[test]
     fn a_ready_line_is_what_outsiders_parse() {
         let line = ReadyMessage {
-            region: "eu",
-            node: "eu-0",
-            http: "127.0.0.1:18000",
-            grpc: "127.0.0.1:18001",
-            admin: "127.0.0.1:18002",
-            cluster: "127.0.0.1:18003",
+            region: "eu".into(),
+            node: "eu-0".into(),
+            http: "127.0.0.1:18000".parse().expect("an address"),
+            grpc: "127.0.0.1:18001".parse().expect("an address"),
+            admin: "127.0.0.1:18002".parse().expect("an address"),
+            cluster: "127.0.0.1:18003".parse().expect("an address"),
             pid: 4711,
-            store: "memory",
-            config: Path::new("/tmp/eu-0/node.toml"),
+            store: "memory".into(),
+            config: "/tmp/eu-0/node.toml".into(),
             restarts: 0,
         };
         let text = serde_json::to_string(&line).expect("is JSON");

@@ -13,52 +13,37 @@ use crate::cli::exit::CliError;
 /// Another process may still take a port between the probe and the start; then the node reports that itself.
 pub(super) fn check_ports_free(regions: &[RegionLayout]) -> Result<(), CliError> {
     // All are held until the last has been tried, which also finds two uses of one port.
-    let mut held = Vec::new();
+    let (mut tcp, mut udp) = (Vec::new(), Vec::new());
     for region in regions {
         if let DevStore::OwnRedis(address) = region.store {
-            held.push(ReservedPort::tcp(address).map_err(|error| taken("Redis", address, &error))?);
+            tcp.push(hold("Redis", address, TcpListener::bind)?);
         }
         for node in &region.nodes {
-            for (purpose, address) in
-                [("HTTP", node.http), ("gRPC", node.grpc), ("admin", node.admin)]
-            {
-                held.push(
-                    ReservedPort::tcp(address).map_err(|error| taken(purpose, address, &error))?,
-                );
-            }
-            let udp = ReservedPort::udp(node.cluster);
-            held.push(udp.map_err(|error| taken("cluster, UDP", node.cluster, &error))?);
+            tcp.push(hold("HTTP", node.http, TcpListener::bind)?);
+            tcp.push(hold("gRPC", node.grpc, TcpListener::bind)?);
+            tcp.push(hold("admin", node.admin, TcpListener::bind)?);
+            udp.push(hold("cluster, UDP", node.cluster, UdpSocket::bind)?);
         }
     }
-    drop(held);
     Ok(())
 }
 
-/// A port that this process holds for the moment.
-enum ReservedPort {
-    Tcp { _listener: TcpListener },
-    Udp { _socket: UdpSocket },
-}
-
-impl ReservedPort {
-    fn tcp(address: SocketAddrV4) -> io::Result<Self> {
-        Ok(Self::Tcp { _listener: TcpListener::bind(address)? })
-    }
-
-    fn udp(address: SocketAddrV4) -> io::Result<Self> {
-        Ok(Self::Udp { _socket: UdpSocket::bind(address)? })
-    }
-}
-
-fn taken(purpose: &str, address: SocketAddrV4, error: &io::Error) -> CliError {
-    let port = address.port();
-    let what = match error.kind() {
-        io::ErrorKind::AddrInUse => "is in use".into(),
-        _ => format!("cannot be used: {error}"),
-    };
-    CliError::usage(format_args!(
-        "port {port} ({purpose}) {what}; nothing was started. Free it, or choose another --base-port"
-    ))
+/// Binds a socket. The error names the port and its purpose.
+fn hold<Socket>(
+    purpose: &str,
+    address: SocketAddrV4,
+    bind: fn(SocketAddrV4) -> io::Result<Socket>,
+) -> Result<Socket, CliError> {
+    bind(address).map_err(|error| {
+        let port = address.port();
+        let what = match error.kind() {
+            io::ErrorKind::AddrInUse => "is in use".into(),
+            _ => format!("cannot be used: {error}"),
+        };
+        CliError::usage(format_args!(
+            "port {port} ({purpose}) {what}; nothing was started. Free it, or choose another --base-port"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -81,7 +66,7 @@ mod tests {
         let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let cluster =
             SocketAddrV4::new(Ipv4Addr::LOCALHOST, udp.local_addr().expect("bound").port());
-        let index = NodeLayout {
+        let node = NodeLayout {
             id: NodeId::new("eu", "eu-0").expect("a name"),
             http: port(0),
             grpc: port(1),
@@ -90,7 +75,7 @@ mod tests {
             seeds: Vec::new(),
         };
         let store = DevStore::OwnRedis(port(3));
-        RegionLayout { name: "eu".into(), store, nodes: vec![index] }
+        RegionLayout { name: "eu".into(), store, nodes: vec![node] }
     }
 
     #[test]

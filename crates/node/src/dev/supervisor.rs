@@ -4,9 +4,8 @@ use std::{
     ffi::OsString,
     fs::{File, OpenOptions},
     io::{self, Read, Seek, SeekFrom},
-    net::SocketAddrV4,
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::Stdio,
     time::Duration,
 };
 
@@ -17,7 +16,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{exec_child::ExecChild, ready};
+use super::{exec_child::ExecChild, ready::ReadyMessage};
 use crate::cli::exit::{CliError, Exit};
 
 /// How long a child may take to stop after the signal.
@@ -43,27 +42,13 @@ pub(super) struct ChildSupervisor {
     pub(super) restart: bool,
     /// Signals that the cluster stops.
     pub(super) stop: CancellationToken,
-}
-
-/// When a child is ready, and what is called then.
-pub(super) struct ReadyHook<F> {
-    /// The address of `/readyz`.
-    pub(super) admin: SocketAddrV4,
-    /// Called with the process ID and the number of restarts.
-    pub(super) announce: F,
+    /// What is printed whenever it has become ready. Redis has none.
+    pub(super) ready_message: Option<ReadyMessage>,
 }
 
 impl ChildSupervisor {
-    /// Supervises a child without a readiness check.
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        self.run_with_hook(None::<ReadyHook<fn(u32, u64)>>).await
-    }
-
     /// Supervises a child until the cluster stops. Returns an error if it dies and must not, or cannot, be restarted.
-    pub(super) async fn run_with_hook<F: Fn(u32, u64)>(
-        self,
-        readiness: Option<ReadyHook<F>>,
-    ) -> Result<(), CliError> {
+    pub(super) async fn run(self) -> Result<(), CliError> {
         let mut ever_ready = false;
         let mut pause = RestartBackoff::default();
         let mut restarts = 0;
@@ -72,9 +57,8 @@ impl ChildSupervisor {
             let born = Instant::now();
             let pid = child.id().expect("a child has an id until it was waited for");
             let announced = async {
-                if let Some(readiness) = &readiness {
-                    ready::wait(&self.name, readiness.admin).await;
-                    (readiness.announce)(pid, restarts);
+                if let Some(message) = &self.ready_message {
+                    ReadyMessage { pid, restarts, ..message.clone() }.print_when_ready().await;
                     ever_ready = true;
                 }
                 std::future::pending::<()>().await;
@@ -130,7 +114,7 @@ impl ChildSupervisor {
         {
             tracing::debug!(name = self.name, %error, "was gone already");
         }
-        let ended: io::Result<ExitStatus> = match timeout(STOP_TIMEOUT, child.wait()).await {
+        let ended = match timeout(STOP_TIMEOUT, child.wait()).await {
             Ok(ended) => ended,
             Err(_) => {
                 let seconds = STOP_TIMEOUT.as_secs();
@@ -191,17 +175,25 @@ mod tests {
     use super::*;
 
     /// A supervisor of a shell that runs `script`, in a directory of its own.
-    fn keeper(home: &Path, script: &str, restart: bool) -> ChildSupervisor {
+    fn supervisor(home: &Path, script: &str, restart: bool) -> ChildSupervisor {
         let executable = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/exec-child");
         let command = ["sh", "-c", script].map(OsString::from).into();
         let (log, stop) = (home.join("log"), CancellationToken::new());
-        ChildSupervisor { name: "it".into(), executable, command, log, restart, stop }
+        ChildSupervisor {
+            name: "it".into(),
+            executable,
+            command,
+            log,
+            restart,
+            stop,
+            ready_message: None,
+        }
     }
 
     #[tokio::test]
     async fn a_death_ends_it_and_shows_the_last_words() {
         let home = tempfile::tempdir().expect("a directory");
-        let failure = keeper(home.path(), "echo last words; exit 7", false).run().await;
+        let failure = supervisor(home.path(), "echo last words; exit 7", false).run().await;
         let failure = failure.expect_err("it died");
         assert_eq!(failure.exit, Exit::No);
         let text = failure.to_string();
@@ -215,7 +207,7 @@ mod tests {
     async fn a_wrong_configuration_is_reported_as_such_whether_or_not_it_would_be_started_again() {
         for restart in [false, true] {
             let home = tempfile::tempdir().expect("a directory");
-            let failure = keeper(home.path(), "exit 2", restart).run().await;
+            let failure = supervisor(home.path(), "exit 2", restart).run().await;
             assert_eq!(failure.expect_err("it died").exit, Exit::Usage, "restart: {restart}");
         }
     }
@@ -224,9 +216,9 @@ mod tests {
     async fn it_is_started_again_until_it_states_that_its_configuration_is_wrong() {
         let home = tempfile::tempdir().expect("a directory");
         let script = "echo life; [ $(grep -c life \"$0\") -lt 3 ] && kill -9 $$; exit 2";
-        let mut keeper = keeper(home.path(), script, true);
-        keeper.command.push(keeper.log.clone().into());
-        let failure = keeper.run().await.expect_err("exit 2 is final before it was ever ready");
+        let mut supervisor = supervisor(home.path(), script, true);
+        supervisor.command.push(supervisor.log.clone().into());
+        let failure = supervisor.run().await.expect_err("exit 2 is final before it was ever ready");
         assert_eq!(failure.exit, Exit::Usage);
         assert_eq!(failure.to_string().matches("| life").count(), 3);
     }
@@ -235,9 +227,9 @@ mod tests {
     async fn it_is_asked_to_stop_before_it_is_killed() {
         let home = tempfile::tempdir().expect("a directory");
         let script = "trap 'echo told; exit 0' TERM; echo up; while :; do sleep 0.01; done";
-        let keeper = keeper(home.path(), script, true);
-        let (log, stop) = (keeper.log.clone(), keeper.stop.clone());
-        let kept = tokio::spawn(keeper.run());
+        let supervisor = supervisor(home.path(), script, true);
+        let (log, stop) = (supervisor.log.clone(), supervisor.stop.clone());
+        let kept = tokio::spawn(supervisor.run());
         while !std::fs::read_to_string(&log).is_ok_and(|text| text.contains("up")) {
             tokio::task::yield_now().await;
         }

@@ -2,8 +2,6 @@
 //!
 //! Each key verifies only algorithms of its own kind. So a client cannot use a public key as the secret of an HMAC.
 
-use std::str::FromStr as _;
-
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Header, Validation,
     jwk::{AlgorithmParameters, Jwk, PublicKeyUse},
@@ -124,13 +122,8 @@ fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
         if is_unknown || jwk.common.public_key_use == Some(PublicKeyUse::Encryption) {
             continue;
         }
-        let algorithm = match jwk.common.key_algorithm {
-            None => None,
-            Some(name) => match Algorithm::from_str(&name.to_string()) {
-                Ok(algorithm) => Some(algorithm),
-                Err(_) => continue,
-            },
-        };
+        let algorithm = jwk.common.key_algorithm.map(|name| name.to_string().parse::<Algorithm>());
+        let Ok(algorithm) = algorithm.transpose() else { continue };
         let key = DecodingKey::from_jwk(&jwk)
             .map_err(|_| format!("a value of key {} is not base64url", index + 1))?;
         let key = match key.kind() {

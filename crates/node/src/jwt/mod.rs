@@ -1,11 +1,6 @@
 //! Tokens (JSON Web Tokens, RFC 7519) that prove who a client is. Verifies them, and turns their claims into attributes.
 
-use std::{
-    fs::File,
-    io::{self, Read as _},
-    path::Path,
-    sync::Arc,
-};
+use std::{fs::File, io::Read as _, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use jsonwebtoken::{
@@ -175,14 +170,12 @@ impl KeySet {
 /// Reads the file with the keys.
 fn read(path: &Path) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
-    let read = File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content))
-        .and_then(|length| {
-            let is_short = length as u64 <= FILE_BYTES_MAX;
-            let too_long = || io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes"));
-            is_short.then_some(()).ok_or_else(too_long)
-        });
-    read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
+    let unreadable = |why: String| format!("{} cannot be read: {why}", path.display());
+    let read =
+        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content));
+    if read.map_err(|error| unreadable(error.to_string()))? as u64 > FILE_BYTES_MAX {
+        return Err(unreadable(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    }
     Ok(content)
 }
 

@@ -9,10 +9,7 @@ use jsonwebtoken::{
 use ring::{
     hmac,
     signature::{
-        ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
-        RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PSS_2048_8192_SHA256,
-        RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512, RsaParameters, RsaPublicKeyComponents,
-        UnparsedPublicKey, VerificationAlgorithm,
+        self as schemes, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
     },
 };
 
@@ -55,49 +52,33 @@ impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let verified = match self.key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
-                let parameters =
-                    rsa_parameters(self.algorithm).ok_or_else(signature::Error::new)?;
+                let parameters = match self.algorithm {
+                    Algorithm::RS256 => &schemes::RSA_PKCS1_2048_8192_SHA256,
+                    Algorithm::RS384 => &schemes::RSA_PKCS1_2048_8192_SHA384,
+                    Algorithm::RS512 => &schemes::RSA_PKCS1_2048_8192_SHA512,
+                    Algorithm::PS256 => &schemes::RSA_PSS_2048_8192_SHA256,
+                    Algorithm::PS384 => &schemes::RSA_PSS_2048_8192_SHA384,
+                    Algorithm::PS512 => &schemes::RSA_PSS_2048_8192_SHA512,
+                    _ => return Err(signature::Error::new()),
+                };
                 RsaPublicKeyComponents { n, e }.verify(parameters, message, signature)
             }
             DecodingKeyKind::SecretOrDer(key) => {
-                if let Some(hash) = hmac_hash(self.algorithm) {
-                    hmac::verify(&hmac::Key::new(hash, key), message, signature)
-                } else {
-                    let curve = curve(self.algorithm).ok_or_else(signature::Error::new)?;
+                let by_hmac = |hash| hmac::verify(&hmac::Key::new(hash, key), message, signature);
+                let by_curve = |curve: &'static dyn VerificationAlgorithm| {
                     UnparsedPublicKey::new(curve, key).verify(message, signature)
+                };
+                match self.algorithm {
+                    Algorithm::HS256 => by_hmac(hmac::HMAC_SHA256),
+                    Algorithm::HS384 => by_hmac(hmac::HMAC_SHA384),
+                    Algorithm::HS512 => by_hmac(hmac::HMAC_SHA512),
+                    Algorithm::ES256 => by_curve(&schemes::ECDSA_P256_SHA256_FIXED),
+                    Algorithm::ES384 => by_curve(&schemes::ECDSA_P384_SHA384_FIXED),
+                    Algorithm::EdDSA => by_curve(&schemes::ED25519),
+                    _ => return Err(signature::Error::new()),
                 }
             }
         };
         verified.map_err(|_| signature::Error::new())
-    }
-}
-
-fn rsa_parameters(algorithm: Algorithm) -> Option<&'static RsaParameters> {
-    match algorithm {
-        Algorithm::RS256 => Some(&RSA_PKCS1_2048_8192_SHA256),
-        Algorithm::RS384 => Some(&RSA_PKCS1_2048_8192_SHA384),
-        Algorithm::RS512 => Some(&RSA_PKCS1_2048_8192_SHA512),
-        Algorithm::PS256 => Some(&RSA_PSS_2048_8192_SHA256),
-        Algorithm::PS384 => Some(&RSA_PSS_2048_8192_SHA384),
-        Algorithm::PS512 => Some(&RSA_PSS_2048_8192_SHA512),
-        _ => None,
-    }
-}
-
-fn hmac_hash(algorithm: Algorithm) -> Option<hmac::Algorithm> {
-    match algorithm {
-        Algorithm::HS256 => Some(hmac::HMAC_SHA256),
-        Algorithm::HS384 => Some(hmac::HMAC_SHA384),
-        Algorithm::HS512 => Some(hmac::HMAC_SHA512),
-        _ => None,
-    }
-}
-
-fn curve(algorithm: Algorithm) -> Option<&'static dyn VerificationAlgorithm> {
-    match algorithm {
-        Algorithm::ES256 => Some(&ECDSA_P256_SHA256_FIXED),
-        Algorithm::ES384 => Some(&ECDSA_P384_SHA384_FIXED),
-        Algorithm::EdDSA => Some(&ED25519),
-        _ => None,
     }
 }

@@ -5,8 +5,6 @@ use std::io;
 use tidegate_limiter::{LimiterError, config::ConfigError};
 use tidegate_listener::ListenAddress;
 
-use super::wan::WanError;
-
 /// Why a node cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
@@ -25,9 +23,6 @@ pub enum ServerError {
     /// A file with the secrets of a sender of webhooks is wrong.
     #[error("{0}")]
     Webhooks(String),
-    /// The file with the simulated round trips is wrong.
-    #[error(transparent)]
-    Wan(#[from] WanError),
     /// An address cannot be listened on.
     #[error("cannot listen on {address} (`{field}`): {source}; is another process using it?")]
     Listen {

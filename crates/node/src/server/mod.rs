@@ -42,7 +42,7 @@ pub use error::ServerError;
 pub use envoy::run_front;
 pub use listeners::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
-pub use wan::{WanError, WanLinks};
+pub use wan::WanLinks;
 
 mod address;
 mod callers;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tidegate_cluster::faults::{FaultInjector, FaultsRequest};
+use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     check::Decision,
     ids::Caller,
@@ -22,10 +22,7 @@ use super::{
     policies::NodePolicies,
     reload::{ListenerCertificate, TokenKeys},
 };
-use crate::api::admin::{
-    Admin, ClusterView, Fault, FaultControl, FaultView, NodeProblem, PolicyControl, ProblemKind,
-    Readiness, UnknownRegion,
-};
+use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, ProblemKind, Readiness};
 
 /// The parts of a node that `listen.admin` reads.
 pub(super) struct NodeStatus {
@@ -134,42 +131,11 @@ impl Admin for NodeStatus {
         self.admin_token.as_ref()
     }
 
-    fn faults(&self) -> Option<&dyn FaultControl> {
-        self.control.faults().map(|faults| faults as &dyn FaultControl)
+    fn faults(&self) -> Option<&FaultInjector> {
+        self.control.faults()
     }
 
     fn render_metrics(&self) -> String {
         self.metrics().render(self.sample())
-    }
-}
-
-impl FaultControl for FaultInjector {
-    fn set(&self, to: &str, fault: Fault) -> Result<(), UnknownRegion> {
-        let request = FaultsRequest {
-            to: to.to_owned(),
-            cut: fault.cut.unwrap_or(false),
-            delay_ms: fault.delay_ms,
-            jitter_ms: fault.jitter_ms,
-            loss: fault.loss,
-        };
-        // Ranges were checked before.
-        Self::set(self, &request).map(drop).map_err(|_| UnknownRegion(to.to_owned()))
-    }
-
-    fn table(&self) -> Vec<FaultView> {
-        let rules = self.snapshot().to.into_iter();
-        rules
-            .map(|(to, rule)| FaultView {
-                to,
-                cut: rule.cut,
-                delay_ms: rule.delay_ms,
-                jitter_ms: rule.jitter_ms,
-                loss: rule.loss,
-            })
-            .collect()
-    }
-
-    fn clear(&self) {
-        Self::clear(self);
     }
 }

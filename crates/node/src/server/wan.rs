@@ -1,11 +1,6 @@
 //! The file that gives a node of a local cluster its simulated round trips to other regions.
 
-use std::{
-    fs, io,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use serde::Deserialize;
 use tidegate_core::{ids::RegionName, time::Micros};
@@ -29,27 +24,6 @@ pub struct WanLink {
     pub round_trip: Option<Duration>,
 }
 
-/// A file that cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum WanError {
-    /// It cannot be read.
-    #[error("cannot read {}: {source}", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// It cannot be parsed.
-    #[error("{}: {message}", path.display())]
-    Wrong {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        message: String,
-    },
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawWan {
@@ -66,11 +40,12 @@ struct RawLink {
 }
 
 impl WanLinks {
-    /// Reads the file.
-    pub fn load(path: &Path) -> Result<Self, WanError> {
-        let text = fs::read_to_string(path)
-            .map_err(|source| WanError::Unreadable { path: path.into(), source })?;
-        Self::parse(&text).map_err(|message| WanError::Wrong { path: path.into(), message })
+    /// Reads the file. The error names it, and says what is wrong.
+    pub fn load(path: &Path) -> Result<Self, String> {
+        let name = path.display();
+        let text =
+            fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+        Self::parse(&text).map_err(|message| format!("{name}: {message}"))
     }
 
     fn parse(text: &str) -> Result<Self, String> {

@@ -5,12 +5,13 @@ use std::{future::Future, io, net::IpAddr, sync::Arc};
 use axum::{
     Router,
     extract::{Request, State},
-    http::{HeaderValue, StatusCode, header::CONTENT_TYPE},
-    middleware::{Next, from_fn},
+    http::{StatusCode, header::CONTENT_TYPE},
+    middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
 use futures_util::future::BoxFuture;
+use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     check::Decision,
     ids::Caller,
@@ -19,7 +20,7 @@ use tidegate_core::{
 use tidegate_limiter::{RecentCheck, UsageError, telemetry::{Metrics, MetricsSample}};
 use tidegate_listener::{
     Connections, HttpService, ListenAddress, Listener, UNIX_PEER, connections, method_not_allowed,
-    not_found, response,
+    not_found, problem::HttpProblem, response,
 };
 use tidegate_system::secret::BearerToken;
 #[cfg(feature = "webhooks")]
@@ -31,7 +32,6 @@ pub use tidegate_limiter::control::{
     ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
 };
 
-pub use faults::{Fault, FaultControl, FaultView, UnknownRegion};
 pub use policies::{
     CallerForecast, CanaryCommand, CanaryState, CanaryView, LiveForecast, PolicyControl,
     PolicyStatus, VersionView,
@@ -100,7 +100,7 @@ pub trait Admin: Send + Sync + 'static {
     fn token(&self) -> Option<&BearerToken>;
 
     /// Fault injection; `None` unless it was enabled at the start.
-    fn faults(&self) -> Option<&dyn FaultControl>;
+    fn faults(&self) -> Option<&FaultInjector>;
 
     /// All metrics, in Prometheus' text format.
     fn render_metrics(&self) -> String;
@@ -110,24 +110,11 @@ type AdminState = State<Arc<dyn Admin>>;
 
 /// The endpoints for operators, on a listener with this address.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
-    let is_loopback = address.to_canonical().is_loopback();
-    let node = Arc::clone(&admin);
-    let refuse_strangers = move |request: Request, next: Next| {
-        let node = Arc::clone(&node);
-        async move {
-            let (head, body) = request.into_parts();
-            let may_pass = page::check(&head, is_loopback)
-                .and_then(|()| access::check(&head, node.token(), address));
-            match may_pass {
-                Ok(()) => next.run(Request::from_parts(head, body)).await,
-                Err(problem) => problem.into_response(),
-            }
-        }
-    };
-    let router = Router::new();
+let guard = from_fn_with_state((Arc::clone(&admin), address), refuse_strangers);
+let router = Router::new();
 #[cfg(feature = "webhooks")]
 let router = router.merge(webhooks::routes());
-    let router = router
+let router = router
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/v1/cluster", get(cluster))
@@ -140,7 +127,7 @@ let router = router.merge(webhooks::routes());
         .merge(console::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
-        .layer(from_fn(refuse_strangers))
+        .layer(guard)
         .with_state(admin);
     HttpService::new(router).with_peer()
 }
@@ -160,6 +147,18 @@ pub async fn serve(
     connections::serve(listener, service, (), connections, shutdown).await
 }
 
+/// Refuses a request that changes something, unless it comes from an operator. `address` is that of the listener.
+async fn refuse_strangers(
+    State((node, address)): State<(Arc<dyn Admin>, IpAddr)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, HttpProblem> {
+    let (head, body) = request.into_parts();
+    page::check(&head, address.to_canonical().is_loopback())?;
+    access::check(&head, node.token(), address)?;
+    Ok(next.run(Request::from_parts(head, body)).await)
+}
+
 async fn readyz(State(node): AdminState) -> Response {
     let readiness = node.ready();
     let status = if readiness.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -171,6 +170,5 @@ async fn cluster(State(node): AdminState) -> Response {
 }
 
 async fn metrics(State(node): AdminState) -> Response {
-    ([(CONTENT_TYPE, HeaderValue::from_static(MetricsSample::MEDIA_TYPE))], node.render_metrics())
-        .into_response()
+([(CONTENT_TYPE, MetricsSample::MEDIA_TYPE)], node.render_metrics()).into_response()
 }

@@ -12,6 +12,7 @@ use tidegate_listener::{
 use tokio::time::{self, Instant};
 
 use super::AdminState;
+use crate::api::http::parse_body;
 
 /// How long the store may take.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -32,13 +33,10 @@ struct OpenResponse {
 /// Answers when the store is open, or 503 if it is not after three seconds.
 pub(super) async fn open(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, BODY_BYTES_MAX).await?;
-    let OpenRequest { region } = serde_json::from_slice(&body)
-        .map_err(|error| HttpProblem::field("body", error.to_string()))?;
-    if region != node.region() {
-        let detail = format!(
-            "this node is in `{}`: send this request to a node in `{region}`",
-            node.region()
-        );
+    let OpenRequest { region } = parse_body(&body)?;
+    let own = node.region();
+    if region != own {
+        let detail = format!("this node is in `{own}`: send this request to a node in `{region}`");
         return Err(HttpProblem::new(StatusCode::CONFLICT, detail));
     }
     node.open_rights();

@@ -20,6 +20,7 @@ use tidegate_listener::{
 use tokio::task;
 
 use super::{Admin, AdminState};
+use crate::api::http::parse_body;
 
 /// What operators may read and change about a node's policies.
 pub trait PolicyControl: Send + Sync {
@@ -161,10 +162,8 @@ async fn command(
         "promote" => CanaryCommand::Promote,
         "abort" => CanaryCommand::Abort,
         _ => {
-            return Err(HttpProblem::new(
-                StatusCode::NOT_FOUND,
-                "the commands are start, promote and abort",
-            ));
+            let detail = "the commands are start, promote and abort";
+            return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
         }
     };
     answer_slowly(node, move |control| {
@@ -176,8 +175,7 @@ async fn command(
 
 async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, BATCH_BYTES_MAX).await?;
-    let PlanRequest { files } = serde_json::from_slice(&body)
-        .map_err(|error| HttpProblem::field("body", error.to_string()))?;
+    let PlanRequest { files } = parse_body(&body)?;
     answer_slowly(node, |control| {
         control.forecast(files).map_err(|why| HttpProblem::new(StatusCode::BAD_REQUEST, why))
     })

@@ -12,6 +12,7 @@ use tidegate_listener::{
 };
 
 use super::AdminState;
+use crate::api::http::parse_body;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -69,8 +70,7 @@ impl From<ChoiceError> for HttpProblem {
 /// Answers when this node has begun to refund the caller, and announces it to the others.
 pub(super) async fn reset(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, BODY_BYTES_MAX).await?;
-    let ResetRequest { attributes, policy, limit, dry_run } = serde_json::from_slice(&body)
-        .map_err(|error| HttpProblem::field("body", error.to_string()))?;
+    let ResetRequest { attributes, policy, limit, dry_run } = parse_body(&body)?;
     let attributes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let in_force = node.policies();

@@ -1,8 +1,13 @@
 //! The endpoints for operators.
 
+use std::time::Duration;
+
 use axum::{body::Body, http::Request};
 use parking_lot::Mutex;
+use rand::{SeedableRng as _, rngs::StdRng};
 use serde_json::json;
+use tidegate_cluster::faults::Baseline;
+use tidegate_core::ids::RegionName;
 use tidegate_listener::test_client::{Reply, get, post, send};
 
 use super::*;
@@ -10,7 +15,7 @@ use super::*;
 #[derive(Default)]
 struct FakeAdmin {
     unready: bool,
-    faults: Option<Faults>,
+    faults: Option<FaultInjector>,
     token: Option<BearerToken>,
     metrics: Metrics,
     resets: Arc<Mutex<Vec<String>>>,
@@ -31,33 +36,12 @@ tier.premium.quantity.hourly = 50
 override = [{ match = { tenant = "acme" }, quantity = { daily = "unlimited" } }]
 "#;
 
-/// Knows one other region, `us`, whose baseline is a delay of 40 ms.
-#[derive(Default)]
-struct Faults(Mutex<Fault>);
-
-impl FaultControl for Faults {
-    fn set(&self, to: &str, fault: Fault) -> Result<(), UnknownRegion> {
-        if !["us", "*"].contains(&to) {
-            return Err(UnknownRegion(to.into()));
-        }
-        *self.0.lock() = fault;
-        Ok(())
-    }
-
-    fn table(&self) -> Vec<FaultView> {
-        let fault = *self.0.lock();
-        vec![FaultView {
-            to: "us".into(),
-            cut: fault.cut.unwrap_or_default(),
-            delay_ms: fault.delay_ms.unwrap_or(40.0),
-            jitter_ms: fault.jitter_ms.unwrap_or_default(),
-            loss: fault.loss.unwrap_or_default(),
-        }]
-    }
-
-    fn clear(&self) {
-        *self.0.lock() = Fault::default();
-    }
+/// Faults with one other region, `us`, whose baseline is a delay of 40 ms.
+fn injector() -> FaultInjector {
+    let region = |name| RegionName::new(name).unwrap();
+    let baseline = Baseline { delay: Duration::from_millis(40), jitter: Duration::ZERO };
+    let random = Box::new(StdRng::seed_from_u64(0));
+    FaultInjector::new(region("eu"), [(region("us"), baseline)].into(), random)
 }
 
 impl Admin for FakeAdmin {
@@ -160,8 +144,8 @@ impl Admin for FakeAdmin {
         self.token.as_ref()
     }
 
-    fn faults(&self) -> Option<&dyn FaultControl> {
-        self.faults.as_ref().map(|faults| faults as &dyn FaultControl)
+    fn faults(&self) -> Option<&FaultInjector> {
+        self.faults.as_ref()
     }
 
     fn render_metrics(&self) -> String {
@@ -230,7 +214,7 @@ async fn metrics_are_text() {
 
 #[tokio::test]
 async fn faults_are_set_read_and_cleared() {
-    let front = front(FakeAdmin { faults: Some(Faults::default()), ..FakeAdmin::default() });
+    let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
     let table = |cut, delay_ms: f64, loss: f64| {
         json!({"faults": [
             {"to": "us", "cut": cut, "delay_ms": delay_ms, "jitter_ms": 0.0, "loss": loss}
@@ -249,7 +233,7 @@ async fn faults_are_set_read_and_cleared() {
 
 #[tokio::test]
 async fn bad_faults_are_refused() {
-    let front = front(FakeAdmin { faults: Some(Faults::default()), ..FakeAdmin::default() });
+    let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
     assert_eq!(put(&front, r#"{"to":"mars","cut":true}"#).await.problem(), (404, vec![]));
     for body in ["", "{}", r#"{"cut":true}"#, r#"{"to":"us","x":1}"#, r#"{"to":"us","cut":1}"#] {
         assert_eq!(put(&front, body).await.problem(), (400, vec!["body".into()]), "{body}");
@@ -262,7 +246,7 @@ async fn bad_faults_are_refused() {
 
 #[tokio::test]
 async fn a_web_page_changes_no_faults() {
-    let front = front(FakeAdmin { faults: Some(Faults::default()), ..FakeAdmin::default() });
+    let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
     for (header, value) in [("host", "evil.example"), ("origin", "http://evil.example")] {
         let body = Body::from(r#"{"to":"us","cut":true}"#);
         for (method, body) in [("PUT", body), ("DELETE", Body::empty())] {
@@ -276,7 +260,7 @@ async fn a_web_page_changes_no_faults() {
 
 #[tokio::test]
 async fn only_this_machine_changes_something_unless_there_is_a_token() {
-    let faults = || Some(Faults::default());
+    let faults = || Some(injector());
     let of_other_machine =
         |node| service(Arc::new(node), UNIX_PEER).for_peer("192.0.2.1".parse().unwrap());
     let requests = |token: Option<&str>| {

@@ -108,7 +108,7 @@ impl LimitJson {
         let mut kind = Vec::new();
         let mut out = JsonWriter(&mut kind);
         out.raw(r#","algorithm":"#).word(Some(limit.algorithm.as_str()));
-        out.raw(r#","scope":"#).word(Some(scope(limit)));
+        out.raw(r#","scope":"#).word(Some(limit.scope.as_str()));
         out.raw(r#","consistency":"#).word(consistency(limit));
         Self {
             as_binding: names(r#","policy":"#, r#","limit":"#),
@@ -143,13 +143,9 @@ impl JsonWriter<'_> {
 
     fn number(&mut self, value: Option<u64>) {
         match value {
-            Some(number) => {
-                self.0.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-            }
-            None => {
-                self.raw("null");
-            }
-        }
+            Some(number) => self.written(itoa::Buffer::new().format(number).as_bytes()),
+            None => self.raw("null"),
+        };
     }
 
     /// Appends a constant word, which needs no escapes.
@@ -208,14 +204,6 @@ pub(crate) fn of_settlement(answer: &UpdateAnswer, token: Option<&str>) -> Vec<u
         out.raw(r#","settled":true,"charged":"#).number(Some(answer.charged));
         out.raw(r#","reservation":"#).text(token);
     })
-}
-
-/// The name of a scope in JSON.
-pub(crate) fn scope(limit: &Limit) -> &'static str {
-    match limit.scope {
-        Scope::Region => "region",
-        Scope::Global => "global",
-    }
 }
 
 /// The name of a consistency in JSON; a regional limit has none.

@@ -29,6 +29,7 @@ pub(crate) use authorize::readings::{AmbiguousRoute, choose_route};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};
 pub use health::IsReady;
+pub(super) use json::parse_body;
 
 mod answer;
 pub(super) mod attributes;

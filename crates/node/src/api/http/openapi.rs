@@ -21,6 +21,7 @@ use utoipa::{
 };
 
 use super::{
+    json::LimitObject,
     reserve::{CancelBody, ChargedBody, SettleBody},
     usage::Usage,
 };
@@ -126,28 +127,7 @@ struct Check {
     cost: u64,
     /// Limits that come with the request. They need the gateways' token, and a policy with `request_limits = true`.
     #[schema(required = false, max_items = 16)]
-    limits: Vec<RequestLimit>,
-}
-
-/// A limit that comes with a request.
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-struct RequestLimit {
-    /// The name of one of the policy's limits, or a new name.
-    name: String,
-    /// How much may be used in one window. 0 blocks the caller.
-    quantity: u64,
-    /// Such as `1m` or `month`. Required with a new name.
-    #[schema(required = false)]
-    window: String,
-    #[schema(required = false)]
-    algorithm: Algorithm,
-    /// The size of a bucket.
-    #[schema(required = false)]
-    burst: u64,
-    /// The policy's name, if several could be meant.
-    #[schema(required = false)]
-    policy: String,
+    limits: Vec<LimitObject>,
 }
 
 /// Several checks.
@@ -173,7 +153,7 @@ struct Reserve {
     on_expiry: OnExpiry,
     /// As in a check.
     #[schema(required = false, max_items = 16)]
-    limits: Vec<RequestLimit>,
+    limits: Vec<LimitObject>,
 }
 
 /// What becomes of a reservation that is not settled in time. The default is `refund`.

@@ -94,16 +94,14 @@ pub(crate) async fn reserve<L: RateLimiter>(
     let (key, body) = key_and_body(request).await?;
     let (body, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
     let CheckBody { pairs, cost, limits } = body.if_allowed(|| access)?;
+    let attributes = borrowed(&pairs);
     let check = CheckRequest {
-        further: &[],
-        deadline: None,
-        attributes: &borrowed(&pairs),
-        cost,
         idempotency_key: key.as_deref(),
         reserve: Some(Duration::from_millis(ttl)),
         charge_on_expiry: ON_EXPIRY_WORDS[on_expiry as usize] == "charge",
         limits: &limits,
         trace: trace.as_ref(),
+        ..CheckRequest::new(&attributes, cost)
     };
     let decision = api.limiter.check(check).await.map_err(to_problem)?;
     let reservation = decision.reservation.as_deref();
@@ -127,10 +125,7 @@ pub(crate) async fn report<L: RateLimiter>(
         limits: &limits,
         idempotency_key: key.as_deref(),
     };
-    let decision = traced(trace, "rate_limit.report", api.limiter.report(report))
-        .await
-        .map_err(to_problem)?
-        .decision;
+    let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;
     Ok(api.respond(&decision, StatusCode::OK, answer::body(&decision, cost)))
 }
 
@@ -141,17 +136,13 @@ pub(crate) async fn settle<L: RateLimiter>(
     let trace = api.trace(request.headers());
     let is_gateway = api.authenticate(&request.headers().into()).is_ok();
     let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
-    let SettleBody { reservation, actual, is_final } = read(&body)?;
+    let SettleBody { reservation, actual, is_final } = json::parse_body(&body)?;
     let Some(actual) = actual.as_u64().filter(|actual| is_cost(*actual)) else {
         return Err(HttpProblem::field("actual", COST_EXPECTED));
     };
-    let request = SettleRequest {
-        token: &reservation,
-        actual,
-        is_final: is_final.unwrap_or(true),
-        is_gateway,
-    };
-    traced(trace, "rate_limit.settle", api.settle(request)).await.map_err(to_problem)
+    let is_final = is_final.unwrap_or(true);
+    let request = SettleRequest { token: &reservation, actual, is_final, is_gateway };
+    traced(trace, "rate_limit.settle", api.settle(request)).await
 }
 
 pub(crate) async fn refund<L: RateLimiter>(
@@ -163,47 +154,33 @@ pub(crate) async fn refund<L: RateLimiter>(
     let (key, body) = key_and_body(request).await?;
     if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
     {
-        let CancelBody { reservation } = read(&body)?;
+        let CancelBody { reservation } = json::parse_body(&body)?;
         let request =
             SettleRequest { token: &reservation, actual: 0, is_final: true, is_gateway: false };
-        return Ok(traced(trace, SPAN, api.settle(request))
-            .await
-            .map_err(to_problem)?
-            .into_response());
+        return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
     }
     let (body, [label]) = json::check_with(&body, [&LABEL])?;
-    let no_limits = || {
-        Err(HttpProblem::field(
-            "limits",
-            "is not supported in a refund: reserve and settle instead",
-        ))
-    };
-    let CheckBody { pairs, cost, .. } = body.if_allowed(no_limits)?;
+    let message = "is not supported in a refund: reserve and settle instead";
+    let CheckBody { pairs, cost, .. } =
+        body.if_allowed(|| Err(HttpProblem::field("limits", message)))?;
     let refund = RefundRequest {
         attributes: &borrowed(&pairs),
         cost,
         window: WindowId(label),
         idempotency_key: key.as_deref(),
     };
-    let charged = traced(trace, SPAN, api.limiter.refund(refund)).await.map_err(to_problem)?;
+    let charged = traced(trace, SPAN, api.limiter.refund(refund)).await?;
     Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
 }
 
 impl<L: RateLimiter> Api<L> {
     async fn settle(&self, request: SettleRequest<'_>) -> Result<RawResponse, SettleError> {
         let settled = self.limiter.settle(request).await?;
-        let token =
-            settled.decision.reservation.as_ref().map(|open| self.limiter.reservation_token(open));
-        Ok(self.respond(
-            &settled.decision,
-            StatusCode::OK,
-            answer::of_settlement(&settled, token.as_deref()),
-        ))
+        let open = settled.decision.reservation.as_deref();
+        let token = open.map(|open| self.limiter.reservation_token(open));
+        let body = answer::of_settlement(&settled, token.as_deref());
+        Ok(self.respond(&settled.decision, StatusCode::OK, body))
     }
-}
-
-fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, HttpProblem> {
-    serde_json::from_slice(body).map_err(|error| HttpProblem::field("body", error.to_string()))
 }
 
 /// Runs a call of the limiter in a span of this name, if its request is traced.
@@ -211,7 +188,7 @@ async fn traced<T>(
     trace: Option<TraceSpan>,
     name: &'static str,
     call: impl Future<Output = Result<T, SettleError>>,
-) -> Result<T, SettleError> {
+) -> Result<T, HttpProblem> {
     let span = trace.and_then(|trace| trace.begin(name));
     let result = call.await;
     if let Some(span) = span {
@@ -220,5 +197,5 @@ async fn traced<T>(
             span.fail();
         }
     }
-    result
+    result.map_err(to_problem)
 }

@@ -53,7 +53,8 @@ struct PolicyUsage<'a> {
     policy: &'a str,
     /// The attributes that name the caller.
     #[schema(value_type = BTreeMap<String, String>)]
-    key: CallerAttributes<'a>,
+    #[serde(serialize_with = "as_object")]
+    key: Vec<(&'a str, &'a str)>,
     limits: Vec<LimitUsage<'a>>,
     recent: Vec<RecentUse<'a>>,
 }
@@ -90,21 +91,12 @@ struct LimitUsage<'a> {
     reset_after_ms: u64,
     /// The use in each region.
     #[schema(value_type = BTreeMap<String, RegionUsage>)]
-    regions: UsageByRegion<'a>,
+    #[serde(serialize_with = "as_object")]
+    regions: Vec<(&'a str, RegionUsage)>,
     staleness_ms: Option<u64>,
     /// By how much all regions together may exceed the limit. Null for a regional limit, and while peers are expected and none has ever connected.
     worst_over_admission: Option<u64>,
     rights: Option<RegionRights>,
-}
-
-/// The attributes that name the caller, as an object.
-#[derive(Debug)]
-struct CallerAttributes<'a>(Vec<(&'a str, &'a str)>);
-
-impl Serialize for CallerAttributes<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.0.iter().copied())
-    }
 }
 
 /// The region's rights to a `strict` or `bounded` limit.
@@ -115,28 +107,11 @@ struct RegionRights {
     stranded: u64,
 }
 
-/// Use by region, as an object.
-#[derive(Debug)]
-struct UsageByRegion<'a>(&'a [RegionUse]);
-
 #[derive(Debug, Serialize, ToSchema)]
 struct RegionUsage {
     used: u64,
     refunded: u64,
     staleness_ms: Option<u64>,
-}
-
-impl Serialize for UsageByRegion<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.0.iter().map(|one| {
-            let view = RegionUsage {
-                used: one.counts.used,
-                refunded: one.counts.refunded,
-                staleness_ms: one.staleness.map(Micros::as_millis),
-            };
-            (one.region.as_str(), view)
-        }))
-    }
 }
 
 pub(crate) async fn get<L: RateLimiter>(
@@ -176,7 +151,7 @@ fn policy_usage<'a>(
     });
     PolicyUsage {
         policy: &policy.name,
-        key: CallerAttributes(policy.identity(attributes)),
+        key: policy.identity(attributes),
         limits: limits.iter().map(limit_usage).collect(),
         recent: recent.take(RECENT_MAX).collect(),
     }
@@ -190,12 +165,12 @@ fn limit_usage(verdict: &LimitVerdict) -> LimitUsage<'_> {
         window_ms: verdict.window_length().as_millis(),
         label: verdict.window_id.0,
         algorithm: limit.algorithm.as_str(),
-        scope: answer::scope(limit),
+        scope: limit.scope.as_str(),
         consistency: answer::consistency(limit),
         used: verdict.used,
         remaining: verdict.remaining,
         reset_after_ms: verdict.reset_after.as_millis_ceil(),
-        regions: UsageByRegion(&verdict.regions),
+        regions: verdict.regions.iter().map(region_usage).collect(),
         staleness_ms: verdict.staleness.map(Micros::as_millis),
         worst_over_admission: verdict.worst_over_admission,
         rights: verdict.rights.map(|rights| RegionRights {
@@ -204,4 +179,15 @@ fn limit_usage(verdict: &LimitVerdict) -> LimitUsage<'_> {
             stranded: rights.stranded,
         }),
     }
+}
+
+fn region_usage(one: &RegionUse) -> (&str, RegionUsage) {
+    let (used, refunded) = (one.counts.used, one.counts.refunded);
+    let staleness_ms = one.staleness.map(Micros::as_millis);
+    (one.region.as_str(), RegionUsage { used, refunded, staleness_ms })
+}
+
+/// Writes pairs as an object, in their order.
+fn as_object<S: Serializer>(pairs: &[(&str, impl Serialize)], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_map(pairs.iter().map(|(name, value)| (name, value)))
 }

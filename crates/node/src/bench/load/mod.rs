@@ -8,17 +8,17 @@ use std::{
 };
 
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::oneshot,
     task::JoinSet,
     time::{sleep_until, timeout},
 };
 
 use super::{
-    connection::{Connection, Target},
-    pacer::Pacer,
+    connection::{BenchAnswer, Connection, Target},
+    pacer,
     report::Report,
     requests::Requests,
-    schedule::{LaneSchedule, Schedule},
+    schedule::Schedule,
 };
 
 /// For the answers that are still missing at the end; longer than any request may take.
@@ -47,7 +47,7 @@ struct Lane {
 }
 
 struct LaneState {
-    schedule: LaneSchedule,
+    schedule: Schedule,
     /// Workers that wait for a request; the last to have worked is the first to work again.
     idle: Vec<oneshot::Sender<Due>>,
     open: usize,
@@ -62,11 +62,12 @@ impl Load {
         for target in &self.targets {
             let opened = Connection::open(target).await;
             first.push(opened.map_err(|error| {
-                format!("cannot reach {}: {error}. Is a node running there?", target.address())
+                format!("cannot reach {}: {error}. Is a node running there?", target.address)
             })?);
         }
-        let report = Rc::new(RefCell::new(Report::new()));
-        let start = now();
+        let report = Rc::<RefCell<Report>>::default();
+        #[expect(clippy::disallowed_methods, reason = "what is measured here is real time")]
+        let start = Instant::now();
         let lanes = self.lanes(start, &report);
         let mut workers = JoinSet::new();
         for (lane, connection) in lanes.iter().zip(first) {
@@ -83,8 +84,8 @@ impl Load {
                 "some requests were not answered; they are counted neither as answers nor as errors"
             );
         }
-        let mut report = report.replace(Report::new());
-        report.duration = start.elapsed();
+        let mut report = report.take();
+        report.duration_s = (start.elapsed().as_secs_f64() * 1e6).round() / 1e6;
         report.offered = lanes.iter().map(|lane| lane.state.borrow().schedule.offered()).sum();
         Ok(report)
     }
@@ -94,17 +95,13 @@ impl Load {
         let lane = |(index, target): (usize, &Target)| {
             let schedule = self.schedule.lane(index, count);
             let extra = usize::from(index < self.connections as usize % count);
+            let state = LaneState { schedule, idle: Vec::new(), open: 0, closed: false };
             Rc::new(Lane {
                 target: target.clone(),
                 requests: Arc::clone(&self.requests),
                 start,
                 connections_max: self.connections as usize / count + extra,
-                state: RefCell::new(LaneState {
-                    schedule,
-                    idle: Vec::new(),
-                    open: 0,
-                    closed: false,
-                }),
+                state: RefCell::new(state),
                 report: Rc::clone(report),
             })
         };
@@ -118,7 +115,7 @@ impl Load {
         lanes: &[Rc<Lane>],
         workers: &mut JoinSet<()>,
     ) -> Result<(), String> {
-        let end = sleep_until((start + self.schedule.duration()).into());
+        let end = sleep_until((start + self.schedule.duration).into());
         tokio::pin!(end);
         let Some(period) = self.schedule.period() else {
             for lane in lanes {
@@ -127,8 +124,7 @@ impl Load {
             end.await;
             return Ok(());
         };
-        let wake = Arc::new(Notify::new());
-        let _pacer = Pacer::start(start, period, Arc::clone(&wake))
+        let wake = pacer::start(start, period)
             .map_err(|error| format!("no thread for the pacer: {error}"))?;
         loop {
             let over = tokio::select! {
@@ -182,15 +178,8 @@ impl Lane {
 
     /// Runs one connection: `first`, and then one request after the other.
     async fn work(self: Rc<Self>, mut connection: Option<Connection>, first: Option<Due>) {
-        let mut next = first;
-        loop {
-            let due = match next.take() {
-                Some(due) => due,
-                None => match self.next().await {
-                    Some(due) => due,
-                    None => return,
-                },
-            };
+        let mut next = if first.is_some() { first } else { self.next().await };
+        while let Some(due) = next {
             self.report.borrow_mut().sent += 1;
             let outcome = self.exchange(&mut connection).await;
             if outcome.is_err() {
@@ -198,6 +187,7 @@ impl Lane {
             }
             let latency = self.start.elapsed().saturating_sub(due);
             self.report.borrow_mut().count(outcome, latency);
+            next = self.next().await;
         }
     }
 
@@ -219,10 +209,7 @@ impl Lane {
         wait.await.ok()
     }
 
-    async fn exchange(
-        &self,
-        connection: &mut Option<Connection>,
-    ) -> Result<super::connection::BenchAnswer, String> {
+    async fn exchange(&self, connection: &mut Option<Connection>) -> Result<BenchAnswer, String> {
         let is_open = match connection {
             Some(connection) => connection.is_open().await,
             None => false,
@@ -231,14 +218,8 @@ impl Lane {
             *connection = Some(Connection::open(&self.target).await?);
         }
         let connection = connection.as_mut().expect("it was opened");
-        connection.ask(&self.target, self.requests.next()).await
+        connection.send(&self.target, self.requests.next()).await
     }
-}
-
-/// The clock of the load.
-#[expect(clippy::disallowed_methods, reason = "what is measured here is real time")]
-pub(super) fn now() -> Instant {
-    Instant::now()
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ fn a_stall_is_in_the_latency_of_all_that_was_due_meanwhile() {
         run(vec![serve(server)], RequestRate::PerSecond(500.0), 800, 4096).expect("reachable");
     assert_eq!((report.offered, report.errors), (400, 0));
     // Of 400 requests some 150 were due during the stall: a quarter of all waited 50 ms and more.
-    let json = serde_json::to_value(report.summary()).expect("is JSON");
+    let json = serde_json::to_value(&report).expect("is JSON");
     let at = |name: &str| json["latency_us"][name].as_u64().expect("a number");
     assert!(at("p90") > 50_000, "{json}");
     assert!(at("max") > 250_000, "{json}");

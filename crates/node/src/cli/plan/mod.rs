@@ -15,7 +15,7 @@ use super::{
     arguments::Plan,
     exit::{CliError, Exit},
     output, policy, print_error,
-    request::NodeRequest,
+    request::NodeListener,
     runtime,
 };
 
@@ -26,31 +26,30 @@ mod replay;
 mod trace;
 
 /// Prints the plan. It ends with 1 if a caller gets another answer or, without requests, if the policies differ.
-pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
+pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
     let (old, new) =
-        (load(&asked.old, asked.rows.as_deref())?, load(&asked.new, asked.rows.as_deref())?);
+        (load(&args.old, args.rows.as_deref())?, load(&args.new, args.rows.as_deref())?);
     let changes = words::changes(&old, &new);
-    let mut text = if changes.is_empty() {
-        vec!["The policies decide alike.".to_owned()]
-    } else {
-        changes.clone()
-    };
+    let mut text = changes.clone();
+    if changes.is_empty() {
+        text.push("The policies decide alike.".to_owned());
+    }
     let mut answer = json!({ "changes": changes });
-    let has_effect = if let Some(path) = &asked.trace {
+    let has_effect = if let Some(path) = &args.trace {
         let trace =
-            Trace::read(path, asked.format.as_deref(), &asked.columns).map_err(CliError::usage)?;
+            Trace::read(path, args.format.as_deref(), &args.columns).map_err(CliError::usage)?;
         if let Some(warning) = &trace.warning {
             print_error(&format!("warning: {}: {}", path.display(), sanitize(warning)));
         }
         warn_of_gaps(&trace, [&old, &new]);
         let comparison = replay::compare(&trace, old, new).map_err(CliError::usage)?;
-        text.extend(trace_text(&comparison, asked.top));
+        text.extend(trace_text(&comparison, args.top));
         answer["trace"] = json!(comparison);
         answer["trace"]["skipped_lines"] = json!(trace.skipped_lines);
         !comparison.callers.is_empty()
-    } else if asked.live {
-        let forecast = runtime()?.block_on(forecast(asked, &asked.new))?;
-        text.extend(live_text(&forecast, asked.top));
+    } else if args.live {
+        let forecast = runtime()?.block_on(forecast(args))?;
+        text.extend(live_text(&forecast, args.top));
         answer["live"] = json!(forecast);
         // A limit that cannot be judged must not pass a pipeline.
         !(forecast.newly_refused.is_empty()
@@ -60,7 +59,7 @@ pub(crate) fn run(asked: &Plan) -> Result<Exit, CliError> {
     } else {
         !changes.is_empty()
     };
-    if asked.json {
+    if args.json {
         output::json(&answer);
     } else {
         output::line(&text.join("\n"));
@@ -116,51 +115,29 @@ fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
 }
 
 fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
-    let TraceComparison {
-        requests,
-        refused_old,
-        refused_new,
-        newly_refused,
-        newly_admitted,
-        callers,
-    } = comparison;
-    let mut lines = vec![
-        String::new(),
-        format!(
-            "Of {requests} requests, the old policies refuse {refused_old}, and the new ones {refused_new}."
-        ),
-    ];
+    let TraceComparison { requests, refused_old, refused_new, callers, .. } = comparison;
+    let mut lines = vec![format!(
+        "\nOf {requests} requests, the old policies refuse {refused_old}, and the new ones {refused_new}."
+    )];
     if callers.is_empty() {
         lines.push("No request gets another answer.".into());
         return lines;
     }
-    lines.push(format!(
-        "Newly refused: {newly_refused}. Newly admitted: {newly_admitted}. Callers: {}.",
-        callers.len()
-    ));
-    lines.push(format!(
-        "\n{:>9} {:>14} {:>15}  caller (limits)",
-        "requests", "newly refused", "newly admitted"
-    ));
-    let row = |one: &CallerChange| {
-        let limits = one.limits.iter().cloned().collect::<Vec<_>>().join(", ");
-        format!(
-            "{:>9} {:>14} {:>15}  {} ({limits})",
-            one.requests,
-            one.newly_refused,
-            one.newly_admitted,
-            shown(&one.caller)
-        )
-    };
-    lines.extend(callers.iter().take(top).map(row).chain(rest(callers.len(), top)));
+    let (refused, admitted) = (comparison.newly_refused, comparison.newly_admitted);
+    let count = callers.len();
+    lines.push(format!("Newly refused: {refused}. Newly admitted: {admitted}. Callers: {count}."));
+    lines.push("\n requests  newly refused  newly admitted  caller (limits)".into());
+    lines.extend(first_rows(callers, top, |one: &CallerChange| {
+        let CallerChange { caller, requests, newly_refused, newly_admitted, limits } = one;
+        let (caller, limits) = (shown(caller), Vec::from_iter(limits.iter().cloned()).join(", "));
+        format!("{requests:>9} {newly_refused:>14} {newly_admitted:>15}  {caller} ({limits})")
+    }));
     lines
 }
 
 fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
-    let mut lines = vec![
-        String::new(),
-        format!("Callers in the node's sample of recent checks: {}.", forecast.callers),
-    ];
+    let mut lines =
+        vec![format!("\nCallers in the node's sample of recent checks: {}.", forecast.callers)];
     let row = |CallerForecast { caller, limit, needed, capacity }: &CallerForecast| {
         let room =
             capacity.map(|capacity| format!(", which would admit {capacity}")).unwrap_or_default();
@@ -170,7 +147,7 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
         [("refused", &forecast.newly_refused), ("admitted", &forecast.newly_admitted)]
     {
         lines.push(format!("Newly {title}: {}", callers.len()));
-        lines.extend(callers.iter().take(top).map(row).chain(rest(callers.len(), top)));
+        lines.extend(first_rows(callers, top, row));
     }
     if !forecast.unknown_limits.is_empty() {
         let limits = forecast.unknown_limits.join(", ");
@@ -193,25 +170,22 @@ fn shown(caller: &str) -> String {
     }
 }
 
-fn rest(all: usize, top: usize) -> Option<String> {
-    (all > top).then(|| format!("and {} more: see --top and --json", all - top))
+/// A row for each of the first `top` callers, and one that counts the others.
+fn first_rows<T>(callers: &[T], top: usize, row: impl Fn(&T) -> String) -> Vec<String> {
+    let more = callers.len().saturating_sub(top);
+    let rest = (more > 0).then(|| format!("and {more} more: see --top and --json"));
+    callers.iter().take(top).map(row).chain(rest).collect()
 }
 
 /// Sends the new policies to a node, which compares them with its recent checks.
-async fn forecast(asked: &Plan, new: &Path) -> Result<LiveForecast, CliError> {
-    let documents = read_path(new).map_err(CliError::usage)?.documents;
+async fn forecast(args: &Plan) -> Result<LiveForecast, CliError> {
+    let documents = read_path(&args.new).map_err(CliError::usage)?.documents;
     let files: Vec<_> = documents.into_iter().map(|one| (one.name, one.text)).collect();
-    let request = NodeRequest {
-        method: Method::POST,
-        url: &asked.url,
-        listener: "listen.admin",
-        path: "/v1/policies/plan".into(),
-        body: json!({ "files": files }).to_string(),
-        token_file: asked.access.token_file.as_deref(),
-        tls: &asked.access.tls,
-    };
+    let node = NodeListener::admin(&args.url, &args.access);
+    let answer =
+        node.send(Method::POST, "/v1/policies/plan", Some(json!({ "files": files }))).await;
     // Exit code 1 means that callers are affected.
-    let answer = request.send().await.map_err(|error| match error.exit {
+    let answer = answer.map_err(|error| match error.exit {
         Exit::No => CliError::usage(error),
         _ => error,
     })?;

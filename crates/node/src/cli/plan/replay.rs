@@ -3,6 +3,7 @@
 //! All requests go to one region, and all counts begin at zero.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeSet, HashMap},
     sync::Arc,
 };
@@ -146,12 +147,8 @@ pub(super) fn compare(
     count_requests(trace, &refusing, &mut callers);
     all.callers =
         callers.into_iter().map(|(caller, change)| CallerChange { caller, ..change }).collect();
-    all.callers.sort_by(|a, b| {
-        (b.newly_refused, b.newly_admitted, &a.caller).cmp(&(
-            a.newly_refused,
-            a.newly_admitted,
-            &b.caller,
-        ))
+    all.callers.sort_by_cached_key(|one| {
+        (Reverse((one.newly_refused, one.newly_admitted)), one.caller.clone())
     });
     all.newly_refused = all.callers.iter().map(|caller| caller.newly_refused).sum();
     all.newly_admitted = all.callers.iter().map(|caller| caller.newly_admitted).sum();

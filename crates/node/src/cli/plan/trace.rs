@@ -140,11 +140,8 @@ impl Trace {
             let usual =
                 USUAL_COLUMNS.into_iter().filter(|(_, column)| first.column(column).is_ok());
             let usual = usual.chain([("time", format.time_column())]);
-            TraceColumns::new(
-                usual
-                    .map(|(name, column)| (name.into(), column.into()))
-                    .chain(named.iter().cloned()),
-            )
+            let usual = usual.map(|(name, column)| (name.into(), column.into()));
+            TraceColumns::new(usual.chain(named.iter().cloned()))
         };
         let (mut columns, mut tally) = (TraceColumns::new(Vec::new()), LineTally::default());
         // The named columns that no line has had so far, each with its error.

@@ -19,7 +19,7 @@ use tidegate_system::clock;
 
 use crate::api::{
     admin::AdminState,
-    http::{errors::to_problem, usage::Usage},
+    http::{errors::to_problem, parse_body, usage::Usage},
 };
 
 /// The most policies that one answer explains. Those that apply come first.
@@ -76,8 +76,7 @@ struct LimitSource<'a> {
 /// Reads the caller's use from the store, and charges nothing.
 pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, BODY_BYTES_MAX).await?;
-    let CallerRequest { attributes } = serde_json::from_slice(&body)
-        .map_err(|error| HttpProblem::field("body", error.to_string()))?;
+    let CallerRequest { attributes } = parse_body(&body)?;
     if attributes.len() > ATTRIBUTES_MAX {
         let mistake = format!("a request has at most {ATTRIBUTES_MAX} attributes");
         return Err(HttpProblem::field("attributes", mistake));

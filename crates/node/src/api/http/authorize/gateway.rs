@@ -118,27 +118,19 @@ impl Gateway {
     /// The attributes that a client's token proves. Without a valid token there are none.
     pub(super) fn token_attributes(&self, token: Option<&str>) -> Vec<(&str, String)> {
         let Some(verifier) = &self.tokens else { return Vec::new() };
-        let Some(token) = token else {
-            self.metrics.count_token(TokenResult::Missing);
-            return Vec::new();
-        };
-        match verifier.verify(token) {
-            Ok(attributes) => {
-                self.metrics.count_token(TokenResult::Valid);
-                attributes
-            }
-            Err(TokenError::Expired) => {
-                self.metrics.count_token(TokenResult::Expired);
-                Vec::new()
-            }
-            Err(error) => {
-                self.metrics.count_token(TokenResult::Invalid);
+        let (result, attributes) = match token.map(|token| verifier.verify(token)) {
+            None => (TokenResult::Missing, Vec::new()),
+            Some(Ok(attributes)) => (TokenResult::Valid, attributes),
+            Some(Err(TokenError::Expired)) => (TokenResult::Expired, Vec::new()),
+            Some(Err(error)) => {
                 if let Some(times) = self.invalid_token.take_count(self.clock.now()) {
                     warn!(times, "the token of a client proves nothing: {error}");
                 }
-                Vec::new()
+                (TokenResult::Invalid, Vec::new())
             }
-        }
+        };
+        self.metrics.count_token(result);
+        attributes
     }
 
     /// Logs that `deny_status` in a query has no effect.

@@ -38,13 +38,11 @@ impl<'a> HeaderReader<'a> {
             self.add_ambiguous(header, meaning, "given twice, so it is not clear which one counts");
             return None;
         }
-        match std::str::from_utf8(value) {
-            Ok(value) => Some(value).filter(|value| !value.is_empty()),
-            Err(_) => {
-                self.mistakes.add(header, "the value is not UTF-8");
-                None
-            }
+        let text = str::from_utf8(value).ok();
+        if text.is_none() {
+            self.mistakes.add(header, "the value is not UTF-8");
         }
+        text.filter(|text| !text.is_empty())
     }
 
     /// The value of a header that `setting` names. The gateway must send it.
@@ -146,8 +144,6 @@ impl<'a> HeaderReader<'a> {
 
 /// Whether a text is `Bearer <token>`.
 fn is_bearer(credentials: &str) -> bool {
-    credentials
-        .trim()
-        .split_once(' ')
-        .is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("Bearer"))
+    let words = credentials.trim().split_once(' ');
+    words.is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("Bearer"))
 }

@@ -6,7 +6,7 @@
 //! The body and the query are ignored. So is `Idempotency-Key`: gateways pass on the original request's headers, so it
 //! belongs to that request, not to the check.
 
-use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use axum::extract::{Request, State};
 use tidegate_core::{check::Decision, policy::MatchBudget};
@@ -66,18 +66,13 @@ pub(super) async fn answer<L: RateLimiter>(
     }
     let mut headers = HeaderReader::new(&request.headers);
     let path = request.path.strip_prefix(PREFIX).unwrap_or_default();
-    let original = OriginalRequest::read(&mut headers, &api.gateway.settings, path);
-    let ip = request.peer.map(|peer| {
+    let mut original =
+        OriginalRequest::read(&mut headers, &api.gateway.settings, path, request.method);
+    original.ip = request.peer.map(|peer| {
         let named = api.gateway.address_in_header(peer, &mut headers);
         named.unwrap_or_else(|| api.gateway.client_address(peer, &request.headers))
     });
-    let facts = RequestFacts {
-        route: original.route,
-        other_routes: original.other_routes,
-        method: original.method.unwrap_or_else(|| request.method.into()),
-        ip,
-    };
-    let pairs = read_attributes(api, headers, facts)?;
+    let pairs = read_attributes(api, headers, original)?;
     let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
     let check = CheckRequest { trace: trace.as_ref(), ..CheckRequest::new(&attributes, 1) };
@@ -105,13 +100,13 @@ pub(crate) async fn answer_client<L: RateLimiter>(
     let forwarded = || client_address::client_address(request.peer, &request.headers, is_trusted);
     let mut headers = HeaderReader::new(&request.headers);
     let ip = api.gateway.address_in_header(request.peer, &mut headers).unwrap_or_else(forwarded);
-    let facts = RequestFacts {
+    let original = OriginalRequest {
         route: Some(api.gateway.route_of(request.uri)),
         other_routes: api.gateway.other_routes(request.uri),
         method: request.method.into(),
         ip: Some(ip),
     };
-    let pairs = read_attributes(api, headers, facts)?;
+    let pairs = read_attributes(api, headers, original)?;
     let attributes = borrowed(&pairs);
     let check =
         CheckRequest { trace, deadline: Some(deadline), ..CheckRequest::new(&attributes, 1) };
@@ -124,20 +119,11 @@ fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {
     api.respond(decision, api.gateway.settings.deny_status, body)
 }
 
-/// The attributes that each protocol finds in its own way.
-struct RequestFacts<'a> {
-    route: Option<Cow<'a, str>>,
-    /// What else a service may take the path for.
-    other_routes: Vec<String>,
-    method: Cow<'a, str>,
-    ip: Option<IpAddr>,
-}
-
 /// The attributes of the original request, or why they are not clear.
 fn read_attributes<'a, L: RateLimiter>(
     api: &'a Api<L>,
     mut headers: HeaderReader<'a>,
-    facts: RequestFacts<'a>,
+    original: OriginalRequest<'a>,
 ) -> Result<AttributePairs<'a>, HttpProblem> {
     let gateway = &api.gateway;
     let settings = &gateway.settings;
@@ -147,14 +133,14 @@ fn read_attributes<'a, L: RateLimiter>(
         pairs.extend(value.map(|value| (attribute.into(), value.into())));
     }
     let token = settings.jwt.as_ref().and_then(|jwt| headers.token(&jwt.header));
-    pairs.extend(facts.route.map(|route| ("route".into(), route)));
-    let mut method = facts.method;
+    pairs.extend(original.route.map(|route| ("route".into(), route)));
+    let mut method = original.method;
     // Some services run the handler of `POST` for `post` too.
     if method.bytes().any(|byte| byte.is_ascii_lowercase()) {
         method.to_mut().make_ascii_uppercase();
     }
     pairs.push(("method".into(), method));
-    pairs.extend(facts.ip.map(|ip| ("ip".into(), client_address::text_of(ip).into())));
+    pairs.extend(original.ip.map(|ip| ("ip".into(), client_address::text_of(ip).into())));
     for (name, value) in &pairs {
         if let Some(message) = value_mistake(value) {
             headers.mistakes.add(&**name, message);
@@ -170,11 +156,11 @@ fn read_attributes<'a, L: RateLimiter>(
         gateway.check_headers(&mut headers)?;
     }
     pairs.extend(proven.into_iter().map(|(name, value)| (name.into(), value.into())));
-    if !facts.other_routes.is_empty() {
+    if !original.other_routes.is_empty() {
         let policies = api.limiter.policies();
         let mut budget = MatchBudget::ENFORCED;
         let chosen =
-            readings::choose_route(&policies, &mut pairs, &facts.other_routes, &mut budget);
+            readings::choose_route(&policies, &mut pairs, &original.other_routes, &mut budget);
         if let Err(error) = chosen {
             headers.add_ambiguous("route", HeaderMeaning::Route, error.to_string());
             gateway.check_headers(&mut headers)?;

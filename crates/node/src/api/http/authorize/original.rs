@@ -1,6 +1,6 @@
-//! What the original request asks for: its path and its method.
+//! The original request that a gateway has received: its path, its method and its client.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, net::IpAddr};
 
 use tidegate_limiter::telemetry::HeaderMeaning;
 
@@ -23,21 +23,23 @@ const USUAL: [HeaderPair; 3] = [
 /// All headers for methods in [`USUAL`].
 const USUAL_METHODS: [&str; 2] = ["X-Original-Method", "X-Forwarded-Method"];
 
-/// The path and the method of the request that the gateway has received.
+/// The attributes of the original request that each protocol finds in its own way.
 pub(super) struct OriginalRequest<'a> {
     pub(super) route: Option<Cow<'a, str>>,
     /// What else a service may take the path for.
     pub(super) other_routes: Vec<String>,
-    /// `None` if no header names it. Then it is that of the gateway's own request.
-    pub(super) method: Option<Cow<'a, str>>,
+    pub(super) method: Cow<'a, str>,
+    pub(super) ip: Option<IpAddr>,
 }
 
 impl<'a> OriginalRequest<'a> {
-    /// Reads both. `path` is what the gateway has appended to the path of this endpoint.
+    /// Reads the route and the method. `path` is what the gateway has appended to the path of this endpoint.
+    /// `own_method` is that of the gateway's request, and counts if no header names one.
     pub(super) fn read(
         headers: &mut HeaderReader<'a>,
         settings: &'a IdentityConfig,
         path: &'a str,
+        own_method: &'a str,
     ) -> Self {
         let used = route_headers(headers, settings, path);
         let mut other_routes = Vec::new();
@@ -70,7 +72,7 @@ impl<'a> OriginalRequest<'a> {
                 Cow::Borrowed,
             ),
         };
-        Self { route, other_routes, method }
+        Self { route, other_routes, method: method.unwrap_or(own_method.into()), ip: None }
     }
 }
 

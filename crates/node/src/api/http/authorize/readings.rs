@@ -76,7 +76,7 @@ pub(crate) fn choose_route(
     if other_routes.iter().any(|route| route.len() > AMBIGUOUS_BYTES_MAX) {
         return Err(AmbiguousRoute::TooLong);
     }
-    // Each limit is the number of its policy, and its place there. An override has a place of its own.
+    // Each limit is the index of its policy, and its index there. An override has an index of its own.
     let mut limits_of = |route: &str| {
         let mut attributes: Vec<(&str, &str)> = borrowed(pairs);
         attributes[index].1 = route;

@@ -10,7 +10,8 @@ use std::{
 };
 
 use serde::de::{
-    DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
+    Deserialize, DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess,
+    Visitor,
 };
 use serde_json::error::Category;
 use tidegate_core::{check::LIMITS_MAX, policy::RequestLimit};
@@ -21,7 +22,8 @@ use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
 use super::attributes::{AttributePairs, excerpt};
 
-use value::{Leaf, LeafSeed, LimitObject, Text, TextSeed};
+pub(super) use value::LimitObject;
+use value::{Leaf, Text};
 
 mod value;
 
@@ -57,7 +59,7 @@ impl CheckBody<'_> {
 /// Reads `{"attributes":{…},"cost":1,"limits":[…]}`; a cost that is not given is 1.
 pub(crate) fn check(body: &[u8]) -> Result<CheckBody<'_>, HttpProblem> {
     let mut reader = Reader::default();
-    let read = read_all(body, CheckSeed(&mut reader));
+    let read = read_all(body, CheckVisitor(&mut reader));
     reader.finish_check(read)
 }
 
@@ -100,7 +102,7 @@ pub(crate) fn check_with<'a, const N: usize>(
 ) -> Result<(CheckBody<'a>, [u64; N]), HttpProblem> {
     let mut reader =
         Reader { extras: extras.map(|extra| (extra, None)).into(), ..Reader::default() };
-    let read = read_all(body, CheckSeed(&mut reader));
+    let read = read_all(body, CheckVisitor(&mut reader));
     let values = std::array::from_fn(|at| {
         let (extra, found) = reader.extras[at];
         if read.is_ok() && found.is_none() && matches!(extra.values, ExtraValues::Numbers(_)) {
@@ -114,21 +116,35 @@ pub(crate) fn check_with<'a, const N: usize>(
 /// Reads `{"checks":[…]}`.
 pub(crate) fn batch(body: &[u8]) -> Result<Batch<'_>, HttpProblem> {
     let mut reader = Reader::default();
-    let read = read_all(body, BatchSeed(&mut reader));
+    let read = read_all(body, BatchVisitor(&mut reader));
     let pairs = std::mem::take(&mut reader.pairs);
     reader.finish(read.map(|checks| Batch { pairs, checks }))
 }
 
-fn read_all<'de, S>(body: &'de [u8], seed: S) -> serde_json::Result<S::Value>
-where
-    S: DeserializeSeed<'de>,
-{
+/// Reads a body that is neither a check nor a batch, by the derived parser of its type.
+pub(crate) fn parse_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, HttpProblem> {
+    serde_json::from_slice(body).map_err(|error| HttpProblem::field("body", error.to_string()))
+}
+
+/// Reads a body that is one object.
+fn read_all<'de, V: Visitor<'de>>(body: &'de [u8], visitor: V) -> serde_json::Result<V::Value> {
     // Checked once for all strings.
     let text = str::from_utf8(body).map_err(serde_json::Error::custom)?;
     let mut json = serde_json::Deserializer::from_str(text);
-    let value = seed.deserialize(&mut json)?;
+    let value = json.deserialize_map(visitor)?;
     json.end()?;
     Ok(value)
+}
+
+/// Reads an inner object by this visitor.
+struct Object<V>(V);
+
+impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Object<V> {
+    type Value = V::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<V::Value, D::Error> {
+        json.deserialize_map(self.0)
+    }
 }
 
 /// The state of the parser.
@@ -191,10 +207,8 @@ impl<'a> Reader<'a> {
         if self.index.is_some() {
             self.wrong("limits", "is not supported in batches: send such checks one by one");
         } else if limits.len() > LIMITS_MAX {
-            self.wrong(
-                "limits",
-                format!("{} limits, at most {LIMITS_MAX} are allowed", limits.len()),
-            );
+            let message = format!("{} limits, at most {LIMITS_MAX} are allowed", limits.len());
+            self.wrong("limits", message);
         } else if self.limits.replace(limits.into_iter().map(Into::into).collect()).is_some() {
             self.wrong("limits", "given twice");
         }
@@ -226,17 +240,9 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads one check into the reader's pairs; yields its cost.
-struct CheckSeed<'r, 'a>(&'r mut Reader<'a>);
+struct CheckVisitor<'r, 'a>(&'r mut Reader<'a>);
 
-impl<'de> DeserializeSeed<'de> for CheckSeed<'_, 'de> {
-    type Value = u64;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<u64, D::Error> {
-        json.deserialize_map(self)
-    }
-}
-
-impl<'de> Visitor<'de> for CheckSeed<'_, 'de> {
+impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
     type Value = u64;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -246,21 +252,21 @@ impl<'de> Visitor<'de> for CheckSeed<'_, 'de> {
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<u64, M::Error> {
         let reader = self.0;
         let (mut attributes_seen, mut cost) = (false, None);
-        while let Some(Text(key)) = map.next_key_seed(TextSeed)? {
+        while let Some(Text(key)) = map.next_key()? {
             match &*key {
                 "attributes" => {
                     if std::mem::replace(&mut attributes_seen, true) {
                         reader.wrong("attributes", "given twice");
                     }
                     reader.member = Some("attributes");
-                    map.next_value_seed(AttributesSeed(reader))?;
+                    map.next_value_seed(Object(AttributesVisitor(reader)))?;
                     reader.member = None;
                 }
                 "cost" => {
                     if cost.is_some() {
                         reader.wrong("cost", "given twice");
                     }
-                    cost = Some(match map.next_value_seed(LeafSeed)? {
+                    cost = Some(match map.next_value()? {
                         Leaf::Whole(cost) if is_cost(cost) => cost,
                         other => {
                             reader.wrong("cost", format!("{COST_EXPECTED}, found {other}"));
@@ -273,7 +279,7 @@ impl<'de> Visitor<'de> for CheckSeed<'_, 'de> {
                     reader.set_limits(map.next_value()?);
                     reader.member = None;
                 }
-                other => reader.read_extra(other, &map.next_value_seed(LeafSeed)?),
+                other => reader.read_extra(other, &map.next_value()?),
             }
         }
         if !attributes_seen {
@@ -284,17 +290,9 @@ impl<'de> Visitor<'de> for CheckSeed<'_, 'de> {
 }
 
 /// Reads the attributes of one check into the reader's pairs.
-struct AttributesSeed<'r, 'a>(&'r mut Reader<'a>);
+struct AttributesVisitor<'r, 'a>(&'r mut Reader<'a>);
 
-impl<'de> DeserializeSeed<'de> for AttributesSeed<'_, 'de> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        json.deserialize_map(self)
-    }
-}
-
-impl<'de> Visitor<'de> for AttributesSeed<'_, 'de> {
+impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -305,7 +303,7 @@ impl<'de> Visitor<'de> for AttributesSeed<'_, 'de> {
         let reader = self.0;
         let start = reader.pairs.len();
         let mut seen = 0_usize;
-        while let Some(Text(name)) = map.next_key_seed(TextSeed)? {
+        while let Some(Text(name)) = map.next_key()? {
             seen += 1;
             if seen > ATTRIBUTES_MAX {
                 map.next_value::<IgnoredAny>()?;
@@ -317,7 +315,7 @@ impl<'de> Visitor<'de> for AttributesSeed<'_, 'de> {
             if reader.pairs[start..].iter().any(|(known, _)| *known == name) {
                 reader.wrong_attribute(&name, "given twice");
             }
-            match map.next_value_seed(LeafSeed)? {
+            match map.next_value()? {
                 Leaf::Text(value) => {
                     if let Some(message) = value_mistake(&value) {
                         reader.wrong_attribute(&name, message);
@@ -328,27 +326,17 @@ impl<'de> Visitor<'de> for AttributesSeed<'_, 'de> {
             }
         }
         if seen > ATTRIBUTES_MAX {
-            reader.wrong(
-                "attributes",
-                format!("{seen} attributes, at most {ATTRIBUTES_MAX} are allowed"),
-            );
+            let message = format!("{seen} attributes, at most {ATTRIBUTES_MAX} are allowed");
+            reader.wrong("attributes", message);
         }
         Ok(())
     }
 }
 
 /// Reads a batch; yields each check's part of the reader's pairs, and its cost.
-struct BatchSeed<'r, 'a>(&'r mut Reader<'a>);
+struct BatchVisitor<'r, 'a>(&'r mut Reader<'a>);
 
-impl<'de> DeserializeSeed<'de> for BatchSeed<'_, 'de> {
-    type Value = Vec<(Range<usize>, u64)>;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
-        json.deserialize_map(self)
-    }
-}
-
-impl<'de> Visitor<'de> for BatchSeed<'_, 'de> {
+impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
     type Value = Vec<(Range<usize>, u64)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -358,13 +346,13 @@ impl<'de> Visitor<'de> for BatchSeed<'_, 'de> {
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<Self::Value, M::Error> {
         let reader = self.0;
         let mut checks = None;
-        while let Some(Text(key)) = map.next_key_seed(TextSeed)? {
+        while let Some(Text(key)) = map.next_key()? {
             if key == "checks" {
                 if checks.is_some() {
                     reader.mistakes.add("checks", "given twice");
                 }
                 reader.member = Some("checks");
-                checks = Some(map.next_value_seed(ChecksSeed(reader))?);
+                checks = Some(map.next_value_seed(ChecksVisitor(reader))?);
                 reader.member = None;
             } else {
                 reader.wrong(excerpt(&key), "no such field; a batch has `checks`");
@@ -383,9 +371,9 @@ impl<'de> Visitor<'de> for BatchSeed<'_, 'de> {
 }
 
 /// Reads the array of a batch.
-struct ChecksSeed<'r, 'a>(&'r mut Reader<'a>);
+struct ChecksVisitor<'r, 'a>(&'r mut Reader<'a>);
 
-impl<'de> DeserializeSeed<'de> for ChecksSeed<'_, 'de> {
+impl<'de> DeserializeSeed<'de> for ChecksVisitor<'_, 'de> {
     type Value = Vec<(Range<usize>, u64)>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
@@ -393,7 +381,7 @@ impl<'de> DeserializeSeed<'de> for ChecksSeed<'_, 'de> {
     }
 }
 
-impl<'de> Visitor<'de> for ChecksSeed<'_, 'de> {
+impl<'de> Visitor<'de> for ChecksVisitor<'_, 'de> {
     type Value = Vec<(Range<usize>, u64)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -414,7 +402,7 @@ impl<'de> Visitor<'de> for ChecksSeed<'_, 'de> {
             }
             (reader.index, reader.member) = (Some(checks.len()), None);
             let start = reader.pairs.len();
-            let Some(cost) = seq.next_element_seed(CheckSeed(reader))? else { break };
+            let Some(cost) = seq.next_element_seed(Object(CheckVisitor(reader)))? else { break };
             checks.push((start..reader.pairs.len(), cost));
         }
         reader.index = None;

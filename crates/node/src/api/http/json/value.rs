@@ -4,19 +4,32 @@ use std::{borrow::Cow, fmt};
 
 use serde::{
     Deserialize,
-    de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor},
+    de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use tidegate_core::policy::RequestLimit;
+use utoipa::ToSchema;
 
-/// An element of `limits`.
-#[derive(Deserialize)]
+use crate::api::http::openapi;
+
+/// A limit that comes with a request.
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "an object with `name` and `quantity`")]
-pub(super) struct LimitObject {
+#[schema(as = RequestLimit)]
+pub(crate) struct LimitObject {
+    /// The name of one of the policy's limits, or a new name.
     name: String,
+    /// How much may be used in one window. 0 blocks the caller.
     quantity: u64,
+    /// Such as `1m` or `month`. Required with a new name.
+    #[schema(required = false, value_type = String)]
     window: Option<String>,
+    #[schema(required = false, value_type = openapi::Algorithm)]
     algorithm: Option<String>,
+    /// The size of a bucket.
+    #[schema(required = false, value_type = u64)]
     burst: Option<u64>,
+    /// The policy's name, if several could be meant.
+    #[schema(required = false, value_type = String)]
     policy: Option<String>,
 }
 
@@ -27,34 +40,9 @@ impl From<LimitObject> for RequestLimit {
 }
 
 /// A string, borrowed where it has no escapes.
-pub(super) struct Text<'a>(pub(super) Cow<'a, str>);
-
-/// Reads a [`Text`].
-pub(super) struct TextSeed;
-
-impl<'de> DeserializeSeed<'de> for TextSeed {
-    type Value = Text<'de>;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Text<'de>, D::Error> {
-        json.deserialize_str(self)
-    }
-}
-
-impl<'de> Visitor<'de> for TextSeed {
-    type Value = Text<'de>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Text<'de>, E> {
-        Ok(Text(Cow::Borrowed(text)))
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Text<'de>, E> {
-        Ok(Text(Cow::Owned(text.to_owned())))
-    }
-}
+#[derive(Deserialize)]
+#[serde(transparent)]
+pub(super) struct Text<'a>(#[serde(borrow)] pub(super) Cow<'a, str>);
 
 /// Any value; only those that a check may hold are kept.
 pub(super) enum Leaf<'a> {
@@ -73,18 +61,15 @@ impl fmt::Display for Leaf<'_> {
     }
 }
 
-/// Reads a [`Leaf`].
-pub(super) struct LeafSeed;
-
-impl<'de> DeserializeSeed<'de> for LeafSeed {
-    type Value = Leaf<'de>;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Leaf<'de>, D::Error> {
-        json.deserialize_any(self)
+impl<'de> Deserialize<'de> for Leaf<'de> {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        json.deserialize_any(LeafVisitor)
     }
 }
 
-impl<'de> Visitor<'de> for LeafSeed {
+struct LeafVisitor;
+
+impl<'de> Visitor<'de> for LeafVisitor {
     type Value = Leaf<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
