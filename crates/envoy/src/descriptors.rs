@@ -1,10 +1,17 @@
 //! Translates the messages of `ShouldRateLimit` to and from calls to a domain of descriptors.
 
-use tidegate_core::{check::{CallDescriptor, DescriptorAnswer, DescriptorStatus, DescriptorUse}, policy::{Rate, TimeUnit}, time::Micros};
+use tidegate_core::{
+    check::{CallDescriptor, DescriptorAnswer, DescriptorStatus, DescriptorUse},
+    policy::{Rate, TimeUnit},
+    time::Micros,
+};
 use tidegate_limiter::bounds::COST_MAX;
 use tonic::Status;
 
-use crate::rate_limit::{self as messages, Code, Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse, rate_limit::Unit};
+use crate::rate_limit::{
+    self as messages, Code, Descriptor, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
+    rate_limit::Unit,
+};
 
 /// The descriptors of a request.
 pub fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Status> {
@@ -39,10 +46,7 @@ pub fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
 }
 
 /// The response. `headers` names those for the limit, the remaining units and the reset, if they are wanted.
-pub fn to_message(
-    answer: DescriptorAnswer,
-    headers: Option<&[String; 3]>,
-) -> RateLimitResponse {
+pub fn to_message(answer: DescriptorAnswer, headers: Option<&[String; 3]>) -> RateLimitResponse {
     let shown = headers.and_then(|_| limit_for_headers(&answer.statuses));
     let headers = headers.zip(shown).into_iter().flat_map(|(names, state)| {
         let numbers =

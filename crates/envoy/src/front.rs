@@ -2,24 +2,50 @@
 //!
 //! A call goes to a second node only if the first cannot have processed it. So no call is charged twice.
 
-use std::{net::SocketAddr, sync::{Arc, atomic::{AtomicUsize, Ordering::Relaxed}}, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use axum::{Router, body::Body, extract::State, http::{HeaderMap, HeaderValue, uri::Authority}, response::Response, routing::post};
+use axum::{
+    Router,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, HeaderValue, uri::Authority},
+    response::Response,
+    routing::post,
+};
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
 use hyper::client::conn::http2::SendRequest;
 use prometheus_client::metrics::counter::Counter;
-use tidegate_grpc::{call::{self, GrpcCall}, client::{GrpcConnection, GrpcTarget, ResponseMessages, broken, was_not_processed}};
+use tidegate_grpc::{
+    call::{self, GrpcCall},
+    client::{GrpcConnection, GrpcTarget, ResponseMessages, broken, was_not_processed},
+};
 use tidegate_listener::HttpService;
 use tidegate_system::{client_tls::ClientTls, clock::SystemClock, log_throttle::LogThrottle};
-use tokio::{net, sync::{Notify, Semaphore}, time::{self, Instant}};
+use tokio::{
+    net,
+    sync::{Notify, Semaphore},
+    time::{self, Instant},
+};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
-use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
+use tonic_health::pb::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+};
 use tracing::{info, warn};
 
-use crate::{rate_limit::{Code, RateLimitResponse, SHOULD_RATE_LIMIT}, IsReady, health};
+use crate::{
+    IsReady, health,
+    rate_limit::{Code, RateLimitResponse, SHOULD_RATE_LIMIT},
+};
 
 /// The most addresses of one name that are used.
 const ADDRESSES_MAX: usize = 64;

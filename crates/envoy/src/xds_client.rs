@@ -10,11 +10,21 @@ use prost::Message as _;
 use tidegate_core::policy::Draft;
 use tidegate_grpc::client::{self, GrpcTarget, ResponseMessages};
 use tidegate_system::{client_tls::ClientTls, sanitize::sanitize};
-use tokio::{sync::{mpsc, watch}, task, time::{self, Instant}};
+use tokio::{
+    sync::{mpsc, watch},
+    task,
+    time::{self, Instant},
+};
 use tonic::{Code, Status};
 use tracing::{error, info, warn};
 
-use crate::{rate_limit::rate_limit::Unit, xds::{DiscoveryRequest, DiscoveryResponse, ErrorDetail, Node, RATE_LIMIT_CONFIG, RateLimitConfig, RateLimitDescriptor, RateLimitPolicy, STREAM_RESOURCES}};
+use crate::{
+    rate_limit::rate_limit::Unit,
+    xds::{
+        DiscoveryRequest, DiscoveryResponse, ErrorDetail, Node, RATE_LIMIT_CONFIG, RateLimitConfig,
+        RateLimitDescriptor, RateLimitPolicy, STREAM_RESOURCES,
+    },
+};
 
 /// The largest response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;

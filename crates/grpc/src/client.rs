@@ -60,10 +60,7 @@ pub struct GrpcTarget {
 
 impl GrpcTarget {
     /// Connects to an address of the server. Certificates are read anew, so that they can be replaced.
-    pub async fn connect(
-        &self,
-        address: impl ToSocketAddrs,
-    ) -> Result<GrpcConnection, String> {
+    pub async fn connect(&self, address: impl ToSocketAddrs) -> Result<GrpcConnection, String> {
         let connect = async {
             let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
             stream.set_nodelay(true).map_err(|error| error.to_string())?;

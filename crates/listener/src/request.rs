@@ -53,7 +53,6 @@ impl<'a> FromIterator<(&'a str, &'a [u8])> for HeaderList<'a> {
     }
 }
 
-
 impl<'a> RawRequest<'a> {
     /// The head of a request that hyper has read, without the body.
     pub fn without_body(head: &'a Parts) -> Self {
@@ -157,7 +156,7 @@ mod tests {
         let values = |name| request.headers.values(name).collect::<Vec<_>>();
         assert_eq!(values("X-TWICE"), [b"1", b"2"]);
         assert_eq!(values("x-empty"), [b""]);
-        assert_eq!(request.headers.get("X-Twice"), Some("1"));
+        assert_eq!(request.headers.values("X-Twice").next(), Some(&b"1"[..]));
         assert_eq!(request.missing, 0);
         let begun = parse("POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\n{").unwrap();
         assert_eq!((begun.body, begun.missing), (&b"{"[..], 3));

@@ -19,5 +19,7 @@ pub mod telemetry;
 
 /// The error for a setting whose Cargo feature is off.
 pub fn needs_feature(feature: &str) -> String {
-    format!("is not in this build of Tidegate: build it with `--features {feature}`, or with the default features")
+    format!(
+        "is not in this build of Tidegate: build it with `--features {feature}`, or with the default features"
+    )
 }

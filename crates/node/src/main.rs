@@ -72,15 +72,17 @@ enum Command {
 fn main() -> ExitCode {
     let command_line: Vec<_> = std::env::args_os().collect();
     let ended = match ignored_arguments(&command_line) {
-#[cfg(feature = "envoy")]
-Some(ignored) => cli::ratelimit::run(ignored),
-#[cfg(not(feature = "envoy"))]
-Some(_) => Err(CliError::usage(format!("`ratelimit` {}", tidegate_node::needs_feature("envoy")))),
-None => match Arguments::try_parse() {
-Ok(arguments) => run(arguments.command),
-Err(error) => return usage(&error),
-},
-};
+        #[cfg(feature = "envoy")]
+        Some(ignored) => cli::ratelimit::run(ignored),
+        #[cfg(not(feature = "envoy"))]
+        Some(_) => {
+            Err(CliError::usage(format!("`ratelimit` {}", tidegate_node::needs_feature("envoy"))))
+        }
+        None => match Arguments::try_parse() {
+            Ok(arguments) => run(arguments.command),
+            Err(error) => return usage(&error),
+        },
+    };
     match ended {
         Ok(exit) => exit.into(),
         Err(failure) => {

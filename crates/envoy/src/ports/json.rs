@@ -4,7 +4,10 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::rate_limit::{Descriptor, DescriptorStatus, Entry, RateLimitOverride, RateLimitRequest, RateLimitResponse, rate_limit::Unit};
+use crate::rate_limit::{
+    Descriptor, DescriptorStatus, Entry, RateLimitOverride, RateLimitRequest, RateLimitResponse,
+    rate_limit::Unit,
+};
 
 /// Each field has two spellings, and may be `null`.
 #[derive(Default, Deserialize)]

@@ -5,13 +5,23 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use axum::{Router, body::Body, extract::State, http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE}, response::{IntoResponse as _, Response}, routing::any};
+use axum::{
+    Router,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+    routing::any,
+};
 use tidegate_limiter::telemetry::MetricsSample;
-use tidegate_listener::{HttpService, body::{self, MESSAGE_BYTES_MAX}, not_found, response};
+use tidegate_listener::{
+    HttpService,
+    body::{self, MESSAGE_BYTES_MAX},
+    not_found, response,
+};
 use tonic::Status;
 
 use crate::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
-
 
 mod json;
 

@@ -11,11 +11,7 @@ use tidegate_system::{
 use tokio::{sync::watch, time};
 use tracing::{error, warn};
 
-use crate::{
-    config::ClusterConfig,
-    network::ClusterNetwork,
-    telemetry::Metrics,
-};
+use crate::{config::ClusterConfig, network::ClusterNetwork, telemetry::Metrics};
 
 /// How often the certificate's expiry is checked.
 const REMIND_EVERY: Duration = Duration::from_secs(3600);
@@ -61,15 +57,13 @@ impl PeerCertificate {
         let [ca, cert, key] =
             cluster.read_credentials().map(|file| file.map_err(|error| error.to_string()));
         let replaced = ca.and_then(|ca| self.network.replace_credentials(&ca, &cert?, &key?));
-self.state.record(&replaced);
-self.metrics.certificates_reloaded(&replaced);
-if replaced == Ok(true) {
-remind_of_end(&self.network);
-}
+        self.state.record(&replaced);
+        self.metrics.certificates_reloaded(&replaced);
+        if replaced == Ok(true) {
+            remind_of_end(&self.network);
+        }
     }
 }
-
-
 
 /// What an operator must know and do, if the node's certificate has expired.
 pub(crate) fn expiry_problem(network: &ClusterNetwork) -> Option<String> {

@@ -76,16 +76,24 @@ pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
     }
     let wan = asked.wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?;
     let traces = TraceSettings::from_environment().map_err(CliError::usage)?;
-    run_node(config, Options { enable_faults: asked.enable_faults, wan, traces, #[cfg(feature = "envoy")]
-ratelimit: None })
+    run_node(
+        config,
+        Options {
+            enable_faults: asked.enable_faults,
+            wan,
+            traces,
+            #[cfg(feature = "envoy")]
+            ratelimit: None,
+        },
+    )
 }
 
 /// Runs a node with these settings until it has stopped.
 pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), CliError> {
-#[cfg(feature = "envoy")]
-let ratelimit = options.ratelimit.as_ref().map(|process| process.operator_ports());
-#[cfg(not(feature = "envoy"))]
-let ratelimit = None;
+    #[cfg(feature = "envoy")]
+    let ratelimit = options.ratelimit.as_ref().map(|process| process.operator_ports());
+    #[cfg(not(feature = "envoy"))]
+    let ratelimit = None;
     open_files::make_room(&mut config, ratelimit)?;
     let runtime = runtime_builder().build().map_err(CliError::broken)?;
     let served = runtime.block_on(async {

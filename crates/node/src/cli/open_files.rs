@@ -13,10 +13,7 @@ use super::{
 
 /// Raises the limit of open files for the configured connections. If the system allows fewer, lowers their number and
 /// logs that, or refuses if none are left. `ratelimit` is the number of ports for operators that a process of that name adds.
-pub(crate) fn make_room(
-    config: &mut NodeConfig,
-    ratelimit: Option<usize>,
-) -> Result<(), CliError> {
+pub(crate) fn make_room(config: &mut NodeConfig, ratelimit: Option<usize>) -> Result<(), CliError> {
     // Beside `listen.http`, these may each have `listen.connections_max` connections.
     let further = [config.listen.grpc.is_some(), config.webhook.is_some(), ratelimit.is_some()];
     let listeners = 1 + further.into_iter().map(u32::from).sum::<u32>();

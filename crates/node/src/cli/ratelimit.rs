@@ -22,7 +22,6 @@ use super::{
     open_files,
 };
 
-
 /// Runs a node or a front until it has stopped.
 pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     let RatelimitSettings {
@@ -109,4 +108,3 @@ fn trace_settings(RatelimitTraces { ratio, attributes }: RatelimitTraces) -> Opt
     let settings = TraceSettings::turned_on(ratio, attributes);
     settings.inspect_err(|error| warn!("traces are off: {error}")).ok().flatten()
 }
-

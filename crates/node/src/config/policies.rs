@@ -49,8 +49,8 @@ pub enum SourceAddress {
     /// Keys in etcd.
     Etcd(Box<EtcdAddress>),
     /// A table in PostgreSQL.
-#[cfg(feature = "postgres")]
-Postgres(Box<super::PostgresAddress>),
+    #[cfg(feature = "postgres")]
+    Postgres(Box<super::PostgresAddress>),
 }
 
 /// The keys in etcd whose values are policy files.
@@ -81,7 +81,6 @@ impl fmt::Debug for EtcdLogin {
     }
 }
 
-
 impl fmt::Display for SourceAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -97,8 +96,8 @@ impl fmt::Display for SourceAddress {
                     servers.join(",")
                 )
             }
-#[cfg(feature = "postgres")]
-Self::Postgres(address) => address.fmt(f),
+            #[cfg(feature = "postgres")]
+            Self::Postgres(address) => address.fmt(f),
         }
     }
 }

@@ -21,73 +21,70 @@ pub struct PostgresAddress {
 }
 
 impl PostgresAddress {
-/// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
-pub(super) fn parse(url: &str, base: PathBuf, tls: ClientTls) -> Result<Self, String> {
-    let (server, query) = url.split_once('?').unwrap_or((url, ""));
-    let (mut table, mut others) = ("rate_limits", Vec::new());
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        match parameter.strip_prefix("table=") {
-            Some(name) => table = name,
-            // The server's certificate is verified in any case.
-            None if parameter == "sslmode=verify-full" => others.push("sslmode=require"),
-            None => others.push(parameter),
+    /// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
+    pub(super) fn parse(url: &str, base: PathBuf, tls: ClientTls) -> Result<Self, String> {
+        let (server, query) = url.split_once('?').unwrap_or((url, ""));
+        let (mut table, mut others) = ("rate_limits", Vec::new());
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            match parameter.strip_prefix("table=") {
+                Some(name) => table = name,
+                // The server's certificate is verified in any case.
+                None if parameter == "sslmode=verify-full" => others.push("sslmode=require"),
+                None => others.push(parameter),
+            }
         }
-    }
-    let is_plain = |name: &str| {
-        name.starts_with(|first: char| first.is_ascii_lowercase())
-            && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
-    };
-    if !table.splitn(2, '.').all(is_plain) {
-        return Err("must name a table of small letters, digits and \"_\", such as table=billing.rate_limits".into());
-    }
-    let mut server: tokio_postgres::Config =
-        format!("{server}?{}", others.join("&")).parse().map_err(|error| {
-            let cause =
-                std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-            format!("is no URL of PostgreSQL: {cause}")
-        })?;
-    if server.get_hosts().iter().any(|host| matches!(host, Host::Tcp(name) if name.contains('@'))) {
-        return Err(
+        let is_plain = |name: &str| {
+            name.starts_with(|first: char| first.is_ascii_lowercase())
+                && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+        };
+        if !table.splitn(2, '.').all(is_plain) {
+            return Err("must name a table of small letters, digits and \"_\", such as table=billing.rate_limits".into());
+        }
+        let mut server: tokio_postgres::Config =
+            format!("{server}?{}", others.join("&")).parse().map_err(|error| {
+                let cause =
+                    std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+                format!("is no URL of PostgreSQL: {cause}")
+            })?;
+        if server
+            .get_hosts()
+            .iter()
+            .any(|host| matches!(host, Host::Tcp(name) if name.contains('@')))
+        {
+            return Err(
             "has a password with \"@\": write %40, or take it from a variable such as ${PASSWORD}"
                 .into(),
         );
+        }
+        if server.get_hosts().is_empty() {
+            return Err(SOURCE_EXPECTED.into());
+        }
+        if others.contains(&"sslmode=prefer") {
+            return Err(
+                "has sslmode=prefer, which is not supported: write require or disable".into()
+            );
+        }
+        if server.get_ssl_mode() != SslMode::Require {
+            server.ssl_mode(SslMode::Disable);
+        }
+        Ok(Self { server, table: table.into(), base, tls })
     }
-    if server.get_hosts().is_empty() {
-        return Err(SOURCE_EXPECTED.into());
-    }
-    if others.contains(&"sslmode=prefer") {
-        return Err("has sslmode=prefer, which is not supported: write require or disable".into());
-    }
-    if server.get_ssl_mode() != SslMode::Require {
-        server.ssl_mode(SslMode::Disable);
-    }
-    Ok(Self {
-        server,
-        table: table.into(),
-        base,
-        tls,
-    })
-}
 
     pub(super) fn has_tls(&self) -> bool {
- self.server.get_ssl_mode() == SslMode::Require
-}
+        self.server.get_ssl_mode() == SslMode::Require
+    }
 }
 
 impl fmt::Display for PostgresAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                let hosts = self.server.get_hosts().iter().map(|host| match host {
-                    Host::Tcp(name) => name.clone(),
-                    Host::Unix(folder) => folder.display().to_string(),
-                });
-                let PostgresAddress { server, table, base, .. } = self;
-                let (hosts, database) =
-                    (hosts.collect::<Vec<_>>().join(","), server.get_dbname().unwrap_or_default());
-                let port = server.get_ports().first().unwrap_or(&5_432);
-                write!(
-                    f,
-                    "{} and postgres://{hosts}:{port}/{database}?table={table}",
-                    base.display()
-                )
-            }
+        let hosts = self.server.get_hosts().iter().map(|host| match host {
+            Host::Tcp(name) => name.clone(),
+            Host::Unix(folder) => folder.display().to_string(),
+        });
+        let PostgresAddress { server, table, base, .. } = self;
+        let (hosts, database) =
+            (hosts.collect::<Vec<_>>().join(","), server.get_dbname().unwrap_or_default());
+        let port = server.get_ports().first().unwrap_or(&5_432);
+        write!(f, "{} and postgres://{hosts}:{port}/{database}?table={table}", base.display())
+    }
 }

@@ -33,7 +33,10 @@ impl ReservedAddress {
     }
 
     #[cfg(any(feature = "envoy", feature = "webhooks"))]
-    pub(super) fn if_set(field: &'static str, address: Option<SocketAddr>) -> Result<Option<Self>, ServerError> {
+    pub(super) fn if_set(
+        field: &'static str,
+        address: Option<SocketAddr>,
+    ) -> Result<Option<Self>, ServerError> {
         address.map(|address| Self::new(field, address)).transpose()
     }
 

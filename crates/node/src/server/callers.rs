@@ -7,7 +7,7 @@ use tokio::{sync::watch, task::JoinSet};
 use tracing::info;
 
 use super::{
-ServerError,
+    ServerError,
     http_address::HttpAddress,
     status::NodeStatus,
     supervise::{task_result, unexpected_end},
@@ -22,21 +22,21 @@ use crate::{
 pub(super) struct CallerAddresses {
     pub(super) http: HttpAddress,
     #[cfg(feature = "envoy")]
-pub(super) grpc: Option<super::ReservedAddress>,
+    pub(super) grpc: Option<super::ReservedAddress>,
     /// Set if the process was started as `ratelimit`. Its ports are open from the start.
     #[cfg(feature = "envoy")]
-pub(super) ratelimit: Option<super::envoy::RatelimitParts>,
+    pub(super) ratelimit: Option<super::envoy::RatelimitParts>,
     #[cfg(feature = "webhooks")]
-pub(super) webhook: Option<super::ReservedAddress>,
+    pub(super) webhook: Option<super::ReservedAddress>,
 }
 
 impl CallerAddresses {
     /// Whether descriptors come from a management server.
     pub(super) fn has_xds(&self) -> bool {
         #[cfg(feature = "envoy")]
-return self.ratelimit.as_ref().is_some_and(super::envoy::RatelimitParts::has_xds);
+        return self.ratelimit.as_ref().is_some_and(super::envoy::RatelimitParts::has_xds);
         #[cfg(not(feature = "envoy"))]
-false
+        false
     }
 }
 
@@ -52,10 +52,10 @@ pub(super) async fn serve(
     let (api, connections) = (Arc::new(api), status.listeners.clone());
     let mut servers = JoinSet::new();
     #[cfg(feature = "envoy")]
-let mut is_ready = super::is_ready(&status.gate);
+    let mut is_ready = super::is_ready(&status.gate);
     let may_open = async {
         #[cfg(feature = "envoy")]
-if let Some(parts) = addresses.ratelimit {
+        if let Some(parts) = addresses.ratelimit {
             is_ready = parts.start(&api, status, &mut servers, &stopped).await;
         }
         status.control.started().await;
@@ -67,14 +67,14 @@ if let Some(parts) = addresses.ratelimit {
     }
     let http = addresses.http.listen().await?;
     #[cfg(feature = "envoy")]
-let grpc = addresses.grpc.map(super::ReservedAddress::listen).transpose()?;
+    let grpc = addresses.grpc.map(super::ReservedAddress::listen).transpose()?;
     #[cfg(feature = "webhooks")]
-let webhook = addresses.webhook.map(super::ReservedAddress::listen).transpose()?;
+    let webhook = addresses.webhook.map(super::ReservedAddress::listen).transpose()?;
     info!(http = %http.address()?, "checks are accepted");
     status.gate.open();
     servers.spawn(api::http::serve(http, Arc::clone(&api), connections.http, stop()));
     #[cfg(feature = "envoy")]
-if let Some(grpc) = grpc {
+    if let Some(grpc) = grpc {
         info!(grpc = %grpc.local_addr()?, "calls over gRPC are accepted");
         let listener = tidegate_listener::Listener::tcp(grpc, status.certificate.tls.clone());
         let metrics = Arc::clone(status.control.limiter().metrics());
@@ -82,7 +82,7 @@ if let Some(grpc) = grpc {
         servers.spawn(api::grpc::serve(listener, service, is_ready, connections.grpc, stop()));
     }
     #[cfg(feature = "webhooks")]
-if let Some((listener, webhooks)) = webhook.zip(status.webhooks.clone()) {
+    if let Some((listener, webhooks)) = webhook.zip(status.webhooks.clone()) {
         info!(webhook = %listener.local_addr()?, "webhooks are accepted");
         let (queues, stopped) = (Arc::clone(&webhooks), stopped.clone());
         servers.spawn(api::webhook::serve(listener.into(), queues, connections.webhook, stop()));

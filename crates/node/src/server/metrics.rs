@@ -54,8 +54,11 @@ impl NodeStatus {
             ("grpc", self.listeners.grpc.stats()),
             ("admin", self.listeners.admin.stats()),
         ];
-#[cfg(feature = "webhooks")]
-let listeners: Vec<_> = listeners.into_iter().chain(self.webhooks.is_some().then(|| ("webhook", self.listeners.webhook.stats()))).collect();
+        #[cfg(feature = "webhooks")]
+        let listeners: Vec<_> = listeners
+            .into_iter()
+            .chain(self.webhooks.is_some().then(|| ("webhook", self.listeners.webhook.stats())))
+            .collect();
         let each = |count: fn(&ConnectionStats) -> u64| {
             listeners.iter().map(move |(listener, stats)| ([("listener", *listener)], count(stats)))
         };

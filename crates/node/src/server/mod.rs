@@ -37,9 +37,9 @@ use supervise::{task_result, unexpected_end};
 
 pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
-pub use error::ServerError;
 #[cfg(feature = "envoy")]
 pub use envoy::run_front;
+pub use error::ServerError;
 pub use listeners::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
 pub use wan::WanLinks;
@@ -121,9 +121,12 @@ impl Server {
         let http =
             HttpAddress::reserve(&config.listen.http, http_tls(&config, tls.as_ref())).await?;
         #[cfg(feature = "envoy")]
-let grpc = ReservedAddress::if_set("listen.grpc", config.listen.grpc)?;
-#[cfg(feature = "webhooks")]
-let webhook = ReservedAddress::if_set("webhook.listen", config.webhook.as_ref().map(|own| own.listen))?;
+        let grpc = ReservedAddress::if_set("listen.grpc", config.listen.grpc)?;
+        #[cfg(feature = "webhooks")]
+        let webhook = ReservedAddress::if_set(
+            "webhook.listen",
+            config.webhook.as_ref().map(|own| own.listen),
+        )?;
         let admin = listen("listen.admin", config.listen.admin).await?;
         #[cfg(feature = "envoy")]
         let ratelimit = match options.ratelimit {
@@ -159,10 +162,15 @@ let webhook = ReservedAddress::if_set("webhook.listen", config.webhook.as_ref().
         let tracer = options
             .traces
             .map(|settings| Tracer::new(settings, &own.id, &metrics, limiter.clock()));
-        let addresses = CallerAddresses { http, #[cfg(feature = "envoy")]
-grpc, #[cfg(feature = "envoy")]
-ratelimit, #[cfg(feature = "webhooks")]
-webhook };
+        let addresses = CallerAddresses {
+            http,
+            #[cfg(feature = "envoy")]
+            grpc,
+            #[cfg(feature = "envoy")]
+            ratelimit,
+            #[cfg(feature = "webhooks")]
+            webhook,
+        };
         Ok(Self { addresses, admin, status, tasks, tracer, config })
     }
 

@@ -342,7 +342,8 @@ async fn follow(
     policies: &Arc<NodePolicies>,
 ) {
     // A server notifies only a client that has read from it. The watch of a file begins with a change.
-    let is_server = !matches!(policies.config.source, SourceAddress::File(_) | SourceAddress::Folder(_));
+    let is_server =
+        !matches!(policies.config.source, SourceAddress::File(_) | SourceAddress::Folder(_));
     let mut wait = if is_server { Duration::ZERO } else { READ_EVERY };
     loop {
         let cause = tokio::select! {

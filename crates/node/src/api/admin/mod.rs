@@ -17,7 +17,10 @@ use tidegate_core::{
     ids::Caller,
     policy::{Attributes, Limit, Policy, PolicySet},
 };
-use tidegate_limiter::{RecentCheck, UsageError, telemetry::{Metrics, MetricsSample}};
+use tidegate_limiter::{
+    RecentCheck, UsageError,
+    telemetry::{Metrics, MetricsSample},
+};
 use tidegate_listener::{
     Connections, HttpService, ListenAddress, Listener, UNIX_PEER, connections, method_not_allowed,
     not_found, problem::HttpProblem, response,
@@ -48,7 +51,6 @@ mod reset;
 mod tests;
 #[cfg(feature = "webhooks")]
 mod webhooks;
-
 
 /// The status of a node, for operators. Every method but `usage` answers from memory, without waiting.
 pub trait Admin: Send + Sync + 'static {
@@ -110,11 +112,11 @@ type AdminState = State<Arc<dyn Admin>>;
 
 /// The endpoints for operators, on a listener with this address.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
-let guard = from_fn_with_state((Arc::clone(&admin), address), refuse_strangers);
-let router = Router::new();
-#[cfg(feature = "webhooks")]
-let router = router.merge(webhooks::routes());
-let router = router
+    let guard = from_fn_with_state((Arc::clone(&admin), address), refuse_strangers);
+    let router = Router::new();
+    #[cfg(feature = "webhooks")]
+    let router = router.merge(webhooks::routes());
+    let router = router
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/v1/cluster", get(cluster))
@@ -170,5 +172,5 @@ async fn cluster(State(node): AdminState) -> Response {
 }
 
 async fn metrics(State(node): AdminState) -> Response {
-([(CONTENT_TYPE, MetricsSample::MEDIA_TYPE)], node.render_metrics()).into_response()
+    ([(CONTENT_TYPE, MetricsSample::MEDIA_TYPE)], node.render_metrics()).into_response()
 }

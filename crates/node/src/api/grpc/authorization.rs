@@ -3,11 +3,16 @@
 use std::{net::IpAddr, sync::Arc};
 
 use axum::{extract::State, http::StatusCode, response::Response};
-use tidegate_envoy::authorization::{self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest, OkHttpResponse, Peer, check_response::HttpResponse};
-use tidegate_limiter::RateLimiter;
-use tidegate_listener::{UNIX_PEER, problem::HttpProblem, request::HeaderList, response::RawResponse};
-use tonic::{Code, Status};
+use tidegate_envoy::authorization::{
+    self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest,
+    OkHttpResponse, Peer, check_response::HttpResponse,
+};
 use tidegate_grpc::call::GrpcCall;
+use tidegate_limiter::RateLimiter;
+use tidegate_listener::{
+    UNIX_PEER, problem::HttpProblem, request::HeaderList, response::RawResponse,
+};
+use tonic::{Code, Status};
 
 use super::RateLimitService;
 use crate::api::http::authorize::{self, ClientRequest};

@@ -20,7 +20,6 @@ use crate::config::EnvoyConfig;
 mod authorization;
 mod rate_limit;
 
-
 /// What Envoy's services need. [`decide`](Self::decide) answers a call of the rate-limit service.
 pub struct RateLimitService<L> {
     /// Envoy's clients get the same answers as those of other gateways.
@@ -66,6 +65,12 @@ pub async fn serve<L: RateLimiter>(
         .route(SHOULD_RATE_LIMIT, post(rate_limit::should_rate_limit::<L>))
         .route(CHECK, post(authorization::check::<L>))
         .with_state(service);
-    connections::serve(listener, tidegate_envoy::service(router, is_ready), (), connections, shutdown).await
+    connections::serve(
+        listener,
+        tidegate_envoy::service(router, is_ready),
+        (),
+        connections,
+        shutdown,
+    )
+    .await
 }
-

@@ -4,15 +4,33 @@
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
-use tidegate_core::{check::{CheckSubject, Decision, LimitVerdict}, policy::{MatchBudget, TimeUnit}, time::{CalendarUnit, Window}};
-use tidegate_envoy::{rate_limit::{Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse, rate_limit::Unit}, descriptors::{self, capped, code, cost_of, to_unit, whole_seconds}};
-use tidegate_limiter::{CheckRequest, DescriptorRequest, RateLimiter, bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX}, telemetry::TraceSpan};
+use tidegate_core::{
+    check::{CheckSubject, Decision, LimitVerdict},
+    policy::{MatchBudget, TimeUnit},
+    time::{CalendarUnit, Window},
+};
+use tidegate_envoy::{
+    descriptors::{self, capped, code, cost_of, to_unit, whole_seconds},
+    rate_limit::{
+        Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
+        rate_limit::Unit,
+    },
+};
+use tidegate_grpc::call::GrpcCall;
+use tidegate_limiter::{
+    CheckRequest, DescriptorRequest, RateLimiter,
+    bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
+    telemetry::TraceSpan,
+};
 use tidegate_system::clock;
 use tonic::Status;
-use tidegate_grpc::call::GrpcCall;
 
 use super::RateLimitService;
-use crate::api::http::{AmbiguousRoute, Api, attributes::{AttributePairs, borrowed}, choose_route, headers};
+use crate::api::http::{
+    AmbiguousRoute, Api,
+    attributes::{AttributePairs, borrowed},
+    choose_route, headers,
+};
 
 pub(super) async fn should_rate_limit<L: RateLimiter>(
     State(service): State<Arc<RateLimitService<L>>>,

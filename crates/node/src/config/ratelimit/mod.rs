@@ -63,8 +63,6 @@ pub struct RatelimitConfig {
     pub xds: Option<XdsConfig>,
 }
 
-
-
 impl RatelimitConfig {
     /// How many ports are for operators: `DEBUG_PORT`, and `PROMETHEUS_ADDR` if it is served.
     pub fn operator_ports(&self) -> usize {

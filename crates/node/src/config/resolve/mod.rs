@@ -47,11 +47,14 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
     let envoy = envoy::read_envoy(resolver, &raw.envoy);
     let webhook = raw.webhook.as_ref().map_or(Some(None), |table| {
         #[cfg(feature = "webhooks")]
-return webhook::read_webhook(resolver, table, limiter.as_ref().map(|own| &own.store)).map(Some);
+        return webhook::read_webhook(resolver, table, limiter.as_ref().map(|own| &own.store))
+            .map(Some);
         #[cfg(not(feature = "webhooks"))]
-resolver.refuse("webhook", table, needs_feature("webhooks"))
+        resolver.refuse("webhook", table, needs_feature("webhooks"))
     });
-    for (field, text) in [("listen.grpc", &raw.listen.grpc), ("envoy.descriptors", &raw.envoy.descriptors)] {
+    for (field, text) in
+        [("listen.grpc", &raw.listen.grpc), ("envoy.descriptors", &raw.envoy.descriptors)]
+    {
         if let Some(text) = text.as_ref().filter(|_| !cfg!(feature = "envoy")) {
             resolver.refuse::<()>(field, text, needs_feature("envoy"));
         }

@@ -9,10 +9,14 @@ use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use tidegate_system::client_tls::ClientTls;
 use toml::Spanned;
 
-use crate::{config::{
-    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress,
-    policies::SOURCE_EXPECTED, raw::{CanaryTable, PoliciesSetting, PoliciesTable},
-}, needs_feature};
+use crate::{
+    config::{
+        CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress,
+        policies::SOURCE_EXPECTED,
+        raw::{CanaryTable, PoliciesSetting, PoliciesTable},
+    },
+    needs_feature,
+};
 
 /// 5 %, in millionths.
 const FIVE_PERCENT: u32 = 50_000;
@@ -61,22 +65,22 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         Some(("etcd" | "etcds", _)) if !cfg!(feature = "etcd") => Err(needs_feature("etcd")),
         Some(("etcd", rest)) => etcd(rest, None),
         Some(("etcds", rest)) => etcd(rest, Some(tls)),
-#[cfg(feature = "postgres")]
-Some(("postgres" | "postgresql", _)) => {
-let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
-let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
-let address = crate::config::PostgresAddress::parse(url, base, tls);
-address.map(|address| SourceAddress::Postgres(address.into()))
-}
-#[cfg(not(feature = "postgres"))]
-Some(("postgres" | "postgresql", _)) => Err(needs_feature("postgres")),
+        #[cfg(feature = "postgres")]
+        Some(("postgres" | "postgresql", _)) => {
+            let base = read_optional_path(resolver, "policies.base", table.base.as_ref())?;
+            let base = base.unwrap_or_else(|| resolver.directory.join("policies.toml"));
+            let address = crate::config::PostgresAddress::parse(url, base, tls);
+            address.map(|address| SourceAddress::Postgres(address.into()))
+        }
+        #[cfg(not(feature = "postgres"))]
+        Some(("postgres" | "postgresql", _)) => Err(needs_feature("postgres")),
         _ => Err(SOURCE_EXPECTED.into()),
     };
     let source = resolver.taken("policies.source", &table.source, source)?;
     let (has_tls, has_base) = match &source {
         SourceAddress::Etcd(etcd) => (etcd.tls.is_some(), false),
         #[cfg(feature = "postgres")]
-SourceAddress::Postgres(postgres) => (postgres.has_tls(), true),
+        SourceAddress::Postgres(postgres) => (postgres.has_tls(), true),
         _ => (false, false),
     };
     if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
@@ -162,7 +166,6 @@ fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, String> {
         .ok_or("must have a port for each server, such as \"etcd://a:2379,b:2379/tidegate/\"")?;
     Ok(SourceAddress::Etcd(Box::new(EtcdAddress { servers, prefix: prefix.into(), login, tls })))
 }
-
 
 #[cfg(test)]
 mod tests {

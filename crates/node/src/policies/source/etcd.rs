@@ -9,13 +9,16 @@ use async_trait::async_trait;
 use axum::{body::Body, http::HeaderValue};
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
+use tidegate_grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages};
 use tidegate_system::sanitize::sanitize;
 use tokio::{sync::oneshot, time};
 use tonic::{Code, Status};
-use tidegate_grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages};
 
 use super::{PolicySource, READ_MAX, SourceError};
-use crate::{config::EtcdAddress, policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX}};
+use crate::{
+    config::EtcdAddress,
+    policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
+};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const RANGE: &str = "/etcdserverpb.KV/Range";

@@ -53,10 +53,10 @@ pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
         SourceAddress::Folder(path) => Box::new(files::FileSource::folder(path)),
         #[cfg(feature = "etcd")]
         SourceAddress::Etcd(address) => Box::new(etcd::EtcdSource::new((**address).clone())),
-#[cfg(not(feature = "etcd"))]
-SourceAddress::Etcd(_) => unreachable!("the configuration refuses it"),
-#[cfg(feature = "postgres")]
-SourceAddress::Postgres(address) => {
+        #[cfg(not(feature = "etcd"))]
+        SourceAddress::Etcd(_) => unreachable!("the configuration refuses it"),
+        #[cfg(feature = "postgres")]
+        SourceAddress::Postgres(address) => {
             Box::new(postgres::PostgresSource::new((**address).clone()))
         }
     }

@@ -1,20 +1,39 @@
 //! The front: a process with the ports of envoyproxy/ratelimit that counts nothing, and passes calls on to nodes.
 
-use std::{sync::{Arc, atomic::{AtomicBool, Ordering::Relaxed}}, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
 use prometheus_client::{encoding::text, metrics::gauge::ConstGauge, registry::Registry};
-use tidegate_envoy::{rate_limit::{RateLimitRequest, RateLimitResponse}, front::{self, NodePool, FrontConfig}, ports::RatelimitBackend};
+use tidegate_envoy::{
+    front::{self, FrontConfig, NodePool},
+    ports::RatelimitBackend,
+    rate_limit::{RateLimitRequest, RateLimitResponse},
+};
+use tidegate_grpc::client;
 use tidegate_limiter::telemetry::Metrics;
 use tidegate_listener::{Listener, connections};
 use tokio::{sync::watch, task::JoinSet, time};
 use tonic::Status;
 use tracing::info;
-use tidegate_grpc::client;
 
-use crate::{server::{LAST_ANSWERS_MAX, ServerError, listen, listener_tls, listeners::Listeners, reload::ListenerCertificate, supervise::{task_result, unexpected_end}, until}, config::{NodeConfig, ratelimit::RatelimitConfig}};
 use super::ratelimit::RatelimitPorts;
+use crate::{
+    config::{NodeConfig, ratelimit::RatelimitConfig},
+    server::{
+        LAST_ANSWERS_MAX, ServerError, listen, listener_tls,
+        listeners::Listeners,
+        reload::ListenerCertificate,
+        supervise::{task_result, unexpected_end},
+        until,
+    },
+};
 
 /// How long a node may take for a request to `/json`.
 const JSON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,7 +84,6 @@ pub async fn run_front(
     info!("stopped");
     Ok(())
 }
-
 
 struct FrontBackend {
     nodes: Arc<NodePool>,

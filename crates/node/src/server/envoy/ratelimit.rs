@@ -1,17 +1,33 @@
 //! What a node adds when it is started as `ratelimit`: the ports of envoyproxy/ratelimit, and the xDS client.
 
-use std::{io, sync::{Arc, Once}, time::Duration};
+use std::{
+    io,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
-use tidegate_envoy::{rate_limit::{RateLimitRequest, RateLimitResponse}, xds_client::XdsClient, ports::{self, RatelimitBackend}};
+use tidegate_envoy::{
+    ports::{self, RatelimitBackend},
+    rate_limit::{RateLimitRequest, RateLimitResponse},
+    xds_client::XdsClient,
+};
+use tidegate_grpc::client;
 use tidegate_limiter::Limiter;
 use tidegate_listener::connections;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
 use tonic::Status;
-use tidegate_grpc::client;
 
-use crate::{server::{ServerError, listen, listeners::Listeners, status::NodeStatus, until}, api::{admin::Admin as _, grpc::RateLimitService, http::{Api, IsReady}}, config::{NodeConfig, ratelimit::RatelimitConfig}};
+use crate::{
+    api::{
+        admin::Admin as _,
+        grpc::RateLimitService,
+        http::{Api, IsReady},
+    },
+    config::{NodeConfig, ratelimit::RatelimitConfig},
+    server::{ServerError, listen, listeners::Listeners, status::NodeStatus, until},
+};
 
 /// How long a node waits for its first descriptors although it may start without. Otherwise each new replica would
 /// let its first calls pass.
@@ -111,7 +127,7 @@ impl RatelimitParts {
             let is_optional = xds.is_optional;
             let (has_loaded, loaded) = watch::channel(false);
             let descriptors = Arc::clone(&status.descriptors);
-let client = Arc::new(XdsClient {
+            let client = Arc::new(XdsClient {
                 xds,
                 put_in_force: Box::new(move |documents| descriptors.put_in_force(documents)),
                 has_loaded,

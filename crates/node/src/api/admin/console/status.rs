@@ -28,8 +28,8 @@ struct NodeStatus<'a> {
     policies_left_out: usize,
     attributes: Vec<&'a str>,
     release: Option<PolicyStatus>,
-#[cfg(feature = "webhooks")]
-webhooks: Option<Vec<tidegate_webhook::SenderStatus>>,
+    #[cfg(feature = "webhooks")]
+    webhooks: Option<Vec<tidegate_webhook::SenderStatus>>,
 }
 
 #[derive(Serialize)]
@@ -63,7 +63,7 @@ pub(super) async fn status(State(node): AdminState) -> Response {
         attributes: attribute_names(&in_force),
         release: node.policy_control().map(PolicyControl::status),
         #[cfg(feature = "webhooks")]
-webhooks: node.webhooks().map(tidegate_webhook::Webhooks::status),
+        webhooks: node.webhooks().map(tidegate_webhook::Webhooks::status),
     };
     response::json(StatusCode::OK, &status)
 }
