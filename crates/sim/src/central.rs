@@ -33,17 +33,17 @@ impl CentralUse {
 
 /// The central limiter and its counts.
 #[derive(Debug)]
-pub struct CentralLimiter(Vec<CentralUse>);
+pub(crate) struct CentralLimiter(Vec<CentralUse>);
 
 impl CentralLimiter {
     /// A limiter without any use.
-    pub fn new(subjects: &Subjects) -> Self {
+    pub(crate) fn new(subjects: &Subjects) -> Self {
         Self(vec![CentralUse::default(); subjects.keys.len()])
     }
 
     /// Decides on one request at true cluster time: either all enforced limits have room, or nothing is charged.
     /// `held` is how long its reservation lasts, if it has one. Passes the charges to `charged`, key by key.
-    pub fn offer(
+    pub(crate) fn offer(
         &mut self,
         subjects: &Subjects,
         request: Arrival,
@@ -52,7 +52,7 @@ impl CentralLimiter {
         mut charged: impl FnMut(usize, WindowId, u64),
     ) -> bool {
         let Arrival { region, subject, cost } = request;
-        let keys = || subjects.all[subject].limits.iter().map(|met| met.key_in(region));
+        let keys = || subjects.keys_of(subject, region);
         let mut enforced = keys().filter(|key| subjects.keys[*key].enforced);
         if !enforced.all(|key| self.0[key].has_room(&subjects.keys[key], now, cost)) {
             return false;
@@ -71,7 +71,7 @@ impl CentralLimiter {
     }
 
     /// Refunds a charge. In a window that no longer counts it makes no room.
-    pub fn refund(&mut self, subjects: &Subjects, now: ClusterTime, charge: &Charge) {
+    pub(crate) fn refund(&mut self, subjects: &Subjects, now: ClusterTime, charge: &Charge) {
         let count = &mut self.0[charge.key];
         count.used -= if count.window_id == charge.window_id { charge.cost } else { 0 };
         if let Some(spec) = subjects.keys[charge.key].meter(now) {

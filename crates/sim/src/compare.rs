@@ -55,11 +55,6 @@ impl VariantComparison {
     pub fn holds(&self) -> bool {
         self.variants.iter().all(|compared| compared.report.holds())
     }
-
-    /// One line of JSON.
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and names can always be written as JSON")
-    }
 }
 
 impl fmt::Display for VariantComparison {
@@ -93,11 +88,11 @@ impl fmt::Display for VariantComparison {
             "bytes/admitted",
             "violations",
         ];
-        table(f, &head, &rows.collect::<Vec<_>>())?;
+        table(f, &head, rows)?;
         for VariantReport { variant, report } in &self.variants {
-            for checker in report.checkers.iter().filter(|checker| checker.violations > 0) {
+            for checker in report.failed_checkers() {
                 writeln!(f, "\n{variant}, {}:", checker.name)?;
-                checker.messages.iter().try_for_each(|messages| writeln!(f, "- {messages}"))?;
+                checker.messages.iter().try_for_each(|message| writeln!(f, "- {message}"))?;
             }
             report.missed.iter().try_for_each(|missed| writeln!(f, "\n- {variant}: {missed}"))?;
         }

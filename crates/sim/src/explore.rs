@@ -3,21 +3,18 @@
 //! A run is judged by its checkers, and by whether it ends at all. A panic (a broken invariant, in a build that stops
 //! at those) counts as a violation of its seed and does not end the others.
 
-use std::{
-    collections::BTreeMap,
-    fmt::{self, Write as _},
-    ops::Range,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        atomic::{AtomicU64, Ordering},
-        mpsc,
-    },
-    thread,
-};
+use std::{collections::BTreeMap, fmt, ops::Range};
 
 use serde::Serialize;
 
-use crate::{report::RunReport, run, source::ScenarioSource, swarm::FaultKind, table::percent};
+use crate::{
+    parallel::{catch_panic, for_each},
+    report::RunReport,
+    run,
+    source::ScenarioSource,
+    swarm::{FaultKind, names},
+    table::percent,
+};
 
 /// Failed seeds that are described one by one; all are counted.
 const FAILURES_SHOWN_MAX: usize = 10;
@@ -33,15 +30,15 @@ pub struct FailedSeed {
     #[serde(rename = "told")]
     pub messages: Vec<String>,
     /// The faults that it has, by kind, if they are drawn.
-    pub faults: Vec<&'static str>,
+    pub faults: Vec<String>,
     /// The smallest set of kinds found with which it still fails, if faults are drawn.
-    pub smallest: Option<Vec<&'static str>>,
+    pub smallest: Option<Vec<String>>,
     /// The command that runs it again.
     pub replay: String,
 }
 
 /// The results of many seeds.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Exploration {
     /// How many were run.
     pub seeds: u64,
@@ -50,7 +47,7 @@ pub struct Exploration {
     /// Violations by checker, over all seeds; `panic` counts runs that ended in one.
     pub violations: BTreeMap<String, u64>,
     /// Seeds that have each kind of fault, if they are drawn.
-    pub worlds: BTreeMap<&'static str, u64>,
+    pub worlds: BTreeMap<String, u64>,
     /// Events handled.
     pub events: u64,
     /// Requests that came.
@@ -87,7 +84,6 @@ pub struct Exploration {
 
 /// One seed's run.
 struct SeedResult {
-    seed: u64,
     kinds: Vec<FaultKind>,
     report: Result<RunReport, String>,
 }
@@ -96,16 +92,6 @@ struct SeedResult {
 fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> Result<RunReport, String> {
     let scenario = source.scenario_with(seed, kinds).map_err(|error| error.to_string())?;
     catch_panic(|| run(&scenario, seed))?.map_err(|error| error.to_string())
-}
-
-/// Runs a function; a panic in it becomes an error with its message.
-pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    // Everything that a panic leaves behind is dropped with it.
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        format!("panicked: {}", text.unwrap_or("without a message"))
-    })
 }
 
 /// Runs every seed on `jobs` threads. `progress` receives how many are done and how many of them failed.
@@ -117,30 +103,13 @@ pub fn explore(
     mut progress: impl FnMut(u64, u64),
 ) -> Exploration {
     let mut sum = Exploration::default();
-    let next = AtomicU64::new(seeds.start);
-    let (tell, messages) = mpsc::sync_channel::<SeedResult>(64);
-    thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            let (tell, next, end) = (tell.clone(), &next, seeds.end);
-            scope.spawn(move || {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= end {
-                        return;
-                    }
-                    let kinds = source.kinds(seed);
-                    let report = attempt(source, seed, &kinds);
-                    if tell.send(SeedResult { seed, kinds, report }).is_err() {
-                        return;
-                    }
-                }
-            });
-        }
-        drop(tell);
-        for outcome in messages {
-            sum.add(&outcome, replay);
-            progress(sum.seeds, sum.failed);
-        }
+    let run = |seed| {
+        let kinds = source.kinds(seed);
+        SeedResult { report: attempt(source, seed, &kinds), kinds }
+    };
+    for_each(seeds, jobs, run, |seed, outcome| {
+        sum.add(seed, &outcome, replay);
+        progress(sum.seeds, sum.failed);
     });
     sum.failures.sort_by_key(|failure| failure.seed);
     sum.failures.truncate(FAILURES_SHOWN_MAX);
@@ -151,7 +120,7 @@ pub fn explore(
 }
 
 /// Leaves out one kind of fault after the other, as long as the run still fails.
-fn shrink(source: &ScenarioSource, seed: u64) -> Option<Vec<&'static str>> {
+fn shrink(source: &ScenarioSource, seed: u64) -> Option<Vec<String>> {
     let fails = |kinds: &[FaultKind]| attempt(source, seed, kinds).map_or(true, |r| !r.holds());
     let mut kinds = source.drawn(seed)?.kinds;
     let mut at = 0;
@@ -164,34 +133,7 @@ fn shrink(source: &ScenarioSource, seed: u64) -> Option<Vec<&'static str>> {
             at += 1;
         }
     }
-    Some(kinds.into_iter().map(FaultKind::name).collect())
-}
-
-impl Default for Exploration {
-    fn default() -> Self {
-        Self {
-            seeds: 0,
-            failed: 0,
-            violations: BTreeMap::new(),
-            worlds: BTreeMap::new(),
-            events: 0,
-            offered: 0,
-            without_store: 0,
-            shed: 0,
-            breaker_opened: BTreeMap::new(),
-            unanswered: 0,
-            wrong_admits: 0,
-            refunded: 0,
-            by_replaced: 0,
-            lost: 0,
-            lost_though_known: 0,
-            normal_ms: 0.0,
-            convergence_ms: 0.0,
-            over_worst_pct: 0.0,
-            honest_refused_pct: 0.0,
-            failures: Vec::new(),
-        }
-    }
+    Some(names(&kinds))
 }
 
 impl Exploration {
@@ -200,12 +142,7 @@ impl Exploration {
         self.failed == 0
     }
 
-    /// One line of JSON.
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and names can always be written as JSON")
-    }
-
-    fn add(&mut self, outcome: &SeedResult, replay: &dyn Fn(u64) -> String) {
+    fn add(&mut self, seed: u64, outcome: &SeedResult, replay: &dyn Fn(u64) -> String) {
         self.seeds += 1;
         for kind in &outcome.kinds {
             *self.worlds.entry(kind.name()).or_default() += 1;
@@ -217,7 +154,7 @@ impl Exploration {
                     return;
                 }
                 let mut messages = Vec::new();
-                for checker in report.checkers.iter().filter(|c| c.violations > 0) {
+                for checker in report.failed_checkers() {
                     *self.violations.entry(checker.name.to_owned()).or_default() +=
                         checker.violations;
                     let first = checker.messages.first().map_or("", String::as_str);
@@ -236,12 +173,12 @@ impl Exploration {
         };
         self.failed += 1;
         self.failures.push(FailedSeed {
-            seed: outcome.seed,
+            seed,
             trace_hash,
             messages,
-            faults: outcome.kinds.iter().map(|kind| kind.name()).collect(),
+            faults: names(&outcome.kinds),
             smallest: None,
-            replay: replay(outcome.seed),
+            replay: replay(seed),
         });
         // Threads end in any order: more failures are kept than shown, so that the lowest seeds are shown.
         if self.failures.len() > 8 * FAILURES_SHOWN_MAX {
@@ -253,12 +190,13 @@ impl Exploration {
     fn count(&mut self, report: &RunReport) {
         self.events += report.events;
         self.offered += report.offered;
-        self.without_store += report.regions.values().map(|r| r.without_store).sum::<u64>();
-        self.shed += report.regions.values().map(|r| r.shed).sum::<u64>();
+        let total = report.total();
+        self.without_store += total.without_store;
+        self.shed += total.shed;
         for (cause, times) in &report.breaker_opened {
             *self.breaker_opened.entry(cause).or_default() += times;
         }
-        self.unanswered += report.regions.values().map(|r| r.unanswered).sum::<u64>();
+        self.unanswered += total.unanswered;
         self.over_worst_pct = self.over_worst_pct.max(report.over.worst_pct);
         self.honest_refused_pct =
             self.honest_refused_pct.max(report.honest_refused_pct.unwrap_or(0.0));
@@ -304,14 +242,12 @@ impl fmt::Display for Exploration {
             writeln!(f, "\nWorlds with each kind of fault: {}.", worlds.join(", "))?;
         }
         for failure in &self.failures {
-            let mut line = format!("\nSeed {}", failure.seed);
+            write!(f, "\nSeed {}", failure.seed)?;
             if !failure.faults.is_empty() {
-                write!(line, ", with {}", failure.faults.join(", "))?;
+                write!(f, ", with {}", failure.faults.join(", "))?;
             }
-            writeln!(f, "{line}:")?;
-            for messages in &failure.messages {
-                writeln!(f, "- {messages}")?;
-            }
+            writeln!(f, ":")?;
+            failure.messages.iter().try_for_each(|message| writeln!(f, "- {message}"))?;
             if let Some(smallest) = &failure.smallest {
                 let kinds = if smallest.is_empty() {
                     "with no fault at all".into()

@@ -21,7 +21,7 @@ const ITEM_ENTRIES: u8 = 5;
 
 /// What the simulator reads of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FrameOutline {
+pub(crate) struct FrameOutline {
     /// The sender's stamp.
     pub sent: u64,
     /// Whether it has a section with changes.
@@ -29,7 +29,7 @@ pub struct FrameOutline {
 }
 
 /// Reads a frame's header and the kinds of its sections; `None` if they cannot be parsed.
-pub fn outline(bytes: &[u8]) -> Option<FrameOutline> {
+pub(crate) fn outline(bytes: &[u8]) -> Option<FrameOutline> {
     let mut frame = RawFrameReader(bytes);
     frame.byte().filter(|version| *version == VERSION)?;
     let (_number, sent) = (frame.number()?, frame.number()?);
@@ -48,7 +48,7 @@ pub fn outline(bytes: &[u8]) -> Option<FrameOutline> {
 
 /// The sender and the receiver of a false claim.
 #[derive(Debug, Clone, Copy)]
-pub struct Forgery<'a> {
+pub(crate) struct Forgery<'a> {
     /// The stamp of the sender's last honest frame.
     pub sent: u64,
     /// The sender's region.
@@ -64,7 +64,7 @@ pub struct Forgery<'a> {
 impl Forgery<'_> {
     /// A frame which claims that the sender's region has used all of a global limit, or has given far too much to each
     /// other region.
-    pub fn frame(&self, claims: Claims, facts: &CountedKey, window_id: WindowId) -> Vec<u8> {
+    pub(crate) fn frame(&self, claims: Claims, facts: &CountedKey, window_id: WindowId) -> Vec<u8> {
         let mut section = Vec::new();
         numbers(&mut section, &[self.to.0.into(), 0]);
         section.push(ITEM_CALLER);

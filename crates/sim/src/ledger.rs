@@ -24,16 +24,6 @@ struct WindowAdmissions {
     peak: u64,
 }
 
-/// The measured windows of one key: `first` and the next ones, `cells` of them from `at` on.
-#[derive(Debug, Clone, Copy)]
-struct KeyWindows {
-    first: WindowId,
-    count: usize,
-    at: usize,
-    /// Whether the run covers these windows only in part.
-    cut_off: bool,
-}
-
 /// Mean and worst window, in percent.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct Deviation {
@@ -83,8 +73,9 @@ struct RegionAdmissions {
 
 /// Admissions by key and window.
 #[derive(Debug)]
-pub struct AdmissionLedger {
-    rows: Vec<KeyWindows>,
+pub(crate) struct AdmissionLedger {
+    /// By key: its measured windows, and the index of their first cell.
+    rows: Vec<(MeasuredWindows, usize)>,
     cells: Vec<WindowAdmissions>,
     served: Vec<RegionAdmissions>,
     /// By key: the admissions of all regions in one meter.
@@ -98,9 +89,11 @@ pub struct AdmissionLedger {
 }
 
 /// The windows of a limit that are measured.
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct MeasuredWindows {
     pub(crate) first: WindowId,
     pub(crate) count: u64,
+    /// Whether the run covers these windows only in part.
     cut_off: bool,
 }
 
@@ -123,28 +116,23 @@ pub(crate) fn measured_windows(window: Window, schedule: &RunSchedule) -> Measur
 
 impl AdmissionLedger {
     /// An empty ledger for all keys of a run.
-    pub fn new(
+    pub(crate) fn new(
         subjects: &Subjects,
         regions: usize,
         schedule: &RunSchedule,
     ) -> Result<Self, TooManyWindowsError> {
-        let wanted =
-            subjects.keys.iter().map(|key| measured_windows(key.quantity_window(), schedule).count);
-        let total = wanted.fold(0_u64, u64::saturating_add);
+        let (mut rows, mut total) = (Vec::new(), 0_u64);
+        for key in &subjects.keys {
+            let measured = measured_windows(key.quantity_window(), schedule);
+            rows.push((measured, total as usize));
+            total = total.saturating_add(measured.count);
+        }
         if total > CELLS_MAX {
             return Err(TooManyWindowsError(total));
         }
-        let mut at = 0;
-        let mut row = |window| {
-            let MeasuredWindows { first, count, cut_off } = measured_windows(window, schedule);
-            let row = KeyWindows { first, count: count as usize, at, cut_off };
-            at += row.count;
-            row
-        };
-        let rows = subjects.keys.iter().map(|key| row(key.quantity_window())).collect();
         Ok(Self {
             rows,
-            cells: vec![WindowAdmissions::default(); at],
+            cells: vec![WindowAdmissions::default(); total as usize],
             served: vec![RegionAdmissions::default(); regions],
             meters: vec![IdealMeter::default(); subjects.keys.len()],
             latency: Histogram::new(3).expect("three digits are possible"),
@@ -154,31 +142,31 @@ impl AdmissionLedger {
     }
 
     /// Records a request to a region. Returns whether it is measured.
-    pub fn record_request(&mut self, region: usize, at: SimTime) -> bool {
+    pub(crate) fn record_request(&mut self, region: usize, at: SimTime) -> bool {
         let measured = self.from <= at && at < self.to;
         self.served[region].offered += u64::from(measured);
         measured
     }
 
     /// Records that a measured request of a region was admitted.
-    pub fn record_passed(&mut self, region: usize) {
+    pub(crate) fn record_passed(&mut self, region: usize) {
         self.served[region].admitted += 1;
     }
 
     /// Records how long a measured request took until its last answer.
-    pub fn record_latency(&mut self, took: Micros) {
+    pub(crate) fn record_latency(&mut self, took: Micros) {
         self.latency.record(took.0).expect("the histogram grows as needed");
     }
 
     /// How long measured requests took.
-    pub fn latency(&self) -> AnswerLatency {
+    pub(crate) fn latency(&self) -> AnswerLatency {
         let [p50_ms, p99_ms, max_ms] =
             [0.5, 0.99, 1.0].map(|quantile| self.latency.value_at_quantile(quantile) as f64 / 1e3);
         AnswerLatency { p50_ms, p99_ms, max_ms }
     }
 
     /// Records an admission under any algorithm, at true time. `held` is how long its reservation lasts.
-    pub fn record_charge(
+    pub(crate) fn record_charge(
         &mut self,
         facts: &CountedKey,
         now: ClusterTime,
@@ -197,23 +185,25 @@ impl AdmissionLedger {
     }
 
     /// Records by how much a meter exceeded its capacity at some time in a window.
-    pub fn record_peak(&mut self, key: usize, window_id: WindowId, over: u64) {
+    pub(crate) fn record_peak(&mut self, key: usize, window_id: WindowId, over: u64) {
         if let Some(cell) = self.cell(key, window_id) {
             cell.peak = cell.peak.max(over);
         }
     }
 
     /// Records a refund under any algorithm, at true time.
-    pub fn take_back(&mut self, facts: &CountedKey, now: ClusterTime, refund: &Charge) {
+    pub(crate) fn take_back(&mut self, facts: &CountedKey, now: ClusterTime, refund: &Charge) {
         let window_id = window_of(facts, now, refund.window_id);
-        self.record_refund(refund.key, window_id, refund.cost);
+        if let Some(cell) = self.cell(refund.key, window_id) {
+            cell.admitted = cell.admitted.saturating_sub(refund.cost);
+        }
         if let Some(spec) = facts.meter(now) {
             self.meters[refund.key].refund(spec, now, window_id, refund.cost as f64);
         }
     }
 
     /// Units that all regions together have left of a key at true time; `None` in a fixed window that is not measured.
-    pub fn room(
+    pub(crate) fn room(
         &mut self,
         key: usize,
         facts: &CountedKey,
@@ -229,9 +219,9 @@ impl AdmissionLedger {
     }
 
     fn index(&self, key: usize, window_id: WindowId) -> Option<usize> {
-        let row = self.rows[key];
-        let index = usize::try_from(window_id.0.checked_sub(row.first.0)?).ok()?;
-        (index < row.count).then_some(row.at + index)
+        let (row, at) = self.rows[key];
+        let index = window_id.0.checked_sub(row.first.0)?;
+        (index < row.count).then(|| at + index as usize)
     }
 
     fn cell(&mut self, key: usize, window_id: WindowId) -> Option<&mut WindowAdmissions> {
@@ -240,33 +230,26 @@ impl AdmissionLedger {
     }
 
     /// Units admitted by all regions together in a window until now, if it is measured.
-    pub fn admitted_so_far(&self, key: usize, window_id: WindowId) -> Option<u64> {
+    pub(crate) fn admitted_so_far(&self, key: usize, window_id: WindowId) -> Option<u64> {
         self.index(key, window_id).map(|index| self.cells[index].admitted)
     }
 
     /// Records a region's admission. Windows that are not measured are ignored.
-    pub fn record_admission(&mut self, key: usize, window_id: WindowId, cost: u64) {
+    pub(crate) fn record_admission(&mut self, key: usize, window_id: WindowId, cost: u64) {
         if let Some(cell) = self.cell(key, window_id) {
             cell.admitted += cost;
         }
     }
 
-    /// Records a region's refund.
-    pub fn record_refund(&mut self, key: usize, window_id: WindowId, cost: u64) {
-        if let Some(cell) = self.cell(key, window_id) {
-            cell.admitted = cell.admitted.saturating_sub(cost);
-        }
-    }
-
     /// Records a refund of the central limiter.
-    pub fn record_central_refund(&mut self, key: usize, window_id: WindowId, cost: u64) {
+    pub(crate) fn record_central_refund(&mut self, key: usize, window_id: WindowId, cost: u64) {
         if let Some(cell) = self.cell(key, window_id) {
             cell.central = cell.central.saturating_sub(cost);
         }
     }
 
     /// Records an admission of the central limiter.
-    pub fn record_central_admission(&mut self, key: usize, window_id: WindowId, cost: u64) {
+    pub(crate) fn record_central_admission(&mut self, key: usize, window_id: WindowId, cost: u64) {
         if let Some(cell) = self.cell(key, window_id) {
             cell.central += cost;
         }
@@ -274,16 +257,16 @@ impl AdmissionLedger {
 
     /// The difference between regions in the share of requests that they admitted, in percentage points: the largest
     /// less the smallest, of all regions with measured requests.
-    pub fn spread(&self) -> f64 {
-        let asked = self.served.iter().filter(|served| served.offered > 0);
-        let shares = asked.map(|served| percent(served.admitted, served.offered));
+    pub(crate) fn spread(&self) -> f64 {
+        let offered = self.served.iter().filter(|served| served.offered > 0);
+        let shares = offered.map(|served| percent(served.admitted, served.offered));
         let (least, most) =
             shares.fold((f64::INFINITY, 0.0), |(a, b): (f64, f64), x| (a.min(x), b.max(x)));
         (most - least).max(0.0)
     }
 
     /// Every measured window of the keys that `wanted` selects, in the order of keys and time.
-    pub fn windows(
+    pub(crate) fn windows(
         &self,
         subjects: &Subjects,
         wanted: impl Fn(usize) -> bool,
@@ -293,7 +276,7 @@ impl AdmissionLedger {
     }
 
     /// The enforced key and the window that were over the most.
-    pub fn worst_window(&self, subjects: &Subjects) -> Option<(usize, WindowId)> {
+    pub(crate) fn worst_window(&self, subjects: &Subjects) -> Option<(usize, WindowId)> {
         let enforced = subjects.keys.iter().enumerate().filter(|(_, facts)| facts.enforced);
         let windows = enforced
             .flat_map(|(key, facts)| self.deviations(key, facts).map(move |window| (key, window)));
@@ -303,8 +286,8 @@ impl AdmissionLedger {
 
     /// The measured windows of one key.
     fn deviations(&self, key: usize, facts: &CountedKey) -> impl Iterator<Item = WindowDeviation> {
-        let row = self.rows[key];
-        let cells = &self.cells[row.at..row.at + row.count];
+        let (row, at) = self.rows[key];
+        let cells = &self.cells[at..at + row.count as usize];
         let admitted: u64 = cells.iter().map(|cell| cell.admitted).sum();
         let central: u64 = cells.iter().map(|cell| cell.central).sum();
         let peak = cells.iter().map(|cell| cell.peak).max().unwrap_or(0);
@@ -332,9 +315,9 @@ impl AdmissionLedger {
     }
 
     /// The accuracy of the keys that `wanted` selects.
-    pub fn accuracy(&self, subjects: &Subjects, wanted: impl Fn(usize) -> bool) -> Accuracy {
+    pub(crate) fn accuracy(&self, subjects: &Subjects, wanted: impl Fn(usize) -> bool) -> Accuracy {
         let mut accuracy = Accuracy::default();
-        for (key, row) in self.rows.iter().enumerate().filter(|(key, _)| wanted(*key)) {
+        for (key, (row, _)) in self.rows.iter().enumerate().filter(|(key, _)| wanted(*key)) {
             for window in self.deviations(key, &subjects.keys[key]) {
                 accuracy.over.add(window.over_pct, window.mean_over_pct);
                 accuracy.under.add(window.under_pct, window.mean_under_pct);
@@ -366,7 +349,7 @@ pub struct WindowDeviation {
 }
 
 /// The window of the ledger for a charge that a node has counted in `window_id`.
-pub fn window_of(facts: &CountedKey, now: ClusterTime, window_id: WindowId) -> WindowId {
+pub(crate) fn window_of(facts: &CountedKey, now: ClusterTime, window_id: WindowId) -> WindowId {
     if facts.renews() { facts.quantity_window().id_at(now) } else { window_id }
 }
 
@@ -385,17 +368,13 @@ fn percent(part: u64, whole: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::time::Micros;
-
     use super::*;
     use crate::subjects::testing::subjects;
 
     /// Windows of one second from number 100 on: 100 warms up, 101 and 102 are measured.
     fn ledger() -> (Subjects, AdmissionLedger) {
         let subjects = subjects();
-        let window = Window::new(Micros::from_secs(1)).expect("in range");
         let schedule = RunSchedule {
-            window,
             load_start: SimTime(2_000_000),
             measured_from: SimTime(3_000_000),
             measured_to: SimTime(5_000_000),
@@ -442,7 +421,6 @@ mod tests {
         let second = |s: u64| SimTime(s * 1_000_000);
         // The window of the subjects is a second; the run has less than one, over the border of two.
         let schedule = RunSchedule {
-            window: Window::new(Micros::from_secs(1)).expect("in range"),
             load_start: second(0),
             measured_from: second(0),
             measured_to: SimTime(900_000),

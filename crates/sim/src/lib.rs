@@ -5,43 +5,44 @@
 //! limiter sees the same arrivals, and over- and under-admission are measured against it.
 //!
 //! [`run`] is the entry point. [`scenario`] is the input of a run, [`report`] its result, [`simulation`] the run
-//! itself, [`checker`] the properties that must hold. [`advise`] chooses a consistency for each limit, and [`page`]
+//! itself, `checker` the properties that must hold. [`advise`] chooses a consistency for each limit, and [`page`]
 //! shows results with charts.
 //!
 //! How to write a scenario and read a report is described in `docs/simulator.md`.
 
 pub mod advise;
-pub mod central;
-pub mod checker;
+mod central;
+mod checker;
 pub mod compare;
+pub mod console;
 pub mod customers;
+pub mod duration;
 pub mod explore;
-pub mod frames;
-pub mod guard;
+mod frames;
+mod guard;
 pub mod ledger;
 mod lock_order;
 pub mod meter;
-pub mod network;
-pub mod node;
+mod network;
+mod node;
 pub mod outcomes;
 pub mod page;
-mod parallel;
-pub mod pool;
+pub mod parallel;
+mod pool;
 pub mod queue;
 pub mod report;
 pub mod rng;
 pub mod scenario;
 pub mod simulation;
 pub mod source;
-pub mod store;
-pub mod story;
-pub mod subjects;
+mod store;
+mod story;
+mod subjects;
 pub mod swarm;
-mod table;
-pub mod targets;
+pub mod table;
 pub mod timeline;
 pub mod topology;
-pub mod trace;
+mod trace;
 pub mod workload;
 
 use ledger::TooManyWindowsError;
@@ -66,15 +67,12 @@ pub fn run_with_progress(
         simulation.run_until(SimTime(scenario.schedule.end.0 / 100 * percent));
         step();
     }
-    let mut finished = simulation.run();
-    let mut report = RunReport::new(scenario, seed, &mut finished);
-    drop(finished);
+    let mut report = simulation.run();
+    drop(simulation);
     // Only the end of a run shows which caller was affected most, so its story takes another one.
     for missed in &mut report.missed {
         let Some(end) = missed.end else { continue };
-        let mut again = Simulation::new(scenario, seed)?;
-        again.follow(end);
-        missed.story = again.run().story;
+        missed.story = Simulation::new(scenario, seed)?.story(end);
     }
     Ok(report)
 }

@@ -8,11 +8,11 @@ use tidegate_core::guard::{Guard, GuardFamily};
 
 /// Guards that must always be locked in the same order.
 #[derive(Debug, Clone, Copy)]
-pub struct OrderChecked;
+pub(crate) struct OrderChecked;
 
 /// A part of an engine whose lock order is checked.
 #[derive(Debug)]
-pub struct OrderCheckedCell<T>(std::cell::RefCell<T>);
+pub(crate) struct OrderCheckedCell<T>(std::cell::RefCell<T>);
 
 impl GuardFamily for OrderChecked {
     type GuardOf<T: Send> = OrderCheckedCell<T>;

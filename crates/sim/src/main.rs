@@ -1,28 +1,30 @@
 //! The simulator's command line: `tidegate-sim`.
 //!
-//! Exit 0: no checker found a violation, every target and expectation is met. 1: a violation was found, or one of them
+//! Exit 0: no checker found a violation, and every expectation is met. 1: a violation was found, or an expectation
 //! was missed. 2: a mistake in the scenario or the usage.
 
 use std::{
-    fs,
-    io::{self, IsTerminal, Write},
+    io::{self, IsTerminal},
     ops::Range,
     path::{Path, PathBuf},
     process::ExitCode,
-    thread,
 };
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use serde::Serialize;
 use tidegate_sim::{
     advise::advise,
     compare::compare,
+    console::{
+        CommandResult, exit_code, json_line, print, print_count, print_error, quoted, threads,
+        write,
+    },
     explore::explore,
     page::Page,
     run,
-    scenario::{AdviceInput, RequestSource, Scenario, Variants},
+    scenario::{AdviceInput, RequestSource, Scenario, ScenarioError, Variants},
     source::ScenarioSource,
-    swarm::FaultKind,
-    targets::{self, MissedTarget},
+    swarm::{FaultKind, names},
 };
 
 /// A run with many callers mostly waits for memory, and this allocator uses huge pages.
@@ -47,8 +49,6 @@ enum Command {
     Explore(Explore),
     /// Run the variants of a scenario on the same requests, side by side.
     Compare(Compare),
-    /// Measure every target.
-    Targets(Targets),
 }
 
 #[derive(Debug, Args)]
@@ -76,22 +76,19 @@ struct Faults {
 }
 
 impl Faults {
-    fn source(&self, path: &Path) -> Result<ScenarioSource, String> {
-        let source = match &self.faults {
+    fn source(&self, path: &Path) -> Result<ScenarioSource, ScenarioError> {
+        match &self.faults {
             Some(kinds) => ScenarioSource::load_with_faults(path, kinds),
             None => ScenarioSource::load(path),
-        };
-        source.map_err(|error| error.to_string())
+        }
     }
 
     /// The option as it was given, with a space before it.
     fn option(&self) -> String {
-        let names: Option<Vec<_>> =
-            self.faults.as_ref().map(|kinds| kinds.iter().map(|kind| kind.name()).collect());
-        match names {
+        match self.faults.as_deref() {
             None => String::new(),
-            Some(names) if names.is_empty() => " --faults".into(),
-            Some(names) => format!(" --faults={}", names.join(",")),
+            Some([]) => " --faults".into(),
+            Some(kinds) => format!(" --faults={}", names(kinds).join(",")),
         }
     }
 }
@@ -139,52 +136,14 @@ struct Explore {
     json: bool,
 }
 
-#[derive(Debug, Args)]
-struct Targets {
-    /// The folder of target files.
-    #[arg(default_value = "config/scenarios/targets")]
-    folder: PathBuf,
-    /// Fewer seeds and windows, for a first look.
-    #[arg(long)]
-    short: bool,
-    /// Only these targets, such as T1,T6b.
-    #[arg(long, value_name = "ID", value_delimiter = ',')]
-    only: Vec<String>,
-    /// How many simulations run at a time. Default: one for each core.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    jobs: Option<u16>,
-    /// Print the result as one line of JSON.
-    #[arg(long)]
-    json: bool,
-    /// Write the worst cell of each missed target to this folder, as a scenario for `run`.
-    #[arg(long, value_name = "FOLDER")]
-    keep: Option<PathBuf>,
-}
-
-const HOLDS: u8 = 0;
-const VIOLATED: u8 = 1;
-const MISTAKE: u8 = 2;
-/// How often progress is printed, in seeds.
-const PROGRESS: u64 = 100;
-
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
         Command::Advise(arguments) => give_advice(&arguments),
         Command::Run(arguments) => simulate(&arguments),
         Command::Explore(arguments) => explore_seeds(&arguments),
         Command::Compare(arguments) => compare_variants(&arguments),
-        Command::Targets(arguments) => measure_targets(&arguments),
     };
-    let code = outcome.unwrap_or_else(|message| {
-        print_error(&format!("tidegate-sim: {message}\n"));
-        MISTAKE
-    });
-    ExitCode::from(code)
-}
-
-/// The number of threads: as requested, else one for each core.
-fn threads(jobs: Option<u16>) -> usize {
-    jobs.map_or_else(|| thread::available_parallelism().map_or(1, usize::from), usize::from)
+    exit_code("tidegate-sim", outcome)
 }
 
 fn seeds(text: &str) -> Result<Range<u64>, String> {
@@ -196,12 +155,12 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn fault_kind(name: &str) -> Result<FaultKind, String> {
-    FaultKind::named(name)
-        .ok_or_else(|| format!("the kinds are {}", FaultKind::ALL.map(FaultKind::name).join(", ")))
+    FaultKind::from_str(name, false)
+        .map_err(|_| format!("the kinds are {}", names(FaultKind::value_variants()).join(", ")))
 }
 
 fn command_line(command: &str, scenario: &Path, seed: u64) -> String {
-    format!("tidegate-sim {command} {} --seed {seed}", quoted(&scenario.display().to_string()))
+    format!("tidegate-sim {command} {} --seed {seed}", quoted(scenario))
 }
 
 /// Reports the lines of access logs that could not be read.
@@ -214,7 +173,7 @@ fn warn_of_skipped_lines(scenario: &Scenario) {
     }
 }
 
-fn simulate(arguments: &Run) -> Result<u8, String> {
+fn simulate(arguments: &Run) -> CommandResult {
     let source = arguments.faults.source(&arguments.scenario)?;
     let seed = arguments.seed.unwrap_or(source.seed());
     if let Some(path) = &arguments.drawn {
@@ -222,19 +181,19 @@ fn simulate(arguments: &Run) -> Result<u8, String> {
             "`--drawn` is for swarms and `--faults` only: a scenario is not drawn from a seed";
         write(path, &source.drawn(seed).ok_or(nothing)?.text)?;
     }
-    let mut scenario = source.scenario(seed).map_err(|error| error.to_string())?.into_owned();
+    let mut scenario = source.scenario(seed)?.into_owned();
     warn_of_skipped_lines(&scenario);
     scenario.has_timeline = arguments.out.has_charts();
     let report = run(&scenario, seed)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
     let command = command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
     let page = Page::of_run(&scenario, &report, command);
-    arguments.out.hand_out(&report.to_string(), &report.to_json(), &page)?;
-    Ok(if report.holds() { HOLDS } else { VIOLATED })
+    arguments.out.hand_out(&report.to_string(), &report, &page)?;
+    Ok(report.holds())
 }
 
-fn compare_variants(arguments: &Compare) -> Result<u8, String> {
-    let mut variants = Variants::load(&arguments.scenario).map_err(|error| error.to_string())?;
+fn compare_variants(arguments: &Compare) -> CommandResult {
+    let mut variants = Variants::load(&arguments.scenario)?;
     warn_of_skipped_lines(&variants.all[0].scenario);
     for variant in &mut variants.all {
         variant.scenario.has_timeline = arguments.out.has_charts();
@@ -245,20 +204,20 @@ fn compare_variants(arguments: &Compare) -> Result<u8, String> {
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
     let command = command_line("compare", &arguments.scenario, seed);
     let page = Page::of_comparison(&variants.all[0].scenario, &comparison, command);
-    arguments.out.hand_out(&comparison.to_string(), &comparison.to_json(), &page)?;
-    Ok(if comparison.holds() { HOLDS } else { VIOLATED })
+    arguments.out.hand_out(&comparison.to_string(), &comparison, &page)?;
+    Ok(comparison.holds())
 }
 
-fn give_advice(arguments: &Compare) -> Result<u8, String> {
-    let input = AdviceInput::load(&arguments.scenario).map_err(|error| error.to_string())?;
+fn give_advice(arguments: &Compare) -> CommandResult {
+    let input = AdviceInput::load(&arguments.scenario)?;
     warn_of_skipped_lines(&input.scenario);
     let seed = arguments.seed.unwrap_or(input.scenario.seed);
     let advice = advise(&input, seed, threads(arguments.jobs), show_progress("all runs".into()))
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
     let command = command_line("advise", &arguments.scenario, seed);
     let page = Page::of_advice(&input.scenario, &advice, command);
-    arguments.out.hand_out(&page.to_string(), &advice.to_json(), &page)?;
-    Ok(if advice.holds() { HOLDS } else { VIOLATED })
+    arguments.out.hand_out(&page.to_string(), &advice, &page)?;
+    Ok(advice.holds())
 }
 
 /// Prints which percentage of `what` is done: each one to a terminal, and each quarter to a file.
@@ -283,8 +242,8 @@ impl Out {
     }
 
     /// Prints and writes a result as requested.
-    fn hand_out(&self, markdown: &str, json: &str, page: &Page) -> Result<(), String> {
-        let json = format!("{json}\n");
+    fn hand_out(&self, markdown: &str, result: &impl Serialize, page: &Page) -> Result<(), String> {
+        let json = json_line(result);
         for path in &self.report {
             match &*ending(path) {
                 "html" => write(path, &page.to_html())?,
@@ -302,74 +261,17 @@ impl Out {
     }
 }
 
-fn explore_seeds(arguments: &Explore) -> Result<u8, String> {
+fn explore_seeds(arguments: &Explore) -> CommandResult {
     let source = arguments.faults.source(&arguments.scenario)?;
     // Any error in one seed's scenario is a mistake, not a violation.
-    let first = source.scenario(arguments.seeds.start).map_err(|error| error.to_string())?;
+    let first = source.scenario(arguments.seeds.start)?;
     warn_of_skipped_lines(&first);
     let jobs = threads(arguments.jobs);
     let replay = |seed| command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
     let total = arguments.seeds.end - arguments.seeds.start;
-    let watched = io::stderr().is_terminal();
     let result = explore(&source, arguments.seeds.clone(), jobs, &replay, |done, failed| {
-        if done % PROGRESS == 0 || done == total {
-            let end = if watched && done < total { '\r' } else { '\n' };
-            print_error(&format!("{done} of {total} seeds, {failed} failed{end}"));
-        }
+        print_count(done, total, &format!("seeds, {failed} failed"));
     });
-    print(&if arguments.json { format!("{}\n", result.to_json()) } else { result.to_string() })?;
-    Ok(if result.holds() { HOLDS } else { VIOLATED })
-}
-
-fn measure_targets(arguments: &Targets) -> Result<u8, String> {
-    let Targets { folder, short, only, jobs, json, keep } = arguments;
-    let all = targets::load(folder, only, *short).map_err(|error| error.to_string())?;
-    let watched = io::stderr().is_terminal();
-    let results = targets::measure_all(&all, folder, threads(*jobs), |done, total| {
-        if done % PROGRESS as usize == 0 || done == total {
-            let end = if watched && done < total { '\r' } else { '\n' };
-            print_error(&format!("{done} of {total} runs{end}"));
-        }
-    });
-    if let Some(folder) = keep {
-        fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        for missed in &results.missed {
-            let path = folder.join(missed.file_name());
-            write(&path, &missed.scenario)?;
-            let path = quoted(&path.display().to_string());
-            let MissedTarget { id, mode, measure, seed, .. } = missed;
-            print_error(&format!(
-                "{id}, {mode}, {measure}: tidegate-sim run {path} --seed {seed}\n"
-            ));
-        }
-    }
-    print(&if *json { format!("{}\n", results.to_json()) } else { results.to_string() })?;
-    Ok(if results.holds() { HOLDS } else { VIOLATED })
-}
-
-/// Quotes a path for a shell.
-fn quoted(path: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
-    if !path.is_empty() && path.chars().all(plain) {
-        path.to_owned()
-    } else {
-        format!("'{}'", path.replace('\'', "'\\''"))
-    }
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-/// Prints to stderr; if that fails, nothing can be done.
-fn print_error(text: &str) {
-    let _ = io::stderr().lock().write_all(text.as_bytes());
-}
-
-/// Prints to stdout, and nothing else does. A closed stdout is no error.
-fn print(text: &str) -> Result<(), String> {
-    match io::stdout().lock().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("stdout: {error}")),
-        _ => Ok(()),
-    }
+    print(&if arguments.json { json_line(&result) } else { result.to_string() })?;
+    Ok(result.holds())
 }

@@ -62,7 +62,7 @@ impl MeterSpec {
     }
 }
 
-/// The use of one key, in one place and without delay.
+/// The use of one key, in one process and without delay.
 #[derive(Debug, Clone, Default)]
 pub struct IdealMeter {
     /// The latest time that it was read at.

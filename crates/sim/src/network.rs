@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// After this time without a frame an end closes the link.
-pub const SILENCE_MAX: Micros = Micros::from_secs(3);
+pub(crate) const SILENCE_MAX: Micros = Micros::from_secs(3);
 /// What QUIC adds to the bytes of a frame, as UDP payload. Measured between two nodes' transports: quinn 0.11 with a
 /// node's settings, 35 to 41 ms one way, frames of 40 to 1,100 bytes both ways every 50 ms. It is all UDP payload of
 /// both ends divided by frames, less the frame. That is 39 bytes where each acknowledgement rides on a frame of the
@@ -32,12 +32,12 @@ const fn udp_payload(frame: u64) -> u64 {
 }
 
 /// The time between two attempts to connect.
-pub const REDIAL: Micros = Micros::from_millis(200);
+pub(crate) const REDIAL: Micros = Micros::from_millis(200);
 
 /// One pair of nodes.
 #[derive(Debug)]
-pub struct SimLink {
-    /// The two nodes, the lower place first.
+pub(crate) struct SimLink {
+    /// The two nodes, the lower index first.
     pub ends: [usize; 2],
     /// Increases when the link is connected or broken: frames of an earlier epoch are lost.
     pub epoch: u64,
@@ -51,22 +51,20 @@ pub struct SimLink {
 
 /// All links, and their traffic.
 #[derive(Debug)]
-pub struct SimNetwork {
+pub(crate) struct SimNetwork {
     topology: Topology,
     region_of: Vec<usize>,
     links: Vec<SimLink>,
     /// UDP payload of frames sent from one region to another, as QUIC would carry them.
     pub bytes_between_regions: u64,
-    /// Frames sent.
-    pub frames: u64,
 }
 
 /// When a sent frame arrives: never, once or twice.
-pub type Arrivals = [Option<SimTime>; 2];
+pub(crate) type Arrivals = [Option<SimTime>; 2];
 
 /// The fate of a sent frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FrameDelivery {
+pub(crate) struct FrameDelivery {
     /// When it arrives.
     pub arrivals: Arrivals,
     /// Whether its bytes change on the way.
@@ -75,7 +73,7 @@ pub struct FrameDelivery {
 
 impl SimNetwork {
     /// A network whose links are all down.
-    pub fn new(topology: Topology, seed: u64) -> Self {
+    pub(crate) fn new(topology: Topology, seed: u64) -> Self {
         let region_of: Vec<usize> = topology.nodes().iter().map(|(region, _)| *region).collect();
         let mut links = Vec::new();
         for b in 0..region_of.len() {
@@ -88,63 +86,63 @@ impl SimNetwork {
                 links.push(SimLink { ends, epoch: 0, up: false, believes: [None; 2], random });
             }
         }
-        Self { topology, region_of, links, bytes_between_regions: 0, frames: 0 }
+        Self { topology, region_of, links, bytes_between_regions: 0 }
     }
 
     /// How many links there are.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.links.len()
     }
 
-    /// Whether there is one node only.
-    pub fn is_empty(&self) -> bool {
-        self.links.is_empty()
-    }
-
-    /// The link of this place.
-    pub fn link(&mut self, at: usize) -> &mut SimLink {
+    /// The link with this index.
+    pub(crate) fn link(&mut self, at: usize) -> &mut SimLink {
         &mut self.links[at]
     }
 
-    /// The place of the link between two nodes.
-    pub fn between(&self, x: usize, y: usize) -> usize {
+    /// The index of the link between two nodes.
+    pub(crate) fn between(&self, x: usize, y: usize) -> usize {
         let (a, b) = (x.min(y), x.max(y));
         b * (b - 1) / 2 + a
     }
 
-    /// The places of a node's links.
-    pub fn of_node(&self, node: usize) -> Vec<usize> {
+    /// The indices of a node's links.
+    pub(crate) fn of_node(&self, node: usize) -> Vec<usize> {
         (0..self.links.len()).filter(|at| self.links[*at].ends.contains(&node)).collect()
     }
 
     /// The round trip of a link without jitter.
-    pub fn round_trip(&self, at: usize) -> Micros {
+    pub(crate) fn round_trip(&self, at: usize) -> Micros {
         let [x, y] = self.links[at].ends.map(|end| self.region_of[end]);
         self.topology.round_trips[x][y]
     }
 
     /// Whether a link's path is whole in both directions.
-    pub fn is_whole(&self, at: usize, now: SimTime) -> bool {
+    pub(crate) fn is_whole(&self, at: usize, now: SimTime) -> bool {
         let [x, y] = self.ends(at);
         !self.topology.is_cut(x, y, now) && !self.topology.is_cut(y, x, now)
     }
 
     /// Both ends of a link, with their regions.
-    pub fn ends(&self, at: usize) -> [LinkEnd; 2] {
+    pub(crate) fn ends(&self, at: usize) -> [LinkEnd; 2] {
         self.links[at].ends.map(|node| (node, self.region_of[node]))
     }
 
     /// Breaks a link: frames on the way are lost.
-    pub fn break_link(&mut self, at: usize) {
+    pub(crate) fn break_link(&mut self, at: usize) {
         let link = &mut self.links[at];
         link.up = false;
         link.epoch += 1;
     }
 
     /// Sends a frame of `bytes` bytes over a link that is up.
-    pub fn send(&mut self, from: usize, to: usize, bytes: usize, now: SimTime) -> FrameDelivery {
+    pub(crate) fn send(
+        &mut self,
+        from: usize,
+        to: usize,
+        bytes: usize,
+        now: SimTime,
+    ) -> FrameDelivery {
         let (x, y) = (self.region_of[from], self.region_of[to]);
-        self.frames += 1;
         if x != y {
             self.bytes_between_regions += udp_payload(bytes as u64);
         }
@@ -179,7 +177,7 @@ impl SimNetwork {
     }
 
     /// Changes the bytes of a corrupt frame.
-    pub fn mangle(&mut self, from: usize, to: usize, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn mangle(&mut self, from: usize, to: usize, bytes: &[u8]) -> Vec<u8> {
         let at = self.between(from, to);
         let random = &mut self.links[at].random[1][usize::from(from > to)];
         let mut mangled = bytes.to_vec();
@@ -261,14 +259,14 @@ mod tests {
         }
         let mean = sum as f64 / 10_000.0;
         assert!((mean - (32_500.0 * 1.1 + 3_000.0)).abs() < 200.0, "{mean}");
-        assert_eq!((network.bytes_between_regions, network.frames), (630_000, 10_000));
+        assert_eq!(network.bytes_between_regions, 630_000);
     }
 
     #[test]
     fn only_what_leaves_a_region_is_counted_and_a_long_frame_takes_several_packets() {
         let mut network = network(0.0, 0.0);
         network.send(0, 1, 500, SimTime(0));
-        assert_eq!((network.bytes_between_regions, network.frames), (0, 1));
+        assert_eq!(network.bytes_between_regions, 0);
         network.send(0, 2, 2_900, SimTime(0));
         assert_eq!(network.bytes_between_regions, 2_900 + 3 * QUIC_BYTES_PER_PACKET);
     }

@@ -1,7 +1,7 @@
 //! A node: an engine with a clock of its own, for each of its runs.
 
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject as Asked, Purpose, WaitingRoom},
+    check::{CheckOptions, CheckSubject, Purpose, WaitingRoom},
     engine::{CheckPlan, Engine, EngineSettings},
     ids::{Boot, NodeId, Session},
     policy::{ATTRIBUTES_MAX, PolicySet},
@@ -32,10 +32,9 @@ const TIMER_GRAIN: Micros = Micros::from_millis(1);
 const MONO_APART: u64 = 1_000_000_000_000;
 
 /// One run of one node.
-pub struct NodeLife {
+pub(crate) struct NodeLife {
     /// Its number among all lives.
     pub number: usize,
-    /// Its session.
     pub session: Session,
     /// The engine, which decides and replicates.
     pub engine: Engine<OrderChecked>,
@@ -58,7 +57,7 @@ pub struct NodeLife {
 
 /// The stages of an orderly stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StopStage {
+pub(crate) enum StopStage {
     /// Its last checks end by this time, and it writes its sums.
     Draining(SimTime),
     /// It sends its last changes.
@@ -68,10 +67,8 @@ pub enum StopStage {
 }
 
 /// A node, alive or not.
-pub struct SimNode {
-    /// Its name.
+pub(crate) struct SimNode {
     pub id: NodeId,
-    /// Its region.
     pub region: usize,
     /// The current run.
     pub life: Option<NodeLife>,
@@ -79,7 +76,7 @@ pub struct SimNode {
 
 /// A node's clocks when it starts.
 #[derive(Debug, Clone, Copy)]
-pub struct StartClocks {
+pub(crate) struct StartClocks {
     /// The wall clock.
     pub wall: ClusterTime,
     /// By how many millionths the monotonic clock runs too fast.
@@ -88,12 +85,22 @@ pub struct StartClocks {
 
 impl SimNode {
     /// A node that has never run.
-    pub const fn new(id: NodeId, region: usize) -> Self {
+    pub(crate) const fn new(id: NodeId, region: usize) -> Self {
         Self { id, region, life: None }
     }
 
+    /// Its current life, if that has this number.
+    pub(crate) fn living(&self, number: usize) -> Option<&NodeLife> {
+        self.life.as_ref().filter(|life| life.number == number)
+    }
+
+    /// Its current life, if that has this number and still takes requests.
+    pub(crate) fn serving(&self, number: usize) -> Option<&NodeLife> {
+        self.living(number).filter(|life| life.stop.is_none())
+    }
+
     /// Starts another run. Its boot number is its wall clock in milliseconds, as a server's.
-    pub fn start(
+    pub(crate) fn start(
         &mut self,
         number: usize,
         scenario: &Scenario,
@@ -104,16 +111,13 @@ impl SimNode {
         let session = Session { id: self.id.clone(), boot: Boot(clocks.wall.0 / 1_000) };
         let Scenario { gossip, reclaim_after, store, topology, .. } = scenario;
         let callers: u64 = scenario.loads.iter().map(|load| load.callers.count()).sum();
+        let regions = scenario.faults.regions(now).cloned();
         let settings = EngineSettings {
             gossip: *gossip,
             reclaim_after: *reclaim_after,
             call_max: Some(store.timeout),
             shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(SHARDS_MAX) as usize,
-            regions: scenario
-                .faults
-                .regions(now)
-                .cloned()
-                .unwrap_or_else(|| Regions::first(topology.split())),
+            regions: regions.unwrap_or_else(|| Regions::first(topology.split())),
             fence: store.fence,
             cached_max: scenario.node.cached_max,
             outbox_max: scenario.node.outbox_max,
@@ -147,14 +151,14 @@ const fn mono_at(number: usize, age: Micros) -> MonoTime {
 
 impl NodeLife {
     /// Its monotonic clock.
-    pub fn mono(&self, now: SimTime) -> MonoTime {
+    pub(crate) fn mono(&self, now: SimTime) -> MonoTime {
         let age = now.since(self.started);
         mono_at(self.number, Micros(age.0.saturating_add_signed(drifted(age, self.drift_ppm))))
     }
 
     /// When its timer should fire: at the engine's next deadline, but not at once again. An unreachable store is not
     /// called, only checked now and then.
-    pub fn next_wake(&self, now: SimTime, reachable: bool) -> SimTime {
+    pub(crate) fn next_wake(&self, now: SimTime, reachable: bool) -> SimTime {
         let mono = self.mono(now);
         let deadline = self.engine.next_deadline(mono);
         let look = if reachable { mono } else { mono + LOOK_EVERY };
@@ -168,7 +172,7 @@ impl NodeLife {
     }
 
     /// Plans one request of a subject.
-    pub fn plan(
+    pub(crate) fn plan(
         &self,
         policies: &PolicySet,
         subject: &LoadSubject,
@@ -186,12 +190,12 @@ impl NodeLife {
             many = [("", ""); ATTRIBUTES_MAX];
             &mut many[..count]
         };
-        for (index, (name, value)) in attributes.iter_mut().zip(&subject.attributes) {
-            *index = (name, value);
+        for (slot, (name, value)) in attributes.iter_mut().zip(&subject.attributes) {
+            *slot = (name, value);
         }
-        let asked = [Asked { attributes, cost }];
+        let check = [CheckSubject { attributes, cost }];
         self.engine
-            .plan_with(policies, &SECRET, self.mono(now), &asked, Purpose::Charge, options)
+            .plan_with(policies, &SECRET, self.mono(now), &check, Purpose::Charge, options)
             .expect("the scenario was checked for subjects that meet too many limits")
     }
 }

@@ -136,14 +136,14 @@ pub fn honest_requests(groups: &[CallerGroup], step: Option<usize>) -> RequestTa
 
 /// Measured requests by caller and by the step of their arrival.
 #[derive(Debug)]
-pub struct CallerOutcomes {
+pub(crate) struct CallerOutcomes {
     steps: TimeSteps,
     cells: Vec<StepRequests>,
 }
 
 impl CallerOutcomes {
     /// No requests yet.
-    pub fn new(subjects: &Subjects, steps: TimeSteps) -> Self {
+    pub(crate) fn new(subjects: &Subjects, steps: TimeSteps) -> Self {
         Self { steps, cells: vec![StepRequests::default(); subjects.all.len() * steps.count] }
     }
 
@@ -152,7 +152,12 @@ impl CallerOutcomes {
     }
 
     /// Records a request, and the answer of the central limiter.
-    pub fn record_request(&mut self, subject: usize, arrived: SimTime, is_central_admitted: bool) {
+    pub(crate) fn record_request(
+        &mut self,
+        subject: usize,
+        arrived: SimTime,
+        is_central_admitted: bool,
+    ) {
         if let Some(cell) = self.cell(subject, arrived) {
             cell.offered = cell.offered.saturating_add(1);
             cell.central = cell.central.saturating_add(is_central_admitted.into());
@@ -160,7 +165,7 @@ impl CallerOutcomes {
     }
 
     /// Records that a request was admitted.
-    pub fn record_admission(&mut self, subject: usize, arrived: SimTime) {
+    pub(crate) fn record_admission(&mut self, subject: usize, arrived: SimTime) {
         if let Some(cell) = self.cell(subject, arrived) {
             cell.admitted = cell.admitted.saturating_add(1);
         }
@@ -173,7 +178,7 @@ impl CallerOutcomes {
     }
 
     /// The groups that have callers: load by load, the honest ones first.
-    pub fn groups(&self, scenario: &Scenario, subjects: &Subjects) -> Vec<CallerGroup> {
+    pub(crate) fn groups(&self, scenario: &Scenario, subjects: &Subjects) -> Vec<CallerGroup> {
         let empty = scenario.loads.iter().flat_map(|load| {
             [true, false].map(|honest| CallerGroup {
                 load: load.name.clone(),
@@ -197,7 +202,7 @@ impl CallerOutcomes {
     }
 
     /// The honest subject with the most false refusals.
-    pub fn most_refused(&self) -> Option<usize> {
+    pub(crate) fn most_refused(&self) -> Option<usize> {
         let honest = self.callers().filter(|(_, steps)| is_honest(steps));
         honest.max_by_key(|(_, steps)| RequestTally::of(steps).falsely_refused).map(|(at, _)| at)
     }

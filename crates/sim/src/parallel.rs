@@ -1,9 +1,12 @@
-//! Runs several scenarios with one seed, on several threads.
+//! Runs simulations on several threads.
 
 use std::{
+    collections::BTreeMap,
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        OnceLock,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+        mpsc,
     },
     thread,
 };
@@ -12,30 +15,62 @@ use crate::{
     ledger::TooManyWindowsError, report::RunReport, run_with_progress, scenario::Scenario,
 };
 
-/// Returns the reports in the order of the scenarios. `progress` receives how much of all is done, in percent.
+/// Results that may wait for the calling thread.
+const RESULTS_MAX: usize = 64;
+
+/// Calls `work` with every number on several threads, and passes the results to `collect` as they come.
+pub fn for_each<T: Send>(
+    numbers: Range<u64>,
+    threads: usize,
+    work: impl Fn(u64) -> T + Sync,
+    mut collect: impl FnMut(u64, T),
+) {
+    let next = AtomicU64::new(numbers.start);
+    let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|n| *n < numbers.end);
+    let (sender, results) = mpsc::sync_channel(RESULTS_MAX);
+    thread::scope(|scope| {
+        for _ in 0..threads.max(1) {
+            let (sender, take, work) = (sender.clone(), &take, &work);
+            scope.spawn(move || {
+                while let Some(number) = take() {
+                    if sender.send((number, work(number))).is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+        drop(sender);
+        results.into_iter().for_each(|(number, result)| collect(number, result));
+    });
+}
+
+/// Runs a function; a panic in it becomes an error with its message.
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    // Everything that a panic leaves behind is dropped with it.
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        format!("panicked: {}", text.unwrap_or("without a message"))
+    })
+}
+
+/// Runs scenarios with one seed, and returns their reports in order. `progress` receives how much is done, in percent.
 pub(crate) fn run_all(
     scenarios: &[&Scenario],
     seed: u64,
     threads: usize,
     progress: impl Fn(usize) + Sync,
 ) -> Result<Vec<RunReport>, TooManyWindowsError> {
-    let results: Vec<_> = scenarios.iter().map(|_| OnceLock::new()).collect();
-    let (next, steps) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let (mut reports, steps) = (BTreeMap::new(), AtomicUsize::new(0));
     let step = || {
         let steps = steps.fetch_add(1, Ordering::Relaxed) + 1;
-        if steps % results.len() == 0 {
-            progress(steps / results.len());
+        if steps % scenarios.len() == 0 {
+            progress(steps / scenarios.len());
         }
     };
-    let take = || scenarios.iter().zip(&results).nth(next.fetch_add(1, Ordering::Relaxed));
-    thread::scope(|scope| {
-        for _ in 0..threads.max(1).min(results.len()) {
-            scope.spawn(|| {
-                while let Some((scenario, result)) = take() {
-                    result.get_or_init(|| run_with_progress(scenario, seed, step));
-                }
-            });
-        }
+    let run = |n| run_with_progress(scenarios[n as usize], seed, step);
+    for_each(0..scenarios.len() as u64, threads, run, |n, report| {
+        reports.insert(n, report);
     });
-    results.into_iter().filter_map(OnceLock::into_inner).collect()
+    reports.into_values().collect()
 }

@@ -2,7 +2,7 @@
 
 /// A list with reusable entries.
 #[derive(Debug)]
-pub struct EntryPool<T> {
+pub(crate) struct EntryPool<T> {
     slots: Vec<Option<T>>,
     free: Vec<usize>,
 }
@@ -15,7 +15,7 @@ impl<T> Default for EntryPool<T> {
 
 impl<T> EntryPool<T> {
     /// Stores `value` and returns its entry's number.
-    pub fn insert(&mut self, value: T) -> usize {
+    pub(crate) fn insert(&mut self, value: T) -> usize {
         if let Some(at) = self.free.pop() {
             self.slots[at] = Some(value);
             return at;
@@ -25,12 +25,12 @@ impl<T> EntryPool<T> {
     }
 
     /// The value of an entry.
-    pub fn get_mut(&mut self, at: usize) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, at: usize) -> Option<&mut T> {
         self.slots.get_mut(at)?.as_mut()
     }
 
     /// Removes a value; its entry is free.
-    pub fn remove(&mut self, at: usize) -> Option<T> {
+    pub(crate) fn remove(&mut self, at: usize) -> Option<T> {
         let value = self.slots.get_mut(at)?.take()?;
         self.free.push(at);
         Some(value)

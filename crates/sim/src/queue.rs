@@ -50,45 +50,35 @@ impl<E> Ord for QueuedEvent<E> {
 
 /// Events and when they are due.
 #[derive(Debug)]
-pub struct EventQueue<E> {
+pub(crate) struct EventQueue<E> {
     heap: BinaryHeap<Reverse<QueuedEvent<E>>>,
+    /// The time of the event handled last.
     now: SimTime,
     sequence: u64,
 }
 
 impl<E> EventQueue<E> {
     /// An empty queue at the beginning of time.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { heap: BinaryHeap::new(), now: SimTime(0), sequence: 0 }
-    }
-
-    /// The time of the event handled last.
-    pub const fn now(&self) -> SimTime {
-        self.now
     }
 
     /// Schedules `event` at `at`, or now if that is past. Of two events due at one instant the one that was pushed
     /// first comes first.
-    pub fn push(&mut self, at: SimTime, event: E) {
+    pub(crate) fn push(&mut self, at: SimTime, event: E) {
         let due = QueuedEvent { at: at.max(self.now), sequence: self.sequence, event };
         self.sequence += 1;
         self.heap.push(Reverse(due));
     }
 
     /// The next event, if it is due before `end`; time moves to it.
-    pub fn pop_before(&mut self, end: SimTime) -> Option<(SimTime, E)> {
+    pub(crate) fn pop_before(&mut self, end: SimTime) -> Option<(SimTime, E)> {
         if self.heap.peek()?.0.at >= end {
             return None;
         }
         let Reverse(due) = self.heap.pop()?;
         self.now = due.at;
         Some((due.at, due.event))
-    }
-}
-
-impl<E> Default for EventQueue<E> {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

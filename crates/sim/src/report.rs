@@ -3,25 +3,18 @@
 use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
-use tidegate_core::breaker::TripReason;
 
 use crate::{
-    checker::Violations,
     customers::Answer,
     ledger::{Accuracy, AnswerLatency, Deviation},
-    outcomes::{CallerGroup, honest_requests},
-    scenario::Scenario,
-    simulation::{RegionCount, RunResult},
+    outcomes::CallerGroup,
     story::StoryEnd,
     table::{percent, percent_if_any, table},
     timeline::Timeline,
 };
 
-/// Seconds of a month of 30 days.
-const MONTH_S: f64 = 30.0 * 86_400.0;
-
-/// One region's line.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+/// The outcomes of one region's requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct RegionReport {
     /// Requests that came.
     pub offered: u64,
@@ -46,7 +39,6 @@ pub struct CheckerReport {
     pub violations: u64,
     /// The first few, for people.
     #[serde(skip)]
-    #[serde(rename = "told")]
     pub messages: Vec<String>,
 }
 
@@ -61,60 +53,7 @@ pub struct MissedExpectation {
     pub story: Vec<String>,
     /// The event that shows the miss; `None` if no single event does.
     #[serde(skip)]
-    pub end: Option<StoryEnd>,
-}
-
-impl MissedExpectation {
-    fn exceeded(
-        key: &'static str,
-        [measured, expected]: [f64; 2],
-        caller: &str,
-        end: StoryEnd,
-    ) -> Self {
-        let measured = percent(measured);
-        let message = format!(
-            "`{key}` is {measured}, and {expected} % at most is expected. Most affected: {caller}."
-        );
-        Self { key, message, story: Vec::new(), end: Some(end) }
-    }
-
-    fn of_amount(key: &'static str, measured: f64, expected: Option<u64>) -> Option<Self> {
-        let expected = expected.filter(|expected| measured > *expected as f64)?;
-        let message =
-            format!("`{key}` is {}, and {expected} at most is expected.", libm::ceil(measured));
-        Some(Self { key, message, story: Vec::new(), end: None })
-    }
-
-    fn of_over_worst(run: &RunResult, measured: f64, expected: f64) -> Option<Self> {
-        let (key, window_id) =
-            (measured > expected).then(|| run.ledger.worst_window(&run.subjects))??;
-        let caller =
-            format!("{} under {}", run.subjects.keys[key].caller, run.subjects.keys[key].limit);
-        Some(Self::exceeded(
-            "over_worst",
-            [measured, expected],
-            &caller,
-            StoryEnd::Admission { key, window_id },
-        ))
-    }
-
-    fn of_honest_refused(run: &RunResult, measured: Option<f64>, expected: f64) -> Option<Self> {
-        let key = "honest_refused";
-        let Some(measured) = measured else {
-            // Otherwise a limit that is far too low would pass.
-            let message = format!("`{key}` cannot be measured: no caller stays within its limit.");
-            return Some(Self { key, message, story: Vec::new(), end: None });
-        };
-        let subject = (measured > expected).then(|| run.outcomes.most_refused())??;
-        let attributes = run.subjects.all[subject].attributes.iter();
-        let caller: Vec<_> = attributes.map(|(name, value)| format!("{name}={value}")).collect();
-        Some(Self::exceeded(
-            key,
-            [measured, expected],
-            &caller.join(" "),
-            StoryEnd::Refusal { subject },
-        ))
-    }
+    pub(crate) end: Option<StoryEnd>,
 }
 
 impl fmt::Display for MissedExpectation {
@@ -194,100 +133,28 @@ pub struct RunReport {
     /// Names in the scenario's order.
     #[serde(skip)]
     pub order: Vec<String>,
-    /// Every answer, if the scenario asks for them.
+    /// Every answer, if the scenario records them.
     #[serde(skip)]
     pub answers: Vec<Answer>,
 }
 
 impl RunReport {
-    /// Sums up a run.
-    pub fn new(scenario: &Scenario, seed: u64, finished: &mut RunResult) -> Self {
-        let sum = |field: fn(&RegionCount) -> u64| finished.counts.iter().map(field).sum::<u64>();
-        let order = scenario.topology.region_names();
-        let groups = finished.outcomes.groups(scenario, &finished.subjects);
-        let honest_refused_pct = honest_requests(&groups, None).falsely_refused_pct();
-        let timeline = finished.timeline.take();
-        let timeline =
-            timeline.map(|timeline| timeline.finish(scenario, &finished.subjects, &groups));
-        let regions = order.iter().zip(&finished.counts).map(|(name, count)| {
-            let RegionCount { offered, admitted, refused, without_store, shed, unanswered } =
-                *count;
-            let report =
-                RegionReport { offered, admitted, refused, without_store, shed, unanswered };
-            (name.clone(), report)
-        });
-        let losses = finished.panel.losses();
-        let checkers = finished.panel.results().into_iter().map(|(name, violations)| {
-            let Violations { count, messages } = violations;
-            CheckerReport { name, violations: count, messages }
-        });
-        let keys = &finished.subjects.keys;
-        let accuracy =
-            |wanted: &dyn Fn(usize) -> bool| finished.ledger.accuracy(&finished.subjects, wanted);
-        let mut limits: Vec<(String, Accuracy)> = Vec::new();
-        for facts in keys {
-            if limits.iter().all(|(limit, _)| *limit != facts.limit) {
-                let of_limit = accuracy(&|key| keys[key].limit == facts.limit);
-                limits.push((facts.limit.clone(), of_limit));
-            }
+    /// The requests of all regions together.
+    pub fn total(&self) -> RegionReport {
+        let sum = |field: fn(&RegionReport) -> u64| self.regions.values().map(field).sum();
+        RegionReport {
+            offered: self.offered,
+            admitted: self.admitted,
+            refused: sum(|region| region.refused),
+            without_store: sum(|region| region.without_store),
+            shed: sum(|region| region.shed),
+            unanswered: sum(|region| region.unanswered),
         }
-        let all = accuracy(&|key| keys[key].enforced);
-        let admitted = sum(|count| count.admitted);
-        let bytes = finished.bytes_between_regions as f64;
-        let bytes_per_admitted = if admitted == 0 { 0.0 } else { bytes / admitted as f64 };
-        let missed = [
-            MissedExpectation::of_amount("lost", losses.lost as f64, scenario.expect.lost),
-            MissedExpectation::of_amount(
-                "bytes_per_admitted",
-                bytes_per_admitted,
-                scenario.expect.bytes_per_admitted,
-            ),
-            scenario.expect.over_worst.and_then(|most| {
-                MissedExpectation::of_over_worst(finished, all.over.worst_pct, most)
-            }),
-            scenario.expect.honest_refused.and_then(|most| {
-                MissedExpectation::of_honest_refused(finished, honest_refused_pct, most)
-            }),
-        ];
-        let load_s = scenario.schedule.seconds_of_load(scenario.schedule.load_end);
-        Self {
-            name: scenario.name.clone(),
-            seed,
-            trace_hash: format!("{:016x}", finished.trace_hash),
-            events: finished.events,
-            offered: sum(|count| count.offered),
-            admitted,
-            over: all.over,
-            under: all.under,
-            honest_refused_pct,
-            groups,
-            gb_per_month: bytes / load_s * MONTH_S / 1e9,
-            missed: missed.into_iter().flatten().collect(),
-            timeline,
-            answers: std::mem::take(&mut finished.answers),
-            fairness_points: finished.ledger.spread(),
-            latency: finished.ledger.latency(),
-            followed: Some(finished.panel.book().facts.followed)
-                .filter(|followed| *followed < keys.len()),
-            regions: regions.collect(),
-            breaker_opened: TripReason::ALL
-                .map(TripReason::name)
-                .into_iter()
-                .zip(finished.opened)
-                .collect(),
-            convergence_ms: finished.panel.converged_after().map(|span| span.0 as f64 / 1e3),
-            normal_ms: finished.panel.normal_after().map(|span| span.0 as f64 / 1e3),
-            wrong_admits: finished.panel.wrongly_admitted(),
-            refunded: finished.refunded,
-            leased: finished.leased,
-            by_replaced: finished.by_replaced,
-            lost: losses.lost,
-            lost_though_known: losses.though_known,
-            bytes_per_admitted,
-            checkers: checkers.collect(),
-            limits,
-            order,
-        }
+    }
+
+    /// The checkers that found a violation.
+    pub fn failed_checkers(&self) -> impl Iterator<Item = &CheckerReport> {
+        self.checkers.iter().filter(|checker| checker.violations > 0)
     }
 
     /// The violations that all checkers found.
@@ -299,11 +166,6 @@ impl RunReport {
     pub fn holds(&self) -> bool {
         self.violations() == 0 && self.missed.is_empty()
     }
-
-    /// One line of JSON.
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and names can always be written as JSON")
-    }
 }
 
 impl fmt::Display for RunReport {
@@ -311,34 +173,14 @@ impl fmt::Display for RunReport {
         writeln!(f, "# {}\n", self.name)?;
         writeln!(f, "Seed {}, {} events, trace {}.\n", self.seed, self.events, self.trace_hash)?;
 
-        let mut rows: Vec<Vec<String>> = Vec::new();
-        let mut row = |name: &str, r: &RegionReport| {
+        let total = self.total();
+        let regions = self.order.iter().map(|name| (name.as_str(), self.regions[name]));
+        let rows = regions.chain([("all", total)]).map(|(name, r)| {
             let numbers = [r.offered, r.admitted, r.refused, r.without_store, r.unanswered];
-            rows.push(
-                [name.to_owned()].into_iter().chain(numbers.map(|n| n.to_string())).collect(),
-            );
-        };
-        let mut total = RegionReport {
-            offered: 0,
-            admitted: 0,
-            refused: 0,
-            without_store: 0,
-            shed: 0,
-            unanswered: 0,
-        };
-        for name in &self.order {
-            let region = &self.regions[name];
-            row(name, region);
-            total.offered += region.offered;
-            total.admitted += region.admitted;
-            total.refused += region.refused;
-            total.without_store += region.without_store;
-            total.shed += region.shed;
-            total.unanswered += region.unanswered;
-        }
-        row("all", &total);
+            [name.to_owned()].into_iter().chain(numbers.map(|n| n.to_string())).collect()
+        });
         let head = ["region", "offered", "admitted", "refused", "without store", "unanswered"];
-        table(f, &head, &rows)?;
+        table(f, &head, rows)?;
 
         let limits = self.limits.iter().map(|(name, a)| {
             let windows = match (a.windows, a.cut_off) {
@@ -357,7 +199,7 @@ impl fmt::Display for RunReport {
         });
         writeln!(f)?;
         let head = ["limit", "windows", "over, mean", "over, worst", "under, mean", "under, worst"];
-        table(f, &head, &limits.collect::<Vec<_>>())?;
+        table(f, &head, limits)?;
 
         let groups = self.groups.iter().map(|group| {
             let requests = group.requests;
@@ -368,7 +210,7 @@ impl fmt::Display for RunReport {
         });
         writeln!(f)?;
         let head = ["group", "callers", "offered", "admitted", "falsely refused"];
-        table(f, &head, &groups.collect::<Vec<_>>())?;
+        table(f, &head, groups)?;
 
         writeln!(f)?;
         match self.convergence_ms {
@@ -432,12 +274,10 @@ impl fmt::Display for RunReport {
 
         let checkers =
             self.checkers.iter().map(|c| vec![c.name.to_owned(), c.violations.to_string()]);
-        table(f, &["checker", "violations"], &checkers.collect::<Vec<_>>())?;
-        for checker in self.checkers.iter().filter(|checker| checker.violations > 0) {
+        table(f, &["checker", "violations"], checkers)?;
+        for checker in self.failed_checkers() {
             writeln!(f, "\n{}:", checker.name)?;
-            for messages in &checker.messages {
-                writeln!(f, "- {messages}")?;
-            }
+            checker.messages.iter().try_for_each(|message| writeln!(f, "- {message}"))?;
         }
         self.missed.iter().try_for_each(|missed| writeln!(f, "\n- {missed}"))
     }

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, path::Path};
 
 use crate::{
-    scenario::{Scenario, ScenarioError, read},
+    scenario::{Scenario, ScenarioError, read, settings::error_at},
     swarm::{FaultKind, RandomFaults, RandomScenario, Swarm},
 };
 
@@ -21,7 +21,7 @@ pub enum ScenarioSource {
 impl ScenarioSource {
     /// Reads a file; one with a table `swarm` is a swarm.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
-        let text = read(path).map_err(|message| ScenarioError(vec![message]))?;
+        let text = read(path)?;
         // Text that is no TOML is reported by the parser of scenarios.
         let is_swarm = text.parse::<toml::Table>().is_ok_and(|table| table.contains_key("swarm"));
         if !is_swarm {
@@ -37,12 +37,12 @@ impl ScenarioSource {
     pub fn load_with_faults(path: &Path, kinds: &[FaultKind]) -> Result<Self, ScenarioError> {
         if let Self::Swarm(_) = Self::load(path)? {
             let why = "a swarm draws its own faults; leave out --faults, and set `swarm.faults`";
-            return Err(ScenarioError(vec![format!("{}: {why}", path.display())]));
+            return Err(error_at(&path.display().to_string(), why));
         }
         Ok(Self::WithFaults(Box::new(RandomFaults::load(path, kinds)?)))
     }
 
-    /// The seed, unless another is asked for.
+    /// The seed, unless the command line has another.
     pub const fn seed(&self) -> u64 {
         match self {
             Self::One(scenario) => scenario.seed,

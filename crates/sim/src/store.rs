@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::{
     ids::{Key, StoreEpoch},
-    store::{
-        Record, RecordPage, RecordTable, Records, RosterCall, RosterReply, StoreCommand,
-        StoreReply, TableFull,
-    },
+    store::{Record, RecordTable, Records},
     time::{Micros, StoreTime},
 };
 
@@ -19,7 +16,7 @@ use crate::{
 
 /// The times of one call, from now on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CallTiming {
+pub(crate) struct CallTiming {
     /// When the step is carried out; `None`: never.
     pub step: Option<Micros>,
     /// When answers arrive. A call that is not carried out has none.
@@ -30,7 +27,7 @@ pub struct CallTiming {
 
 /// Which of a region's servers a node uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerChoice {
+pub(crate) enum ServerChoice {
     /// The one that is the region's store.
     Current,
     /// The replaced one, which goes on for a while.
@@ -39,7 +36,7 @@ pub enum ServerChoice {
 
 /// One region's store, shared by its nodes.
 #[derive(Debug)]
-pub struct SimStore {
+pub(crate) struct SimStore {
     table: RecordTable,
     /// A server that was replaced and goes on, and until when.
     replaced: Option<(RecordTable, SimTime)>,
@@ -56,7 +53,7 @@ impl SimStore {
     /// An empty store with the faults of its region.
     ///
     /// Its epoch is the time of its creation, `now`.
-    pub fn new(
+    pub(crate) fn new(
         settings: StoreSettings,
         faults: Vec<StoreFault>,
         now: StoreTime,
@@ -72,12 +69,12 @@ impl SimStore {
     }
 
     /// Whether there is a connection: not while every call fails to be sent.
-    pub fn is_reachable(&self, now: SimTime) -> bool {
+    pub(crate) fn is_reachable(&self, now: SimTime) -> bool {
         self.fault(now).is_none_or(|fault| fault.gone < 1.0)
     }
 
     /// Draws the times of a call that is made now.
-    pub fn draw_timing(&mut self, now: SimTime) -> CallTiming {
+    pub(crate) fn draw_timing(&mut self, now: SimTime) -> CallTiming {
         let fate = self.draw(now);
         let (Some(step), Some(per_second)) = (fate.step, self.settings.per_second) else {
             return fate;
@@ -125,24 +122,15 @@ impl SimStore {
     }
 
     /// Which server a node uses; `is_slow`: whether the node is the last to notice a replacement.
-    pub fn server(&self, now: SimTime, is_slow: impl FnOnce() -> bool) -> ServerChoice {
+    pub(crate) fn server(&self, now: SimTime, is_slow: impl FnOnce() -> bool) -> ServerChoice {
         match &self.replaced {
             Some((_, until)) if now < *until && is_slow() => ServerChoice::Replaced,
             _ => ServerChoice::Current,
         }
     }
 
-    /// Carries out a step on a server.
-    pub fn apply(
-        &mut self,
-        server: ServerChoice,
-        command: &StoreCommand,
-        now: StoreTime,
-    ) -> Result<StoreReply, TableFull> {
-        self.table_of(server).apply(command, now)
-    }
-
-    fn table_of(&mut self, server: ServerChoice) -> &mut RecordTable {
+    /// The records of a server.
+    pub(crate) fn table(&mut self, server: ServerChoice) -> &mut RecordTable {
         match (&mut self.replaced, server) {
             (Some((replaced, _)), ServerChoice::Replaced) => replaced,
             _ => &mut self.table,
@@ -150,52 +138,29 @@ impl SimStore {
     }
 
     /// Reads a server's record of a key, unless it has expired.
-    pub fn read<T>(
+    pub(crate) fn read<T>(
         &mut self,
         server: ServerChoice,
         key: &Key,
         now: StoreTime,
         read: impl FnOnce(&Record) -> T,
     ) -> Option<T> {
-        self.table_of(server).change(key, now, |record| read(record))
-    }
-
-    /// Reads a page of a server's records, for the sweep.
-    pub fn read_page(&mut self, server: ServerChoice, cursor: u64, now: StoreTime) -> RecordPage {
-        self.table_of(server).read_page(cursor, now)
-    }
-
-    /// Answers a call about the roster on a server.
-    pub fn answer_roster(&mut self, server: ServerChoice, call: &RosterCall) -> RosterReply {
-        self.table_of(server).answer_roster(call)
-    }
-
-    /// Removes some expired records.
-    pub fn sweep(&mut self, now: StoreTime, budget: usize) {
-        self.table.sweep(now, budget);
+        self.table(server).change(key, now, |record| read(record))
     }
 
     /// Copies all records, for a failover to a replica of that age.
-    pub fn save(&mut self, loss: usize) {
+    pub(crate) fn save(&mut self, loss: usize) {
         self.saved.insert(loss, self.table.clone());
-    }
-
-    /// The epoch of the current server.
-    pub fn epoch(&self) -> StoreEpoch {
-        self.table.epoch()
-    }
-
-    /// The epoch of a server.
-    pub fn epoch_of(&self, server: ServerChoice) -> StoreEpoch {
-        match (&self.replaced, server) {
-            (Some((replaced, _)), ServerChoice::Replaced) => replaced.epoch(),
-            _ => self.epoch(),
-        }
     }
 
     /// Restores what was saved for this loss, or loses everything; and begins a new epoch. With `lingers`, the old
     /// server goes on beside it until that instant; one that did so already ends.
-    pub fn lose_memory(&mut self, loss: Option<usize>, now: StoreTime, lingers: Option<SimTime>) {
+    pub(crate) fn lose_memory(
+        &mut self,
+        loss: Option<usize>,
+        now: StoreTime,
+        lingers: Option<SimTime>,
+    ) {
         let next = self.table.epoch().next_at(now);
         let saved = loss.and_then(|loss| self.saved.remove(&loss));
         let mut table = saved.unwrap_or_else(|| RecordTable::new(self.settings.records, next));
@@ -207,6 +172,8 @@ impl SimStore {
 
 #[cfg(test)]
 mod tests {
+    use tidegate_core::store::{StoreCommand, StoreReply};
+
     use super::*;
 
     const FAULT: StoreFault = StoreFault {
@@ -285,11 +252,10 @@ mod tests {
     #[test]
     fn a_server_that_was_replaced_goes_on_beside_the_new_one_for_a_while() {
         let mut store = store(FAULT);
-        let epoch = |store: &mut SimStore, server| match store.apply(
-            server,
-            &StoreCommand::new(Vec::new()),
-            StoreTime(5),
-        ) {
+        let epoch = |store: &mut SimStore, server| match store
+            .table(server)
+            .apply(&StoreCommand::new(Vec::new()), StoreTime(5))
+        {
             Ok(StoreReply::Done { epoch, .. }) => epoch,
             other => panic!("{other:?}"),
         };

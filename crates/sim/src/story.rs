@@ -2,47 +2,27 @@
 
 use std::collections::VecDeque;
 
-use tidegate_core::{
-    check::Decision,
-    time::{ClusterTime, WindowId},
-};
+use tidegate_core::{check::Decision, time::WindowId};
 
-use crate::{ledger::window_of, subjects::Subjects, workload::Arrival};
+use crate::{
+    ledger::window_of, queue::SimTime, scenario::Scenario, subjects::Subjects, workload::Arrival,
+};
 
 /// The decisions that a story has, at most.
 const DECISIONS_MAX: usize = 10;
 
 /// The event with which a story ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoryEnd {
+pub(crate) enum StoryEnd {
     /// The last admission of a key in a window.
-    Admission {
-        /// The key.
-        key: usize,
-        /// The window.
-        window_id: WindowId,
-    },
+    Admission { key: usize, window_id: WindowId },
     /// The last refusal of a subject.
-    Refusal {
-        /// The subject.
-        subject: usize,
-    },
-}
-
-/// When and where a request was decided.
-#[derive(Debug, Clone, Copy)]
-pub struct DecisionContext<'a> {
-    /// Seconds since the load began.
-    pub second: f64,
-    /// True cluster time.
-    pub time: ClusterTime,
-    /// The name of the region.
-    pub region: &'a str,
+    Refusal { subject: usize },
 }
 
 /// Collects a story during a run.
 #[derive(Debug)]
-pub struct StoryRecorder {
+pub(crate) struct StoryRecorder {
     end: StoryEnd,
     recent: VecDeque<String>,
     story: VecDeque<String>,
@@ -50,21 +30,20 @@ pub struct StoryRecorder {
 
 impl StoryRecorder {
     /// A recorder of the story that ends with this event.
-    pub const fn new(end: StoryEnd) -> Self {
+    pub(crate) const fn new(end: StoryEnd) -> Self {
         Self { end, recent: VecDeque::new(), story: VecDeque::new() }
     }
 
     /// Records a decision, if it is about the story's caller.
-    pub fn record(
+    pub(crate) fn record(
         &mut self,
         subjects: &Subjects,
-        context: DecisionContext<'_>,
+        scenario: &Scenario,
+        now: SimTime,
         request: Arrival,
         decision: &Decision,
     ) {
-        let keys =
-            subjects.all[request.subject].limits.iter().map(|met| met.key_in(request.region));
-        let mut verdicts = keys.zip(&decision.limits);
+        let mut verdicts = subjects.keys_of(request.subject, request.region).zip(&decision.limits);
         let found = match self.end {
             StoryEnd::Admission { key, .. } => verdicts.find(|(of, _)| *of == key),
             // The limit that refused, or else the first.
@@ -74,11 +53,11 @@ impl StoryRecorder {
             StoryEnd::Refusal { .. } => None,
         };
         let Some((key, verdict)) = found else { return };
-        let facts = &subjects.keys[key];
+        let (facts, time) = (&subjects.keys[key], scenario.schedule.cluster_time(now));
         let mut parts = vec![format!(
             "{:.3} s: {} {} a cost of {}",
-            context.second,
-            context.region,
+            scenario.schedule.seconds_of_load(now),
+            scenario.topology.regions[request.region].name.as_str(),
             if decision.allowed { "admitted" } else { "refused" },
             request.cost,
         )];
@@ -96,7 +75,7 @@ impl StoryRecorder {
         self.recent.push_back(parts.join(", "));
         let is_end = match self.end {
             StoryEnd::Admission { window_id, .. } => {
-                decision.allowed && window_of(facts, context.time, verdict.window_id) == window_id
+                decision.allowed && window_of(facts, time, verdict.window_id) == window_id
             }
             StoryEnd::Refusal { .. } => !decision.allowed,
         };
@@ -106,7 +85,7 @@ impl StoryRecorder {
     }
 
     /// The decisions, the oldest first.
-    pub fn finish(self) -> Vec<String> {
+    pub(crate) fn finish(self) -> Vec<String> {
         self.story.into()
     }
 }

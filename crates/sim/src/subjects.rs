@@ -14,18 +14,18 @@ use tidegate_core::{
 use crate::{
     meter::{MeterKind, MeterSpec},
     scenario::{Reload, RunSchedule, ScenarioLoad},
+    workload::borrowed,
 };
 
 /// How long nodes whose clocks agree may be in different windows.
 const CLOCKS_APART: Micros = Micros::from_secs(1);
 
 /// The secret of every simulated cluster: fingerprints must repeat from run to run.
-pub const SECRET: Secret = Secret(*b"tidegate-sim-key");
+pub(crate) const SECRET: Secret = Secret(*b"tidegate-sim-key");
 
 /// A key that is counted, and its limit's properties for the checkers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CountedKey {
-    /// The key.
+pub(crate) struct CountedKey {
     pub key: Key,
     /// Policy and limit, as `policy/limit`.
     pub limit: String,
@@ -51,37 +51,37 @@ pub struct CountedKey {
 
 impl CountedKey {
     /// Whether the limit is under rights: a region admits no more than its rights and an overdraft.
-    pub const fn has_rights(&self) -> bool {
-        matches!(self.consistency, Consistency::Bounded { .. } | Consistency::Strict)
+    pub(crate) const fn has_rights(&self) -> bool {
+        self.consistency.has_rights()
     }
 
     /// Whether it is under rights that renew.
-    pub const fn renews(&self) -> bool {
+    pub(crate) const fn renews(&self) -> bool {
         self.has_rights() && !self.is_fixed()
     }
 
     /// Whether it has fixed windows.
-    pub const fn is_fixed(&self) -> bool {
+    pub(crate) const fn is_fixed(&self) -> bool {
         self.meters.is_empty()
     }
 
     /// Whether nodes have counts of it. A concurrency limit has none.
-    pub fn has_counts(&self) -> bool {
+    pub(crate) fn has_counts(&self) -> bool {
         self.meters.first().is_none_or(|meter| meter.kind != MeterKind::Places)
     }
 
     /// Its meter at a time.
-    pub fn meter(&self, now: ClusterTime) -> Option<&MeterSpec> {
+    pub(crate) fn meter(&self, now: ClusterTime) -> Option<&MeterSpec> {
         self.meters.get(self.later.partition_point(|(first, ..)| *first <= now))
     }
 
     /// Its meter, if that never changes.
-    pub fn steady_meter(&self) -> Option<MeterSpec> {
+    pub(crate) fn steady_meter(&self) -> Option<MeterSpec> {
         self.meters.first().copied().filter(|first| self.meters.iter().all(|meter| meter == first))
     }
 
     /// The windows that its quantity is for.
-    pub fn quantity_window(&self) -> Window {
+    pub(crate) fn quantity_window(&self) -> Window {
         self.meters.first().map_or(self.window, |meter| meter.window)
     }
 
@@ -99,7 +99,7 @@ impl CountedKey {
     }
 
     /// The quantity of a window: the largest, if it was changed in the window.
-    pub fn max_quantity(&self, window_id: WindowId) -> u64 {
+    pub(crate) fn max_quantity(&self, window_id: WindowId) -> u64 {
         if self.later.is_empty() {
             self.quantity
         } else {
@@ -108,7 +108,7 @@ impl CountedKey {
     }
 
     /// The quantity of a window: the smallest, if it was changed in the window.
-    pub fn min_quantity(&self, window_id: WindowId) -> u64 {
+    pub(crate) fn min_quantity(&self, window_id: WindowId) -> u64 {
         if self.later.is_empty() {
             self.quantity
         } else {
@@ -117,14 +117,14 @@ impl CountedKey {
     }
 
     /// Names a window of this key, for people.
-    pub fn show(&self, window_id: WindowId) -> String {
+    pub(crate) fn show(&self, window_id: WindowId) -> String {
         format!("{} of {}, window {}", self.limit, self.caller, window_id.0)
     }
 }
 
 /// One limit that applies to a subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SubjectLimit {
+pub(crate) struct SubjectLimit {
     /// Its key, or that of the first region; the other regions' follow.
     first: u32,
     /// Whether each region has a key of its own.
@@ -133,14 +133,14 @@ pub struct SubjectLimit {
 
 impl SubjectLimit {
     /// The key that counts in a region.
-    pub const fn key_in(self, region: usize) -> usize {
+    pub(crate) const fn key_in(self, region: usize) -> usize {
         self.first as usize + if self.regional { region } else { 0 }
     }
 }
 
 /// A caller of a load.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LoadSubject {
+pub(crate) struct LoadSubject {
     /// The attributes of its requests.
     pub attributes: Vec<(String, String)>,
     /// The limits that apply to it, in the order in which a decision lists them.
@@ -149,7 +149,7 @@ pub struct LoadSubject {
 
 /// All subjects and keys of a run.
 #[derive(Debug, Clone, Default)]
-pub struct Subjects {
+pub(crate) struct Subjects {
     /// Callers of the first load, then of the second, and so on.
     pub all: Vec<LoadSubject>,
     /// Where each load's callers begin in `all`.
@@ -163,12 +163,21 @@ pub struct Subjects {
 
 impl Subjects {
     /// The load of a subject.
-    pub fn load_of(&self, subject: usize) -> usize {
+    pub(crate) fn load_of(&self, subject: usize) -> usize {
         self.first_of_load.partition_point(|first| *first <= subject) - 1
     }
 
+    /// The keys that count a subject's requests in a region, in the order in which a decision lists their limits.
+    pub(crate) fn keys_of(
+        &self,
+        subject: usize,
+        region: usize,
+    ) -> impl Iterator<Item = usize> + Clone {
+        self.all[subject].limits.iter().map(move |limit| limit.key_in(region))
+    }
+
     /// Finds every subject and key of a scenario.
-    pub fn new(policies: &PolicySet, loads: &[ScenarioLoad], regions: usize) -> Self {
+    pub(crate) fn new(policies: &PolicySet, loads: &[ScenarioLoad], regions: usize) -> Self {
         let mut subjects = Self { regions, ..Self::default() };
         for load in loads {
             subjects.first_of_load.push(subjects.all.len());
@@ -182,7 +191,7 @@ impl Subjects {
     }
 
     /// Records changes of quantities.
-    pub fn change(&mut self, reloads: &[Reload], schedule: &RunSchedule) {
+    pub(crate) fn change(&mut self, reloads: &[Reload], schedule: &RunSchedule) {
         for reload in reloads {
             let (first, all) = (reload.at, reload.at + reload.over);
             let [first, all] = [first, all].map(|at| schedule.cluster_time(at));
@@ -199,8 +208,7 @@ impl Subjects {
     fn limits(&self, policies: &PolicySet) -> BTreeMap<Key, Limit> {
         let mut limits = BTreeMap::new();
         for subject in &self.all {
-            let attributes = subject.attributes.iter().map(|(n, v)| (n.as_str(), v.as_str()));
-            let attributes: Vec<_> = attributes.collect();
+            let attributes = borrowed(&subject.attributes);
             for policy in policies.matching(&attributes) {
                 let caller = policy.caller(&SECRET, &attributes);
                 for limit in policy.limits_for(&attributes).map(|position| policy.limit(position)) {
@@ -212,7 +220,7 @@ impl Subjects {
     }
 
     fn meet(&mut self, policies: &PolicySet, attributes: &[(String, String)]) -> Vec<SubjectLimit> {
-        let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+        let attributes = borrowed(attributes);
         let mut met = Vec::new();
         for policy in policies.matching(&attributes) {
             let caller = policy.caller(&SECRET, &attributes);
@@ -252,11 +260,8 @@ impl Subjects {
     }
 
     /// The index of a key in the store of `region`.
-    pub fn key_index(&self, key: &Key, region: usize) -> Option<usize> {
-        match self.global.get(key) {
-            Some(at) => Some(*at),
-            None => self.regional.get(key).map(|first| first + region),
-        }
+    pub(crate) fn key_index(&self, key: &Key, region: usize) -> Option<usize> {
+        self.global.get(key).copied().or_else(|| Some(self.regional.get(key)? + region))
     }
 }
 

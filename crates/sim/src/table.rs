@@ -1,40 +1,26 @@
 //! Tables for people: Markdown with aligned columns.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 /// A table whose columns are as wide as their widest cell, in Markdown.
-pub(crate) fn table(
+pub fn table(
     f: &mut fmt::Formatter<'_>,
     head: &[&str],
-    rows: &[Vec<String>],
+    rows: impl Iterator<Item = Vec<String>>,
 ) -> fmt::Result {
-    let width = |column: usize| {
-        let cells = rows.iter().map(|row| row[column].chars().count());
-        cells.chain([head[column].chars().count()]).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let line = |f: &mut fmt::Formatter<'_>, cells: &mut dyn Iterator<Item = &str>| {
-        let mut text = String::from("|");
-        for (column, cell) in cells.enumerate() {
-            let width = widths[column];
-            // Names to the left, numbers to the right.
-            if column == 0 {
-                write!(text, " {cell:<width$} |")?;
-            } else {
-                write!(text, " {cell:>width$} |")?;
-            }
+    let head = head.iter().map(ToString::to_string).collect();
+    let mut rows: Vec<Vec<String>> = [head].into_iter().chain(rows).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..rows[0].len()).filter_map(width).collect();
+    // Names are aligned to the left, and numbers to the right.
+    let rules = widths[1..].iter().map(|width| "-".repeat(width - 1) + ":");
+    rows.insert(1, ["-".repeat(widths[0])].into_iter().chain(rules).collect());
+    for row in &rows {
+        write!(f, "| {:<width$} |", row[0], width = widths[0])?;
+        for (cell, width) in row.iter().zip(&widths).skip(1) {
+            write!(f, " {cell:>width$} |")?;
         }
-        writeln!(f, "{text}")
-    };
-    line(f, &mut head.iter().copied())?;
-    let rules: Vec<String> = widths
-        .iter()
-        .enumerate()
-        .map(|(n, width)| if n == 0 { "-".repeat(*width) } else { "-".repeat(width - 1) + ":" })
-        .collect();
-    line(f, &mut rules.iter().map(String::as_str))?;
-    for row in rows {
-        line(f, &mut row.iter().map(String::as_str))?;
+        writeln!(f)?;
     }
     Ok(())
 }

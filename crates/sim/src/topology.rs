@@ -49,7 +49,7 @@ pub struct LinkQuality {
 pub enum NodeSelector {
     /// All nodes of a region.
     Region(usize),
-    /// One node, by its place in [`Topology::nodes`].
+    /// One node, by its index in [`Topology::nodes`].
     Node(usize),
 }
 
@@ -66,7 +66,7 @@ impl NodeSelector {
     }
 }
 
-/// Frames from one place to another are lost for a while. One way: cut both for a partition.
+/// Frames from some nodes to others are lost for a while. One way: cut both for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkCut {
     /// The sender.
@@ -86,7 +86,7 @@ impl LinkCut {
     }
 }
 
-/// Frames from one place to another are lost, late or changed for a while.
+/// Frames from some nodes to others are lost, late or changed for a while.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LinkFault {
     /// The sender.
@@ -123,7 +123,7 @@ impl LinkFault {
 pub struct Topology {
     /// In the order of the scenario.
     pub regions: Vec<RegionSpec>,
-    /// By places of two regions; symmetric, and within a region on the diagonal.
+    /// By the indices of two regions; symmetric, and within a region on the diagonal.
     pub round_trips: Vec<Vec<Micros>>,
     /// The usual quality of every link.
     pub weather: LinkQuality,
@@ -152,8 +152,12 @@ impl Topology {
     ///
     /// If the weights are not those of a scenario, which was checked.
     pub fn split(&self) -> RegionWeights {
-        let weights = self.regions.iter().map(|r| (RegionNumber::of(&r.name), r.weight));
-        RegionWeights::new(&weights.collect::<Vec<_>>()).expect("a scenario's weights were checked")
+        RegionWeights::new(&self.weights()).expect("a scenario's weights were checked")
+    }
+
+    /// The number and the weight of each region.
+    pub(crate) fn weights(&self) -> Vec<(RegionNumber, u32)> {
+        self.regions.iter().map(|r| (RegionNumber::of(&r.name), r.weight)).collect()
     }
 
     /// Regions at their usual distances.
@@ -171,12 +175,12 @@ impl Topology {
         self.regions.iter().map(|region| region.name.to_string()).collect()
     }
 
-    /// The place of the region of this name.
+    /// The index of the region of this name.
     pub fn region(&self, name: &str) -> Option<usize> {
         self.regions.iter().position(|region| region.name.as_str() == name)
     }
 
-    /// Every node: its region's place and its name, `<region>-<k>`; regions in order, nodes from 0.
+    /// Every node: its region's index and its name, `<region>-<k>`; regions in order, nodes from 0.
     pub fn nodes(&self) -> Vec<(usize, NodeId)> {
         let mut nodes = Vec::new();
         for (at, region) in self.regions.iter().enumerate() {

@@ -7,7 +7,7 @@
 
 /// A hash over everything that was fed so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TraceHash(u64);
+pub(crate) struct TraceHash(u64);
 
 const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 /// An odd number whose bits look random (2^64 divided by the golden ratio).
@@ -15,19 +15,19 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl TraceHash {
     /// The hash of nothing.
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(BASIS)
     }
 
     /// Feeds a number.
-    pub const fn number(&mut self, n: u64) {
+    pub(crate) const fn number(&mut self, n: u64) {
         let product = (self.0 ^ n).wrapping_mul(FACTOR);
         // The upper half of a product depends on all bits of its factors.
         self.0 = product ^ (product >> 32);
     }
 
     /// Feeds bytes. Their length is not part of it: feed it too where it varies.
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         let (whole, rest) = bytes.as_chunks::<8>();
         whole.iter().for_each(|chunk| self.number(u64::from_le_bytes(*chunk)));
         if !rest.is_empty() {
@@ -38,14 +38,8 @@ impl TraceHash {
     }
 
     /// The hash so far.
-    pub const fn value(self) -> u64 {
+    pub(crate) const fn value(self) -> u64 {
         self.0
-    }
-}
-
-impl Default for TraceHash {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

@@ -349,9 +349,4 @@ impl Advice {
         };
         self.limits.iter().map(LimitAdvice::chosen).all(keeps) && self.violations().is_empty()
     }
-
-    /// One line of JSON.
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and names can always be written as JSON")
-    }
 }

@@ -18,7 +18,7 @@ use crate::{
         ScenarioLoad, StoreFault, StoreLoss,
     },
     topology::Topology,
-    workload::{COST_MAX, Cost, RecordedRequest, Recording, TrafficShape},
+    workload::{COST_MAX, Cost, RecordedRequest, Recording, TrafficShape, borrowed},
 };
 
 /// The measured seconds of every run.
@@ -105,10 +105,10 @@ pub(super) struct LimitRuns {
 impl LimitRuns {
     /// Plans the runs; `None` if no load meets the limit.
     pub(super) fn new(base: &Scenario, alone: &LimitAlone, overdraft_pct: f64) -> Option<Self> {
-        let (mut possible, mut impossible) = (Vec::new(), Vec::new());
         let own_wait = Some(alone.limit.wait).filter(|wait| *wait > Micros::ZERO);
         let wait =
             format!("{}ms", own_wait.unwrap_or_else(|| wait_for(&base.topology)).as_millis_ceil());
+        let (mut possible, mut impossible) = (Vec::new(), Vec::new());
         for consistency in CONSISTENCIES {
             let overdraft_pct = (consistency == "bounded").then_some(overdraft_pct);
             match alone.with(consistency, overdraft_pct, None) {
@@ -151,40 +151,25 @@ impl LimitRuns {
         if calm.store.delay == Micros::ZERO {
             calm.store.delay = STORE_DELAY;
         }
-        let choice = |(consistency, overdraft_pct, policies, waiting): &(
-            _,
-            _,
-            PolicySet,
-            Option<PolicySet>,
-        )| {
+        let mut choices = Vec::new();
+        for &(consistency, overdraft_pct, ref policies, ref waiting) in &possible {
+            let (mut scenarios, mut customers) = (Vec::new(), Vec::new());
             let as_written = waiting.as_ref().filter(|_| own_wait.is_some()).unwrap_or(policies);
-            let scenarios = Situation::ALL.into_iter().flat_map(|situation| {
+            for situation in Situation::ALL {
                 let mut scenario = Scenario { policies: as_written.clone(), ..calm.clone() };
                 add_faults(&mut scenario, situation);
                 scenario.has_timeline = situation == Situation::Cut;
-                let own = Scenario { loads: traffic.clone(), ..scenario.clone() };
-                [
-                    own,
-                    Scenario { loads: greedy.loads.clone(), refunds: None, retries: 0, ..scenario },
-                ]
-            });
-            let customers = [policies].into_iter().chain(waiting).flat_map(|policies| {
+                scenarios.push(Scenario { loads: traffic.clone(), ..scenario.clone() });
+                let loads = greedy.loads.clone();
+                scenarios.push(Scenario { loads, refunds: None, retries: 0, ..scenario });
+            }
+            for policies in [policies].into_iter().chain(waiting) {
                 let base = Scenario { policies: policies.clone(), ..calm.clone() };
                 let limit = policies.policies[0].limit(0);
-                scripts
-                    .iter()
-                    .map(|script| script.scenario(&base, limit, &customer))
-                    .collect::<Vec<_>>()
-            });
-            let (consistency, overdraft_pct) = (*consistency, *overdraft_pct);
-            ConsistencyRuns {
-                consistency,
-                overdraft_pct,
-                scenarios: scenarios.collect(),
-                customers: customers.collect(),
+                customers.extend(scripts.iter().map(|one| one.scenario(&base, limit, &customer)));
             }
-        };
-        let choices = possible.iter().map(choice).collect();
+            choices.push(ConsistencyRuns { consistency, overdraft_pct, scenarios, customers });
+        }
         Some(Self {
             name: alone.name(),
             quantity: limit.quantity,
@@ -210,8 +195,8 @@ impl LimitRuns {
 
 /// A `wait` that is long enough between these regions, in whole tenths of a second.
 fn wait_for(topology: &Topology) -> Micros {
-    let longest = topology.round_trips.iter().flatten().copied().max().unwrap_or_default();
-    let tenths = longest.times(WAIT_ROUND_TRIPS).as_millis_ceil().div_ceil(100);
+    let tenths =
+        topology.longest_round_trip().times(WAIT_ROUND_TRIPS).as_millis_ceil().div_ceil(100);
     Micros::from_millis(100 * tenths).clamp(WAIT_MIN, WAIT_MAX)
 }
 
@@ -219,10 +204,6 @@ fn wait_for(topology: &Topology) -> Micros {
 fn share(units: u64, topology: &Topology, region: usize) -> u64 {
     let weights: u128 = topology.regions.iter().map(|region| u128::from(region.weight)).sum();
     (u128::from(units) * u128::from(topology.regions[region].weight) / weights) as u64
-}
-
-fn seconds(time: Micros) -> f64 {
-    time.0 as f64 / 1e6
 }
 
 /// A caller to whom the limit applies, and who is neither unlimited nor blocked.
@@ -244,7 +225,7 @@ impl LimitedCaller<'_> {
 
     /// The limit's rate, in units per second.
     fn allowed_rate(self) -> f64 {
-        self.limit.quantity as f64 / seconds(self.limit.window.usual_length())
+        self.limit.quantity as f64 / (self.limit.window.usual_length().0 as f64 / 1e6)
     }
 
     /// A load of this caller alone.
@@ -271,7 +252,7 @@ fn limited_callers<'a>(
 ) -> impl Iterator<Item = LimitedCaller<'a>> {
     (0..load.callers.count()).filter_map(move |number| {
         let attributes = load.attributes_of(number);
-        let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+        let attributes = borrowed(&attributes);
         let policy = policies.policies.iter().find(|policy| policy.applies_to(&attributes))?;
         let limit = policy.limit(policy.limits_for(&attributes).next()?);
         (limit.quantity > 0).then_some(LimitedCaller { load, number, limit })
@@ -291,7 +272,6 @@ fn schedule(base: &Scenario, limit: &Limit) -> RunSchedule {
     let load_start = SimTime(0) + LEAD_IN;
     let measured_to = load_start + warm_up + Micros::from_secs(MEASURED);
     RunSchedule {
-        window,
         load_start,
         measured_from: load_start + warm_up,
         measured_to,
@@ -362,20 +342,10 @@ fn add_faults(scenario: &mut Scenario, situation: Situation) {
         }
         Situation::StoreLost => {
             let (region, start, end) = (STORE_REGION, at(OUTAGE.start), at(OUTAGE.end));
-            let faults = &mut scenario.faults;
-            faults.store_faults.push(StoreFault {
-                region,
-                start,
-                end,
-                gone: 1.0,
-                ..StoreFault::default()
-            });
-            faults.store_losses.push(StoreLoss {
-                region,
-                at: start,
-                back: None,
-                lingers: Micros::ZERO,
-            });
+            let outage = StoreFault { region, start, end, gone: 1.0, ..StoreFault::default() };
+            let loss = StoreLoss { region, at: start, back: None, lingers: Micros::ZERO };
+            scenario.faults.store_faults.push(outage);
+            scenario.faults.store_losses.push(loss);
         }
     }
 }
@@ -430,7 +400,7 @@ impl GreedyCustomer {
 
 /// Requests that use `units` at once: what the customer has used earlier in a long window.
 ///
-/// Each region is asked in proportion to its weight, so that it has the rights.
+/// Each region receives requests in proportion to its weight, so that it has the rights.
 fn earlier_use(units: u64, topology: &Topology) -> Arc<Recording> {
     let mut requests = Vec::new();
     for region in 0..topology.regions.len() as u32 {

@@ -22,7 +22,7 @@ type RequestClass = (usize, usize, u64);
 
 /// Checks that no client is refused for long while all regions together have enough quota left.
 #[derive(Debug, Default)]
-pub struct Availability {
+pub(crate) struct Availability {
     /// When requests of a class were first and last refused in a window, although there was room.
     refused: BTreeMap<RequestClass, (WindowId, SimTime, SimTime)>,
     /// When a node last died or came back: windows that began until then may stay closed.
@@ -37,10 +37,6 @@ pub struct Availability {
 }
 
 impl Checker for Availability {
-    fn name(&self) -> &'static str {
-        "availability"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Stopped { life } => {
@@ -93,13 +89,13 @@ impl Checker for Availability {
                     let closed_for =
                         facts.window.usual_length().times(terms) + book.facts.reclaim_after + LONG;
                     let window = book.window(charge.key, charge.window_id);
-                    let is_asked = at.since(since) > LONG
+                    let is_violation = at.since(since) > LONG
                         && book.facts.steady
                         && self.unreachable.is_empty()
                         && is_calm(self.disturbed, LONG)
                         && is_calm(self.stopped, closed_for)
                         && window.is_none_or(|window| book.undisturbed(window));
-                    if is_asked {
+                    if is_violation {
                         let for_ms = at.since(since).as_millis();
                         let of = facts.show(charge.window_id);
                         let what = format_args!(

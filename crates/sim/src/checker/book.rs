@@ -27,10 +27,8 @@ const WINDOWS_MAX: usize = 256;
 
 /// One life: one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LifeFacts {
-    /// Which node.
+pub(crate) struct LifeFacts {
     pub node: usize,
-    /// Its region.
     pub region: usize,
     /// When it began.
     pub since: SimTime,
@@ -38,7 +36,7 @@ pub struct LifeFacts {
 
 /// Facts about a run that are known beforehand.
 #[derive(Debug, Clone)]
-pub struct RunFacts {
+pub(crate) struct RunFacts {
     /// The times of the run.
     pub schedule: RunSchedule,
     /// Times in which counts may not be replicated as usual, with the time to recover from that.
@@ -71,14 +69,14 @@ pub struct RunFacts {
 
 impl RunFacts {
     /// When everything must be normal again.
-    pub fn recovered(&self) -> SimTime {
+    pub(crate) fn recovered(&self) -> SimTime {
         self.healed + self.recover_within
     }
 }
 
 /// The book of one entry: the counts of one region's store in one epoch.
 #[derive(Debug, Clone)]
-pub struct EntryBook {
+pub(crate) struct EntryBook {
     /// The region whose store counts it.
     pub region: usize,
     /// The epoch of that store.
@@ -93,7 +91,7 @@ pub struct EntryBook {
 
 /// What one life has of a window.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LifeBook {
+pub(crate) struct LifeBook {
     /// The largest total in a reply that admitted a request.
     pub total: u64,
     /// Units that it has admitted without its store.
@@ -108,14 +106,14 @@ pub struct LifeBook {
 
 impl LifeBook {
     /// Units that it has admitted and that its store certainly lacks.
-    pub const fn unwritten(&self) -> u64 {
+    pub(crate) const fn unwritten(&self) -> u64 {
         self.without_store.saturating_sub(self.named + self.written)
     }
 }
 
 /// A store's copy of an entry has fallen.
 #[derive(Debug, Clone, Copy)]
-pub struct FallenEntry {
+pub(crate) struct FallenEntry {
     /// The entry, as the store has it now.
     pub entry: StoredEntry,
     /// What the store had before.
@@ -124,10 +122,8 @@ pub struct FallenEntry {
 
 /// The book of one window of one key.
 #[derive(Debug, Clone, Default)]
-pub struct WindowBook {
-    /// Which key.
+pub(crate) struct WindowBook {
     pub key: usize,
-    /// Which window.
     pub window_id: WindowId,
     /// The entries of all regions and epochs.
     pub entries: Vec<EntryBook>,
@@ -143,9 +139,10 @@ pub struct WindowBook {
     pub may_expire: bool,
     /// Whether a store has lost its memory since the first use.
     pub has_lost: bool,
-    /// Units admitted to clients, less their refunds; and the peak of that.
+    /// Units admitted to clients, less their refunds.
     now: u64,
-    peak: u64,
+    /// The most that clients ever had at a time.
+    pub peak: u64,
 }
 
 fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
@@ -156,23 +153,18 @@ fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
 }
 
 impl WindowBook {
-    /// The most that clients ever had at a time: admitted and not refunded.
-    pub const fn most(&self) -> u64 {
-        self.peak
-    }
-
     /// Units that all lives have admitted without their stores.
-    pub fn without_store(&self) -> u64 {
+    pub(crate) fn without_store(&self) -> u64 {
         self.lives.iter().map(|life| life.without_store).sum()
     }
 
     /// The sum of the entries in a region's store.
-    pub fn stored_in(&self, region: usize) -> Counts {
+    pub(crate) fn stored_in(&self, region: usize) -> Counts {
         self.entries.iter().map(|entry| entry.stored[region]).fold(Counts::default(), Counts::plus)
     }
 
     /// The book of an entry.
-    pub fn entry(&self, region: usize, epoch: EpochTag) -> Option<&EntryBook> {
+    pub(crate) fn entry(&self, region: usize, epoch: EpochTag) -> Option<&EntryBook> {
         self.entries.iter().find(|entry| (entry.region, entry.epoch) == (region, epoch))
     }
 
@@ -195,7 +187,7 @@ impl WindowBook {
 
 /// The record that all checkers share.
 #[derive(Debug)]
-pub struct Book {
+pub(crate) struct Book {
     /// The keys that are counted.
     pub keys: Vec<CountedKey>,
     /// How many regions there are.
@@ -221,7 +213,7 @@ pub struct Book {
 
 impl Book {
     /// An empty book.
-    pub fn new(keys: Vec<CountedKey>, regions: usize, facts: RunFacts) -> Self {
+    pub(crate) fn new(keys: Vec<CountedKey>, regions: usize, facts: RunFacts) -> Self {
         let followed = keys.len().min(facts.followed);
         Self {
             keys,
@@ -238,25 +230,28 @@ impl Book {
     }
 
     /// The number of keys that it follows, from the first on.
-    pub const fn followed(&self) -> usize {
+    pub(crate) const fn followed(&self) -> usize {
         self.open.len()
     }
 
     /// An open window.
-    pub fn window(&self, key: usize, window_id: WindowId) -> Option<&WindowBook> {
+    pub(crate) fn window(&self, key: usize, window_id: WindowId) -> Option<&WindowBook> {
         self.open.get(key)?.iter().rev().find(|window| window.window_id == window_id)
     }
 
     /// All open windows.
-    pub fn windows(&self) -> impl Iterator<Item = &WindowBook> {
+    pub(crate) fn windows(&self) -> impl Iterator<Item = &WindowBook> {
         self.open.iter().flatten()
     }
 
+    /// The region of each living node.
+    pub(super) fn living_regions(&self) -> impl Iterator<Item = usize> {
+        self.lives.iter().zip(&self.alive).filter(|(_, alive)| **alive).map(|(life, _)| life.region)
+    }
+
     /// The regions whose stores must have the counts of a key: those that share it, and have a living node.
-    pub fn stores_of(&self, key: usize) -> impl Iterator<Item = usize> + Clone {
-        let has_node = |region: usize| {
-            self.lives.iter().zip(&self.alive).any(|(life, alive)| *alive && life.region == region)
-        };
+    pub(crate) fn stores_of(&self, key: usize) -> impl Iterator<Item = usize> + Clone {
+        let has_node = |region| self.living_regions().any(|other| other == region);
         (0..self.regions).filter(move |region| {
             self.keys[key].region.is_none_or(|only| only == *region) && has_node(*region)
         })
@@ -264,7 +259,7 @@ impl Book {
 
     /// Whether no fault of a link or a node was active from a window's first use until its counts had to have arrived,
     /// and nodes' clocks agreed on windows.
-    pub fn undisturbed(&self, window: &WindowBook) -> bool {
+    pub(crate) fn undisturbed(&self, window: &WindowBook) -> bool {
         let Some((start, last)) = window.used else { return true };
         let end = last + self.facts.schedule.converge_within();
         self.is_outside(window, &self.facts.disturbed)
@@ -272,7 +267,7 @@ impl Book {
     }
 
     /// Whether none of some times falls between a window's first use and when its counts had to have arrived.
-    pub fn is_outside(&self, window: &WindowBook, times: &[(SimTime, SimTime)]) -> bool {
+    pub(crate) fn is_outside(&self, window: &WindowBook, times: &[(SimTime, SimTime)]) -> bool {
         let Some((start, last)) = window.used else { return true };
         let end = last + self.facts.schedule.converge_within();
         times.iter().all(|(from, to)| *to <= start || end <= *from)
@@ -280,7 +275,7 @@ impl Book {
 
     /// Whether stores must have the counts of a window at a time. It has not ended by any node's clock, the clocks have
     /// agreed since its first use, and stores have had no reason to drop it.
-    pub fn is_live(&self, window: &WindowBook, at: SimTime) -> bool {
+    pub(crate) fn is_live(&self, window: &WindowBook, at: SimTime) -> bool {
         self.lasts(window, window.window_id, at)
     }
 
@@ -297,14 +292,14 @@ impl Book {
 
     /// Whether stores must receive all counts of a live window. What a node drops of a short one is not swept, and false
     /// counts reach only some stores.
-    pub fn must_converge(&self, window: &WindowBook, at: SimTime) -> bool {
+    pub(crate) fn must_converge(&self, window: &WindowBook, at: SimTime) -> bool {
         let is_swept = self.keys[window.key].window.usual_length() >= SWEPT_MIN;
         (is_swept || !self.facts.may_overflow) && !window.has_lies && self.is_live(window, at)
     }
 
     /// The stores that must have all of an entry. Under rights, a store gets its own use back from its nodes alone. If
     /// they are lost with it, the window stays closed there.
-    pub fn holders_of<'a>(
+    pub(crate) fn holders_of<'a>(
         &'a self,
         window: &WindowBook,
         entry: &EntryBook,
@@ -386,10 +381,8 @@ impl Book {
             }
             Observation::Cached { life, key, entry, total } => {
                 if let Some(window) = self.window_mut(key, entry.window_id, &mut closed) {
-                    let cached = at_least(
-                        &mut window.entry_mut(entry.region, entry.epoch, regions).cached,
-                        life,
-                    );
+                    let known = window.entry_mut(entry.region, entry.epoch, regions);
+                    let cached = at_least(&mut known.cached, life);
                     *cached = entry.counts.used.max(*cached);
                     let known = at_least(&mut window.lives, life);
                     known.total = known.total.max(total);
@@ -441,10 +434,9 @@ impl Book {
                 self.has_lost[region] = true;
                 for window in self.open.iter_mut().flatten() {
                     window.has_lost = true;
-                    window
-                        .entries
-                        .iter_mut()
-                        .for_each(|entry| entry.stored[region] = Counts::default());
+                    for entry in &mut window.entries {
+                        entry.stored[region] = Counts::default();
+                    }
                 }
             }
             _ => {}

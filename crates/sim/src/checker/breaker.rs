@@ -94,7 +94,7 @@ fn slack(span: Micros) -> Micros {
 
 /// Checks the circuit breakers.
 #[derive(Debug, Default)]
-pub struct BreakerChecker {
+pub(crate) struct BreakerChecker {
     lives: Vec<ObservedBreaker>,
     violations: Violations,
 }
@@ -123,12 +123,10 @@ impl BreakerChecker {
             if due.is_none_or(|due| at < due) {
                 wrong.push("called the store while its breaker was open".to_owned());
             }
-            let most = store.breaker.probes;
-            if known.probes > most {
-                wrong.push(format!(
-                    "made {} calls while half open; at most {most} are allowed",
-                    known.probes
-                ));
+            let (made, most) = (known.probes, store.breaker.probes);
+            if made > most {
+                wrong
+                    .push(format!("made {made} calls while half open; at most {most} are allowed"));
             }
         }
         self.note(book, at, life, &wrong);
@@ -195,10 +193,6 @@ impl BreakerChecker {
 }
 
 impl Checker for BreakerChecker {
-    fn name(&self) -> &'static str {
-        "breaker"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Started(_) => self.lives.push(ObservedBreaker::default()),

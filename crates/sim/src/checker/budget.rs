@@ -23,7 +23,7 @@ struct ConfirmedUse {
 
 /// Checks the bound of budgets, and that their use is counted once.
 #[derive(Debug, Default)]
-pub struct BudgetChecker {
+pub(crate) struct BudgetChecker {
     violations: Violations,
     memory: ClusterMemory,
     /// By key and window, and by region.
@@ -39,10 +39,6 @@ impl BudgetChecker {
 }
 
 impl Checker for BudgetChecker {
-    fn name(&self) -> &'static str {
-        "budget"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.memory.see(book, at, seen);
         match *seen {
@@ -57,18 +53,16 @@ impl Checker for BudgetChecker {
                     bound(book, &book.keys[key], window_id).filter(|bound| used > *bound);
                 if let Some(bound) = exceeded.filter(|_| !self.memory.was_lost_before(at)) {
                     let of = book.keys[key].show(window_id);
-                    self.violations.record(
-                        at,
-                        format_args!("{of}: admitted after {used} were used; the bound is {bound}"),
-                    );
+                    let what =
+                        format_args!("{of}: admitted after {used} were used; the bound is {bound}");
+                    self.violations.record(at, what);
                 }
             }
             Observation::StreamsEnded { used, stored } if used.cost != stored => {
                 let of = book.keys[used.key].show(used.window_id);
-                self.violations.record(
-                    at,
-                    format_args!("{of}: streams used {}, but stores have {stored}", used.cost),
-                );
+                let what =
+                    format_args!("{of}: streams used {}, but stores have {stored}", used.cost);
+                self.violations.record(at, what);
             }
             _ => {}
         }

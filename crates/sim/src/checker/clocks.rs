@@ -22,7 +22,7 @@ struct SkewPeriod {
 
 /// The clocks of all lives.
 #[derive(Debug, Default)]
-pub struct ObservedClocks {
+pub(crate) struct ObservedClocks {
     /// Cluster time minus true time when last sampled, by life.
     offsets: Vec<Option<i64>>,
     apart: VecDeque<SkewPeriod>,
@@ -82,7 +82,7 @@ impl ObservedClocks {
     }
 
     /// Whether clocks agreed on a window's number from one instant to another.
-    pub fn agree(&self, window: Window, from: SimTime, to: SimTime) -> bool {
+    pub(crate) fn agree(&self, window: Window, from: SimTime, to: SimTime) -> bool {
         let most = SKEW_TOLERANCE.min(window.usual_length().divided_by(2));
         // Clocks that differed at the last sample are assumed to differ still.
         let meets =

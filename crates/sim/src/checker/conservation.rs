@@ -16,7 +16,7 @@ use crate::{meter::MeterKind, queue::SimTime};
 
 /// Checks that every admission is counted exactly once.
 #[derive(Debug, Default)]
-pub struct Conservation {
+pub(crate) struct Conservation {
     violations: Violations,
 }
 
@@ -55,10 +55,6 @@ impl Conservation {
 }
 
 impl Checker for Conservation {
-    fn name(&self) -> &'static str {
-        "conservation"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::CorruptFrameAccepted { to } => {
@@ -86,25 +82,19 @@ impl Checker for Conservation {
                 let known = window.lives[life];
                 // A store may lose the idempotency key of a batch, and get its charge back from elsewhere.
                 let may_forget = book.has_lost[book.lives[life].region] || window.may_expire;
-                if known.written
-                    > known.without_store + if may_forget { known.unanswered } else { 0 }
-                {
-                    let (of, admitted, written) = (
-                        book.keys[charge.key].show(charge.window_id),
-                        known.without_store,
-                        known.written,
-                    );
+                let (admitted, written) = (known.without_store, known.written);
+                if written > admitted + if may_forget { known.unanswered } else { 0 } {
+                    let of = book.keys[charge.key].show(charge.window_id);
                     let what = format_args!(
                         "{of}: session {life} admitted {admitted} without its store, but wrote {written}"
                     );
                     self.violations.record(at, what);
                 }
             }
-            Observation::Answered { store: Some(message), allowed, .. } if message != allowed => {
-                self.violations.record(
-                    at,
-                    format_args!("the store answered {message}, but the node answered {allowed}"),
-                );
+            Observation::Answered { store: Some(decided), allowed, .. } if decided != allowed => {
+                let what =
+                    format_args!("the store answered {decided}, but the node answered {allowed}");
+                self.violations.record(at, what);
             }
             _ => {}
         }

@@ -17,7 +17,7 @@ const LENGTH_MIN: Micros = Micros::from_secs(1);
 
 /// Counts of live windows that stores lack at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Losses {
+pub(crate) struct Losses {
     /// Admitted units that some store lacks.
     pub lost: u64,
     /// The part of it that another store has.
@@ -26,7 +26,7 @@ pub struct Losses {
 
 /// Checks that all stores have equal totals soon after the load and the last fault have ended.
 #[derive(Debug, Default)]
-pub struct Convergence {
+pub(crate) struct Convergence {
     quiet: Option<SimTime>,
     /// The windows that were live when the load ended.
     judged: Vec<(usize, WindowId)>,
@@ -34,19 +34,15 @@ pub struct Convergence {
     equal: usize,
     /// When the last of them became equal.
     since: Option<SimTime>,
-    losses: Losses,
+    /// Counts that stores lack at the end of the run.
+    pub losses: Losses,
     violations: Violations,
 }
 
 impl Convergence {
     /// From quiet to convergence, if it came.
-    pub fn after(&self) -> Option<Micros> {
+    pub(crate) fn after(&self) -> Option<Micros> {
         Some(self.since?.since(self.quiet?))
-    }
-
-    /// Counts that stores lack at the end of the run.
-    pub const fn losses(&self) -> Losses {
-        self.losses
     }
 
     fn count_losses(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
@@ -87,10 +83,6 @@ fn is_equal(book: &Book, window: &WindowBook) -> bool {
 }
 
 impl Checker for Convergence {
-    fn name(&self) -> &'static str {
-        "convergence"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Quiet => {
@@ -171,7 +163,7 @@ mod tests {
         bench.book.facts.disturbed.push((SimTime(0), AT + Micros(1)));
         bench.store(AT, 0, [3, 3]);
         bench.checker.finish(&bench.book, AT);
-        assert_eq!(bench.checker.losses(), Losses { lost: 1, though_known: 1 });
+        assert_eq!(bench.checker.losses, Losses { lost: 1, though_known: 1 });
         assert_eq!(bench.checker.violations().count, 1);
     }
 

@@ -8,15 +8,11 @@ use crate::{queue::SimTime, store::ServerChoice};
 
 /// Checks that no entry of a store ever falls.
 #[derive(Debug, Default)]
-pub struct Durability {
+pub(crate) struct Durability {
     violations: Violations,
 }
 
 impl Checker for Durability {
-    fn name(&self) -> &'static str {
-        "durability"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         let Observation::Stored { region, key, server: ServerChoice::Current, .. } = *seen else {
             return;

@@ -12,17 +12,13 @@ use crate::queue::SimTime;
 
 /// Checks each admission against the counts that its store or its node had.
 #[derive(Debug, Default)]
-pub struct GateChecker {
+pub(crate) struct GateChecker {
     violations: Violations,
-    excess: u64,
+    /// Units admitted beyond what the counts allowed.
+    pub(super) excess: u64,
 }
 
 impl GateChecker {
-    /// Units admitted beyond what the counts allowed.
-    pub const fn excess(&self) -> u64 {
-        self.excess
-    }
-
     fn judge(
         &mut self,
         book: &Book,
@@ -37,10 +33,8 @@ impl GateChecker {
         if total > quantity && facts.enforced && facts.is_fixed() && !facts.has_rights() {
             self.excess += total - quantity;
             let of = facts.show(window_id);
-            self.violations.record(
-                at,
-                format_args!("{of}: a {by} admitted up to {total}; the limit is {quantity}"),
-            );
+            let what = format_args!("{of}: a {by} admitted up to {total}; the limit is {quantity}");
+            self.violations.record(at, what);
         }
     }
 
@@ -50,10 +44,8 @@ impl GateChecker {
         match facts.on_store_failure {
             OnStoreFailure::Closed if facts.enforced => {
                 self.excess += cost;
-                self.violations.record(
-                    at,
-                    format_args!("{}: admitted without the store", facts.show(window_id)),
-                );
+                let what = format_args!("{}: admitted without the store", facts.show(window_id));
+                self.violations.record(at, what);
             }
             OnStoreFailure::Degrade if book.facts.caches_all => {
                 let window = book.window(key, window_id);
@@ -70,22 +62,12 @@ impl GateChecker {
 }
 
 impl Checker for GateChecker {
-    fn name(&self) -> &'static str {
-        "gate"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Stored { key, entries, admitted_in: Some(window_id), .. } => {
                 let of_window = entries.iter().filter(|entry| entry.window_id == window_id);
-                self.judge(
-                    book,
-                    at,
-                    key,
-                    window_id,
-                    of_window.map(|entry| entry.counts.net()).sum(),
-                    "store",
-                );
+                let total = of_window.map(|entry| entry.counts.net()).sum();
+                self.judge(book, at, key, window_id, total, "store");
             }
             Observation::Answered { life, store: None, allowed: true, charges, .. } => {
                 charges.iter().for_each(|charge| self.judge_without_store(book, at, life, charge));
@@ -114,7 +96,7 @@ mod tests {
             bench.admit(0, 6);
             bench.store(AT, 1, [received, 0]);
             bench.admit(1, 5);
-            assert_eq!(bench.checker.excess(), violations);
+            assert_eq!(bench.checker.excess, violations);
             assert_eq!(bench.finish(), violations);
         }
     }

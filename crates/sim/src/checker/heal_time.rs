@@ -13,7 +13,7 @@ use crate::queue::SimTime;
 
 /// Measures how soon regions exchange counts again after the last fault.
 #[derive(Debug, Default)]
-pub struct HealTime {
+pub(crate) struct HealTime {
     /// When the last fault ended.
     since: Option<SimTime>,
     /// When two regions were first connected again after that.
@@ -43,15 +43,9 @@ impl HealTime {
     }
 
     /// The longest time of any two; `None` if nothing has healed, or some have not exchanged counts.
-    pub fn after(&self, book: &Book) -> Option<Micros> {
+    pub(crate) fn after(&self, book: &Book) -> Option<Micros> {
         self.since?;
-        let regions = || {
-            book.lives
-                .iter()
-                .zip(&book.alive)
-                .filter(|(_, alive)| **alive)
-                .map(|(life, _)| life.region)
-        };
+        let regions = || book.living_regions();
         let mut pairs =
             regions().flat_map(|a| regions().map(move |b| (a, b))).filter(|(a, b)| a != b);
         pairs.try_fold(Micros::ZERO, |longest, pair| Some(longest.max(*self.received.get(&pair)?)))

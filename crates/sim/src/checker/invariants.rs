@@ -8,15 +8,11 @@ use crate::queue::SimTime;
 
 /// Checks that no engine has counted a broken invariant.
 #[derive(Debug, Default)]
-pub struct Invariants {
+pub(crate) struct Invariants {
     violations: Violations,
 }
 
 impl Checker for Invariants {
-    fn name(&self) -> &'static str {
-        "invariants"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::InvariantBroken { life, invariant, times } => {

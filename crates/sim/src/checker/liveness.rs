@@ -18,14 +18,14 @@ use crate::queue::SimTime;
 struct UndeliveredCount {
     key: usize,
     window_id: WindowId,
-    /// Its place among the entries of the window.
+    /// Its index among the entries of the window.
     entry: usize,
     counts: Counts,
 }
 
 /// Checks that everything is normal again soon after the last fault.
 #[derive(Debug, Default)]
-pub struct Liveness {
+pub(crate) struct Liveness {
     healed: bool,
     /// Counts that have not reached every store yet.
     backlog: Vec<UndeliveredCount>,
@@ -38,7 +38,7 @@ pub struct Liveness {
 
 impl Liveness {
     /// From the last fault's end until everything was normal.
-    pub fn normal_after(&self, book: &Book) -> Option<Micros> {
+    pub(crate) fn normal_after(&self, book: &Book) -> Option<Micros> {
         let normal = book.facts.faulty && self.healed && self.backlog.is_empty();
         let last = self.last_bad.unwrap_or(book.facts.healed);
         normal.then(|| last.since(book.facts.healed))
@@ -88,10 +88,6 @@ fn find_uninformed(book: &Book, at: SimTime, item: &UndeliveredCount) -> Option<
 }
 
 impl Checker for Liveness {
-    fn name(&self) -> &'static str {
-        "liveness"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Healed => {

@@ -55,27 +55,18 @@ struct KeyAudit {
 
 /// Checks that no bucket, sliding window or log exceeds its bound.
 #[derive(Debug, Default)]
-pub struct MeterBound {
+pub(crate) struct MeterBound {
     keys: Vec<KeyAudit>,
     steps: VecDeque<RenewalStep>,
     memory: ClusterMemory,
     /// Under rights: the most by which the capacity was exceeded, by key and window.
-    peaks: BTreeMap<(usize, WindowId), u64>,
-    excess: u64,
+    pub peaks: BTreeMap<(usize, WindowId), u64>,
+    /// Units admitted beyond the bound.
+    pub(super) excess: u64,
     violations: Violations,
 }
 
 impl MeterBound {
-    /// Units admitted beyond the bound.
-    pub const fn excess(&self) -> u64 {
-        self.excess
-    }
-
-    /// The most by which limits under rights exceeded their capacity, by key and window.
-    pub const fn peaks(&self) -> &BTreeMap<(usize, WindowId), u64> {
-        &self.peaks
-    }
-
     fn judge_step(&mut self, book: &Book, step: RenewalStep) {
         let (facts, audit) = (&book.keys[step.key], &mut self.keys[step.key]);
         let Some(spec) = facts.steady_meter() else { return };
@@ -151,10 +142,6 @@ impl KeyAudit {
 }
 
 impl Checker for MeterBound {
-    fn name(&self) -> &'static str {
-        "meter-bound"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.keys.resize_with(book.keys.len(), KeyAudit::default);
         self.memory.see(book, at, seen);

@@ -9,23 +9,24 @@ use tidegate_core::{
     breaker::{BreakerTransition, CallOutcome},
     invariants::Invariant,
     store::{Counts, EpochTag},
-    time::{ClusterTime, Micros, WindowId},
+    time::{ClusterTime, WindowId},
 };
 
-pub use availability::Availability;
-pub use book::{Book, EntryBook, FallenEntry, LifeBook, LifeFacts, RunFacts, WindowBook};
-pub use breaker::BreakerChecker;
-pub use budget::BudgetChecker;
-pub use clocks::ObservedClocks;
-pub use conservation::Conservation;
-pub use convergence::{Convergence, Losses};
-pub use durability::Durability;
-pub use gate::GateChecker;
-pub use heal_time::HealTime;
-pub use invariants::Invariants;
-pub use liveness::Liveness;
-pub use meter_bound::MeterBound;
-pub use rights_bound::RightsBound;
+pub(crate) use book::{Book, LifeFacts, RunFacts};
+
+use availability::Availability;
+use book::{FallenEntry, WindowBook};
+use breaker::BreakerChecker;
+use budget::BudgetChecker;
+use conservation::Conservation;
+use convergence::Convergence;
+use durability::Durability;
+use gate::GateChecker;
+use heal_time::HealTime;
+use invariants::Invariants;
+use liveness::Liveness;
+use meter_bound::MeterBound;
+use rights_bound::RightsBound;
 
 use crate::{queue::SimTime, store::ServerChoice};
 
@@ -51,263 +52,123 @@ const VIOLATIONS_SHOWN_MAX: usize = 5;
 
 /// Units of one key taken in one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Charge {
-    /// Which key.
+pub(crate) struct Charge {
     pub key: usize,
-    /// In which window.
     pub window_id: WindowId,
-    /// How much.
     pub cost: u64,
 }
 
 /// A charge that a store carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StepOperation {
-    /// Which key.
+pub(crate) struct StepOperation {
     pub key: usize,
-    /// In which window.
     pub window_id: WindowId,
     /// The epoch of the entry that it has raised.
     pub epoch: EpochTag,
-    /// The amount charged.
     pub cost: u64,
 }
 
 /// One entry of a store's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredEntry {
-    /// In which window.
+pub(crate) struct StoredEntry {
     pub window_id: WindowId,
     /// The region whose store has counted it.
     pub region: usize,
     /// The epoch of that store.
     pub epoch: EpochTag,
-    /// How much.
     pub counts: Counts,
 }
 
 /// Something that the world observed. A *life* is one run of one node, numbered from 0.
 #[derive(Debug, Clone, Copy)]
-pub enum Observation<'a> {
+pub(crate) enum Observation<'a> {
     /// A node started. Lives start in the order of their numbers.
     Started(LifeFacts),
     /// A node died.
-    Stopped {
-        /// The life that ended.
-        life: usize,
-    },
+    Stopped { life: usize },
     /// A store lost its memory, or a part of it. Its records are read next.
-    StoreLost {
-        /// The region.
-        region: usize,
-    },
+    StoreLost { region: usize },
     /// A store's clock was set forward: any of its records may expire early.
     StoreExpired,
     /// A store's record was read, after a step or as a sample.
     Stored {
-        /// The region of the store.
         region: usize,
-        /// Which of the region's servers.
         server: ServerChoice,
-        /// Which key.
         key: usize,
         /// All entries of the record; none if there is no record.
         entries: &'a [StoredEntry],
         /// The window in which the step has admitted a request, if it has.
         admitted_in: Option<WindowId>,
     },
-    /// A node received a reply that admitted a request.
-    Cached {
-        /// The life.
-        life: usize,
-        /// Which key.
-        key: usize,
-        /// The store's own entry in the reply.
-        entry: StoredEntry,
-        /// The net use of all entries in the reply.
-        total: u64,
-    },
-    /// A store charged a sum that a node had admitted without it.
-    SumWritten {
-        /// The life.
-        life: usize,
-        /// The sum.
-        charge: Charge,
-        /// Whether the reply has reached the node.
-        is_answered: bool,
-    },
+    /// A node received a reply that admitted a request, with the store's own `entry`, and the net use of all entries.
+    Cached { life: usize, key: usize, entry: StoredEntry, total: u64 },
+    /// A store charged a sum that a node had admitted without it. The reply may not have reached the node.
+    SumWritten { life: usize, charge: Charge, is_answered: bool },
     /// A node sent false counts.
-    Lied {
-        /// The key of these counts.
-        key: usize,
-        /// In which window.
-        window_id: WindowId,
-    },
-    /// A node received a frame with changes.
-    Delivered {
-        /// The sender.
-        from: usize,
-        /// The receiver.
-        to: usize,
-    },
-    /// A node quarantined an honest peer.
-    Quarantined {
-        /// The life.
-        life: usize,
-        /// The peer.
-        peer: usize,
-    },
-    /// A node accepted a frame whose bytes had changed on the way.
-    CorruptFrameAccepted {
-        /// The receiver.
-        to: usize,
-    },
-    /// A store carried out a command.
-    StoreExecuted {
-        /// The life that sent it.
-        life: usize,
-        /// Which of the region's servers.
-        server: ServerChoice,
-        /// Its charges.
-        steps: &'a [StepOperation],
-    },
-    /// An open store carried out an operation on rights that renew.
-    Renewed {
-        /// Which key.
-        key: usize,
-        /// The time in the command.
-        shows: ClusterTime,
-        /// The number of the request that it charged; 0: none.
-        request: u64,
-    },
-    /// A client was admitted.
-    Admitted {
-        /// The number of its request.
-        request: u64,
-        /// What the request is charged.
-        charges: &'a [Charge],
-    },
+    Lied { key: usize, window_id: WindowId },
+    /// One life received a frame with changes from another.
+    Delivered { from: usize, to: usize },
+    /// A node quarantined the life of an honest peer.
+    Quarantined { life: usize, peer: usize },
+    /// A life accepted a frame whose bytes had changed on the way.
+    CorruptFrameAccepted { to: usize },
+    /// A store carried out a life's command, with these charges.
+    StoreExecuted { life: usize, server: ServerChoice, steps: &'a [StepOperation] },
+    /// An open store carried out an operation on rights that renew. `shows` is the time in the command, and `request`
+    /// the number of the request that it charged, or 0.
+    Renewed { key: usize, shows: ClusterTime, request: u64 },
+    /// The request with this number was admitted.
+    Admitted { request: u64, charges: &'a [Charge] },
     /// A request was answered.
     Answered {
-        /// The life that answered.
         life: usize,
         /// The store's decision, if it was queried and answered in time.
         store: Option<bool>,
-        /// Whether it may pass.
         allowed: bool,
         /// Whether it has an idempotency key.
         is_named: bool,
-        /// What the request is charged.
         charges: &'a [Charge],
     },
-    /// A request was refused although all regions together had enough quota for it.
-    NeedlessRefusal {
-        /// The life that refused it.
-        life: usize,
-        /// What the limits without room would have charged, as far as they are under rights.
-        charges: &'a [Charge],
-    },
+    /// A request was refused although all regions together had enough quota for it. `charges` are what the limits
+    /// without room would have charged, as far as they are under rights.
+    NeedlessRefusal { life: usize, charges: &'a [Charge] },
     /// A client's refund was carried out, or may have been.
-    Refunded {
-        /// What.
-        charges: &'a [Charge],
-    },
-    /// A region admitted a request whose cost is not known yet.
-    StreamAdmitted {
-        /// The region.
-        region: usize,
-        /// One of its keys.
-        key: usize,
-        /// In which window.
-        window_id: WindowId,
-    },
+    Refunded { charges: &'a [Charge] },
+    /// A region admitted a request whose cost is not known yet. This is observed for each of its keys.
+    StreamAdmitted { region: usize, key: usize, window_id: WindowId },
     /// A node answered a gateway that further use of a stream is written.
-    UseConfirmed {
-        /// The region.
-        region: usize,
-        /// That use.
-        charge: Charge,
-    },
-    /// All streams of a key have ended, and no store or node has lost anything.
-    StreamsEnded {
-        /// What they have used.
-        used: Charge,
-        /// What all stores have counted.
-        stored: u64,
-    },
-    /// A node's cluster time.
-    Clock {
-        /// The life.
-        life: usize,
-        /// The time that determines its windows.
-        shows: ClusterTime,
-    },
+    UseConfirmed { region: usize, charge: Charge },
+    /// All streams of a key have ended, and no store or node has lost anything. `stored` is the sum of all stores.
+    StreamsEnded { used: Charge, stored: u64 },
+    /// A node's cluster time, which determines its windows.
+    Clock { life: usize, shows: ClusterTime },
     /// A node's guard admitted a call to the store. A life's calls are numbered from 1.
-    CallStarted {
-        /// The life.
-        life: usize,
-    },
+    CallStarted { life: usize },
     /// A node's guard shed a call, because too many were waiting.
-    Shed {
-        /// The life.
-        life: usize,
-    },
-    /// An admitted call has ended.
-    CallEnded {
-        /// The life.
-        life: usize,
-        /// Which of its calls.
-        call: u64,
-        /// The outcome that the breaker received.
-        outcome: CallOutcome,
-    },
+    Shed { life: usize },
+    /// The call with this number has ended, and the breaker has received its outcome.
+    CallEnded { life: usize, call: u64, outcome: CallOutcome },
     /// A node gained or lost its connection to the store.
-    Connection {
-        /// The life.
-        life: usize,
-        /// Whether there is one.
-        reachable: bool,
-    },
+    Connection { life: usize, reachable: bool },
     /// A node's breaker opened or closed.
-    BreakerChanged {
-        /// The life.
-        life: usize,
-        /// What it did.
-        change: BreakerTransition,
-    },
+    BreakerChanged { life: usize, change: BreakerTransition },
     /// Two nodes are connected, perhaps again.
-    PeersConnected {
-        /// Their lives.
-        lives: [usize; 2],
-    },
+    PeersConnected { lives: [usize; 2] },
     /// A request came to a region without a living node.
-    Unanswered {
-        /// Where it came.
-        region: usize,
-    },
+    Unanswered { region: usize },
     /// A broken invariant of an engine, as counted by the end of its life.
-    InvariantBroken {
-        /// The life.
-        life: usize,
-        /// Which.
-        invariant: Invariant,
-        /// How often.
-        times: u64,
-    },
+    InvariantBroken { life: usize, invariant: Invariant, times: u64 },
     /// The last fault has ended.
     Healed,
     /// The load has ended, and no fault is active.
     Quiet,
-    /// All nodes' clocks were sampled once more.
-    Sampled {
-        /// Nodes that are down, paused or not ready, and links that are down.
-        unfit: usize,
-    },
+    /// All nodes' clocks were sampled once more. `unfit` counts nodes that are down or paused, and links that are down.
+    Sampled { unfit: usize },
 }
 
 /// The violations that a checker found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Violations {
+pub(crate) struct Violations {
     /// How often.
     pub count: u64,
     /// Descriptions of the first few.
@@ -324,10 +185,7 @@ impl Violations {
 }
 
 /// Checks one property.
-pub trait Checker {
-    /// Its name in reports.
-    fn name(&self) -> &'static str;
-
+pub(crate) trait Checker {
     /// Handles an observation; `book` includes it already.
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>);
 
@@ -342,25 +200,25 @@ pub trait Checker {
 }
 
 /// All checkers of a run, and the book that they share.
-pub struct Checkers {
-    book: Book,
+pub(crate) struct Checkers {
+    pub book: Book,
     durability: Durability,
     conservation: Conservation,
     gate: GateChecker,
     rights_bound: RightsBound,
-    meter_bound: MeterBound,
+    pub meter_bound: MeterBound,
     availability: Availability,
-    liveness: Liveness,
-    convergence: Convergence,
+    pub liveness: Liveness,
+    pub convergence: Convergence,
     invariants: Invariants,
     breaker: BreakerChecker,
     budget: BudgetChecker,
-    reunion: HealTime,
+    pub heal_time: HealTime,
 }
 
 impl Checkers {
     /// All checkers, with an empty book.
-    pub fn new(book: Book) -> Self {
+    pub(crate) fn new(book: Book) -> Self {
         Self {
             book,
             durability: Durability::default(),
@@ -374,85 +232,39 @@ impl Checkers {
             invariants: Invariants::default(),
             breaker: BreakerChecker::default(),
             budget: BudgetChecker::default(),
-            reunion: HealTime::default(),
+            heal_time: HealTime::default(),
         }
     }
 
-    /// The shared book.
-    pub const fn book(&self) -> &Book {
-        &self.book
-    }
-
-    /// From the end of the load until all stores had equal totals; `None` if they never did.
-    pub fn converged_after(&self) -> Option<Micros> {
-        self.convergence.after()
-    }
-
-    /// From the end of the last fault until everything was normal; `None` if there was no fault, or that never came.
-    pub fn normal_after(&self) -> Option<Micros> {
-        self.liveness.normal_after(&self.book)
-    }
-
-    /// Admissions that some store lacks at the end, and which of them another store has.
-    pub const fn losses(&self) -> Losses {
-        self.convergence.losses()
-    }
-
-    /// From the end of the last fault until every region had received changes of every other again; `None` if there was no
-    /// fault, or some had not.
-    pub fn heal_time(&self) -> Option<Micros> {
-        self.reunion.after(&self.book)
-    }
-
     /// Units admitted beyond what the limit's mode allows.
-    pub const fn wrongly_admitted(&self) -> u64 {
-        self.gate.excess() + self.rights_bound.excess() + self.meter_bound.excess()
+    pub(crate) const fn wrongly_admitted(&self) -> u64 {
+        self.gate.excess + self.rights_bound.excess + self.meter_bound.excess
     }
 
-    /// The checker of buckets and sliding windows, which also measures them.
-    pub const fn meter_bound(&self) -> &MeterBound {
-        &self.meter_bound
-    }
-
-    /// The book, and every checker.
-    fn parts(&mut self) -> (&mut Book, [&mut dyn Checker; 11]) {
-        let Self {
-            book,
-            durability,
-            conservation,
-            gate,
-            rights_bound,
-            meter_bound,
-            availability,
-            liveness,
-            convergence,
-            invariants,
-            breaker,
-            budget,
-            reunion: _,
-        } = self;
-        let checkers: [&mut dyn Checker; 11] = [
-            durability,
-            conservation,
-            gate,
-            rights_bound,
-            meter_bound,
-            availability,
-            liveness,
-            convergence,
-            invariants,
-            breaker,
-            budget,
+    /// The book, and every checker with its name, in the order of reports.
+    pub(crate) fn all(&mut self) -> (&mut Book, [(&'static str, &mut dyn Checker); 11]) {
+        let checkers: [(_, &mut dyn Checker); 11] = [
+            ("durability", &mut self.durability),
+            ("conservation", &mut self.conservation),
+            ("gate", &mut self.gate),
+            ("rights-bound", &mut self.rights_bound),
+            ("meter-bound", &mut self.meter_bound),
+            ("availability", &mut self.availability),
+            ("liveness", &mut self.liveness),
+            ("convergence", &mut self.convergence),
+            ("invariants", &mut self.invariants),
+            ("breaker", &mut self.breaker),
+            ("budget", &mut self.budget),
         ];
-        (book, checkers)
+        (&mut self.book, checkers)
     }
 
     /// Records an observation and passes it to every checker.
-    pub fn observe(&mut self, at: SimTime, seen: &Observation<'_>) {
-        let (book, checkers) = self.parts();
+    pub(crate) fn observe(&mut self, at: SimTime, seen: &Observation<'_>) {
+        let (book, checkers) = self.all();
         let closed = book.record(at, seen);
         if !closed.is_empty() {
-            for checker in checkers {
+            for (_, checker) in checkers {
                 closed.iter().for_each(|window| checker.close(book, at, window));
             }
         }
@@ -470,7 +282,7 @@ impl Checkers {
             Observation::Renewed { .. } | Observation::Admitted { .. } => {
                 return self.meter_bound.observe(book, at, seen);
             }
-            Observation::Delivered { .. } => return self.reunion.observe(book, at, seen),
+            Observation::Delivered { .. } => return self.heal_time.observe(book, at, seen),
             Observation::StoreExecuted { .. } => {
                 self.meter_bound.observe(book, at, seen);
                 self.budget.observe(book, at, seen);
@@ -497,32 +309,18 @@ impl Checkers {
             }
             _ => {}
         }
-        self.conservation.observe(book, at, seen);
-        self.gate.observe(book, at, seen);
-        self.meter_bound.observe(book, at, seen);
-        self.rights_bound.observe(book, at, seen);
-        self.availability.observe(book, at, seen);
-        self.liveness.observe(book, at, seen);
-        self.convergence.observe(book, at, seen);
-        self.invariants.observe(book, at, seen);
-        self.budget.observe(book, at, seen);
-        self.breaker.observe(book, at, seen);
-        self.reunion.observe(book, at, seen);
+        self.heal_time.observe(book, at, seen);
+        let (book, checkers) = self.all();
+        checkers.into_iter().for_each(|(_, checker)| checker.observe(book, at, seen));
     }
 
     /// Ends the run: finishes every checker and closes every window.
-    pub fn finish(&mut self, at: SimTime) {
-        let (book, mut checkers) = self.parts();
-        checkers.iter_mut().for_each(|checker| checker.finish(book, at));
+    pub(crate) fn finish(&mut self, at: SimTime) {
+        let (book, mut checkers) = self.all();
+        checkers.iter_mut().for_each(|(_, checker)| checker.finish(book, at));
         let closed = book.close_all();
-        for checker in checkers {
+        for (_, checker) in checkers {
             closed.iter().for_each(|window| checker.close(book, at, window));
         }
-    }
-
-    /// Every checker's name and its violations.
-    pub fn results(&mut self) -> Vec<(&'static str, Violations)> {
-        let (_, checkers) = self.parts();
-        checkers.iter().map(|checker| (checker.name(), checker.violations().clone())).collect()
     }
 }

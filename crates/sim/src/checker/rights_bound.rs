@@ -13,10 +13,7 @@
 //! One case is excluded, as in the guarantee: all regions have lost their stores together with all sessions that had
 //! spent. Then the cluster is new, and the quota of running windows may be spent once more.
 
-use tidegate_core::{
-    policy::Consistency,
-    time::{Micros, WindowId},
-};
+use tidegate_core::time::{Micros, WindowId};
 
 use super::{Book, Charge, Checker, LifeFacts, Observation, Violations, WindowBook};
 use crate::{queue::SimTime, store::ServerChoice, subjects::CountedKey};
@@ -29,9 +26,10 @@ const ADMITTED: Micros = Micros::from_secs(2);
 
 /// Checks that no `strict` or `bounded` limit exceeds its bound.
 #[derive(Debug, Default)]
-pub struct RightsBound {
+pub(crate) struct RightsBound {
     violations: Violations,
-    excess: u64,
+    /// Units admitted beyond the bound, over all windows.
+    pub(super) excess: u64,
     memory: ClusterMemory,
     /// The net use of keys that the book does not follow, in their newest even and odd window.
     unfollowed: Vec<[(WindowId, u64); 2]>,
@@ -93,18 +91,13 @@ impl ClusterMemory {
     }
 }
 
-/// Whether a region has no part in the last two configurations. Then nobody asks it what it remembers.
+/// Whether a region has no part in the last two configurations. Then no other region queries what it remembers.
 fn has_left(book: &Book, region: usize) -> bool {
     let last = book.facts.weights.iter().rev().take(2);
     book.facts.weights.len() > 2 && last.into_iter().all(|weights| weights[region] == 0)
 }
 
 impl RightsBound {
-    /// Units admitted beyond the bound, over all windows.
-    pub const fn excess(&self) -> u64 {
-        self.excess
-    }
-
     /// The net use in the window of a charge, if its key has rights and the book does not follow it.
     fn unfollowed_use(&mut self, book: &Book, charge: &Charge) -> Option<&mut u64> {
         if charge.key < book.facts.followed || !book.keys[charge.key].has_rights() {
@@ -134,19 +127,16 @@ impl RightsBound {
 
 /// The most that a window may admit; `None` unless its limit is enforced, and has fixed windows under rights.
 pub(super) fn bound(book: &Book, facts: &CountedKey, window_id: WindowId) -> Option<u64> {
+    if !(facts.enforced && facts.is_fixed() && facts.has_rights()) {
+        return None;
+    }
     // An existing account keeps its base until its window ends.
     let quantity = facts.max_quantity(window_id);
     // The shares of two quantities are rounded separately.
     let rounded =
         if facts.min_quantity(window_id) == quantity { 0 } else { book.regions as u64 - 1 };
-    let overdraft = match facts.consistency {
-        Consistency::Strict => 0,
-        Consistency::Bounded { overdraft_per_million } => {
-            overdrafts(book, quantity, overdraft_per_million)
-        }
-        Consistency::Plain | Consistency::Eventual => return None,
-    };
-    (facts.enforced && facts.is_fixed()).then_some(quantity + overdraft + rounded)
+    let overdraft = overdrafts(book, quantity, facts.consistency.overdraft());
+    Some(quantity + overdraft + rounded)
 }
 
 /// What all regions together may overdraw: each its share of the quantity, rounded down by itself. If they were
@@ -164,15 +154,22 @@ pub(super) fn overdrafts(book: &Book, quantity: u64, per_million: u32) -> u64 {
 }
 
 impl Checker for RightsBound {
-    fn name(&self) -> &'static str {
-        "rights-bound"
-    }
-
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.memory.see(book, at, seen);
         match *seen {
             Observation::Answered { store: Some(true), charges, .. } => {
                 charges.iter().for_each(|charge| self.admit_unfollowed(book, at, charge));
+            }
+            Observation::Answered { store: None, allowed: true, charges, .. } => {
+                for charge in charges {
+                    let facts = &book.keys[charge.key];
+                    if facts.enforced && facts.has_rights() {
+                        self.excess += charge.cost;
+                        let of = facts.show(charge.window_id);
+                        let what = format_args!("{of}: {} admitted without the store", charge.cost);
+                        self.violations.record(at, what);
+                    }
+                }
             }
             Observation::Refunded { charges } => {
                 for charge in charges {
@@ -183,25 +180,13 @@ impl Checker for RightsBound {
             }
             _ => {}
         }
-        let Observation::Answered { store: None, allowed: true, charges, .. } = *seen else {
-            return;
-        };
-        for charge in charges {
-            let facts = &book.keys[charge.key];
-            if facts.enforced && facts.has_rights() {
-                self.excess += charge.cost;
-                let of = facts.show(charge.window_id);
-                let what = format_args!("{of}: {} admitted without the store", charge.cost);
-                self.violations.record(at, what);
-            }
-        }
     }
 
     fn close(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
         let facts = &book.keys[window.key];
         let Some(bound) = bound(book, facts, window.window_id) else { return };
         // Units admitted without a store are reported already.
-        let admitted = window.most().saturating_sub(window.without_store());
+        let admitted = window.peak.saturating_sub(window.without_store());
         if admitted > bound && !self.memory.excuses(window) {
             let of = facts.show(window.window_id);
             self.excess += admitted - bound;
@@ -217,6 +202,8 @@ impl Checker for RightsBound {
 
 #[cfg(test)]
 mod tests {
+    use tidegate_core::policy::Consistency;
+
     use super::{super::testing::*, *};
 
     fn bench(consistency: Consistency) -> CheckerBench<RightsBound> {
@@ -299,7 +286,7 @@ mod tests {
     fn nothing_is_admitted_without_the_store() {
         let mut bench = bench(BOUNDED);
         bench.admit_without_store(0, 1);
-        assert_eq!(bench.checker.excess(), 1);
+        assert_eq!(bench.checker.excess, 1);
         assert_eq!(bench.finish(), 1);
     }
 

@@ -37,7 +37,6 @@ pub(super) fn book() -> Book {
         on_store_failure: OnStoreFailure::Degrade,
     };
     let schedule = RunSchedule {
-        window,
         load_start: SimTime(2_000_000),
         measured_from: SimTime(2_000_000),
         measured_to: SimTime(3_000_000),

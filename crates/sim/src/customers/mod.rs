@@ -67,7 +67,7 @@ pub struct Setting<'a> {
     pub cost: u64,
     /// The number of regions, 2 or more.
     pub regions: u32,
-    /// The place of its own region.
+    /// The index of its own region.
     pub home: u32,
 }
 
@@ -150,7 +150,6 @@ impl Script {
         let healed = load_start + self.length() + LAST_RETRY;
         let load_end = healed + base.recover_within;
         let schedule = RunSchedule {
-            window: limit.window,
             load_start,
             measured_from: load_start,
             measured_to: load_end,

@@ -38,7 +38,7 @@ pub struct Script {
     pub retries: bool,
     /// What fails in the region `home`, and from when.
     pub fault: Option<(HomeFault, Micros)>,
-    /// The place of the customer's own region.
+    /// The index of the customer's own region.
     pub home: u32,
     /// Earlier requests only prepare the customer's situation.
     pub(super) judged_from: Micros,

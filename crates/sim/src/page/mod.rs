@@ -188,7 +188,7 @@ impl fmt::Display for Page {
                 writeln!(f, "\n### {}\n\n{}\n", shown.title, shown.caption)?;
                 let titles = shown.columns.iter().map(|column| column.title.as_str());
                 let head: Vec<&str> = [shown.first].into_iter().chain(titles).collect();
-                table(f, &head, &shown.rows.iter().map(PageRow::texts).collect::<Vec<_>>())?;
+                table(f, &head, shown.rows.iter().map(PageRow::texts))?;
             }
         }
         writeln!(f, "\n## What was simulated\n")?;

@@ -21,10 +21,9 @@ impl Page {
             words::honest_loss(report.honest_refused_pct),
             number(report.gb_per_month)
         );
-        let mut part = evidence(headline, summary, &[("", report)]);
-        part.tables = vec![limits_table(report), groups_table(&[("", report)])];
-        part.emphasis = percent(report.over.worst_pct);
-        let facts = facts(scenario, &[("", report)]);
+        let (reports, emphasis) = ([("", report)], percent(report.over.worst_pct));
+        let part = evidence(headline, emphasis, summary, limits_table(report), &reports);
+        let facts = facts(scenario, &reports);
         Self { title: scenario.name.clone(), parts: vec![part], facts, command }
     }
 
@@ -58,9 +57,7 @@ impl Page {
             }
             none => format!(" {}", words::honest_loss(none.map(|_| 0.0))),
         };
-        let mut part = evidence(headline, summary, &reports);
-        part.tables = vec![variants_table(&reports), groups_table(&reports)];
-        part.emphasis = closest;
+        let part = evidence(headline, closest, summary, variants_table(&reports), &reports);
         let facts = facts(first, &reports);
         Self { title: comparison.name.clone(), parts: vec![part], facts, command }
     }
@@ -75,8 +72,14 @@ fn closest_to_limit(reports: &NamedReports<'_>) -> (f64, String) {
     (least, if names.len() == reports.len() { "every variant".into() } else { names.join(" and ") })
 }
 
-/// A part with its cautions and figures, still without tables.
-fn evidence(headline: String, summary: String, reports: &NamedReports<'_>) -> PagePart {
+/// A part with its cautions and figures. `table` comes before that of the groups.
+fn evidence(
+    headline: String,
+    emphasis: String,
+    summary: String,
+    table: PageTable,
+    reports: &NamedReports<'_>,
+) -> PagePart {
     let timelines = reports
         .iter()
         .filter_map(|(name, report)| Some(((*name).to_owned(), report.timeline.as_ref()?)));
@@ -91,23 +94,24 @@ fn evidence(headline: String, summary: String, reports: &NamedReports<'_>) -> Pa
     PagePart {
         subject: String::new(),
         headline,
-        emphasis: String::new(),
+        emphasis,
         summary,
         cautions: reports.iter().flat_map(|(name, report)| failures(name, report)).collect(),
-        tables: Vec::new(),
+        tables: vec![table, groups_table(reports)],
         figures: usage.chain(others.into_iter().flatten()).collect(),
     }
 }
 
 fn failures(variant: &str, report: &RunReport) -> Vec<Caution> {
-    let location = if variant.is_empty() { String::new() } else { format!(" with {variant}") };
+    let with = if variant.is_empty() { String::new() } else { format!(" with {variant}") };
     let failure = |title, text| Caution { title, text, is_failure: true };
-    let missed = report.missed.iter().map(|missed| {
-        failure(format!("An expectation is missed{location}"), missed.message.clone())
-    });
+    let missed = report
+        .missed
+        .iter()
+        .map(|missed| failure(format!("An expectation is missed{with}"), missed.message.clone()));
     let violations = report.checkers.iter().filter_map(|checker| {
         let text = format!("`{}`: {}", checker.name, checker.messages.first()?);
-        Some(failure(format!("A checker found a violation{location}"), text))
+        Some(failure(format!("A checker found a violation{with}"), text))
     });
     missed.chain(violations).collect()
 }
@@ -160,12 +164,8 @@ fn groups_table(reports: &NamedReports<'_>) -> PageTable {
             let (name, requests) = (group.name(), group.requests);
             let known = rows.iter().position(|row| row.name == name);
             if known.is_none() {
-                let callers = if group.callers == 1 { "caller" } else { "callers" };
-                let note = format!(
-                    "{} {callers}, {} requests",
-                    number(group.callers as f64),
-                    number(requests.offered as f64)
-                );
+                let offered = number(requests.offered as f64);
+                let note = format!("{}, {offered} requests", words::count(group.callers, "caller"));
                 rows.push(row(&name, note, vec![PageCell::part(None); reports.len()]));
             }
             let (at, admitted) = (known.unwrap_or(rows.len() - 1), requests.admitted as f64);

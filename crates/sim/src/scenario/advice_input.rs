@@ -41,8 +41,7 @@ pub struct AdviceInput {
 impl AdviceInput {
     /// Reads a scenario file. Paths in it are relative to its directory.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
-        let text = read(path).map_err(|message| ScenarioError(vec![message]))?;
-        Self::parse(&text, &path.display().to_string(), &folder_of(path))
+        Self::parse(&read(path)?, &path.display().to_string(), &folder_of(path))
     }
 
     /// Parses a scenario. `name` is its name in errors; `folder` is the directory of its paths.

@@ -18,7 +18,7 @@ pub enum StoreFate {
 /// A node dies, and restarts as another session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Restart {
-    /// Which node, by its place in [`Topology::nodes`].
+    /// Which node, by its index in [`Topology::nodes`].
     pub node: usize,
     /// When it dies.
     pub at: SimTime,
@@ -69,7 +69,7 @@ pub struct Lie {
 /// For a while, some calls to a region's store go wrong. The shares add up to 1 at most.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct StoreFault {
-    /// Whose store, by the region's place.
+    /// Whose store, by the region's index.
     pub region: usize,
     /// From this instant on …
     pub start: SimTime,

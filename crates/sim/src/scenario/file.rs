@@ -3,31 +3,18 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use serde::{Deserialize, Deserializer, de::Error};
-use tidegate_core::{
-    breaker,
-    time::{ClusterTime, Micros, day_of},
+use tidegate_core::time::{ClusterTime, Micros, day_of};
+
+use super::{
+    Expectations, NodeSettings, Refunds, RetryTiming, ScenarioError, StoreSettings,
+    file_faults::{
+        ClockFaultTable, CutTable, LieTable, LinkFaultTable, PauseTable, RegionChangeTable,
+        RestartTable, StoreFaultTable, StoreLossTable,
+    },
+    file_load::LoadTable,
+    settings::error_at,
 };
-
-pub(super) use super::file_faults::{
-    ClockFaultTable, CutTable, LieTable, LinkFaultTable, PauseTable, RegionChangeTable,
-    RestartTable, StoreFaultTable, StoreLossTable,
-};
-pub(super) use super::file_load::{Bursty, CostValue, Distribution, LoadTable, SplitTable};
-use super::{Expectations, NodeSettings, RetryTiming, ScenarioError, StoreSettings};
-
-/// A duration as text, such as `"50ms"`.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct DurationText(pub(crate) Micros);
-
-impl DurationText {
-    pub(super) const ZERO: Self = Self(Micros::ZERO);
-}
-
-impl<'de> Deserialize<'de> for DurationText {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map(Self).map_err(D::Error::custom)
-    }
-}
+use crate::duration::DurationText;
 
 /// A date such as `"2027-03-28"`, as its midnight in UTC.
 #[derive(Debug, Clone, Copy)]
@@ -40,28 +27,28 @@ impl<'de> Deserialize<'de> for Date {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let wrong = || {
+            let (first, last) = YEARS.into_inner();
             D::Error::custom(format_args!(
-                "\"{text}\" is no date of the years {} to {}, such as \"2027-03-28\"",
-                YEARS.start(),
-                YEARS.end()
+                "\"{text}\" is no date of the years {first} to {last}, such as \"2027-03-28\""
             ))
         };
-        let number = |part: &str| {
-            let plain = part.len() <= 4 && part.bytes().all(|byte| byte.is_ascii_digit());
-            part.parse::<i64>().ok().filter(|_| plain)
-        };
-        let parts: Option<Vec<i64>> = text.split('-').map(number).collect();
-        let Some([year, month, day]) = parts.as_deref() else { return Err(wrong()) };
-        let (year, month, day) = (*year, *month, *day);
-        let is_date = text.len() == 10 && YEARS.contains(&year) && (1..=12).contains(&month);
-        if !is_date {
-            return Err(wrong());
-        }
-        let ends = if month == 12 { day_of(year + 1, 1, 1) } else { day_of(year, month + 1, 1) };
-        let days = day_of(year, month, day);
-        let days = u64::try_from(days).ok().filter(|_| day >= 1 && days < ends);
-        Ok(Self(ClusterTime(days.ok_or_else(wrong)? * 86_400_000_000)))
+        Ok(Self(ClusterTime(days_since_1970(&text).ok_or_else(wrong)? * 86_400_000_000)))
     }
+}
+
+fn days_since_1970(date: &str) -> Option<u64> {
+    let number = |part: &str| {
+        let plain = part.len() <= 4 && part.bytes().all(|byte| byte.is_ascii_digit());
+        part.parse::<i64>().ok().filter(|_| plain)
+    };
+    let parts: Vec<i64> = date.split('-').map(number).collect::<Option<_>>()?;
+    let [year, month, day] = parts[..] else { return None };
+    if date.len() != 10 || !YEARS.contains(&year) || !(1..=12).contains(&month) {
+        return None;
+    }
+    let ends = if month == 12 { day_of(year + 1, 1, 1) } else { day_of(year, month + 1, 1) };
+    let days = day_of(year, month, day);
+    u64::try_from(days).ok().filter(|_| day >= 1 && days < ends)
 }
 
 #[derive(Debug, Deserialize)]
@@ -86,12 +73,12 @@ pub(super) struct ScenarioFile {
     pub(super) expect: Expectations,
     pub(super) topology: TopologyTable,
     #[serde(default)]
-    pub(super) store: ScenarioStoreTable,
+    pub(super) store: StoreSettings,
     #[serde(default)]
     pub(super) node: NodeSettings,
     #[serde(default)]
     pub(super) load: Vec<LoadTable>,
-    pub(super) refunds: Option<RefundsTable>,
+    pub(super) refunds: Option<Refunds>,
     /// Changes of quantities, in order.
     #[serde(default)]
     pub(super) reload: Vec<ReloadTable>,
@@ -128,33 +115,21 @@ pub(super) struct ScenarioFile {
 #[serde(deny_unknown_fields)]
 pub(super) struct ReloadTable {
     pub(super) at: DurationText,
-    #[serde(default = "at_once")]
+    #[serde(default)]
     pub(super) over: DurationText,
     pub(super) policies: String,
 }
 
-const fn at_once() -> DurationText {
-    DurationText::ZERO
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RefundsTable {
-    pub(super) share: f64,
-    pub(super) after: DurationText,
-}
-
 /// Parses the file's structure. `name` is the file's name in errors.
 pub(super) fn parse(text: &str, name: &str) -> Result<ScenarioFile, ScenarioError> {
-    toml::from_str(text)
-        .map_err(|error| ScenarioError(vec![format!("{name}: {}", error.to_string().trim())]))
+    toml::from_str(text).map_err(|error| error_at(name, error.to_string().trim()))
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TopologyTable {
     pub(super) regions: Vec<String>,
-    #[serde(default = "one_node")]
+    #[serde(default = "one")]
     pub(super) nodes_per_region: usize,
     #[serde(default)]
     pub(super) weights: BTreeMap<String, u32>,
@@ -170,84 +145,12 @@ pub(super) struct TopologyTable {
     pub(super) duplication: f64,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct ScenarioStoreTable {
-    pub(super) delay: DurationText,
-    pub(super) timeout: DurationText,
-    pub(super) records: usize,
-    pub(super) per_second: Option<u32>,
-    pub(super) calls_max: u32,
-    pub(super) fence: DurationText,
-    pub(super) breaker: ScenarioBreakerTable,
-}
-
-impl Default for ScenarioStoreTable {
-    fn default() -> Self {
-        let usual = StoreSettings::default();
-        Self {
-            delay: DurationText(usual.delay),
-            timeout: DurationText(usual.timeout),
-            records: usual.records,
-            per_second: usual.per_second,
-            calls_max: usual.calls_max,
-            fence: DurationText(usual.fence),
-            breaker: ScenarioBreakerTable::default(),
-        }
-    }
-}
-
-/// A server's `[store.breaker]`, by the same names.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct ScenarioBreakerTable {
-    pub(super) failures: u32,
-    pub(super) p95: DurationOrOff,
-    pub(super) calls_min: u32,
-    pub(super) in_a_row: u32,
-    pub(super) window: DurationText,
-    pub(super) backoff: DurationText,
-    pub(super) backoff_max: DurationText,
-    pub(super) probes: u32,
-}
-
-impl Default for ScenarioBreakerTable {
-    fn default() -> Self {
-        let usual = breaker::BreakerSettings::default();
-        Self {
-            failures: usual.failures_percent,
-            p95: DurationOrOff(usual.p95),
-            calls_min: usual.calls_min,
-            in_a_row: usual.in_a_row,
-            window: DurationText(usual.window),
-            backoff: DurationText(usual.backoff),
-            backoff_max: DurationText(usual.backoff_max),
-            probes: usual.probes,
-        }
-    }
-}
-
-/// A duration, or `"off"`.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct DurationOrOff(pub(super) Option<Micros>);
-
-impl<'de> Deserialize<'de> for DurationOrOff {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match String::deserialize(deserializer)?.as_str() {
-            "off" => Ok(Self(None)),
-            text => text.parse().map(|span| Self(Some(span))).map_err(D::Error::custom),
-        }
-    }
-}
-
-pub(super) fn one() -> u64 {
-    1
+/// The default of counts and seeds.
+pub(crate) fn one<T: From<u8>>() -> T {
+    T::from(1)
 }
 fn recover_within() -> DurationText {
     DurationText(Micros::from_secs(8))
-}
-fn one_node() -> usize {
-    1
 }
 fn gossip() -> DurationText {
     DurationText(Micros::from_millis(50))

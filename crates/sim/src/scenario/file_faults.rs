@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::{Claims, StoreFate, file::DurationText};
+use super::{Claims, StoreFate};
+use crate::duration::DurationText;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

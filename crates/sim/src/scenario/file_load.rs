@@ -7,10 +7,11 @@ use serde::{
     de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use tidegate_core::time::Micros;
-
-use super::file::{DurationText, one};
-use crate::workload::AccessLog;
+use super::file::one;
+use crate::{
+    duration::DurationText,
+    workload::{AccessLog, Bursts, LeasingClients},
+};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -23,13 +24,14 @@ pub(super) struct LoadTable {
     pub(super) callers: u64,
     pub(super) zipf: Option<f64>,
     pub(super) batch: Option<u32>,
+    #[serde(default, deserialize_with = "number_or_table")]
     pub(super) cost: Option<CostValue>,
     pub(super) multiple: Option<f64>,
     pub(super) per_second: Option<f64>,
     #[serde(default, deserialize_with = "name_or_table")]
     pub(super) split: Option<SplitTable>,
     pub(super) weights: Option<BTreeMap<String, f64>>,
-    pub(super) bursty: Option<Bursty>,
+    pub(super) bursty: Option<Bursts>,
     pub(super) trace: Option<String>,
     pub(super) log: Option<AccessLog>,
     pub(super) start: Option<DurationText>,
@@ -38,7 +40,7 @@ pub(super) struct LoadTable {
     pub(super) reserve: f64,
     #[serde(default)]
     pub(super) retries: f64,
-    pub(super) leases: Option<LeasesTable>,
+    pub(super) leases: Option<LeasingClients>,
     pub(super) streams: Option<StreamsTable>,
 }
 
@@ -48,13 +50,6 @@ pub(super) struct StreamsTable {
     pub(super) lasts: DurationText,
     pub(super) reserve: Option<u64>,
     pub(super) update_every: Option<DurationText>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct LeasesTable {
-    pub(super) clients: u32,
-    pub(super) lifetime: Option<DurationText>,
 }
 
 /// The settings of a shape; a name alone takes the defaults.
@@ -93,20 +88,17 @@ fn name_or_table<'de, D: Deserializer<'de>>(
     deserializer.deserialize_any(Either).map(Some)
 }
 
-/// A whole number, or one distribution.
-#[derive(Debug)]
-pub(super) enum CostValue {
-    Constant(u64),
-    Drawn(Distribution),
-}
-
+/// The cost of a load.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Distribution {
+pub(super) enum CostValue {
     Uniform([u64; 2]),
     Geometric(f64),
     Pareto(Pareto),
     List(Vec<(u64, f64)>),
+    /// It is written as a number, and all others as tables.
+    #[serde(skip)]
+    Constant(u64),
 }
 
 #[derive(Debug, Deserialize)]
@@ -118,40 +110,23 @@ pub(super) struct Pareto {
     pub(super) most: u64,
 }
 
-impl<'de> Deserialize<'de> for CostValue {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
-            type Value = CostValue;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a whole number, or a table such as { uniform = [1, 10] }")
-            }
-            fn visit_u64<E: Error>(self, cost: u64) -> Result<CostValue, E> {
-                Ok(CostValue::Constant(cost))
-            }
-            fn visit_i64<E: Error>(self, cost: i64) -> Result<CostValue, E> {
-                // A negative cost is as wrong as 0, and reported with all other mistakes.
-                Ok(CostValue::Constant(u64::try_from(cost).unwrap_or(0)))
-            }
-            fn visit_map<M: MapAccess<'de>>(self, map: M) -> Result<CostValue, M::Error> {
-                Distribution::deserialize(MapAccessDeserializer::new(map)).map(CostValue::Drawn)
-            }
+fn number_or_table<'de, D: Deserializer<'de>>(input: D) -> Result<Option<CostValue>, D::Error> {
+    struct Either;
+    impl<'de> Visitor<'de> for Either {
+        type Value = CostValue;
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a whole number, or a table such as { uniform = [1, 10] }")
         }
-        deserializer.deserialize_any(Either)
+        fn visit_u64<E: Error>(self, cost: u64) -> Result<CostValue, E> {
+            Ok(CostValue::Constant(cost))
+        }
+        fn visit_i64<E: Error>(self, cost: i64) -> Result<CostValue, E> {
+            // A negative cost is as wrong as 0, and reported with all other mistakes.
+            Ok(CostValue::Constant(u64::try_from(cost).unwrap_or(0)))
+        }
+        fn visit_map<M: MapAccess<'de>>(self, map: M) -> Result<CostValue, M::Error> {
+            CostValue::deserialize(MapAccessDeserializer::new(map))
+        }
     }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct Bursty {
-    pub(super) rates: [f64; 2],
-    pub(super) stays: [DurationText; 2],
-    pub(super) together: bool,
-}
-
-impl Default for Bursty {
-    fn default() -> Self {
-        let stays = [DurationText(Micros::from_secs(3)), DurationText(Micros::from_secs(1))];
-        Self { rates: [1.0, 9.0], stays, together: false }
-    }
+    input.deserialize_any(Either).map(Some)
 }

@@ -1,14 +1,15 @@
 //! A scenario: limits, traffic, topology, faults and duration of a run.
 
 use std::{
-    fmt, fs,
+    fs,
     path::{Path, PathBuf},
 };
 
+use serde::Deserialize;
 use tidegate_core::{
-    breaker,
-    policy::PolicySet,
-    time::{ClusterTime, Micros, Window},
+    breaker::BreakerSettings,
+    policy::{PolicyError, PolicySet},
+    time::{ClusterTime, Micros},
 };
 
 pub use faults::{
@@ -22,9 +23,9 @@ pub use reloads::Reload;
 pub use variants::{Variant, Variants};
 
 pub use crate::workload::{LoadCallers, RandomTraffic, RequestSource, ScenarioLoad};
-use crate::{queue::SimTime, topology::Topology};
-
-pub(crate) use file::DurationText;
+use crate::{duration, queue::SimTime, topology::Topology};
+pub(crate) use file::one;
+use settings::error_at;
 
 mod advice_input;
 mod build;
@@ -34,7 +35,7 @@ mod file;
 mod file_faults;
 mod file_load;
 mod reloads;
-pub(crate) mod settings;
+pub mod settings;
 mod variants;
 
 /// Virtual time before the load begins: links come up, and clocks are compared.
@@ -51,28 +52,23 @@ pub const WINDOWS_MAX: u64 = 100_000;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The mistakes in a scenario, one line for each.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.join("\n"))]
 pub struct ScenarioError(pub Vec<String>);
 
-impl fmt::Display for ScenarioError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.join("\n"))
-    }
-}
-
-impl std::error::Error for ScenarioError {}
-
 /// Refunds of admitted requests: all of a request's cost, by the node that admitted it.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Refunds {
     /// The share of admitted requests that is refunded.
     pub share: f64,
     /// The mean time until the refund, exponentially distributed.
+    #[serde(with = "duration")]
     pub after: Micros,
 }
 
 /// When a refused client tries again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RetryTiming {
     /// After `retry_after_ms` of the answer's body, if that is two seconds at most.
@@ -85,11 +81,14 @@ pub enum RetryTiming {
 }
 
 /// The properties of regional stores, and the nodes' settings for them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
 pub struct StoreSettings {
     /// From call to answer; half of it before the step. Zero: at once.
+    #[serde(with = "duration")]
     pub delay: Micros,
     /// After this time a node stops waiting, and the result is unknown.
+    #[serde(with = "duration")]
     pub timeout: Micros,
     /// Records in a store, at most.
     pub records: usize,
@@ -99,9 +98,30 @@ pub struct StoreSettings {
     pub calls_max: u32,
     /// The fence: how long a server that another has replaced can go on without noticing. Windows that began sooner
     /// after a store lost its memory are closed to limits under rights.
+    #[serde(with = "duration")]
     pub fence: Micros,
     /// Settings of the circuit breaker.
-    pub breaker: breaker::BreakerSettings,
+    #[serde(with = "BreakerTable")]
+    pub breaker: BreakerSettings,
+}
+
+/// The table `[store.breaker]`.
+#[derive(Deserialize)]
+#[serde(remote = "BreakerSettings", deny_unknown_fields, default = "BreakerSettings::default")]
+struct BreakerTable {
+    #[serde(rename = "failures")]
+    failures_percent: u32,
+    #[serde(deserialize_with = "duration::or_off")]
+    p95: Option<Micros>,
+    calls_min: u32,
+    in_a_row: u32,
+    #[serde(with = "duration")]
+    window: Micros,
+    #[serde(with = "duration")]
+    backoff: Micros,
+    #[serde(with = "duration")]
+    backoff_max: Micros,
+    probes: u32,
 }
 
 impl Default for StoreSettings {
@@ -114,13 +134,13 @@ impl Default for StoreSettings {
             per_second: None,
             calls_max: 8_192,
             fence: Micros::ZERO,
-            breaker: breaker::BreakerSettings::default(),
+            breaker: BreakerSettings::default(),
         }
     }
 }
 
 /// The bounds of a node's tables, with a server's defaults.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeSettings {
     /// The most records in its cache.
@@ -138,8 +158,6 @@ impl Default for NodeSettings {
 /// The times of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunSchedule {
-    /// The windows that are counted: those of the first global limit that the first load meets.
-    pub window: Window,
     /// The load begins; the first window too.
     pub load_start: SimTime,
     /// Warm-up is over: windows that begin from here on are measured …
@@ -177,7 +195,7 @@ impl RunSchedule {
 pub struct Scenario {
     /// Its name in reports.
     pub name: String,
-    /// The seed, unless another is asked for.
+    /// The seed, unless the command line has another.
     pub seed: u64,
     /// The limits.
     pub policies: PolicySet,
@@ -225,8 +243,7 @@ impl Scenario {
 
     /// Reads a scenario file. Paths in it are relative to its directory.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
-        let text = read(path).map_err(|message| ScenarioError(vec![message]))?;
-        Self::parse(&text, &path.display().to_string(), &folder_of(path))
+        Self::parse(&read(path)?, &path.display().to_string(), &folder_of(path))
     }
 
     /// Parses a scenario. `name` is its name in errors; `folder` is the directory of its paths.
@@ -234,13 +251,11 @@ impl Scenario {
         let file = file::parse(text, name)?;
         if !file.variant.is_empty() {
             let message = "it has variants, which `tidegate-sim compare` runs side by side";
-            return Err(ScenarioError(vec![format!("{name}: {message}")]));
+            return Err(error_at(name, message));
         }
         let (policies, called) = policy_text(&file.policies, name, folder)?;
         let policies = parse_policies(&policies, &called)?;
-        build::build(file, policies, folder).map_err(|mistakes| {
-            ScenarioError(mistakes.into_iter().map(|line| format!("{name}: {line}")).collect())
-        })
+        build::build(file, policies, name, folder)
     }
 }
 
@@ -251,30 +266,31 @@ pub(crate) fn folder_of(path: &Path) -> PathBuf {
 /// The text of policies, and its name in errors. `source` is the policies themselves if it has more than one line, and
 /// a path otherwise.
 fn policy_text(source: &str, name: &str, folder: &Path) -> Result<(String, String), ScenarioError> {
+    let called = format!("{name}: policies");
     if source.contains('\n') {
-        return Ok((source.to_owned(), format!("{name}: policies")));
+        return Ok((source.to_owned(), called));
     }
     let path = folder.join(source);
-    let text = read(&path)
-        .map_err(|message| ScenarioError(vec![format!("{name}: policies: {message}")]))?;
+    let text = read(&path).map_err(|error| error_at(&called, &error.to_string()))?;
     Ok((text, path.display().to_string()))
 }
 
 fn parse_policies(text: &str, called: &str) -> Result<PolicySet, ScenarioError> {
     PolicySet::parse(text).map_err(|mistakes| {
-        let line = |m: &tidegate_core::policy::PolicyError| {
-            format!("{called}:{}: {}: {}", m.line, m.location, m.message)
-        };
+        let line = |m: &PolicyError| format!("{called}:{}: {}: {}", m.line, m.location, m.message);
         ScenarioError(mistakes.iter().map(line).collect())
     })
 }
 
-/// Reads a file of bounded size.
-pub(crate) fn read(path: &Path) -> Result<String, String> {
-    let shown = path.display();
-    let length = fs::metadata(path).map_err(|error| format!("{shown}: {error}"))?.len();
-    if length > FILE_BYTES_MAX {
-        return Err(format!("{shown}: {length} bytes; at most {FILE_BYTES_MAX} are read"));
+/// Reads a scenario file, or a file of the same size at most.
+pub fn read(path: &Path) -> Result<String, ScenarioError> {
+    read_at_most(path, FILE_BYTES_MAX).map_err(|why| error_at(&path.display().to_string(), &why))
+}
+
+fn read_at_most(path: &Path, most: u64) -> Result<String, String> {
+    let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
+    if length > most {
+        return Err(format!("{length} bytes; at most {most} are read"));
     }
-    fs::read_to_string(path).map_err(|error| format!("{shown}: {error}"))
+    fs::read_to_string(path).map_err(|error| error.to_string())
 }

@@ -34,7 +34,7 @@ pub struct Variant {
 pub struct Variants {
     /// The scenario's name.
     pub name: String,
-    /// The seed, unless another is asked for.
+    /// The seed, unless the command line has another.
     pub seed: u64,
     /// At least one; all have the same requests.
     pub all: Vec<Variant>,
@@ -43,8 +43,7 @@ pub struct Variants {
 impl Variants {
     /// Reads a scenario file with variants. Paths in it are relative to its directory.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
-        let text = read(path).map_err(|message| ScenarioError(vec![message]))?;
-        Self::parse(&text, &path.display().to_string(), &folder_of(path))
+        Self::parse(&read(path)?, &path.display().to_string(), &folder_of(path))
     }
 
     /// Parses a scenario with variants. `name` is its name in errors; `folder` is the directory of its paths.

@@ -1,6 +1,7 @@
 //! A call to a region's store: admitted by its node's guard, carried out, and answered or timed out.
 
 use tidegate_core::{
+    check::Decision,
     engine::{Completion, StoreResult},
     store::{Basis, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
@@ -27,10 +28,10 @@ impl Simulation<'_> {
             return Err(StoreFailure::Unreachable);
         };
         let (mono, number) = (life.mono(now), life.number);
-        let news = life.guard.calls().is_reachable() != reachable;
-        let change = life.guard.set_reachable(mono, reachable);
+        let has_changed = life.guard.calls.is_reachable() != reachable;
+        let change = life.guard.calls.set_reachable(mono, reachable);
         let admitted = life.guard.admit(mono);
-        if news {
+        if has_changed {
             self.panel.observe(now, &Observation::Connection { life: number, reachable });
         }
         if let Some(change) = change {
@@ -51,10 +52,9 @@ impl Simulation<'_> {
     pub(super) fn end_call(&mut self, now: SimTime, node: usize, permit: &SimCallPermit) {
         let Some(life) = &mut self.nodes[node].life else { return };
         let number = life.number;
-        let change = life.guard.end(life.mono(now), permit);
-        let outcome = permit.outcome();
-        self.panel
-            .observe(now, &Observation::CallEnded { life: number, call: permit.number(), outcome });
+        let change = life.guard.calls.end(life.mono(now), permit.call);
+        let (call, outcome) = (permit.number, permit.call.outcome());
+        self.panel.observe(now, &Observation::CallEnded { life: number, call, outcome });
         if let Some(change) = change {
             self.trace_event(16, node as u64, number as u64);
             self.panel.observe(now, &Observation::BreakerChanged { life: number, change });
@@ -69,8 +69,8 @@ impl Simulation<'_> {
         command: StoreCommand,
         pending: PendingCheck,
     ) {
-        let again = (request.idempotency_key > 0).then(|| command.clone());
-        let pending = PendingCheck { asked: now, again, ..pending };
+        let again = (request.spec.idempotency_key > 0).then(|| command.clone());
+        let pending = PendingCheck { called_at: now, again, ..pending };
         let fate = self.stores[request.region].draw_timing(now);
         if fate.refused == Some(Micros::ZERO) {
             return self.complete(now, request, pending, Err(StoreFailure::Unreachable));
@@ -109,7 +109,7 @@ impl Simulation<'_> {
             .run_step(now, request.life, command, request.number)
             .map_err(|_| StoreFailure::Full)?;
         if let StoreReply::Done { admitted, .. } = reply {
-            self.trace_event(2, request.subject as u64, u64::from(admitted));
+            self.trace_event(2, request.spec.subject() as u64, u64::from(admitted));
             let mut counted =
                 command.operations.iter().filter(|operation| operation.basis != Basis::Places);
             let hold = counted.find_map(|operation| match operation.work {
@@ -171,6 +171,19 @@ impl Simulation<'_> {
         }
     }
 
+    /// Shows the checkers the counts that a node has cached from the reply to an admitted request.
+    fn show_cached(&mut self, now: SimTime, request: &Request, decision: &Decision) {
+        let (life, region) = (request.life, request.region);
+        let is_admitted = decision.allowed && !decision.degraded;
+        let keys = self.subjects.keys_of(request.spec.subject(), region).zip(&decision.limits);
+        for ((key, verdict), &(epoch, counts, total)) in keys.zip(&self.replies) {
+            if is_admitted && verdict.allowed && self.subjects.keys[key].has_counts() {
+                let entry = StoredEntry { window_id: verdict.window_id, region, epoch, counts };
+                self.panel.observe(now, &Observation::Cached { life, key, entry, total });
+            }
+        }
+    }
+
     /// Completes a call: reports its outcome to the guard, and the answer to the engine. A command whose window did not
     /// fit is sent once more, with the same permit.
     fn complete(
@@ -180,21 +193,20 @@ impl Simulation<'_> {
         pending: PendingCheck,
         answer: StoreResult,
     ) {
-        let PendingCheck { mut ticket, mut permit, asked, again } = pending;
-        let life = self.nodes[request.node].life.as_ref().filter(|l| l.number == request.life);
-        let Some(life) = life else {
+        let PendingCheck { mut ticket, mut permit, called_at, again } = pending;
+        let Some(life) = self.nodes[request.node].living(request.life) else {
             // The node died during the call: the client receives no answer.
-            return self.record_unanswered(now, request.region, request.client);
+            return self.record_unanswered(now, request.region, request.spec.client);
         };
         let mono = life.mono(now);
-        permit.note(mono.since(life.mono(asked)), &answer);
+        permit.note(mono.since(life.mono(called_at)), &answer);
         let nonce = again.as_ref().and_then(|command| Some(command.idempotency?.nonce));
         // As a node does: a check with an idempotency key is sent once more if its result is unknown.
         let is_unknown = answer.as_ref().is_err_and(|failure| !failure.was_not_applied());
         if let Some(command) = again.filter(|_| is_unknown)
             && ticket.try_resend()
         {
-            let pending = PendingCheck { ticket, permit, asked, again: None };
+            let pending = PendingCheck { ticket, permit, called_at, again: None };
             return self.submit(now, request, command, pending);
         }
         let (store, is_charged) = match &answer {
@@ -212,26 +224,12 @@ impl Simulation<'_> {
         }
         match life.engine.complete(mono, ticket, answer) {
             Completion::Decided(decision) => {
-                let limits = self.subjects.all[request.subject].limits.iter().zip(&decision.limits);
-                for ((met, verdict), &(epoch, counts, total)) in limits.zip(&self.replies) {
-                    let Request { life, region, .. } = request;
-                    let (key, entry) = (
-                        met.key_in(region),
-                        StoredEntry { window_id: verdict.window_id, region, epoch, counts },
-                    );
-                    if decision.allowed
-                        && !decision.degraded
-                        && verdict.allowed
-                        && self.subjects.keys[key].has_counts()
-                    {
-                        self.panel.observe(now, &Observation::Cached { life, key, entry, total });
-                    }
-                }
+                self.show_cached(now, &request, &decision);
                 self.decide(now, request, store, is_charged, &decision);
                 self.end_call(now, request.node, &permit);
             }
             Completion::Retry(command, ticket) => {
-                let pending = PendingCheck { ticket, permit, asked, again: None };
+                let pending = PendingCheck { ticket, permit, called_at, again: None };
                 self.submit(now, request, command, pending);
             }
             Completion::IdempotencyMismatch => unreachable!("a key is used for one request"),

@@ -1,6 +1,9 @@
 //! The path of a frame: a node's timer, the link, the engine at the other end.
 
-use tidegate_core::{ids::Session, store::EpochTag};
+use tidegate_core::{
+    ids::Session,
+    store::{EpochTag, Records},
+};
 
 use super::{FrameInFlight, SimEvent, Simulation};
 use crate::{
@@ -8,6 +11,7 @@ use crate::{
     frames::{self, Forgery},
     queue::SimTime,
     scenario::Claims,
+    store::ServerChoice,
 };
 
 impl Simulation<'_> {
@@ -74,15 +78,9 @@ impl Simulation<'_> {
                 return;
             }
         }
+        let corrupt = fate.corrupt;
         for arrival in fate.arrivals.into_iter().flatten() {
-            let flight = FrameInFlight {
-                link,
-                epoch,
-                from,
-                to,
-                bytes: bytes.clone(),
-                corrupt: fate.corrupt,
-            };
+            let flight = FrameInFlight { link, epoch, from, to, bytes: bytes.clone(), corrupt };
             let frame = self.flights.insert(flight);
             self.queue.push(arrival, SimEvent::Frame { frame });
         }
@@ -102,7 +100,7 @@ impl Simulation<'_> {
             let Some(honest) = frames::outline(honest).filter(|honest| honest.has_changes) else {
                 break;
             };
-            let epoch = EpochTag::of(self.stores[from].epoch());
+            let epoch = EpochTag::of(self.stores[from].table(ServerChoice::Current).epoch());
             let forgery = Forgery {
                 sent: honest.sent,
                 from: self.region_numbers[from],
@@ -110,13 +108,10 @@ impl Simulation<'_> {
                 to: self.region_numbers[to],
                 regions: &self.region_numbers,
             };
-            for (key, facts) in
-                self.subjects.keys.iter().enumerate().take(self.panel.book().followed())
+            for (key, facts) in self.subjects.keys[..self.panel.book.followed()].iter().enumerate()
             {
-                if facts.region.is_none()
-                    && facts.has_counts()
-                    && (claims == Claims::Used || facts.has_rights())
-                {
+                let is_global = facts.region.is_none() && facts.has_counts();
+                if is_global && (claims == Claims::Used || facts.has_rights()) {
                     let window_id = facts.window.id_at(self.scenario.schedule.cluster_time(now));
                     forged.push(forgery.frame(claims, facts, window_id));
                     if claims == Claims::Used {

@@ -11,7 +11,6 @@ use std::{
 use tidegate_core::{
     check::{Decision, Reservation, ReservationTerms},
     ids::HoldId,
-    policy::Consistency,
     time::Micros,
 };
 use tidegate_lease::{DURATION_DEFAULT, Headroom, LeaseHolder, LeaseRequest, LimitState};
@@ -117,12 +116,8 @@ impl Simulation<'_> {
             let lives = lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
             let killed_at = lives.map_or(SimTime(u64::MAX), |lives| now + lives);
             newest.insert(index, all.len());
-            all.push(SimClient {
-                region,
-                subject,
-                killed_at,
-                leases: LeaseHolder::new(DURATION_DEFAULT),
-            });
+            let leases = LeaseHolder::new(DURATION_DEFAULT);
+            all.push(SimClient { region, subject, killed_at, leases });
         }
         newest.get(&index).copied()
     }
@@ -163,14 +158,12 @@ impl Simulation<'_> {
         let SimClient { region, subject, ref mut leases, .. } = self.clients.all[client];
         let Some(request) = leases.poll_request(client_time(now)) else { return };
         let Some((node, life)) = self.draw_node(region) else { return };
-        let call = ClientCall::Lease {
-            client: client as u32,
-            request: self.clients.requests.len() as u32,
-        };
+        let number = self.clients.requests.len() as u32;
+        let call = ClientCall::Lease { client: client as u32, request: number };
         self.clients.requests.push(request);
         let (subject, cost) = (subject as u32, request.units as u32);
-        let asked = RequestSpec { subject, cost, client: Some(call), ..RequestSpec::default() };
-        self.queue.push(now, SimEvent::Check { node, life, asked });
+        let spec = RequestSpec { subject, cost, client: Some(call), ..RequestSpec::default() };
+        self.queue.push(now, SimEvent::Check { node, life, spec });
     }
 
     /// Passes the decision of a node to the client that has called it.
@@ -222,10 +215,7 @@ fn headroom(sent: Duration, decision: &Decision) -> Option<Headroom> {
         remaining: verdict.remaining,
         window: Duration::from_millis(verdict.window_length().as_millis()),
         ends_after: Some(Duration::from_millis(verdict.reset_after.as_millis_ceil())),
-        has_bound: matches!(
-            verdict.limit().consistency,
-            Consistency::Strict | Consistency::Bounded { .. }
-        ),
+        has_bound: verdict.limit().consistency.has_rights(),
     });
     Headroom::of(sent, limits)
         .filter(|_| decision.allowed && !decision.degraded && !decision.shadow)

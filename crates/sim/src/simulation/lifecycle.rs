@@ -21,7 +21,7 @@ const CLOSING: Micros = Micros::from_millis(20);
 
 impl Simulation<'_> {
     pub(super) fn start(&mut self, now: SimTime, node: usize) {
-        let number = self.panel.book().lives.len();
+        let number = self.panel.book.lives.len();
         self.trace_event(10, node as u64, number as u64);
         let clocks = self.clocks_of(node, now);
         let started = &mut self.nodes[node];
@@ -161,22 +161,20 @@ impl Simulation<'_> {
 
     /// At the end of a life: reports its engine's broken invariants, and adds up its breaker's openings.
     pub(super) fn examine(&mut self, now: SimTime, life: &NodeLife) {
-        let opened = life.guard.calls().state(life.mono(now)).opened;
+        let opened = life.guard.calls.state(life.mono(now)).opened;
         for (sum, (_, times)) in self.opened.iter_mut().zip(opened) {
             *sum += times;
         }
         for (invariant, times) in life.engine.status(life.mono(now)).broken {
-            self.panel.observe(
-                now,
-                &Observation::InvariantBroken { life: life.number, invariant, times },
-            );
+            let seen = Observation::InvariantBroken { life: life.number, invariant, times };
+            self.panel.observe(now, &seen);
         }
     }
 
     pub(super) fn sweep(&mut self, now: SimTime) {
         for region in 0..self.stores.len() {
             let time = self.store_time(region, now);
-            self.stores[region].sweep(time, SWEEP_BUDGET);
+            self.stores[region].table(ServerChoice::Current).sweep(time, SWEEP_BUDGET);
         }
         self.queue.push(now + SWEEP, SimEvent::Sweep);
     }

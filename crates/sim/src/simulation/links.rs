@@ -123,10 +123,8 @@ impl Simulation<'_> {
     /// Reports to both ends of a link that the other is gone.
     pub(super) fn forget_peers(&mut self, now: SimTime, at: usize) {
         self.trace_event(9, at as u64, 0);
-        let (ends, believes) = {
-            let link = self.network.link(at);
-            (link.ends, std::mem::take(&mut link.believes))
-        };
+        let link = self.network.link(at);
+        let (ends, believes) = (link.ends, std::mem::take(&mut link.believes));
         for (end, believed) in ends.into_iter().zip(believes) {
             if let (Some(life), Some(peer)) = (&self.nodes[end].life, believed) {
                 self.lose_peer(now, end, life.number, peer);
@@ -136,9 +134,7 @@ impl Simulation<'_> {
 
     /// Reports to a node that a peer's session is gone, once it can receive that.
     pub(super) fn lose_peer(&mut self, now: SimTime, node: usize, life: usize, peer: usize) {
-        let Some(here) = self.nodes[node].life.as_ref().filter(|l| l.number == life) else {
-            return;
-        };
+        let Some(here) = self.nodes[node].living(life) else { return };
         if now < here.paused_until {
             self.queue.push(here.paused_until, SimEvent::PeerLost { node, life, peer });
             return;

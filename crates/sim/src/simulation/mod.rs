@@ -23,6 +23,7 @@ use crate::{
     outcomes::{CallerOutcomes, TimeSteps},
     pool::EntryPool,
     queue::{EventQueue, SimTime},
+    report::{RegionReport, RunReport},
     rng::RandomStream,
     scenario::{ClockFault, Reload, Scenario},
     store::SimStore,
@@ -44,13 +45,13 @@ mod links;
 mod recording;
 mod records;
 mod refunds;
+mod report;
 mod requests;
 mod reservations;
+mod sampling;
 mod store_tasks;
 mod streams;
 mod waits;
-
-mod sampling;
 
 /// How long after a fault its effects may last.
 const RECOVERY: Micros = Micros::from_secs(4);
@@ -69,7 +70,7 @@ const FOLLOWED_IN_LARGE_RUN: usize = 64;
 #[derive(Debug, Clone, Copy)]
 enum SimEvent {
     Arrival { source: usize },
-    Check { node: usize, life: usize, asked: RequestSpec },
+    Check { node: usize, life: usize, spec: RequestSpec },
     Step { call: usize },
     Answer { call: usize },
     Deadline { call: usize },
@@ -99,23 +100,6 @@ enum SimEvent {
     Quiet,
 }
 
-/// The outcomes of one region's requests.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RegionCount {
-    /// Requests that arrived.
-    pub offered: u64,
-    /// Requests admitted.
-    pub admitted: u64,
-    /// Refused by a limit, or by a policy because the store failed.
-    pub refused: u64,
-    /// Of those admitted or refused: without the store's decision.
-    pub without_store: u64,
-    /// Of these: because too many calls were waiting for the store.
-    pub shed: u64,
-    /// No node of the region was alive.
-    pub unanswered: u64,
-}
-
 /// A client's request, small enough for an event.
 #[derive(Debug, Clone, Copy, Default)]
 struct RequestSpec {
@@ -135,8 +119,18 @@ struct RequestSpec {
     reserve: Option<ReservationPlan>,
     /// Its sender, if that is a client with leases.
     client: Option<ClientCall>,
-    /// Its place among the waiters, if it waits for units.
+    /// Its index among the waiters, if it waits for units.
     waiter: Option<u32>,
+}
+
+impl RequestSpec {
+    const fn subject(&self) -> usize {
+        self.subject as usize
+    }
+
+    const fn cost(&self) -> u64 {
+        self.cost as u64
+    }
 }
 
 /// A request at its node.
@@ -144,25 +138,10 @@ struct RequestSpec {
 struct Request {
     /// Its number among all checks, from 1.
     number: u64,
-    arrived: SimTime,
-    subject: usize,
-    cost: u64,
-    measured: bool,
+    spec: RequestSpec,
     node: usize,
     life: usize,
     region: usize,
-    /// When it is refunded, in microseconds after its admission; 0: never.
-    refunded: u32,
-    /// How often it was refused before.
-    again: u32,
-    /// The number of its idempotency key; 0: none.
-    idempotency_key: u32,
-    /// How its cost is reserved, if it is.
-    reserve: Option<ReservationPlan>,
-    /// Its sender, if that is a client with leases.
-    client: Option<ClientCall>,
-    /// Its place among the waiters, if it waits for units.
-    waiter: Option<u32>,
 }
 
 /// A scheduled refund.
@@ -179,7 +158,7 @@ struct PendingCheck {
     ticket: CheckTicket,
     permit: SimCallPermit,
     /// When the store was last called.
-    asked: SimTime,
+    called_at: SimTime,
     /// The command, if it may be sent again.
     again: Option<StoreCommand>,
 }
@@ -254,7 +233,7 @@ pub struct Simulation<'a> {
     sessions: BTreeMap<Session, usize>,
     /// The apparent sender of corrupt frames.
     unknown_session: Session,
-    counts: Vec<RegionCount>,
+    counts: Vec<RegionReport>,
     /// How often circuit breakers of former lives opened, by cause.
     opened: [u64; TripReason::ALL.len()],
     /// Steps that replaced servers carried out.
@@ -271,42 +250,6 @@ pub struct Simulation<'a> {
     entries: Vec<StoredEntry>,
     replies: Vec<(EpochTag, Counts, u64)>,
     charges: Vec<Charge>,
-}
-
-/// The result of a run.
-pub struct RunResult {
-    /// Hash of the whole trace.
-    pub trace_hash: u64,
-    /// Events handled.
-    pub events: u64,
-    /// By region.
-    pub counts: Vec<RegionCount>,
-    /// How often circuit breakers of stores opened, by cause.
-    pub opened: [u64; TripReason::ALL.len()],
-    /// Units that nodes refunded of what they had admitted.
-    pub refunded: u64,
-    /// Requests that clients admitted by their leases.
-    pub leased: u64,
-    /// Steps that replaced servers carried out.
-    pub by_replaced: u64,
-    /// Admissions by window.
-    pub ledger: AdmissionLedger,
-    /// Requests by caller.
-    pub outcomes: CallerOutcomes,
-    /// The run over time, if the scenario asks for it.
-    pub timeline: Option<TimelineRecorder>,
-    /// Every answer, if the scenario asks for them.
-    pub answers: Vec<Answer>,
-    /// The story, if one was [asked for](Simulation::follow).
-    pub story: Vec<String>,
-    /// Callers and counted keys.
-    pub subjects: Subjects,
-    /// The checkers.
-    pub panel: Checkers,
-    /// UDP payload of frames between regions while there was load.
-    pub bytes_between_regions: u64,
-    /// Frames sent in the whole run.
-    pub frames: u64,
 }
 
 impl<'a> Simulation<'a> {
@@ -333,6 +276,7 @@ impl<'a> Simulation<'a> {
         } else {
             TimeSteps::new(schedule, 1)
         };
+        let region_numbers = topology.regions.iter().map(|r| RegionNumber::of(&r.name));
         let mut world = Self {
             scenario,
             seed,
@@ -340,11 +284,7 @@ impl<'a> Simulation<'a> {
             trace: TraceHash::new(),
             events: 0,
             checks: 0,
-            region_numbers: topology
-                .regions
-                .iter()
-                .map(|region| RegionNumber::of(&region.name))
-                .collect(),
+            region_numbers: region_numbers.collect(),
             nodes: topology.nodes().into_iter().map(|(r, id)| SimNode::new(id, r)).collect(),
             stores: stores.collect(),
             network: SimNetwork::new(topology.clone(), seed),
@@ -376,7 +316,7 @@ impl<'a> Simulation<'a> {
             streams: SimStreams::default(),
             sessions: BTreeMap::new(),
             unknown_session: unknown_session(),
-            counts: vec![RegionCount::default(); regions],
+            counts: vec![RegionReport::default(); regions],
             opened: [0; TripReason::ALL.len()],
             by_replaced: 0,
             quiet: false,
@@ -394,9 +334,11 @@ impl<'a> Simulation<'a> {
         Ok(world)
     }
 
-    /// Records the decisions that lead to an event.
-    pub fn follow(&mut self, end: StoryEnd) {
+    /// Runs to the scenario's end, and returns the decisions that lead to an event.
+    pub(crate) fn story(mut self, end: StoryEnd) -> Vec<String> {
         self.story = Some(StoryRecorder::new(end));
+        self.run_until(self.scenario.schedule.end);
+        self.story.map(StoryRecorder::finish).unwrap_or_default()
     }
 
     /// Schedules all events that are known in advance.
@@ -430,7 +372,7 @@ impl<'a> Simulation<'a> {
                 self.queue.push(at, SimEvent::StoreSetForward { region });
             }
         }
-        self.queue.push(self.panel.book().facts.healed, SimEvent::Healed);
+        self.queue.push(self.panel.book.facts.healed, SimEvent::Healed);
         self.queue.push(SimTime(0), SimEvent::Sweep);
         self.queue.push(schedule.load_start, SimEvent::LoadBegins);
         self.queue.push(schedule.load_start, SimEvent::Sample);
@@ -446,8 +388,8 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Runs to the scenario's end.
-    pub fn run(mut self) -> RunResult {
+    /// Runs to the scenario's end, and sums up the run. It must be called only once.
+    pub fn run(&mut self) -> RunReport {
         let end = self.scenario.schedule.end;
         self.run_until(end);
         self.audit_streams(end);
@@ -458,27 +400,10 @@ impl<'a> Simulation<'a> {
             }
         }
         self.panel.finish(end);
-        for ((key, window_id), peak) in self.panel.meter_bound().peaks() {
+        for ((key, window_id), peak) in &self.panel.meter_bound.peaks {
             self.ledger.record_peak(*key, *window_id, *peak);
         }
-        RunResult {
-            trace_hash: self.trace.value(),
-            events: self.events,
-            counts: self.counts,
-            opened: self.opened,
-            refunded: self.refunded,
-            leased: self.clients.admitted,
-            by_replaced: self.by_replaced,
-            ledger: self.ledger,
-            outcomes: self.outcomes,
-            timeline: self.timeline,
-            answers: self.answers,
-            story: self.story.map(StoryRecorder::finish).unwrap_or_default(),
-            subjects: self.subjects,
-            panel: self.panel,
-            bytes_between_regions: self.bytes_under_load,
-            frames: self.network.frames,
-        }
+        self.report()
     }
 
     fn handle(&mut self, now: SimTime, event: SimEvent) {
@@ -487,7 +412,7 @@ impl<'a> Simulation<'a> {
             return;
         }
         match event {
-            SimEvent::Check { node, life, asked } => self.check(now, node, life, asked),
+            SimEvent::Check { node, life, spec } => self.check(now, node, life, spec),
             SimEvent::Arrival { source } => self.arrive(now, source),
             SimEvent::Step { call } => self.step(now, call),
             SimEvent::Answer { call } => self.answer(now, call),
@@ -553,7 +478,7 @@ impl<'a> Simulation<'a> {
             }
             _ => return None,
         };
-        let life = self.nodes[node].life.as_ref().filter(|here| here.number == life)?;
+        let life = self.nodes[node].living(life)?;
         (now < life.paused_until).then_some(life.paused_until)
     }
 
@@ -598,7 +523,7 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
     let reserved = if has_keys { IDEMPOTENCY_KEYS_MAX } else { SUM_BATCHES_MAX };
     let room = scenario.store.records.saturating_sub(reserved);
     let roomy = (0..topology.regions.len()).all(|region| held(region) <= room);
-    let seconds = schedule.load_end.since(schedule.load_start).0 as f64 / 1e6;
+    let seconds = schedule.seconds_of_load(schedule.load_end);
     let requests: f64 = scenario.loads.iter().map(|load| load.per_second() * seconds).sum();
     RunFacts {
         // Streams have a checker of their own.

@@ -3,9 +3,7 @@
 use tidegate_core::check::Decision;
 
 use super::Simulation;
-use crate::{
-    checker::Charge, ledger::window_of, queue::SimTime, story::DecisionContext, workload::Arrival,
-};
+use crate::{checker::Charge, ledger::window_of, queue::SimTime, workload::Arrival};
 
 impl Simulation<'_> {
     pub(super) fn record_decision(&mut self, now: SimTime, request: Arrival, decision: &Decision) {
@@ -13,13 +11,7 @@ impl Simulation<'_> {
             timeline.record_staleness(now, request.region, decision);
         }
         if let Some(story) = &mut self.story {
-            let schedule = &self.scenario.schedule;
-            let record = DecisionContext {
-                second: schedule.seconds_of_load(now),
-                time: schedule.cluster_time(now),
-                region: self.scenario.topology.regions[request.region].name.as_str(),
-            };
-            story.record(&self.subjects, record, request, decision);
+            story.record(&self.subjects, self.scenario, now, request, decision);
         }
     }
 
@@ -29,7 +21,7 @@ impl Simulation<'_> {
 
     /// Takes a refund off the region of the node whose life this is.
     pub(super) fn chart_refund(&mut self, now: SimTime, life: usize, refund: &Charge) {
-        let region = self.panel.book().lives[life].region;
+        let region = self.panel.book.lives[life].region;
         self.chart_units(now, region, refund, -(refund.cost as f64));
     }
 

@@ -22,10 +22,10 @@ impl Simulation<'_> {
         command: &StoreCommand,
         request: u64,
     ) -> Result<StoreReply, TableFull> {
-        let LifeFacts { node, region, .. } = self.panel.book().lives[life];
+        let LifeFacts { node, region, .. } = self.panel.book.lives[life];
         let (server, time) = (self.server_of(now, node), self.store_time(region, now));
         self.by_replaced += u64::from(server == ServerChoice::Replaced);
-        let reply = self.stores[region].apply(server, command, time)?;
+        let reply = self.stores[region].table(server).apply(command, time)?;
         self.steps.clear();
         let StoreReply::Done { admitted, operations, .. } = &reply else { return Ok(reply) };
 
@@ -66,7 +66,7 @@ impl Simulation<'_> {
 
     /// Shows the checkers all records of a region's store that they follow.
     pub(super) fn show_store(&mut self, now: SimTime, region: usize) {
-        for key in 0..self.panel.book().followed() {
+        for key in 0..self.panel.book.followed() {
             self.show_record(now, region, ServerChoice::Current, key, None);
         }
     }
@@ -81,7 +81,7 @@ impl Simulation<'_> {
         admitted_in: Option<WindowId>,
     ) {
         let facts = &self.subjects.keys[key];
-        if key >= self.panel.book().followed()
+        if key >= self.panel.book.followed()
             || !facts.has_counts()
             || facts.region.is_some_and(|only| only != region)
         {
@@ -98,12 +98,8 @@ impl Simulation<'_> {
                 let origin = region_numbers.iter().position(|number| *number == entry.region);
                 let origin = origin.or((entry.region == RegionNumber::OWN).then_some(region));
                 let region = origin.expect("only regions of the scenario count");
-                entries.push(StoredEntry {
-                    window_id: entry.window_id,
-                    region,
-                    epoch: entry.epoch,
-                    counts: entry.counts,
-                });
+                let (window_id, epoch) = (entry.window_id, entry.epoch);
+                entries.push(StoredEntry { window_id, region, epoch, counts: entry.counts });
             }
         });
         panel.observe(now, &Observation::Stored { region, server, key, entries, admitted_in });

@@ -8,23 +8,14 @@ use crate::{
     queue::SimTime,
     scenario::Refunds,
     subjects::SECRET,
+    workload::borrowed,
 };
 
 /// The refund of one key in a window.
 pub(super) struct RefundedKey {
-    pub(super) key: usize,
-    pub(super) window_id: WindowId,
-    /// Units that the store has refunded.
-    pub(super) counted: u64,
-    /// Other units that it may refund later, or never.
+    pub(super) refund: Charge,
+    /// The part of it that the store may refund later, or never.
     pub(super) uncounted: u64,
-}
-
-impl RefundedKey {
-    /// A refund that the store has not made yet.
-    pub(super) const fn uncounted(charge: &Charge, uncounted: u64) -> Self {
-        Self { key: charge.key, window_id: charge.window_id, counted: 0, uncounted }
-    }
 }
 
 impl Simulation<'_> {
@@ -50,12 +41,9 @@ impl Simulation<'_> {
     pub(super) fn refund(&mut self, now: SimTime, refund: usize) {
         let Some(Refund { by, subject, charges }) = self.refunds.remove(refund) else { return };
         let Some((node, life)) = by else {
+            let true_time = self.scenario.schedule.cluster_time(now);
             for charge in &charges {
-                self.central.refund(
-                    &self.subjects,
-                    self.scenario.schedule.cluster_time(now),
-                    charge,
-                );
+                self.central.refund(&self.subjects, true_time, charge);
                 self.ledger.record_central_refund(charge.key, charge.window_id, charge.cost);
             }
             return;
@@ -82,20 +70,12 @@ impl Simulation<'_> {
         cost: u64,
     ) {
         // Admissions of a dead node are never refunded.
-        let Some(here) = self.nodes[node]
-            .life
-            .as_ref()
-            .filter(|here| here.number == life && here.stop.is_none())
-        else {
-            return;
-        };
-        let attributes = &self.subjects.all[subject].attributes;
-        let attributes: Vec<_> =
-            attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
-        let asked = CheckSubject { attributes: &attributes, cost };
+        let Some(here) = self.nodes[node].serving(life) else { return };
+        let attributes = borrowed(&self.subjects.all[subject].attributes);
+        let request = CheckSubject { attributes: &attributes, cost };
         let (policies, mono) = (self.policies(now, node), here.mono(now));
         let planned =
-            here.engine.plan_caller_refund(policies, &SECRET, mono, &asked, window_id, None);
+            here.engine.plan_caller_refund(policies, &SECRET, mono, &request, window_id, None);
         let Some((command, ticket)) = planned else { return };
         let records: Vec<_> =
             command.operations.iter().map(|operation| (operation.key, window_id)).collect();
@@ -113,11 +93,11 @@ impl Simulation<'_> {
         let mut refunds = Vec::new();
         for (at, (key, window_id)) in records.iter().enumerate() {
             let Some(key) = self.subjects.key_index(key, self.nodes[node].region) else { continue };
-            let counted = after[at].saturating_sub(before[at]).min(by_store(at));
-            let uncounted = by_store(at) - counted;
-            refunds.push(RefundedKey { key, window_id: *window_id, counted, uncounted });
+            let refund = Charge { key, window_id: *window_id, cost: by_store(at) };
+            let uncounted = refund.cost.saturating_sub(after[at].saturating_sub(before[at]));
+            refunds.push(RefundedKey { refund, uncounted });
         }
-        let counted = refunds.iter().filter(|refund| refund.counted > 0).count();
+        let counted = refunds.iter().filter(|one| one.uncounted < one.refund.cost).count();
         self.trace_event(22, node as u64, counted as u64);
         self.record_refunds(now, life, &refunds);
     }
@@ -125,10 +105,9 @@ impl Simulation<'_> {
     /// Records refunds in the ledger, and shows them to the checkers.
     pub(super) fn record_refunds(&mut self, now: SimTime, life: usize, refunds: &[RefundedKey]) {
         let true_time = self.scenario.schedule.cluster_time(now);
-        for &RefundedKey { key, window_id, counted, uncounted } in refunds {
-            let refund = Charge { key, window_id, cost: counted + uncounted };
-            self.ledger.take_back(&self.subjects.keys[key], true_time, &refund);
-            self.chart_refund(now, life, &refund);
+        for RefundedKey { refund, .. } in refunds {
+            self.ledger.take_back(&self.subjects.keys[refund.key], true_time, refund);
+            self.chart_refund(now, life, refund);
         }
         self.show_refunds(now, refunds);
     }
@@ -136,10 +115,9 @@ impl Simulation<'_> {
     /// Shows refunds to the checkers.
     pub(super) fn show_refunds(&mut self, now: SimTime, refunds: &[RefundedKey]) {
         let mut charges = Vec::new();
-        for &RefundedKey { key, window_id, counted, uncounted } in refunds {
-            let cost = counted + uncounted;
-            charges.extend((cost > 0).then_some(Charge { key, window_id, cost }));
-            self.refunded += cost;
+        for &RefundedKey { refund, uncounted } in refunds {
+            charges.extend((refund.cost > 0).then_some(refund));
+            self.refunded += refund.cost;
             self.refunds_lost += uncounted;
         }
         self.panel.observe(now, &Observation::Refunded { charges: &charges });

@@ -72,18 +72,14 @@ impl Simulation<'_> {
         let Self { central, subjects, ledger, .. } = self;
         let measured = ledger.record_request(region, now);
         let mut charged = Vec::new();
-        let is_central_admitted = central.offer(
-            subjects,
-            arrival,
-            true_time,
-            reserve.map(ReservationPlan::lasts),
-            |key, window_id, cost| {
-                ledger.record_central_admission(key, window_id, cost);
-                if refund_after > 0 && refund_cost > 0 && subjects.keys[key].has_counts() {
-                    charged.push(Charge { key, window_id, cost: refund_cost.min(cost) });
-                }
-            },
-        );
+        let held = reserve.map(ReservationPlan::lasts);
+        let record = |key, window_id, cost| {
+            ledger.record_central_admission(key, window_id, cost);
+            if refund_after > 0 && refund_cost > 0 && subjects.keys[key].has_counts() {
+                charged.push(Charge { key, window_id, cost: refund_cost.min(cost) });
+            }
+        };
+        let is_central_admitted = central.offer(subjects, arrival, true_time, held, record);
         self.outcomes.record_request(subject, now, is_central_admitted);
         self.refund_later(now, refund_after, Refund { by: None, subject, charges: charged });
 
@@ -95,7 +91,7 @@ impl Simulation<'_> {
         let Some((node, life)) = *target else {
             return self.record_unanswered(now, region, None);
         };
-        let asked = RequestSpec {
+        let spec = RequestSpec {
             // A subject and a cost fit: a scenario bounds both.
             subject: subject as u32,
             cost: cost as u32,
@@ -108,9 +104,9 @@ impl Simulation<'_> {
             client: client.map(|client| ClientCall::check(client, now)),
             waiter: None,
         };
-        self.handle(now, SimEvent::Check { node, life, asked });
+        self.handle(now, SimEvent::Check { node, life, spec });
         if idempotency_key > 0 {
-            self.repeat_later(now, region, asked);
+            self.repeat_later(now, region, spec);
         }
     }
 
@@ -148,8 +144,8 @@ impl Simulation<'_> {
         if let Some((node, life)) = alive.get(drawn).copied()
             && at < self.scenario.schedule.load_end
         {
-            let asked = RequestSpec { measured: false, refunded: 0, ..first };
-            self.queue.push(at, SimEvent::Check { node, life, asked });
+            let spec = RequestSpec { measured: false, refunded: 0, ..first };
+            self.queue.push(at, SimEvent::Check { node, life, spec });
         }
     }
 
@@ -167,52 +163,31 @@ impl Simulation<'_> {
         self.panel.observe(now, &Observation::Unanswered { region });
     }
 
-    pub(super) fn check(&mut self, now: SimTime, node: usize, life: usize, what: RequestSpec) {
+    pub(super) fn check(&mut self, now: SimTime, node: usize, life: usize, spec: RequestSpec) {
         let policies = self.policies(now, node);
-        let asked = &mut self.nodes[node];
-        let region = asked.region;
-        let Some(life) =
-            asked.life.as_mut().filter(|here| here.number == life && here.stop.is_none())
-        else {
-            return self.record_unanswered(now, region, what.client);
+        let region = self.nodes[node].region;
+        let Some(life) = self.nodes[node].serving(life) else {
+            return self.record_unanswered(now, region, spec.client);
         };
-        let (subject, cost) = (what.subject as usize, u64::from(what.cost));
         self.checks += 1;
-        let request = Request {
-            number: self.checks,
-            arrived: what.arrived,
-            subject,
-            cost,
-            measured: what.measured,
-            node,
-            life: life.number,
-            region,
-            refunded: what.refunded,
-            again: what.again,
-            idempotency_key: what.idempotency_key,
-            reserve: what.reserve,
-            client: what.client,
-            waiter: what.waiter,
+        let request = Request { number: self.checks, spec, node, life: life.number, region };
+        let key = (spec.idempotency_key > 0).then(|| format!("request-{}", spec.idempotency_key));
+        let new_id = || life.engine.hold_id();
+        let reserve = match spec.reserve {
+            Some(_) => Some(ReservationTerms {
+                id: new_id(),
+                lasts: RESERVATION_TTL,
+                charge_on_expiry: false,
+            }),
+            None => spec.client.and_then(|call| self.clients.lease_terms(call, new_id)),
         };
-        let key = (what.idempotency_key > 0).then(|| format!("request-{}", what.idempotency_key));
-        let options = CheckOptions {
-            limits: &[],
-            matched: &[],
-            idempotency_key: key.as_deref().map(|key| (key, KEYS_REMEMBERED)),
-            reserve: what
-                .reserve
-                .map(|_| ReservationTerms {
-                    id: life.engine.hold_id(),
-                    lasts: RESERVATION_TTL,
-                    charge_on_expiry: false,
-                })
-                .or_else(|| self.clients.lease_terms(what.client?, || life.engine.hold_id())),
-        };
-        match life.plan(policies, &self.subjects.all[subject], cost, now, &options) {
+        let idempotency_key = key.as_deref().map(|key| (key, KEYS_REMEMBERED));
+        let options = CheckOptions { idempotency_key, reserve, ..CheckOptions::default() };
+        match life.plan(policies, &self.subjects.all[spec.subject()], spec.cost(), now, &options) {
             CheckPlan::Unmatched | CheckPlan::Unlimited => self.count_answer(&request, true),
             CheckPlan::Send(command, ticket) => match self.admit(now, node) {
                 Ok(permit) => {
-                    let pending = PendingCheck { ticket, permit, asked: now, again: None };
+                    let pending = PendingCheck { ticket, permit, called_at: now, again: None };
                     self.submit(now, request, command, pending);
                 }
                 Err(why) => {
@@ -242,7 +217,7 @@ impl Simulation<'_> {
         why: StoreFailure,
     ) {
         let Some(life) = &self.nodes[request.node].life else {
-            return self.record_unanswered(now, request.region, request.client);
+            return self.record_unanswered(now, request.region, request.spec.client);
         };
         match life.engine.complete(life.mono(now), ticket, Err(why)) {
             Completion::Decided(decision) => self.decide(now, request, None, true, &decision),
@@ -260,7 +235,8 @@ impl Simulation<'_> {
         is_charged: bool,
         decision: &Decision,
     ) {
-        let Request { subject, life, region, node, idempotency_key, .. } = request;
+        let Request { spec, life, region, node, .. } = request;
+        let (subject, idempotency_key) = (spec.subject(), spec.idempotency_key);
         // A node that has restored its store uses no answer of an older epoch.
         let is_too_old = !decision.allowed && decision.reason == Some(Reason::StoreUnavailable);
         let store = store.filter(|admitted| !(*admitted && is_too_old));
@@ -270,37 +246,33 @@ impl Simulation<'_> {
                 || store.is_some()
                 || !decision.allowed
                 || self.local_answers.insert((idempotency_key, life)));
-        let met = &self.subjects.all[subject].limits;
-        let charged = met
-            .iter()
-            .zip(&decision.limits)
+        let verdicts = self.subjects.keys_of(subject, region).zip(&decision.limits);
+        let charged = verdicts
             .filter(|(_, verdict)| is_charged && decision.allowed && verdict.allowed)
-            .map(|(met, verdict)| Charge {
-                key: met.key_in(region),
-                window_id: verdict.window_id,
-                cost: verdict.cost,
-            });
+            .map(|(key, verdict)| Charge { key, window_id: verdict.window_id, cost: verdict.cost });
         let mut charges = std::mem::take(&mut self.charges);
         charges.extend(charged);
         let first = charges.first().map_or(0, |charge| charge.window_id.0);
         self.trace_event(3, (node as u64) << 1 | u64::from(decision.allowed), first);
         let waits = self.wait_for_units(now, &request, decision);
         // A lease admits no request yet.
-        if !waits && !request.client.is_some_and(ClientCall::is_lease) {
+        if !waits && !spec.client.is_some_and(ClientCall::is_lease) {
             let true_time = self.scenario.schedule.cluster_time(now);
-            let held = request.reserve.map(ReservationPlan::lasts);
+            let held = spec.reserve.map(ReservationPlan::lasts);
             for charge in &charges {
                 self.ledger.record_charge(&self.subjects.keys[charge.key], true_time, charge, held);
                 self.chart_charge(now, region, charge);
             }
-            self.record_decision(now, Arrival { region, subject, cost: request.cost }, decision);
+            self.record_decision(now, Arrival { region, subject, cost: spec.cost() }, decision);
             if !decision.allowed {
                 self.audit_refusal(now, &request, decision);
             }
             match self.retry_at(now, &request, decision) {
-                Some(at) => self
-                    .send_again(at, &Request { again: request.again + 1, waiter: None, ..request }),
-                None if request.measured => self.ledger.record_latency(now.since(request.arrived)),
+                Some(at) => {
+                    let spec = RequestSpec { again: spec.again + 1, waiter: None, ..spec };
+                    self.queue.push(at, SimEvent::Check { node, life, spec });
+                }
+                None if spec.measured => self.ledger.record_latency(now.since(spec.arrived)),
                 None => {}
             }
             self.count_answer(&request, decision.allowed);
@@ -309,31 +281,23 @@ impl Simulation<'_> {
         }
         charges.retain(|charge| self.subjects.keys[charge.key].has_counts());
         let allowed = decision.allowed;
+        let is_named = idempotency_key > 0;
         if allowed {
-            self.panel.observe(
-                now,
-                &Observation::Admitted { request: request.number, charges: &charges },
-            );
+            let seen = Observation::Admitted { request: request.number, charges: &charges };
+            self.panel.observe(now, &seen);
         }
-        let seen = Observation::Answered {
-            life,
-            store,
-            allowed,
-            is_named: idempotency_key > 0,
-            charges: &charges,
-        };
+        let seen = Observation::Answered { life, store, allowed, is_named, charges: &charges };
         self.panel.observe(now, &seen);
-        if request.refunded > 0 {
+        if spec.refunded > 0 {
             let refund = Refund { by: Some((node, life)), subject, charges: charges.clone() };
-            self.refund_later(now, request.refunded, refund);
+            self.refund_later(now, spec.refunded, refund);
         }
         charges.clear();
         self.charges = charges;
-        if let (Some(plan), Some(reservation)) = (request.reserve, decision.reservation.as_deref())
-        {
+        if let (Some(plan), Some(reservation)) = (spec.reserve, decision.reservation.as_deref()) {
             self.settle_later(now, (node, life), plan, reservation.clone());
         }
-        if let Some(call) = request.client.filter(|_| !waits) {
+        if let Some(call) = spec.client.filter(|_| !waits) {
             self.answer_client(now, call, (node, life), decision);
         }
         self.schedule_wake(now, node);
@@ -343,18 +307,18 @@ impl Simulation<'_> {
         let count = &mut self.counts[request.region];
         count.admitted += u64::from(allowed);
         count.refused += u64::from(!allowed);
-        if allowed && request.measured {
+        if allowed && request.spec.measured {
             self.ledger.record_passed(request.region);
-            self.outcomes.record_admission(request.subject, request.arrived);
+            self.outcomes.record_admission(request.spec.subject(), request.spec.arrived);
         }
     }
 
     fn record_answer(&mut self, request: &Request, decision: &Decision) {
         if self.scenario.has_answers {
             self.answers.push(Answer {
-                sent: request.arrived.since(self.scenario.schedule.load_start),
-                cost: request.cost,
-                is_retry: request.again > 0,
+                sent: request.spec.arrived.since(self.scenario.schedule.load_start),
+                cost: request.spec.cost(),
+                is_retry: request.spec.again > 0,
                 allowed: decision.allowed,
                 blames_store: decision.degraded || decision.reason == Some(Reason::StoreClosed),
             });
@@ -363,7 +327,7 @@ impl Simulation<'_> {
 
     /// When the client of a request tries again, if it was refused and will do so.
     fn retry_at(&self, now: SimTime, request: &Request, decision: &Decision) -> Option<SimTime> {
-        if decision.allowed || request.again >= self.scenario.retries {
+        if decision.allowed || request.spec.again >= self.scenario.retries {
             return None;
         }
         let wait = decision.limits.iter().filter_map(|limit| limit.retry_after).max();
@@ -376,62 +340,34 @@ impl Simulation<'_> {
         Some(now + wait + Micros::from_millis(1)).filter(|at| *at < self.scenario.schedule.load_end)
     }
 
-    /// Sends a refused request again, to the same node.
-    pub(super) fn send_again(&mut self, at: SimTime, request: &Request) {
-        let Request { node, life, measured, refunded, idempotency_key, reserve, .. } = *request;
-        let asked = RequestSpec {
-            subject: request.subject as u32,
-            cost: request.cost as u32,
-            arrived: request.arrived,
-            measured,
-            refunded,
-            again: request.again,
-            client: request.client,
-            waiter: request.waiter,
-            idempotency_key,
-            reserve,
-        };
-        self.queue.push(at, SimEvent::Check { node, life, asked });
-    }
-
     /// Shows a refusal to the checkers if one store for all regions would have admitted the request.
     fn audit_refusal(&mut self, now: SimTime, request: &Request, decision: &Decision) {
         let Self { subjects, ledger, panel, refunds_lost, scenario, .. } = self;
-        let retries = &scenario.retries;
-        let met = subjects.all[request.subject].limits.iter().zip(&decision.limits);
-        let enforced = met
-            .map(|(met, verdict)| (met.key_in(request.region), verdict))
-            .filter(|(key, _)| subjects.keys[*key].enforced);
+        let (life, cost) = (request.life, request.spec.cost());
+        let verdicts =
+            subjects.keys_of(request.spec.subject(), request.region).zip(&decision.limits);
+        let enforced = verdicts.filter(|(key, _)| subjects.keys[*key].enforced);
         let true_time = scenario.schedule.cluster_time(now);
         let has_room = |(key, verdict): (usize, &LimitVerdict)| {
             let room = ledger.room(key, &subjects.keys[key], true_time, verdict.window_id);
             // For a window that is not measured the node's own decision counts.
-            room.map_or(verdict.allowed, |room| request.cost <= room)
+            room.map_or(verdict.allowed, |room| cost <= room)
         };
-        if enforced.clone().all(has_room) {
-            let mut under_rights = Vec::new();
-            for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
-                let facts = &subjects.keys[key];
-                let room =
-                    ledger.room(key, facts, true_time, verdict.window_id).unwrap_or_default();
-                // Regions that refuse the last request transfer its units among each other, until its client retries.
-                let wanted =
-                    request.cost * if *retries > 0 { 1 } else { panel.book().regions as u64 };
-                let fits = *refunds_lost + wanted <= room;
-                // Leases may hold the units that are left.
-                let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
-                if subjects.keys[key].has_rights() && fits && !has_leases {
-                    under_rights.push(Charge {
-                        key,
-                        window_id: verdict.window_id,
-                        cost: request.cost,
-                    });
-                }
-            }
-            panel.observe(
-                now,
-                &Observation::NeedlessRefusal { life: request.life, charges: &under_rights },
-            );
+        if !enforced.clone().all(has_room) {
+            return;
         }
+        // Regions that refuse the last request transfer its units among each other, until its client retries.
+        let wanted = cost * if scenario.retries > 0 { 1 } else { panel.book.regions as u64 };
+        // Leases may hold the units that are left.
+        let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
+        let mut under_rights = Vec::new();
+        for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
+            let (facts, window_id) = (&subjects.keys[key], verdict.window_id);
+            let room = ledger.room(key, facts, true_time, window_id).unwrap_or_default();
+            if facts.has_rights() && *refunds_lost + wanted <= room && !has_leases {
+                under_rights.push(Charge { key, window_id, cost });
+            }
+        }
+        panel.observe(now, &Observation::NeedlessRefusal { life, charges: &under_rights });
     }
 }

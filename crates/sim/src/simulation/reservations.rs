@@ -99,7 +99,7 @@ impl Simulation<'_> {
     pub(super) fn expire_hold(&mut self, now: SimTime, id: HoldId) {
         let Some(OpenHold { life, charges }) = self.holds.remove(&id) else { return };
         let refunds: Vec<_> =
-            charges.iter().map(|charge| RefundedKey::uncounted(charge, charge.cost)).collect();
+            charges.iter().map(|&refund| RefundedKey { refund, uncounted: refund.cost }).collect();
         self.record_hold_refunds(now, life, id, &refunds);
     }
 
@@ -120,7 +120,7 @@ impl Simulation<'_> {
 
     /// A store's clock was set forward: all of its holds expire.
     pub(super) fn expire_holds_of(&mut self, now: SimTime, region: usize) {
-        let lives = &self.panel.book().lives;
+        let lives = &self.panel.book.lives;
         let of_region = self.holds.iter().filter(|(_, hold)| lives[hold.life].region == region);
         let expired: Vec<_> = of_region.map(|(id, _)| *id).collect();
         for id in expired {
@@ -149,13 +149,7 @@ impl Simulation<'_> {
     pub(super) fn settle(&mut self, now: SimTime, settlement: usize) {
         let Some(settlement) = self.settlements.remove(settlement) else { return };
         let ClientSettlement { by: (node, life), reservation, actual } = settlement;
-        let Some(here) = self.nodes[node]
-            .life
-            .as_ref()
-            .filter(|here| here.number == life && here.stop.is_none())
-        else {
-            return;
-        };
+        let Some(here) = self.nodes[node].serving(life) else { return };
         let (id, mono) = (reservation.id, here.mono(now));
         let charged = reservation.charged.clone();
         let records: Vec<_> =
@@ -175,17 +169,17 @@ impl Simulation<'_> {
             let Some(key) = key.filter(|key| self.subjects.keys[*key].has_counts()) else {
                 continue;
             };
-            let by_store = if may_be_refunded { charged.cost.saturating_sub(actual) } else { 0 };
-            let counted = after[at].saturating_sub(before[at]).min(by_store);
-            let uncounted = by_store - counted;
-            refunds.push(RefundedKey { key, window_id: charged.window_id, counted, uncounted });
+            let cost = if may_be_refunded { charged.cost.saturating_sub(actual) } else { 0 };
+            let refund = Charge { key, window_id: charged.window_id, cost };
+            let uncounted = cost.saturating_sub(after[at].saturating_sub(before[at]));
+            refunds.push(RefundedKey { refund, uncounted });
         }
         if is_written {
             self.holds.remove(&id);
         } else if let Some(hold) = self.holds.get_mut(&id) {
             // If the store has not settled it, the rest expires.
             for charge in &mut hold.charges {
-                let refunded = refunds.iter().find(|refund| refund.key == charge.key);
+                let refunded = refunds.iter().find(|one| one.refund.key == charge.key);
                 charge.cost -= refunded.map_or(0, |refund| refund.uncounted.min(charge.cost));
             }
         }

@@ -16,14 +16,14 @@ impl Simulation<'_> {
         self.look_at_clocks(now);
         let unfit = self.unfit(now);
         self.panel.observe(now, &Observation::Sampled { unfit });
-        let followed = self.panel.book().followed();
+        let followed = self.panel.book.followed();
         for _ in 0..followed.min(READ_AT_A_TIME) {
             self.next_read = (self.next_read + 1) % followed;
             for region in 0..self.stores.len() {
                 self.show_record(now, region, ServerChoice::Current, self.next_read, None);
             }
         }
-        let impatient = self.quiet && self.panel.converged_after().is_none();
+        let impatient = self.quiet && self.panel.convergence.after().is_none();
         let pause = if impatient { QUIET_SAMPLE } else { self.scenario.gossip };
         if self.quiet || now + pause < self.scenario.schedule.load_end {
             self.queue.push(now + pause, SimEvent::Sample);

@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     engine::{StoreAnswer, StoreRequest, StoreResult, StoreTask},
-    store::{CallerBucket, StoreCommand},
+    store::{CallerBucket, RecordTable, Records, StoreCommand},
     store_guard::StoreFailure,
     time::{Micros, MonoTime},
 };
@@ -11,7 +11,6 @@ use super::Simulation;
 use crate::{
     checker::{Charge, Observation},
     queue::SimTime,
-    store::{ServerChoice, SimStore},
 };
 
 /// How often a node reads its store's clock, and how soon again if the store does not answer.
@@ -27,7 +26,8 @@ impl Simulation<'_> {
         }
         let fate = self.stores[region].draw_timing(now);
         let reading = self.store_time(region, now);
-        let epoch = self.stores[region].epoch_of(self.server_of(now, node));
+        let server = self.server_of(now, node);
+        let epoch = self.stores[region].table(server).epoch();
         let answer = fate.answers[0].filter(|after| *after <= self.scenario.store.timeout);
         let Some(life) = &mut self.nodes[node].life else { return };
         let took = answer.filter(|_| fate.step.is_some());
@@ -65,19 +65,18 @@ impl Simulation<'_> {
                 StoreRequest::Command(command) => {
                     self.run_command(now, node, command).map(StoreAnswer::Command)
                 }
-                StoreRequest::Roster(_, call) => self.call_unguarded(now, node, |store, server| {
-                    StoreAnswer::Roster(store.answer_roster(server, call))
+                StoreRequest::Roster(_, call) => self.call_unguarded(now, node, |table| {
+                    StoreAnswer::Roster(table.answer_roster(call))
                 }),
-                StoreRequest::Page(cursor) => self.call_unguarded(now, node, |store, server| {
-                    StoreAnswer::Page(store.read_page(server, *cursor, time))
+                StoreRequest::Page(cursor) => self.call_unguarded(now, node, |table| {
+                    StoreAnswer::Page(table.read_page(*cursor, time))
                 }),
             };
             for step in self.steps.iter().filter(|_| task == StoreTask::Sums) {
                 let charge = Charge { key: step.key, window_id: step.window_id, cost: step.cost };
-                self.panel.observe(
-                    now,
-                    &Observation::SumWritten { life: number, charge, is_answered: answer.is_ok() },
-                );
+                let is_answered = answer.is_ok();
+                self.panel
+                    .observe(now, &Observation::SumWritten { life: number, charge, is_answered });
             }
             let Some(life) = &self.nodes[node].life else { return };
             life.engine.handle_store(policies, life.mono(now), call.ticket, answer);
@@ -89,11 +88,11 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         node: usize,
-        call: impl FnOnce(&mut SimStore, ServerChoice) -> StoreAnswer,
+        call: impl FnOnce(&mut RecordTable) -> StoreAnswer,
     ) -> Result<StoreAnswer, StoreFailure> {
         let (region, server) = (self.nodes[node].region, self.server_of(now, node));
         let fate = self.stores[region].draw_timing(now);
-        let reply = fate.step.map(|_| call(&mut self.stores[region], server));
+        let reply = fate.step.map(|_| call(self.stores[region].table(server)));
         let in_time = fate.answers[0].is_some_and(|after| after <= self.scenario.store.timeout);
         reply.filter(|_| in_time).ok_or(StoreFailure::Timeout)
     }
@@ -105,15 +104,11 @@ impl Simulation<'_> {
         node: usize,
         command: &StoreCommand,
     ) -> StoreResult {
-        match self.admit(now, node) {
-            Ok(mut permit) => {
-                let (took, answer) = self.execute(now, node, command);
-                permit.note(took, &answer);
-                self.end_call(now, node, &permit);
-                answer
-            }
-            Err(why) => Err(why),
-        }
+        let mut permit = self.admit(now, node)?;
+        let (took, answer) = self.execute(now, node, command);
+        permit.note(took, &answer);
+        self.end_call(now, node, &permit);
+        answer
     }
 
     /// The store's answer to a command that is no check, and how long it takes.

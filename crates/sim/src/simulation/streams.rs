@@ -19,7 +19,7 @@ use crate::{
     queue::SimTime,
     store::ServerChoice,
     subjects::SECRET,
-    workload::{Arrival, StreamSettings},
+    workload::{Arrival, StreamSettings, borrowed},
 };
 
 /// A gateway that reaches no node tries again after this time.
@@ -71,8 +71,7 @@ impl Simulation<'_> {
             });
         self.outcomes.record_request(subject, now, is_central_admitted);
         let node = self.draw_running_node(now, region);
-        let Some(decision) =
-            node.and_then(|node| self.ask_for_stream(now, node, subject, settings))
+        let Some(decision) = node.and_then(|node| self.check_stream(now, node, subject, settings))
         else {
             return self.record_unanswered(now, region, None);
         };
@@ -80,19 +79,16 @@ impl Simulation<'_> {
         self.counts[region].refused += u64::from(!decision.allowed);
         self.counts[region].without_store += u64::from(decision.degraded);
         let mut charges = Vec::new();
-        for (met, verdict) in self.subjects.all[subject].limits.iter().zip(&decision.limits) {
-            let (key, window_id) = (met.key_in(region), verdict.window_id);
+        for (key, verdict) in self.subjects.keys_of(subject, region).zip(&decision.limits) {
+            let window_id = verdict.window_id;
             let (facts, charge) = (&self.subjects.keys[key], Charge { key, window_id, cost });
             if decision.allowed {
                 self.ledger.record_charge(facts, true_time, &charge, None);
                 self.panel.observe(now, &Observation::StreamAdmitted { region, key, window_id });
                 let in_store = Key { caller: verdict.caller, limit: verdict.limit().id };
-                self.streams
-                    .totals
-                    .entry(key)
-                    .or_insert((in_store, Charge { cost: 0, ..charge }))
-                    .1
-                    .cost += cost;
+                let totals = self.streams.totals.entry(key);
+                let (_, total) = totals.or_insert((in_store, Charge { cost: 0, ..charge }));
+                total.cost += cost;
                 charges.push(charge);
             }
         }
@@ -132,7 +128,7 @@ impl Simulation<'_> {
     }
 
     /// Has a node decide whether a stream may begin.
-    fn ask_for_stream(
+    fn check_stream(
         &mut self,
         now: SimTime,
         node: usize,
@@ -145,13 +141,8 @@ impl Simulation<'_> {
         let reserve =
             settings.reserve.map(|_| ReservationTerms { id, lasts, charge_on_expiry: false });
         let options = CheckOptions { reserve, ..CheckOptions::default() };
-        let mut next = match life.plan(
-            policies,
-            &self.subjects.all[subject],
-            settings.reserve.unwrap_or(0),
-            now,
-            &options,
-        ) {
+        let (subject, cost) = (&self.subjects.all[subject], settings.reserve.unwrap_or(0));
+        let mut next = match life.plan(policies, subject, cost, now, &options) {
             CheckPlan::Send(command, ticket) => Completion::Retry(command, ticket),
             CheckPlan::Full(ticket) => {
                 life.engine.complete(life.mono(now), ticket, Err(StoreFailure::Unreachable))
@@ -166,10 +157,8 @@ impl Simulation<'_> {
         let Completion::Decided(decision) = next else { return None };
         let (life, allowed) = (self.nodes[node].life.as_ref()?.number, decision.allowed);
         let store = (!decision.degraded).then_some(allowed);
-        self.panel.observe(
-            now,
-            &Observation::Answered { life, store, allowed, is_named: false, charges: &[] },
-        );
+        let seen = Observation::Answered { life, store, allowed, is_named: false, charges: &[] };
+        self.panel.observe(now, &seen);
         self.trace_event(27, node as u64, allowed.into());
         self.schedule_wake(now, node);
         Some(decision)
@@ -251,16 +240,12 @@ impl Simulation<'_> {
         if let Some(reservation) = open.reservation.clone() {
             return Some(life.engine.settle(policies, life.mono(now), reservation, used, is_final));
         }
-        let attributes = &self.subjects.all[open.arrival.subject].attributes;
-        let attributes: Vec<_> =
-            attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let attributes = borrowed(&self.subjects.all[open.arrival.subject].attributes);
         let subject =
             CheckSubject { attributes: &attributes, cost: used.saturating_sub(open.accepted) };
         let key = format!("stream-{}-{}-{used}", open.number, open.accepted);
-        let options = CheckOptions {
-            idempotency_key: Some((&key, KEYS_REMEMBERED)),
-            ..CheckOptions::default()
-        };
+        let idempotency_key = Some((key.as_str(), KEYS_REMEMBERED));
+        let options = CheckOptions { idempotency_key, ..CheckOptions::default() };
         life.engine.report(policies, &SECRET, life.mono(now), subject, &options).ok()
     }
 
@@ -270,7 +255,7 @@ impl Simulation<'_> {
         let may_lose = !(faults.store_losses.is_empty()
             && faults.restarts.is_empty()
             && faults.clocks.is_empty());
-        if may_lose || !faults.configs.is_empty() || !self.panel.book().facts.roomy {
+        if may_lose || !faults.configs.is_empty() || !self.panel.book.facts.roomy {
             return;
         }
         for (key, used) in std::mem::take(&mut self.streams.totals).into_values() {
@@ -280,17 +265,13 @@ impl Simulation<'_> {
             if !(is_current && facts.is_fixed() && facts.has_rights() && facts.enforced) {
                 continue;
             }
-            let peek = StoreCommand::new(vec![Operation::new(
-                key,
-                used.window_id,
-                Basis::Count,
-                Work::Peek,
-            )]);
+            let peek = Operation::new(key, used.window_id, Basis::Count, Work::Peek);
+            let peek = StoreCommand::new(vec![peek]);
             let mut stored = 0;
             for region in 0..self.stores.len() {
                 let time = self.store_time(region, now);
                 if let Ok(StoreReply::Done { operations, .. }) =
-                    self.stores[region].apply(ServerChoice::Current, &peek, time)
+                    self.stores[region].table(ServerChoice::Current).apply(&peek, time)
                 {
                     stored += operations[0].counts.net();
                 }

@@ -5,7 +5,7 @@ use tidegate_core::{
     time::Micros,
 };
 
-use super::{Request, Simulation};
+use super::{Request, RequestSpec, SimEvent, Simulation};
 use crate::queue::SimTime;
 
 impl Simulation<'_> {
@@ -16,12 +16,12 @@ impl Simulation<'_> {
         request: &Request,
         decision: &Decision,
     ) -> bool {
-        if request.waiter.is_none() && !decision.may_wait() {
+        if request.spec.waiter.is_none() && !decision.may_wait() {
             return false;
         }
         let Some(life) = &mut self.nodes[request.node].life else { return false };
         let mono = life.mono(now);
-        let next = match request.waiter.and_then(|index| self.waiters.remove(index as usize)) {
+        let next = match request.spec.waiter.and_then(|index| self.waiters.remove(index as usize)) {
             None => life.waiting.enter(decision, mono, WAIT_MAX),
             Some(waiter) => {
                 let Some(pause) = waiter.pause(decision, mono) else {
@@ -39,7 +39,8 @@ impl Simulation<'_> {
             return false;
         }
         let waiter = Some(self.waiters.insert(waiter) as u32);
-        self.send_again(at, &Request { waiter, ..*request });
+        let spec = RequestSpec { waiter, ..request.spec };
+        self.queue.push(at, SimEvent::Check { node: request.node, life: request.life, spec });
         true
     }
 }

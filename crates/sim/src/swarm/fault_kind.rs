@@ -1,9 +1,10 @@
 //! The kinds of faults that a swarm draws from.
 
+use clap::ValueEnum;
 use serde::Deserialize;
 
-/// One kind of fault. Its name in files is in kebab case.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+/// One kind of fault. Its name in files is in kebab case. Kinds are drawn in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
     /// Nothing passes between a region and the others, both ways.
@@ -69,80 +70,15 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// All of them, in the order in which they are drawn.
-    pub const ALL: [Self; 30] = [
-        Self::Cut,
-        Self::OneWayCut,
-        Self::Flap,
-        Self::Loss,
-        Self::Duplicate,
-        Self::Reorder,
-        Self::Corrupt,
-        Self::SlowLink,
-        Self::Pause,
-        Self::Crash,
-        Self::CrashWithStore,
-        Self::RegionCrash,
-        Self::NodeGone,
-        Self::StoreLate,
-        Self::StoreTwice,
-        Self::StoreNever,
-        Self::StoreSlow,
-        Self::StoreGone,
-        Self::StoreRefuse,
-        Self::StoreWipe,
-        Self::StoreRollback,
-        Self::StoreSplit,
-        Self::StoreFull,
-        Self::ClockSkew,
-        Self::NodeClock,
-        Self::ClockStep,
-        Self::OlderClock,
-        Self::Reconfigure,
-        Self::OrderlyStop,
-        Self::SmallTables,
-    ];
-
     /// Its name in files.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Cut => "cut",
-            Self::OneWayCut => "one-way-cut",
-            Self::Flap => "flap",
-            Self::Loss => "loss",
-            Self::Duplicate => "duplicate",
-            Self::Reorder => "reorder",
-            Self::Corrupt => "corrupt",
-            Self::SlowLink => "slow-link",
-            Self::Pause => "pause",
-            Self::Crash => "crash",
-            Self::CrashWithStore => "crash-with-store",
-            Self::RegionCrash => "region-crash",
-            Self::NodeGone => "node-gone",
-            Self::StoreLate => "store-late",
-            Self::StoreTwice => "store-twice",
-            Self::StoreNever => "store-never",
-            Self::StoreSlow => "store-slow",
-            Self::StoreGone => "store-gone",
-            Self::StoreRefuse => "store-refuse",
-            Self::StoreWipe => "store-wipe",
-            Self::StoreRollback => "store-rollback",
-            Self::StoreSplit => "store-split",
-            Self::StoreFull => "store-full",
-            Self::ClockSkew => "clock-skew",
-            Self::NodeClock => "node-clock",
-            Self::ClockStep => "clock-step",
-            Self::OlderClock => "older-clock",
-            Self::Reconfigure => "reconfigure",
-            Self::OrderlyStop => "orderly-stop",
-            Self::SmallTables => "small-tables",
-        }
+    pub fn name(self) -> String {
+        self.to_possible_value().expect("no kind is skipped").get_name().to_owned()
     }
+}
 
-    /// The kind of this name.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
-    }
+/// The names of some kinds.
+pub fn names(kinds: &[FaultKind]) -> Vec<String> {
+    kinds.iter().map(|kind| kind.name()).collect()
 }
 
 #[cfg(test)]
@@ -151,12 +87,12 @@ mod tests {
 
     #[test]
     fn every_kind_is_found_by_its_name_and_read_from_files() {
-        for kind in FaultKind::ALL {
-            assert_eq!(FaultKind::named(kind.name()), Some(kind));
+        for &kind in FaultKind::value_variants() {
+            assert_eq!(FaultKind::from_str(&kind.name(), false), Ok(kind));
             let table: toml::Table =
                 toml::from_str(&format!("k = {:?}", kind.name())).expect("text");
             assert_eq!(table["k"].clone().try_into::<FaultKind>().expect("a kind"), kind);
         }
-        assert_eq!(FaultKind::named("flood"), None);
+        assert!(FaultKind::from_str("flood", false).is_err());
     }
 }

@@ -14,28 +14,18 @@ const NODE_CLOCK_MAX: u64 = 400;
 /// A replaced server goes on for less than this, in milliseconds: less than the shortest fence.
 const LINGERS_MAX: u64 = 550;
 
-/// The regions and nodes that faults can hit.
-#[derive(Clone, Copy)]
-pub(super) struct FaultTargets<'a> {
-    /// Names of regions.
-    pub(super) regions: &'a [&'a str],
-    /// Nodes in each.
-    pub(super) nodes: u64,
-}
-
 /// All faults of these kinds, as tables of a scenario file. They end within `safety` of the load's beginning.
 pub(super) fn draw(
     safety: Micros,
     seed: u64,
-    world: FaultTargets<'_>,
+    regions: &[&str],
+    nodes: u64,
     kinds: &[FaultKind],
 ) -> String {
-    let mut text = String::new();
-    // Nodes that are down already, and when.
-    let mut down = Vec::new();
+    let (mut text, mut down, safety) = (String::new(), Vec::new(), safety.as_millis());
     for kind in kinds {
-        let random = RandomStream::new(seed, kind.name(), 0);
-        FaultWriter { safety: safety.as_millis(), world, random, text: &mut text, down: &mut down }
+        let random = RandomStream::new(seed, &kind.name(), 0);
+        FaultWriter { safety, regions, nodes, random, text: &mut text, down: &mut down }
             .write(*kind);
     }
     text
@@ -52,9 +42,12 @@ struct Down {
 struct FaultWriter<'a> {
     /// The length of the safety phase, in milliseconds.
     safety: u64,
-    world: FaultTargets<'a>,
+    regions: &'a [&'a str],
+    /// Nodes in each region.
+    nodes: u64,
     random: RandomStream,
     text: &'a mut String,
+    /// Nodes that are down already, and when.
     down: &'a mut Vec<Down>,
 }
 
@@ -63,14 +56,17 @@ impl<'a> FaultWriter<'a> {
         self.random.below(n)
     }
 
+    fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.pick(all.len() as u64) as usize]
+    }
+
     fn region(&mut self) -> &'a str {
-        let at = self.pick(self.world.regions.len() as u64);
-        self.world.regions[at as usize]
+        self.one_of(self.regions)
     }
 
     fn node(&mut self) -> String {
         let region = self.region();
-        format!("{region}-{}", self.pick(self.world.nodes))
+        format!("{region}-{}", self.pick(self.nodes))
     }
 
     /// A random period, in milliseconds: at least the shortest time, and `most` at most.
@@ -83,7 +79,7 @@ impl<'a> FaultWriter<'a> {
 
     /// A share: from two per cent to all, small ones more often.
     fn share(&mut self) -> f64 {
-        [0.02, 0.1, 0.3, 0.6, 1.0][self.pick(5) as usize]
+        self.one_of(&[0.02, 0.1, 0.3, 0.6, 1.0])
     }
 
     fn line(&mut self, text: std::fmt::Arguments<'_>) {
@@ -91,7 +87,7 @@ impl<'a> FaultWriter<'a> {
         self.text.push('\n');
     }
 
-    /// Two places with a link between them: both regions, or both nodes.
+    /// The two ends of a link: both regions, or both nodes.
     fn ends(&mut self) -> (String, String) {
         if self.pick(2) == 0 {
             return (self.region().to_owned(), "*".to_owned());
@@ -101,7 +97,7 @@ impl<'a> FaultWriter<'a> {
             if from != to {
                 return (from, to);
             }
-            if self.world.nodes == 1 && self.world.regions.len() == 1 {
+            if self.nodes == 1 && self.regions.len() == 1 {
                 return (from, "*".to_owned());
             }
         }
@@ -126,7 +122,7 @@ impl<'a> FaultWriter<'a> {
                     self.line(format_args!("[[cut]]\nfrom = {from:?}\nto = {to:?}\nboth_ways = {both}\nstart = \"{start}ms\"\nend = \"{end}ms\"\non = \"{on}ms\"\noff = \"{off}ms\""));
                 }
                 FaultKind::Loss => {
-                    let share = [0.02, 0.1, 0.3, 0.6][self.pick(4) as usize];
+                    let share = self.one_of(&[0.02, 0.1, 0.3, 0.6]);
                     self.link_fault(format_args!("loss = {share}"));
                 }
                 FaultKind::Duplicate => {
@@ -138,7 +134,7 @@ impl<'a> FaultWriter<'a> {
                     self.link_fault(format_args!("reorder = {share}\nreorder_by = \"{by}ms\""));
                 }
                 FaultKind::Corrupt => {
-                    let share = [0.02, 0.1, 0.3, 0.6][self.pick(4) as usize];
+                    let share = self.one_of(&[0.02, 0.1, 0.3, 0.6]);
                     self.link_fault(format_args!("corrupt = {share}"));
                 }
                 FaultKind::SlowLink => {
@@ -161,8 +157,7 @@ impl<'a> FaultWriter<'a> {
                 FaultKind::OrderlyStop => self.crash("kept", "orderly = true"),
                 FaultKind::SmallTables if round > 0 => {}
                 FaultKind::SmallTables => {
-                    let [cached, outbox] =
-                        [(); 2].map(|()| [2, 16, 100, 10_000][self.pick(4) as usize]);
+                    let [cached, outbox] = [(); 2].map(|()| self.one_of(&[2, 16, 100, 10_000]));
                     self.line(format_args!("[node]\ncached_max = {cached}\noutbox_max = {outbox}"));
                 }
                 FaultKind::OlderClock => {
@@ -171,15 +166,15 @@ impl<'a> FaultWriter<'a> {
                 }
                 FaultKind::RegionCrash => {
                     let (region, (at, end)) = (self.region(), self.time(3_000));
-                    let store = ["kept", "lost"][self.pick(2) as usize];
-                    for k in 0..self.world.nodes {
+                    let store = self.one_of(&["kept", "lost"]);
+                    for k in 0..self.nodes {
                         self.restart(&format!("{region}-{k}"), at, end, store, "");
                     }
                 }
                 FaultKind::NodeGone => {
                     // The first node of a region stays, so that requests there are answered.
                     let (region, at) = (self.region(), self.pick(self.safety));
-                    let k = self.pick(self.world.nodes);
+                    let k = self.pick(self.nodes);
                     let node = format!("{region}-{k}");
                     if k > 0 && self.is_free(&node, at, u64::MAX) {
                         self.line(format_args!(
@@ -191,26 +186,14 @@ impl<'a> FaultWriter<'a> {
                     let (share, by) = (self.share(), 10 + self.pick(300));
                     self.store_fault(format_args!("late = {share}\nlate_by = \"{by}ms\""));
                 }
-                FaultKind::StoreTwice => {
-                    let share = self.share();
-                    self.store_fault(format_args!("twice = {share}"));
-                }
-                FaultKind::StoreNever => {
-                    let share = self.share();
-                    self.store_fault(format_args!("never = {share}"));
-                }
+                FaultKind::StoreTwice => self.store_share("twice"),
+                FaultKind::StoreNever => self.store_share("never"),
                 FaultKind::StoreSlow => {
                     let (share, by) = (self.share(), 5 + self.pick(100));
                     self.store_fault(format_args!("slow = {share}\nslow_by = \"{by}ms\""));
                 }
-                FaultKind::StoreGone => {
-                    let share = self.share();
-                    self.store_fault(format_args!("gone = {share}"));
-                }
-                FaultKind::StoreRefuse => {
-                    let share = self.share();
-                    self.store_fault(format_args!("refuse = {share}"));
-                }
+                FaultKind::StoreGone => self.store_share("gone"),
+                FaultKind::StoreRefuse => self.store_share("refuse"),
                 FaultKind::StoreWipe => {
                     let (region, at) = (self.region(), self.pick(self.safety));
                     self.line(format_args!("[[store_loss]]\nregion = {region:?}\nat = \"{at}ms\""));
@@ -234,27 +217,17 @@ impl<'a> FaultWriter<'a> {
                 FaultKind::StoreFull => {}
                 FaultKind::ClockSkew => {
                     let region = self.region();
-                    let by = 1 + self.pick(150);
-                    let side = ["ahead", "behind"][self.pick(2) as usize];
-                    let drift = self.pick(400) as i64 - 200;
-                    self.line(format_args!(
-                        "[[clock]]\nstore = {region:?}\n{side} = \"{by}ms\"\ndrift_ppm = {drift}"
-                    ));
+                    self.wrong_clock("store", region, 150, 200);
                 }
                 FaultKind::NodeClock => {
                     let node = self.node();
-                    let by = 1 + self.pick(NODE_CLOCK_MAX);
-                    let side = ["ahead", "behind"][self.pick(2) as usize];
-                    let drift = self.pick(1_000) as i64 - 500;
-                    self.line(format_args!(
-                        "[[clock]]\nnode = {node:?}\n{side} = \"{by}ms\"\ndrift_ppm = {drift}"
-                    ));
+                    self.wrong_clock("node", &node, NODE_CLOCK_MAX, 500);
                 }
                 FaultKind::ClockStep => {
                     // Forward and, mostly, back again.
                     let (region, (at, end)) = (self.region(), self.time(6_000));
                     let by = 1 + self.pick(300);
-                    let sides = [["ahead", "behind"], ["behind", "ahead"]][self.pick(2) as usize];
+                    let sides = self.one_of(&[["ahead", "behind"], ["behind", "ahead"]]);
                     let steps = if self.pick(4) == 0 { 1 } else { 2 };
                     for (side, at) in sides.into_iter().zip([at, end]).take(steps) {
                         self.line(format_args!(
@@ -279,6 +252,21 @@ impl<'a> FaultWriter<'a> {
         ));
     }
 
+    /// A store fault with a random share of the calls in this field.
+    fn store_share(&mut self, field: &str) {
+        let share = self.share();
+        self.store_fault(format_args!("{field} = {share}"));
+    }
+
+    /// A clock that is off by up to `offset_ms`, and drifts by up to `drift_ppm`. `owner` is `node` or `store`.
+    fn wrong_clock(&mut self, owner: &str, name: &str, offset_ms: u64, drift_ppm: u64) {
+        let (by, side) = (1 + self.pick(offset_ms), self.one_of(&["ahead", "behind"]));
+        let drift = self.pick(2 * drift_ppm) as i64 - drift_ppm as i64;
+        self.line(format_args!(
+            "[[clock]]\n{owner} = {name:?}\n{side} = \"{by}ms\"\ndrift_ppm = {drift}"
+        ));
+    }
+
     fn crash(&mut self, store: &str, more: &str) {
         let (node, (at, end)) = (self.node(), self.time(3_000));
         self.restart(&node, at, end, store, more);
@@ -289,7 +277,7 @@ impl<'a> FaultWriter<'a> {
     fn reconfigure(&mut self, round: u64) {
         let half = self.safety / 2;
         let at = 1 + round * half + self.pick(half / 2);
-        let regions = self.world.regions;
+        let regions = self.regions;
         let mut weights: Vec<_> = regions.iter().map(|region| (*region, self.pick(10))).collect();
         if weights.iter().all(|(_, weight)| *weight == 0) {
             weights[0].1 = 1;
@@ -303,7 +291,7 @@ impl<'a> FaultWriter<'a> {
             self.line(format_args!("effective = \"{effective}ms\""));
         }
         for region in regions {
-            for k in 0..self.world.nodes {
+            for k in 0..self.nodes {
                 let start = at + self.pick((self.safety - at).min(3_000));
                 let end = start + 50 + self.pick(500);
                 // Some nodes keep the old configuration, so a region may never receive the new one.

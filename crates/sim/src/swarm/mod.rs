@@ -11,12 +11,13 @@
 //!
 //! The result is a scenario file like any other: it can be printed, kept, changed and run by itself.
 
+use clap::ValueEnum;
 use serde::Deserialize;
 use tidegate_core::time::Micros;
 
-use crate::{rng::RandomStream, scenario::DurationText};
+use crate::{duration, rng::RandomStream, scenario::one};
 
-pub use fault_kind::FaultKind;
+pub use fault_kind::{FaultKind, names};
 pub use own::RandomFaults;
 
 mod fault_kind;
@@ -34,31 +35,6 @@ const NODES_MAX: u64 = 4;
 const PER_SECOND_MAX: u64 = 5_000;
 /// The longest phase.
 const PHASE_MAX: Micros = Micros::from_secs(600);
-
-/// A swarm file as it is written.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SwarmFile {
-    name: String,
-    #[serde(default = "one")]
-    seed: u64,
-    swarm: SwarmTable,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct SwarmTable {
-    regions: [u64; 2],
-    nodes_per_region: [u64; 2],
-    per_second: [u64; 2],
-    safety: DurationText,
-    recover_within: DurationText,
-    converge_within: DurationText,
-    modes: Vec<Mode>,
-    meters: bool,
-    streams: bool,
-    faults: Option<Vec<FaultKind>>,
-}
 
 /// A mode of global limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -93,54 +69,63 @@ impl Mode {
     }
 }
 
-impl Default for SwarmTable {
+/// A swarm file.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Swarm {
+    /// Its name in reports.
+    pub name: String,
+    /// The seed, unless the command line has another.
+    #[serde(default = "one")]
+    pub seed: u64,
+    #[serde(rename = "swarm")]
+    ranges: SwarmRanges,
+}
+
+/// The ranges from which random worlds are drawn.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct SwarmRanges {
+    /// Least and most regions.
+    regions: [u64; 2],
+    /// Least and most nodes in each region.
+    nodes_per_region: [u64; 2],
+    /// Least and most requests per second, of all regions together.
+    per_second: [u64; 2],
+    /// The length of the safety phase.
+    #[serde(with = "duration")]
+    safety: Micros,
+    /// How soon after the last fault everything must be normal.
+    #[serde(with = "duration")]
+    recover_within: Micros,
+    /// How soon after the load all stores must have equal totals.
+    #[serde(with = "duration")]
+    converge_within: Micros,
+    /// The modes that global limits may have.
+    modes: Vec<Mode>,
+    /// Whether limits are buckets and sliding windows, instead of fixed windows.
+    meters: bool,
+    /// Whether the costs of requests are known only afterwards.
+    streams: bool,
+    /// The kinds of faults that may be drawn.
+    faults: Vec<FaultKind>,
+}
+
+impl Default for SwarmRanges {
     fn default() -> Self {
         Self {
             regions: [2, 4],
             nodes_per_region: [1, 3],
             per_second: [20, 120],
-            safety: DurationText(Micros::from_secs(8)),
-            recover_within: DurationText(Micros::from_secs(8)),
-            converge_within: DurationText(Micros::from_millis(2_500)),
+            safety: Micros::from_secs(8),
+            recover_within: Micros::from_secs(8),
+            converge_within: Micros::from_millis(2_500),
             modes: Mode::ALL.to_vec(),
             meters: false,
             streams: false,
-            faults: None,
+            faults: FaultKind::value_variants().to_vec(),
         }
     }
-}
-
-const fn one() -> u64 {
-    1
-}
-
-/// The ranges from which random worlds are drawn.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Swarm {
-    /// Its name in reports.
-    pub name: String,
-    /// The seed, unless another is asked for.
-    pub seed: u64,
-    /// Least and most regions.
-    pub regions: [u64; 2],
-    /// Least and most nodes in each region.
-    pub nodes_per_region: [u64; 2],
-    /// Least and most requests per second, of all regions together.
-    pub per_second: [u64; 2],
-    /// The length of the safety phase.
-    pub safety: Micros,
-    /// How soon after the last fault everything must be normal.
-    pub recover_within: Micros,
-    /// How soon after the load all stores must have equal totals.
-    pub converge_within: Micros,
-    /// The modes that global limits may have.
-    pub modes: Vec<Mode>,
-    /// Whether limits are buckets and sliding windows, instead of fixed windows.
-    pub meters: bool,
-    /// Whether the costs of requests are known only afterwards.
-    pub streams: bool,
-    /// The kinds of faults that may be drawn.
-    pub kinds: Vec<FaultKind>,
 }
 
 /// One world that was drawn.
@@ -155,10 +140,10 @@ pub struct RandomScenario {
 impl Swarm {
     /// Parses a swarm file. All mistakes are reported at once.
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
-        let file: SwarmFile =
+        let swarm: Self =
             toml::from_str(text).map_err(|error| vec![error.to_string().trim().to_owned()])?;
         let mut mistakes = Vec::new();
-        let settings = file.swarm;
+        let settings = &swarm.ranges;
         let mut range = |name: &str, [least, most]: [u64; 2], from: u64, to: u64| {
             if least < from || most > to || least > most {
                 mistakes.push(format!(
@@ -174,46 +159,22 @@ impl Swarm {
             ("recover_within", settings.recover_within, Micros::from_millis(1)),
             ("converge_within", settings.converge_within, Micros::from_millis(1)),
         ];
-        for (name, DurationText(length), least) in lengths {
+        for (name, length, least) in lengths {
             if length < least || length > PHASE_MAX {
-                let (least, most) = (least.as_millis(), PHASE_MAX.as_millis());
-                mistakes.push(format!(
-                    "swarm.{name}: {} ms; must be {least} to {most} ms",
-                    length.as_millis()
-                ));
+                let [ms, least, most] = [length, least, PHASE_MAX].map(Micros::as_millis);
+                mistakes.push(format!("swarm.{name}: {ms} ms; must be {least} to {most} ms"));
             }
         }
         if settings.modes.is_empty() {
             mistakes.push("swarm.modes: there must be one".into());
         }
-        if !mistakes.is_empty() {
-            return Err(mistakes);
-        }
-        Ok(Self {
-            name: file.name,
-            seed: file.seed,
-            regions: settings.regions,
-            nodes_per_region: settings.nodes_per_region,
-            per_second: settings.per_second,
-            safety: settings.safety.0,
-            recover_within: settings.recover_within.0,
-            converge_within: settings.converge_within.0,
-            modes: settings.modes,
-            meters: settings.meters,
-            streams: settings.streams,
-            kinds: settings.faults.unwrap_or_else(|| FaultKind::ALL.to_vec()),
-        })
-    }
-
-    /// How long the load lasts.
-    fn load(&self) -> Micros {
-        self.safety + self.recover_within + AFTERWARDS
+        if mistakes.is_empty() { Ok(swarm) } else { Err(mistakes) }
     }
 
     /// Draws which kinds of faults a world has: none, one, a few, or each with some chance.
     fn draw_kinds(&self, seed: u64) -> Vec<FaultKind> {
         let mut random = RandomStream::new(seed, "swarm-kinds", 0);
-        let count = self.kinds.len() as u64;
+        let count = self.ranges.faults.len() as u64;
         let few = match random.below(10) {
             0 => 0,
             1 | 2 => 1,
@@ -221,7 +182,7 @@ impl Swarm {
             6..=8 => 4 + random.below(8),
             _ => count,
         };
-        let mut left = self.kinds.clone();
+        let mut left = self.ranges.faults.clone();
         let mut drawn = Vec::new();
         while (drawn.len() as u64) < few.min(count) {
             drawn.push(left.remove(random.below(left.len() as u64) as usize));
@@ -237,11 +198,10 @@ impl Swarm {
 
     /// Draws a seed's world with these kinds of faults instead of its own.
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> RandomScenario {
-        let world = world::RandomWorld::draw(self, seed, kinds.contains(&FaultKind::StoreFull));
-        let mut text = world.text(self, seed);
-        let targets = faults::FaultTargets { regions: &world.regions, nodes: world.nodes };
-        text.push_str(&faults::draw(self.safety, seed, targets, kinds));
-        RandomScenario { kinds: kinds.to_vec(), text }
+        RandomScenario {
+            kinds: kinds.to_vec(),
+            text: world::draw(&self.name, &self.ranges, seed, kinds),
+        }
     }
 }
 
@@ -271,7 +231,7 @@ mod tests {
             let scenario = Scenario::parse(&drawn.text, "drawn", Path::new("."))
                 .unwrap_or_else(|error| panic!("{error}\n{}", drawn.text));
             let healed = scenario.faults.healed(&scenario.topology);
-            let safe = scenario.schedule.load_start + swarm.safety;
+            let safe = scenario.schedule.load_start + swarm.ranges.safety;
             assert!(healed.is_none_or(|at| at <= safe), "{}", drawn.text);
         }
     }
@@ -281,10 +241,10 @@ mod tests {
         let swarm = swarm("");
         let drawn: Vec<_> = (0..300).map(|seed| swarm.draw(seed).kinds).collect();
         let with = |n: usize| drawn.iter().filter(|kinds| kinds.len() == n).count();
-        assert!(with(0) > 15 && with(1) > 35 && with(swarm.kinds.len()) > 15);
+        assert!(with(0) > 15 && with(1) > 35 && with(swarm.ranges.faults.len()) > 15);
         let all: BTreeSet<FaultKind> = drawn.into_iter().flatten().collect();
-        assert_eq!(all.into_iter().collect::<Vec<_>>(), swarm.kinds);
-        assert_eq!(swarm.kinds, FaultKind::ALL);
+        assert_eq!(all.into_iter().collect::<Vec<_>>(), swarm.ranges.faults);
+        assert_eq!(swarm.ranges.faults, FaultKind::value_variants());
     }
 
     #[test]
@@ -323,7 +283,7 @@ mod tests {
     #[test]
     fn kinds_may_be_named() {
         let swarm = swarm("faults = [\"clock-step\"]");
-        assert_eq!(swarm.kinds, [FaultKind::ClockStep]);
+        assert_eq!(swarm.ranges.faults, [FaultKind::ClockStep]);
         assert!((0..50).any(|seed| swarm.draw(seed).text.contains("[[clock]]")));
     }
 

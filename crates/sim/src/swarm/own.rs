@@ -7,7 +7,7 @@ use tidegate_core::time::Micros;
 use super::{AFTERWARDS, FaultKind, RandomScenario, faults};
 use crate::{
     rng::RandomStream,
-    scenario::{Scenario, ScenarioError, folder_of, read},
+    scenario::{Scenario, ScenarioError, folder_of, read, settings::error_at},
 };
 
 /// The faults that every production system meets.
@@ -46,9 +46,8 @@ pub struct RandomFaults {
 impl RandomFaults {
     /// Reads a scenario file. Without `kinds`, each seed draws up to three kinds of everyday faults.
     pub fn load(path: &Path, kinds: &[FaultKind]) -> Result<Self, ScenarioError> {
-        let refuse =
-            |why: &str| ScenarioError(vec![format!("{}: --faults: {why}", path.display())]);
-        let text = read(path).map_err(|message| ScenarioError(vec![message]))?;
+        let refuse = |why: &str| error_at(&format!("{}: --faults", path.display()), why);
+        let text = read(path)?;
         let scenario = Scenario::parse(&text, &path.display().to_string(), &folder_of(path))?;
         let Scenario { schedule, faults, recover_within, .. } = &scenario;
         if !(faults.restarts.is_empty() && faults.pauses.is_empty() && faults.configs.is_empty()) {
@@ -87,8 +86,8 @@ impl RandomFaults {
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> RandomScenario {
         let regions = &self.scenario.topology.regions;
         let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
-        let targets = faults::FaultTargets { regions: &names, nodes: regions[0].nodes as u64 };
-        let text = format!("{}\n{}", self.text, faults::draw(self.safety, seed, targets, kinds));
+        let faults = faults::draw(self.safety, seed, &names, regions[0].nodes as u64, kinds);
+        let text = format!("{}\n{faults}", self.text);
         RandomScenario { kinds: kinds.to_vec(), text }
     }
 

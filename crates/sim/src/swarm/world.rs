@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use tidegate_core::policy::PolicySet;
 
-use super::{Mode, Swarm};
+use super::{AFTERWARDS, FaultKind, Mode, SwarmRanges, faults};
 use crate::rng::RandomStream;
 
 /// Regions at their usual distances, and one that is at the same distance from all.
@@ -13,16 +13,6 @@ const REGIONS: [&str; 6] = ["us-east", "eu-west", "ap-south", "us-west", "ap-nor
 /// A window long enough to be recovered after its store has lost it.
 const LONG_SECONDS: u64 = 90;
 
-/// The properties of a world that the drawing of faults needs.
-pub(super) struct RandomWorld {
-    /// Names of regions.
-    pub(super) regions: Vec<&'static str>,
-    /// Nodes in each.
-    pub(super) nodes: u64,
-    /// All but the faults, as a scenario file.
-    text: String,
-}
-
 /// A random limit: the length of its window, and its share of the load's demand.
 struct RandomLimit {
     name: &'static str,
@@ -30,203 +20,194 @@ struct RandomLimit {
     seconds: u64,
 }
 
-impl RandomWorld {
-    pub(super) fn draw(swarm: &Swarm, seed: u64, store_full: bool) -> Self {
-        let mut random = RandomStream::new(seed, "swarm-world", 0);
-        let mut pick = |n: u64| random.below(n);
-        let mut between = |[least, most]: [u64; 2]| least + pick(most - least + 1);
-        let count = between(swarm.regions);
-        // Large worlds are slow: few regions have many nodes each, and many have few.
-        let most = swarm.nodes_per_region[1].min(8 / count).max(swarm.nodes_per_region[0]);
-        let nodes = between([swarm.nodes_per_region[0], most]);
-        let per_second = between(swarm.per_second);
-        let first = pick(REGIONS.len() as u64) as usize;
-        let regions: Vec<&str> =
-            (0..count as usize).map(|n| REGIONS[(first + n) % REGIONS.len()]).collect();
+/// A seed's world with faults of these kinds, as a scenario file.
+pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKind]) -> String {
+    let duration = (swarm.safety + swarm.recover_within + AFTERWARDS).as_millis();
+    let mut random = RandomStream::new(seed, "swarm-world", 0);
+    let mut pick = |n: u64| random.below(n);
+    let mut between = |[least, most]: [u64; 2]| least + pick(most - least + 1);
+    let count = between(swarm.regions);
+    // Large worlds are slow: few regions have many nodes each, and many have few.
+    let most = swarm.nodes_per_region[1].min(8 / count).max(swarm.nodes_per_region[0]);
+    let nodes = between([swarm.nodes_per_region[0], most]);
+    let per_second = between(swarm.per_second);
+    let first = pick(REGIONS.len() as u64) as usize;
+    let regions: Vec<&str> =
+        (0..count as usize).map(|n| REGIONS[(first + n) % REGIONS.len()]).collect();
 
-        let by_caller = pick(2) == 1;
-        let callers = if by_caller { [1, 3, 20, 300][pick(4) as usize] } else { 1 };
-        let mut limits = vec![RandomLimit {
-            name: "all",
-            scope: "global",
-            seconds: [20, 60, 300][pick(3) as usize],
-        }];
-        if swarm.meters {
-            // Use should stop counting within the run. Counts converge within 3 s.
-            limits[0].seconds = 3 + pick(3);
-        }
-        if pick(2) == 1 {
-            limits.push(RandomLimit {
-                name: "here",
-                scope: "region",
-                seconds: [20, 60][pick(2) as usize],
-            });
-        }
-        if pick(2) == 1 {
-            limits.push(RandomLimit { name: "burst", scope: "global", seconds: 1 + pick(10) });
-        }
-        if pick(3) == 0 {
-            limits.push(RandomLimit { name: "rush", scope: "region", seconds: 1 + pick(4) });
-        }
-        let failure = ["degrade", "closed", "open"][pick(3) as usize];
-        let shadow = pick(8) == 0;
+    let by_caller = pick(2) == 1;
+    let callers = if by_caller { [1, 3, 20, 300][pick(4) as usize] } else { 1 };
+    let mut limits = vec![RandomLimit {
+        name: "all",
+        scope: "global",
+        seconds: [20, 60, 300][pick(3) as usize],
+    }];
+    if swarm.meters {
+        // Use should stop counting within the run. Counts converge within 3 s.
+        limits[0].seconds = 3 + pick(3);
+    }
+    if pick(2) == 1 {
+        limits.push(RandomLimit {
+            name: "here",
+            scope: "region",
+            seconds: [20, 60][pick(2) as usize],
+        });
+    }
+    if pick(2) == 1 {
+        limits.push(RandomLimit { name: "burst", scope: "global", seconds: 1 + pick(10) });
+    }
+    if pick(3) == 0 {
+        limits.push(RandomLimit { name: "rush", scope: "region", seconds: 1 + pick(4) });
+    }
+    let failure = ["degrade", "closed", "open"][pick(3) as usize];
+    let shadow = pick(8) == 0;
 
-        let mut policies = String::new();
-        // From a stream of its own: modes change nothing else of a seed's world.
-        let mut modes = RandomStream::new(seed, "swarm-modes", 0);
-        // In half of the worlds the first caller has another quantity, in percent of the usual one.
-        let mut overrides = RandomStream::new(seed, "swarm-overrides", 0);
-        let percent = [20, 50, 150, 300][overrides.below(4) as usize];
-        let special = (overrides.below(2) == 1).then_some(percent);
-        let mut waits = RandomStream::new(seed, "swarm-waits", 0);
-        let mut meters = RandomStream::new(seed, "swarm-meters", 0);
-        let mut policy = |name: &str, key: &str, shadow: bool, limits: &[(u64, &RandomLimit)]| {
-            let mut mode = |limit: &RandomLimit| match limit.scope {
-                "global" => Some(swarm.modes[modes.below(swarm.modes.len() as u64) as usize]),
-                _ => None,
-            };
-            let with: Vec<Option<Mode>> = limits.iter().map(|(_, limit)| mode(limit)).collect();
-            let rights = with
-                .iter()
-                .flatten()
-                .any(|mode| mode.has_rights() || (swarm.meters && *mode == Mode::Eventual));
-            // Admissions without the store would break the guarantee of these modes.
-            let failure = if rights && failure == "open" { "closed" } else { failure };
-            write!(policies, "[[policy]]\nname = \"{name}\"\nkey = {key}\non_store_failure = \"{failure}\"\nshadow = {shadow}\n")
-                .expect("text takes all");
-            for ((quantity, RandomLimit { name, scope, seconds }), mode) in limits.iter().zip(with)
-            {
-                // Half of the longer ones are long enough to be recovered after their store has lost them.
-                let long =
-                    mode.is_some_and(Mode::has_rights) && (30..LONG_SECONDS).contains(seconds);
-                let seconds = if long && modes.below(2) == 0 { LONG_SECONDS } else { *seconds };
-                let mut consistency = match mode {
-                    None => String::new(),
-                    Some(Mode::Bounded) => {
-                        let percent = 1 + modes.below(20);
-                        format!("consistency = \"bounded\"\noverdraft = \"{percent}%\"\n")
-                    }
-                    Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
-                };
-                // Half of the limits under rights let checks wait.
-                if let Some(ms) = [100, 500, 2_000].get(waits.below(6) as usize)
-                    && mode.is_some_and(Mode::has_rights)
-                {
-                    writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
+    let mut policies = String::new();
+    // From a stream of its own: modes change nothing else of a seed's world.
+    let mut modes = RandomStream::new(seed, "swarm-modes", 0);
+    // In half of the worlds the first caller has another quantity, in percent of the usual one.
+    let mut overrides = RandomStream::new(seed, "swarm-overrides", 0);
+    let percent = [20, 50, 150, 300][overrides.below(4) as usize];
+    let special = (overrides.below(2) == 1).then_some(percent);
+    let mut waits = RandomStream::new(seed, "swarm-waits", 0);
+    let mut meters = RandomStream::new(seed, "swarm-meters", 0);
+    let mut policy = |name: &str, key: &str, shadow: bool, limits: &[(u64, &RandomLimit)]| {
+        let mut mode = |limit: &RandomLimit| match limit.scope {
+            "global" => Some(swarm.modes[modes.below(swarm.modes.len() as u64) as usize]),
+            _ => None,
+        };
+        let with: Vec<Option<Mode>> = limits.iter().map(|(_, limit)| mode(limit)).collect();
+        let rights = with
+            .iter()
+            .flatten()
+            .any(|mode| mode.has_rights() || (swarm.meters && *mode == Mode::Eventual));
+        // Admissions without the store would break the guarantee of these modes.
+        let failure = if rights && failure == "open" { "closed" } else { failure };
+        write!(policies, "[[policy]]\nname = \"{name}\"\nkey = {key}\non_store_failure = \"{failure}\"\nshadow = {shadow}\n")
+            .expect("text takes all");
+        for ((quantity, RandomLimit { name, scope, seconds }), mode) in limits.iter().zip(with) {
+            // Half of the longer ones are long enough to be recovered after their store has lost them.
+            let long = mode.is_some_and(Mode::has_rights) && (30..LONG_SECONDS).contains(seconds);
+            let seconds = if long && modes.below(2) == 0 { LONG_SECONDS } else { *seconds };
+            let mut consistency = match mode {
+                None => String::new(),
+                Some(Mode::Bounded) => {
+                    let percent = 1 + modes.below(20);
+                    format!("consistency = \"bounded\"\noverdraft = \"{percent}%\"\n")
                 }
-                let size = if swarm.meters {
-                    draw_meter(&mut meters, *quantity, seconds, mode.is_some() || swarm.streams)
-                } else {
-                    format!(
-                        "quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\""
-                    )
-                };
-                write!(policies, "[[policy.limit]]\nname = \"{name}\"\n{size}\nscope = \"{scope}\"\n{consistency}")
-                    .expect("text takes all");
-            }
-            if let Some(percent) = special.filter(|_| name == "api")
-                && let Some((quantity, RandomLimit { name, .. })) = limits.first()
+                Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
+            };
+            // Half of the limits under rights let checks wait.
+            if let Some(ms) = [100, 500, 2_000].get(waits.below(6) as usize)
+                && mode.is_some_and(Mode::has_rights)
             {
-                let quantity = (quantity * percent / 100).max(1);
-                write!(policies, "[[policy.override]]\nmatch = {{ user = \"caller-0\" }}\nquantity = {{ {name} = {quantity} }}\n")
-                    .expect("text takes all");
+                writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
             }
-        };
-        let load = swarm.load().as_millis() / 1_000;
-        let cost = [1, 1, 1 + pick(3), 7][pick(4) as usize];
-        // From a fifth of the demand in a window, or in all of the load, to somewhat more than that.
-        let mut quantity = |limit: &RandomLimit, sharers: u64| {
-            let wanted = per_second * cost * limit.seconds.min(load) / sharers;
-            (wanted * (20 + pick(110)) / 100).max(2 * cost)
-        };
-        let with: Vec<_> = limits.iter().map(|l| (quantity(l, callers), l)).collect();
-        let total = RandomLimit { name: "total", scope: "global", seconds: 30 };
-        let with_total = (quantity(&total, 1), &total);
-        policy("api", if by_caller { "[\"user\"]" } else { "[]" }, false, &with);
-        if pick(3) == 0 {
-            policy("everyone", "[]", shadow, &[with_total]);
+            let size = if swarm.meters {
+                draw_meter(&mut meters, *quantity, seconds, mode.is_some() || swarm.streams)
+            } else {
+                format!(
+                    "quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\""
+                )
+            };
+            write!(
+                policies,
+                "[[policy.limit]]\nname = \"{name}\"\n{size}\nscope = \"{scope}\"\n{consistency}"
+            )
+            .expect("text takes all");
         }
-
-        // A third of the worlds have reservations, and another third have repeated requests.
-        let mut using = RandomStream::new(seed, "swarm-reservations", 0);
-        let (reserve, retries) = match using.below(3) {
-            _ if swarm.streams => (0, 0),
-            0 => (5 + using.below(60), 0),
-            1 => (0, 5 + using.below(60)),
-            _ => (0, 0),
-        };
-        let mut streams = String::new();
-        if swarm.streams {
-            let reserved = [
-                String::new(),
-                format!(", reserve = {}", cost / 2),
-                format!(", reserve = {}", 3 * cost),
-            ];
-            let reserved = &reserved[using.below(3) as usize];
-            streams =
-                format!("streams = {{ lasts = \"1s\", update_every = \"400ms\"{reserved} }}\n");
-        }
-        let mut loads = String::new();
-        let mut load = |callers: u64, per_second: u64, split: &str| {
-            write!(loads, "[[load]]\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{streams}{split}\n")
+        if let Some(percent) = special.filter(|_| name == "api")
+            && let Some((quantity, RandomLimit { name, .. })) = limits.first()
+        {
+            let quantity = (quantity * percent / 100).max(1);
+            write!(policies, "[[policy.override]]\nmatch = {{ user = \"caller-0\" }}\nquantity = {{ {name} = {quantity} }}\n")
                 .expect("text takes all");
-        };
-        let split = match pick(4) {
-            0 => format!("weights = {{ {} = 1.0 }}", regions[pick(count) as usize]),
-            1 if count > 1 => "split = \"80/20\"".to_owned(),
-            _ => "split = \"uniform\"".to_owned(),
-        };
-        if callers > 1 && pick(2) == 1 {
-            // A hot key beside the others.
-            load(callers, per_second.div_ceil(2), &split);
-            load(1, per_second.div_ceil(2), "split = \"uniform\"");
-        } else {
-            load(callers, per_second, &split);
         }
-
-        let begin = pick(limits[0].seconds * 1_000);
-        // A term of the first limit ends while faults occur.
-        let begin = if swarm.meters && first_renews(&policies) {
-            limits[0].seconds * 60_000 - 1 - pick(swarm.safety.as_millis().min(60_000))
-        } else {
-            begin
-        };
-        let gossip = [10, 30, 50, 50, 100, 150][pick(6) as usize];
-        let duplication = ["0.0", "0.0", "0.05"][pick(3) as usize];
-        let delay = [0, 0, 1, 3, 8][pick(5) as usize];
-        let timeout = [20, 30, 50][pick(3) as usize];
-        // Longer than clocks may differ and still agree. Otherwise a window may have been used before the time at which
-        // it begins for a store that lost its memory.
-        let fence = [600, 1_000, 3_000][modes.below(3) as usize];
-        let records = if store_full { 1 + pick(6) } else { 1_000_000 };
-        // A third of the worlds have refunds.
-        let mut refunding = RandomStream::new(seed, "swarm-refunds", 0);
-        let refunds = if refunding.below(3) == 0 {
-            let share = 5 + refunding.below(60);
-            let after = [20, 200, 2_000][refunding.below(3) as usize];
-            format!("refunds = {{ share = 0.{share:02}, after = \"{after}ms\" }}\n")
-        } else {
-            String::new()
-        };
-        let text = format!(
-            "begin = \"{begin}ms\"\ngossip = \"{gossip}ms\"\n{refunds}policies = \"\"\"\n{policies}\"\"\"\n\
-             [topology]\nregions = {regions:?}\nnodes_per_region = {nodes}\nduplication = {duplication}\n\
-             [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\nfence = \"{fence}ms\"\n{loads}"
-        );
-        Self { regions, nodes, text }
+    };
+    let load = duration / 1_000;
+    let cost = [1, 1, 1 + pick(3), 7][pick(4) as usize];
+    // From a fifth of the demand in a window, or in all of the load, to somewhat more than that.
+    let mut quantity = |limit: &RandomLimit, sharers: u64| {
+        let wanted = per_second * cost * limit.seconds.min(load) / sharers;
+        (wanted * (20 + pick(110)) / 100).max(2 * cost)
+    };
+    let with: Vec<_> = limits.iter().map(|l| (quantity(l, callers), l)).collect();
+    let total = RandomLimit { name: "total", scope: "global", seconds: 30 };
+    let with_total = (quantity(&total, 1), &total);
+    policy("api", if by_caller { "[\"user\"]" } else { "[]" }, false, &with);
+    if pick(3) == 0 {
+        policy("everyone", "[]", shadow, &[with_total]);
     }
 
-    /// The world as a scenario file, without faults.
-    pub(super) fn text(&self, swarm: &Swarm, seed: u64) -> String {
-        format!(
-            "name = {:?}\nseed = {seed}\nduration = \"{}ms\"\nrecover_within = \"{}ms\"\nconverge_within = \"{}ms\"\n{}",
-            format!("{}, world {seed}", swarm.name),
-            swarm.load().as_millis(),
-            swarm.recover_within.as_millis(),
-            swarm.converge_within.as_millis(),
-            self.text,
-        )
+    // A third of the worlds have reservations, and another third have repeated requests.
+    let mut using = RandomStream::new(seed, "swarm-reservations", 0);
+    let (reserve, retries) = match using.below(3) {
+        _ if swarm.streams => (0, 0),
+        0 => (5 + using.below(60), 0),
+        1 => (0, 5 + using.below(60)),
+        _ => (0, 0),
+    };
+    let mut streams = String::new();
+    if swarm.streams {
+        let reserved = [
+            String::new(),
+            format!(", reserve = {}", cost / 2),
+            format!(", reserve = {}", 3 * cost),
+        ];
+        let reserved = &reserved[using.below(3) as usize];
+        streams = format!("streams = {{ lasts = \"1s\", update_every = \"400ms\"{reserved} }}\n");
     }
+    let mut loads = String::new();
+    let mut load = |callers: u64, per_second: u64, split: &str| {
+        write!(loads, "[[load]]\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{streams}{split}\n")
+            .expect("text takes all");
+    };
+    let split = match pick(4) {
+        0 => format!("weights = {{ {} = 1.0 }}", regions[pick(count) as usize]),
+        1 if count > 1 => "split = \"80/20\"".to_owned(),
+        _ => "split = \"uniform\"".to_owned(),
+    };
+    if callers > 1 && pick(2) == 1 {
+        // A hot key beside the others.
+        load(callers, per_second.div_ceil(2), &split);
+        load(1, per_second.div_ceil(2), "split = \"uniform\"");
+    } else {
+        load(callers, per_second, &split);
+    }
+
+    let begin = pick(limits[0].seconds * 1_000);
+    // A term of the first limit ends while faults occur.
+    let begin = if swarm.meters && first_renews(&policies) {
+        limits[0].seconds * 60_000 - 1 - pick(swarm.safety.as_millis().min(60_000))
+    } else {
+        begin
+    };
+    let gossip = [10, 30, 50, 50, 100, 150][pick(6) as usize];
+    let duplication = ["0.0", "0.0", "0.05"][pick(3) as usize];
+    let delay = [0, 0, 1, 3, 8][pick(5) as usize];
+    let timeout = [20, 30, 50][pick(3) as usize];
+    // Longer than clocks may differ and still agree. Otherwise a window may have been used before the time at which
+    // it begins for a store that lost its memory.
+    let fence = [600, 1_000, 3_000][modes.below(3) as usize];
+    let records = if kinds.contains(&FaultKind::StoreFull) { 1 + pick(6) } else { 1_000_000 };
+    // A third of the worlds have refunds.
+    let mut refunding = RandomStream::new(seed, "swarm-refunds", 0);
+    let refunds = if refunding.below(3) == 0 {
+        let share = 5 + refunding.below(60);
+        let after = [20, 200, 2_000][refunding.below(3) as usize];
+        format!("refunds = {{ share = 0.{share:02}, after = \"{after}ms\" }}\n")
+    } else {
+        String::new()
+    };
+    let name = format!("{name}, world {seed}");
+    let (recover, converge) = (swarm.recover_within.as_millis(), swarm.converge_within.as_millis());
+    let faults = faults::draw(swarm.safety, seed, &regions, nodes, kinds);
+    format!(
+        "name = {name:?}\nseed = {seed}\nduration = \"{duration}ms\"\nrecover_within = \"{recover}ms\"\nconverge_within = \"{converge}ms\"\n\
+         begin = \"{begin}ms\"\ngossip = \"{gossip}ms\"\n{refunds}policies = \"\"\"\n{policies}\"\"\"\n\
+         [topology]\nregions = {regions:?}\nnodes_per_region = {nodes}\nduplication = {duplication}\n\
+         [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\nfence = \"{fence}ms\"\n{loads}{faults}"
+    )
 }
 
 /// Quantity, window and algorithm of a limit with a meter, as in a policy file.

@@ -31,7 +31,7 @@ pub(super) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     let node = |at: usize| format!("{}-{}", regions[nodes[at].0], at % topology.regions[0].nodes);
     let mut all: Vec<(SimTime, SimTime, String)> = Vec::new();
 
-    // One table of the file is a cut for each pair of places.
+    // One table of the file is a cut for each pair of ends.
     let mut cuts: BTreeMap<_, Vec<&LinkCut>> = BTreeMap::new();
     for cut in &topology.cuts {
         cuts.entry((cut.start, cut.end)).or_default().push(cut);

@@ -49,7 +49,7 @@ pub struct Timeline {
 
 /// Collects a [`Timeline`] during a run.
 #[derive(Debug)]
-pub struct TimelineRecorder {
+pub(crate) struct TimelineRecorder {
     steps: TimeSteps,
     limits: Vec<UsageRecorder>,
     staleness_s: Vec<Vec<f64>>,
@@ -57,7 +57,7 @@ pub struct TimelineRecorder {
 
 impl TimelineRecorder {
     /// A recorder for the run of a seed.
-    pub fn new(scenario: &Scenario, subjects: &Subjects, seed: u64) -> Self {
+    pub(crate) fn new(scenario: &Scenario, subjects: &Subjects, seed: u64) -> Self {
         let steps = TimeSteps::of_charts(&scenario.schedule);
         Self {
             steps,
@@ -67,7 +67,13 @@ impl TimelineRecorder {
     }
 
     /// Records units that a region has admitted, or refunded if they are negative.
-    pub fn record_units(&mut self, now: SimTime, region: usize, at: (usize, WindowId), units: f64) {
+    pub(crate) fn record_units(
+        &mut self,
+        now: SimTime,
+        region: usize,
+        at: (usize, WindowId),
+        units: f64,
+    ) {
         let (key, window_id) = at;
         if let Some(limit) = self.limits.iter_mut().find(|limit| limit.key == key) {
             limit.record(now, region, window_id, units);
@@ -75,7 +81,7 @@ impl TimelineRecorder {
     }
 
     /// Records how old the counts behind a decision were.
-    pub fn record_staleness(&mut self, now: SimTime, region: usize, decision: &Decision) {
+    pub(crate) fn record_staleness(&mut self, now: SimTime, region: usize, decision: &Decision) {
         let oldest = decision.limits.iter().filter_map(|verdict| verdict.staleness).max();
         if let (Some(step), Some(age)) = (self.steps.of(now), oldest) {
             let seconds = &mut self.staleness_s[region][step];
@@ -84,7 +90,7 @@ impl TimelineRecorder {
     }
 
     /// The timeline of a run that has ended.
-    pub fn finish(
+    pub(crate) fn finish(
         self,
         scenario: &Scenario,
         subjects: &Subjects,

@@ -74,8 +74,7 @@ impl UsageRecorder {
         {
             while source.next(schedule.load_start).is_some_and(|at| at < schedule.load_end) {
                 let request = source.arrival();
-                for limit in &subjects.all[request.subject].limits {
-                    let key = limit.key_in(request.region);
+                for key in subjects.keys_of(request.subject, request.region) {
                     demand[key] += request.cost as f64 / subjects.keys[key].quantity.max(1) as f64;
                 }
             }

@@ -12,7 +12,7 @@ use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
 use tidegate_core::policy::{IPV6_PREFIX, counted_address, parse_address};
 
 use super::{
-    RecordedRequest, Recording, RecordingError,
+    RecordedRequest, Recording,
     recording::{RecordingReader, cost},
 };
 
@@ -39,18 +39,16 @@ pub struct AccessLog {
 
 impl AccessLog {
     /// Reads the files, which are relative to `folder`. The recording begins with the first request of any of them.
-    pub fn read(&self, folder: &Path, regions: &[&str]) -> Result<Recording, RecordingError> {
-        let one = |mistake: String| RecordingError(vec![mistake]);
-        let format: LogFormat =
-            self.format.parse().map_err(|why| one(format!("`format`: {why}")))?;
+    pub fn read(&self, folder: &Path, regions: &[&str]) -> Result<Recording, String> {
+        let format: LogFormat = self.format.parse().map_err(|why| format!("`format`: {why}"))?;
         let files: Vec<(Option<&str>, &String)> = match (&self.file, &self.region) {
             (Some(file), Some(_)) if self.files.is_empty() => vec![(None, file)],
             (None, None) if !self.files.is_empty() => {
                 self.files.iter().map(|(region, file)| (Some(region.as_str()), file)).collect()
             }
-            _ => return Err(one(
+            _ => return Err(
                 "give `files` with one file for each region, such as { eu = \"eu.log\" }, or `file` and the column `region`".into(),
-            )),
+            ),
         };
         let mut reader = RecordingReader::new(regions);
         let time_column = self.time.as_deref().unwrap_or(format.time_column());
@@ -69,13 +67,13 @@ impl AccessLog {
                 tally.count(number, found.map(drop));
                 Ok(())
             };
-            lines += read_lines(&path, take).map_err(|why| one(in_file(why)))?;
-            let warning = tally.warning().map_err(|why| one(in_file(why)))?;
+            lines += read_lines(&path, take).map_err(in_file)?;
+            let warning = tally.warning().map_err(in_file)?;
             reader.recording.warnings.extend(warning.map(in_file));
         }
         let mut recording = Recording { log_lines: Some(lines), ..reader.recording };
         if recording.requests.is_empty() {
-            return Err(one("there is no request in it".into()));
+            return Err("there is no request in it".into());
         }
         put_in_order(&mut recording.requests);
         Ok(recording)

@@ -1,19 +1,28 @@
 //! Bursty traffic: a Poisson process whose rate changes between two at random (a two-state
 //! Markov-modulated Poisson process).
 
+use serde::Deserialize;
 use tidegate_core::time::Micros;
 
-use crate::rng::RandomStream;
+use crate::{duration, rng::RandomStream};
 
 /// The two states of a bursty load, quiet and busy in either order.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
 pub struct Bursts {
     /// The rates of the two states. Only their ratio counts, since the mean rate is the load's.
     pub rates: [f64; 2],
     /// The mean duration of each state; it is exponentially distributed.
+    #[serde(deserialize_with = "duration::pair")]
     pub stays: [Micros; 2],
     /// Whether all regions change at once; otherwise each has its own times.
     pub together: bool,
+}
+
+impl Default for Bursts {
+    fn default() -> Self {
+        Self { rates: [1.0, 9.0], stays: [3, 1].map(Micros::from_secs), together: false }
+    }
 }
 
 impl Bursts {
@@ -40,6 +49,7 @@ impl Burstiness {
     /// Starts at a time in microseconds, as if the states had been going on for ever.
     pub(super) fn new(bursts: Bursts, seed: u64, index: u64, start: f64) -> Self {
         let stays = bursts.stays.map(|stay| stay.0 as f64);
+        // The upper half of the index is the load, and the lower half the region.
         let index = if bursts.together { index >> 32 << 32 } else { index };
         let mut random = RandomStream::new(seed, "bursts", index);
         let state = usize::from(random.fraction() * (stays[0] + stays[1]) >= stays[0]);

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use serde::Deserialize;
 use tidegate_core::time::Micros;
 
 use super::{Bursts, Cost, Recording, TrafficShape};
+use crate::duration;
 
 /// One stream of requests from every region.
 #[derive(Debug, Clone, PartialEq)]
@@ -52,11 +54,13 @@ impl StreamSettings {
 }
 
 /// Services that decide requests by leases, as the Rust client does with its default settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LeasingClients {
     /// How many there are in each region.
     pub clients: u32,
     /// The mean time until a client is killed and replaced; `None`: never.
+    #[serde(default, deserialize_with = "duration::optional")]
     pub lifetime: Option<Micros>,
 }
 
@@ -138,4 +142,9 @@ impl ScenarioLoad {
             RequestSource::Recorded(recording) => recording.per_second() * recording.mean_cost(),
         }
     }
+}
+
+/// Attributes in the form that policies match.
+pub(crate) fn borrowed(attributes: &[(String, String)]) -> Vec<(&str, &str)> {
+    attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }

@@ -9,10 +9,11 @@ use tidegate_core::time::Micros;
 pub use access_log::AccessLog;
 pub use bursts::Bursts;
 pub use cost::{COST_MAX, Cost};
+pub(crate) use load::borrowed;
 pub use load::{
     LeasingClients, LoadCallers, RandomTraffic, RequestSource, ScenarioLoad, StreamSettings,
 };
-pub use recording::{BYTES_MAX, RecordedRequest, Recording, RecordingError};
+pub use recording::{BYTES_MAX, RecordedRequest, Recording};
 pub use shape::TrafficShape;
 
 use crate::{queue::SimTime, rng::RandomStream};
@@ -59,7 +60,9 @@ pub struct RandomArrivals {
     batch_left: u32,
     /// Mean time between two batches at a pace of 1, in microseconds.
     mean_gap: f64,
-    pattern: RatePattern,
+    /// What changes the pace over time.
+    shape: Option<TrafficShape>,
+    bursts: Option<Burstiness>,
     cost: Cost,
     /// Time of the next request, with the fraction of a microsecond that an event's time cannot hold;
     /// in microseconds since the load began.
@@ -70,40 +73,21 @@ pub struct RandomArrivals {
     costs: RandomStream,
 }
 
-/// The rate of requests over time, in multiples of the mean.
-#[derive(Debug)]
-struct RatePattern {
-    shape: Option<(TrafficShape, usize)>,
-    bursts: Option<Burstiness>,
-}
-
-impl RatePattern {
-    /// The pace at a time in microseconds, and until when it stays so: later than that time.
-    fn at(&mut self, time: f64) -> (f64, f64) {
-        let (mut pattern, mut until) = (1.0, f64::INFINITY);
-        if let Some((shape, region)) = &self.shape {
-            (pattern, until) = shape.share_at(*region, time);
-        }
-        if let Some(bursts) = &mut self.bursts {
-            let (times, ends) = bursts.at(time);
-            (pattern, until) = (pattern * times, until.min(ends));
-        }
-        (pattern, until)
-    }
-}
-
 impl RandomArrivals {
+    /// `index` selects its random streams, and `length` is that of all load.
     fn new(
         load: &ScenarioLoad,
         traffic: &RandomTraffic,
         first_subject: usize,
-        context: SourceContext,
+        region: usize,
+        seed: u64,
+        index: u64,
+        length: Micros,
     ) -> Self {
-        let SourceContext { seed, index, region, length } = context;
         // A constant rate needs no look-up.
         let still = traffic.shape.still(region);
         let rate = traffic.per_second * still.unwrap_or(1.0);
-        let shape = still.is_none().then(|| (traffic.shape.clone(), region));
+        let shape = still.is_none().then(|| traffic.shape.clone());
         let bursts =
             traffic.bursts.map(|bursts| Burstiness::new(bursts, seed, index, load.start.0 as f64));
         Self {
@@ -116,13 +100,23 @@ impl RandomArrivals {
             batch: traffic.batch,
             batch_left: 0,
             mean_gap: 1e6 * f64::from(traffic.batch) / rate,
-            pattern: RatePattern { shape, bursts },
+            shape,
+            bursts,
             cost: traffic.cost.clone(),
             next: load.start.0 as f64,
             end: load.end.unwrap_or(length).0 as f64,
             random: RandomStream::new(seed, "workload", index),
             costs: RandomStream::new(seed, "cost", index),
         }
+    }
+
+    /// The current rate in multiples of the mean, and the later time until which it stays so.
+    fn pace(&mut self) -> (f64, f64) {
+        let shaped = self.shape.as_ref().map(|shape| shape.share_at(self.region, self.next));
+        let (share, until) = shaped.unwrap_or((1.0, f64::INFINITY));
+        let Some(bursts) = &mut self.bursts else { return (share, until) };
+        let (times, ends) = bursts.at(self.next);
+        (share * times, until.min(ends))
     }
 
     /// When the next request comes, in microseconds since the load began.
@@ -135,10 +129,10 @@ impl RandomArrivals {
         // The wait at a pace of 1; a faster one shortens it.
         let mut wait = self.random.exponential(self.mean_gap);
         while self.next < self.end {
-            let (pattern, until) = self.pattern.at(self.next);
-            let room = (until - self.next) * pattern;
+            let (pace, until) = self.pace();
+            let room = (until - self.next) * pace;
             if wait < room {
-                self.next += wait / pattern;
+                self.next += wait / pace;
                 break;
             }
             (wait, self.next) = (wait - room, until);
@@ -171,17 +165,6 @@ fn popularity(callers: u64, exponent: f64) -> Vec<f64> {
     (1..=callers).scan(0.0, add).collect()
 }
 
-/// The properties of a run that a source needs.
-#[derive(Clone, Copy)]
-struct SourceContext {
-    seed: u64,
-    /// The index of its random streams.
-    index: u64,
-    region: usize,
-    /// The length of all load.
-    length: Micros,
-}
-
 impl ArrivalSource {
     /// The sources of all loads, which last for `length`. A region without a share in a load has none.
     pub fn all(
@@ -203,8 +186,8 @@ impl ArrivalSource {
             };
             for region in (0..traffic.shape.regions()).filter(|at| traffic.shape.reaches(*at)) {
                 let index = (n as u64) << 32 | region as u64;
-                let context = SourceContext { seed, index, region, length };
-                let random = RandomArrivals::new(load, traffic, first_subject, context);
+                let random =
+                    RandomArrivals::new(load, traffic, first_subject, region, seed, index, length);
                 sources.push(Self::Random(Box::new(random)));
             }
         }

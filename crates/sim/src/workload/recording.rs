@@ -15,7 +15,7 @@ pub const BYTES_MAX: u64 = 64 << 20;
 const REQUESTS_MAX: usize = 1_000_000;
 /// Bytes of a caller's name, at most: a server accepts no longer value either.
 const CALLER_BYTES_MAX: usize = 512;
-/// Mistakes that are reported: the first ones.
+/// Mistakes that are replayed: the first ones.
 const MISTAKES_SHOWN_MAX: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
 const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;
@@ -25,9 +25,9 @@ const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;
 pub struct RecordedRequest {
     /// Microseconds since the load began.
     pub at: u64,
-    /// Its region's place.
+    /// Its region's index.
     pub region: u32,
-    /// Its caller's place in [`Recording::callers`]; 0 without callers.
+    /// Its caller's index in [`Recording::callers`]; 0 without callers.
     pub caller: u32,
     /// What it costs.
     pub cost: u64,
@@ -45,10 +45,6 @@ pub struct Recording {
     /// A warning for each access log with lines that could not be read.
     pub warnings: Vec<String>,
 }
-
-/// The first mistakes in a recording, each with its line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordingError(pub Vec<String>);
 
 /// The positions of a line's fields.
 struct Columns {
@@ -163,14 +159,13 @@ pub(super) fn cost(field: &str) -> Result<u64, String> {
 }
 
 impl Recording {
-    /// Parses a recording. `regions` are the names of the scenario's regions.
-    pub fn parse(text: &str, regions: &[&str]) -> Result<Self, RecordingError> {
+    /// Parses a recording. `regions` are the names of the scenario's regions. An error has the first mistakes.
+    pub fn parse(text: &str, regions: &[&str]) -> Result<Self, Vec<String>> {
         let contains = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
         let mut lines =
             text.lines().enumerate().map(|(n, line)| (n + 1, line)).filter(|(_, l)| contains(l));
         let (n, head) = lines.next().unwrap_or((1, ""));
-        let columns =
-            Columns::read(head).map_err(|why| RecordingError(vec![format!("line {n}: {why}")]))?;
+        let columns = Columns::read(head).map_err(|why| vec![format!("line {n}: {why}")])?;
         let mut reader = RecordingReader::new(regions);
         let mut mistakes = Vec::new();
         for (n, line) in lines {
@@ -184,7 +179,7 @@ impl Recording {
         if mistakes.is_empty() && reader.recording.requests.is_empty() {
             mistakes.push("there is no request in the trace".to_owned());
         }
-        if mistakes.is_empty() { Ok(reader.recording) } else { Err(RecordingError(mistakes)) }
+        if mistakes.is_empty() { Ok(reader.recording) } else { Err(mistakes) }
     }
 
     /// Requests per second, from the beginning of the load to the last request.
@@ -208,7 +203,7 @@ pub struct Replay {
     start: u64,
     end: u64,
     /// The number of requests whose times were returned.
-    reported: usize,
+    replayed: usize,
 }
 
 impl Replay {
@@ -219,21 +214,21 @@ impl Replay {
         load: &ScenarioLoad,
     ) -> Self {
         let end = load.end.map_or(u64::MAX, |end| end.0);
-        Self { recording, first_subject, start: load.start.0, end, reported: 0 }
+        Self { recording, first_subject, start: load.start.0, end, replayed: 0 }
     }
 
     pub(super) fn next(&mut self) -> Option<u64> {
-        let request = self.recording.requests.get(self.reported)?;
+        let request = self.recording.requests.get(self.replayed)?;
         let at = self.start + request.at;
         if at >= self.end {
             return None;
         }
-        self.reported += 1;
+        self.replayed += 1;
         Some(at)
     }
 
     pub(super) fn arrival(&mut self) -> Arrival {
-        let request = self.recording.requests[self.reported.saturating_sub(1)];
+        let request = self.recording.requests[self.replayed.saturating_sub(1)];
         Arrival {
             region: request.region as usize,
             subject: self.first_subject + request.caller as usize,
@@ -249,7 +244,7 @@ mod tests {
     const REGIONS: [&str; 2] = ["eu", "us"];
 
     fn parse(text: &str) -> Result<Recording, Vec<String>> {
-        Recording::parse(text, &REGIONS).map_err(|error| error.0)
+        Recording::parse(text, &REGIONS)
     }
 
     #[test]

@@ -175,8 +175,6 @@ fn mistakes_are_exit_two_and_reported_on_stderr() {
         (&["run", &quick, "--drawn", "x.toml"], "--drawn"),
         (&["compare", &quick], "nothing to compare"),
         (&["compare", "no-such.toml"], "no-such.toml"),
-        (&["targets", "no-such-folder", "--short"], "no-such-folder"),
-        (&["targets", "--only"], "--only"),
     ] {
         let output = simulate(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");

@@ -14,4 +14,3 @@ mod runs;
 mod scenarios;
 mod scratch;
 mod swarm;
-mod targets;

@@ -6,6 +6,7 @@ use std::{
 };
 
 use tidegate_sim::{
+    console::json_line,
     report::RunReport,
     run,
     scenario::{AdviceInput, Scenario, Variants},
@@ -42,7 +43,7 @@ fn one_seed_is_one_run_and_another_seed_another() {
     let faulty = shipped("store-faults.toml", &[("windows = 30", "windows = 17")]);
     let (first, again, other) = (result(&faulty, 7), result(&faulty, 7), result(&faulty, 8));
     assert_eq!(first, again);
-    assert_eq!(first.to_json(), again.to_json());
+    assert_eq!(json_line(&first), json_line(&again));
     assert_ne!(first.trace_hash, other.trace_hash);
     assert_eq!(first.trace_hash.len(), 16);
 }

@@ -1,4 +1,4 @@
-//! Validates the faults of a scenario: places exist, times lie within the load, shares are between 0 and 1.
+//! Validates the faults of a scenario: nodes and regions exist, times lie within the load, shares are between 0 and 1.
 
 use tidegate_core::{
     ids::{ConfigEpoch, RegionNumber},
@@ -6,11 +6,17 @@ use tidegate_core::{
     time::Micros,
 };
 
-use super::{ScenarioMistakes, file};
+use super::ScenarioMistakes;
 use crate::{
+    duration::DurationText,
     queue::SimTime,
     scenario::{
         ClockFault, Lie, NodePause, Restart, RunSchedule, ScenarioFaults, StoreFault, StoreLoss,
+        file::ScenarioFile,
+        file_faults::{
+            ClockFaultTable, CutTable, LieTable, LinkFaultTable, PauseTable, RegionChangeTable,
+            RestartTable, StoreFaultTable, StoreLossTable,
+        },
     },
     topology::{LinkCut, LinkFault, NodeSelector, Topology},
 };
@@ -27,12 +33,10 @@ const DRIFT_MAX: i64 = 10_000;
 /// Validates a scenario's faults; those of links go into the topology.
 pub(super) fn build(
     notes: &mut ScenarioMistakes,
-    file: &file::ScenarioFile,
+    file: &ScenarioFile,
     topology: &mut Topology,
     schedule: &RunSchedule,
 ) -> ScenarioFaults {
-    let mut builder = FaultBuilder { notes, topology, schedule, names: Vec::new() };
-    builder.names = topology_names(builder.topology);
     let lists = [
         ("cut", file.cut.len()),
         ("link_fault", file.link_fault.len()),
@@ -46,48 +50,48 @@ pub(super) fn build(
     ];
     for (name, length) in lists {
         if length > FAULTS_MAX {
-            builder
-                .notes
-                .add(name, format_args!("{length} entries; at most {FAULTS_MAX} are allowed"));
+            notes.add(name, format_args!("{length} entries; at most {FAULTS_MAX} are allowed"));
             return ScenarioFaults::default();
         }
     }
-    let cuts = builder.cuts(&file.cut);
-    let link_faults = builder.link_faults(&file.link_fault);
-    let restarts = builder.restarts(&file.restart);
-    let faults = ScenarioFaults {
-        pauses: builder.pauses(&file.pause),
-        lies: builder.lies(&file.lie),
-        store_faults: builder.store_faults(&file.store_fault),
-        store_losses: builder.store_losses(&file.store_loss),
-        clocks: builder.clocks(&file.clock),
-        configs: builder.configs(&file.config),
-        restarts,
-    };
-    (topology.cuts, topology.link_faults) = (cuts, link_faults);
-    faults
-}
-
-fn topology_names(topology: &Topology) -> Vec<String> {
-    topology.nodes().iter().map(|(_, id)| id.node.to_string()).collect()
+    let names = topology.nodes().iter().map(|(_, id)| id.node.to_string()).collect();
+    let faults = ScenarioFaults::default();
+    let mut builder = FaultBuilder { notes, topology, schedule, names, faults };
+    builder.add_each("cut", &file.cut, FaultBuilder::add_cut);
+    builder.add_each("link_fault", &file.link_fault, FaultBuilder::add_link_fault);
+    builder.add_each("restart", &file.restart, FaultBuilder::add_restart);
+    builder.add_each("pause", &file.pause, FaultBuilder::add_pause);
+    builder.add_each("lie", &file.lie, FaultBuilder::add_lie);
+    builder.add_each("store_fault", &file.store_fault, FaultBuilder::add_store_fault);
+    builder.add_each("store_loss", &file.store_loss, FaultBuilder::add_store_loss);
+    builder.add_each("clock", &file.clock, FaultBuilder::add_clock);
+    ScenarioFaults { configs: builder.configs(&file.config), ..builder.faults }
 }
 
 struct FaultBuilder<'a> {
     notes: &'a mut ScenarioMistakes,
-    topology: &'a Topology,
+    topology: &'a mut Topology,
     schedule: &'a RunSchedule,
     /// Names of nodes, by index.
     names: Vec<String>,
+    faults: ScenarioFaults,
 }
 
 impl FaultBuilder<'_> {
-    /// An instant within the load, given from its beginning on.
-    fn moment(&mut self, location: &str, length: file::DurationText) -> SimTime {
-        let at = self.schedule.load_start + length.0;
+    /// Adds all tables of a kind. Mistakes name a table by its kind and its number.
+    fn add_each<T>(&mut self, kind: &str, tables: &[T], add: fn(&mut Self, &str, &T)) {
+        for (n, table) in tables.iter().enumerate() {
+            add(self, &format!("{kind} {}", n + 1), table);
+        }
+    }
+
+    /// The instant of a table's field, which is given from the load's beginning on and must lie within the load.
+    fn moment(&mut self, location: &str, field: &str, after: Micros) -> SimTime {
+        let at = self.schedule.load_start + after;
         if at > self.schedule.load_end {
             let all = self.schedule.load_end.since(self.schedule.load_start).as_millis();
-            let ms = length.0.as_millis();
-            self.notes.add(location, format_args!("{ms} ms is after the load's end at {all} ms"));
+            let message = format!("{} ms is after the load's end at {all} ms", after.as_millis());
+            self.notes.add(&format!("{location}, {field}"), message);
         }
         at
     }
@@ -95,11 +99,11 @@ impl FaultBuilder<'_> {
     fn span(
         &mut self,
         location: &str,
-        start: file::DurationText,
-        end: file::DurationText,
+        start: DurationText,
+        end: DurationText,
     ) -> (SimTime, SimTime) {
-        let start = self.moment(&format!("{location}, start"), start);
-        let end = self.moment(&format!("{location}, end"), end);
+        let start = self.moment(location, "start", start.0);
+        let end = self.moment(location, "end", end.0);
         if start >= end {
             self.notes.add(location, "`end` must be after `start`");
         }
@@ -127,7 +131,7 @@ impl FaultBuilder<'_> {
         }
     }
 
-    /// The pairs of places that a fault of links affects, in one direction.
+    /// The pairs of ends that a fault of links affects, in one direction.
     fn pairs(
         &mut self,
         location: &str,
@@ -148,11 +152,9 @@ impl FaultBuilder<'_> {
         };
         let mut pairs = Vec::new();
         for to in others {
-            if from == to && matches!(from, NodeSelector::Node(_)) {
-                self.notes.add(location, "`from` and `to` are the same node");
-            }
-            if from == to && matches!(from, NodeSelector::Region(_)) {
-                self.notes.add(location, "`from` and `to` are the same region");
+            if from == to {
+                let kind = if matches!(from, NodeSelector::Node(_)) { "node" } else { "region" };
+                self.notes.add(location, format_args!("`from` and `to` are the same {kind}"));
             }
             pairs.push((from, to));
             if both_ways {
@@ -162,29 +164,20 @@ impl FaultBuilder<'_> {
         pairs
     }
 
-    fn cuts(&mut self, files: &[file::CutTable]) -> Vec<LinkCut> {
-        let mut cuts = Vec::new();
-        for (n, cut) in files.iter().enumerate() {
-            let location = format!("cut {}", n + 1);
-            let (start, end) = self.span(&location, cut.start, cut.end);
-            let times = self.flaps(&location, cut, start, end);
-            for (from, to) in self.pairs(&location, &cut.from, &cut.to, cut.both_ways) {
-                cuts.extend(times.iter().map(|(start, end)| LinkCut {
-                    from,
-                    to,
-                    start: *start,
-                    end: *end,
-                }));
-            }
+    fn add_cut(&mut self, location: &str, cut: &CutTable) {
+        let (start, end) = self.span(location, cut.start, cut.end);
+        let times = self.flaps(location, cut, start, end);
+        for (from, to) in self.pairs(location, &cut.from, &cut.to, cut.both_ways) {
+            let cuts = times.iter().map(|&(start, end)| LinkCut { from, to, start, end });
+            self.topology.cuts.extend(cuts);
         }
-        cuts
     }
 
     /// The times in which a link is down: one, or many if it flaps.
     fn flaps(
         &mut self,
         location: &str,
-        cut: &file::CutTable,
+        cut: &CutTable,
         start: SimTime,
         end: SimTime,
     ) -> Vec<(SimTime, SimTime)> {
@@ -211,45 +204,40 @@ impl FaultBuilder<'_> {
             .collect()
     }
 
-    fn link_faults(&mut self, files: &[file::LinkFaultTable]) -> Vec<LinkFault> {
-        let mut faults = Vec::new();
-        for (n, fault) in files.iter().enumerate() {
-            let location = format!("link_fault {}", n + 1);
-            let (start, end) = self.span(&location, fault.start, fault.end);
-            for (field, share) in [
-                ("loss", fault.loss),
-                ("duplication", fault.duplication),
-                ("reorder", fault.reorder),
-                ("corrupt", fault.corrupt),
-            ] {
-                self.notes.share(&format!("{location}, {field}"), share);
-            }
-            if fault.reorder > 0.0 && fault.reorder_by.is_none() {
-                self.notes.add(
-                    &location,
-                    "`reorder` without `reorder_by`; add the delay, such as `reorder_by = \"200ms\"`",
-                );
-            }
-            for (from, to) in self.pairs(&location, &fault.from, &fault.to, fault.both_ways) {
-                faults.push(LinkFault {
-                    from,
-                    to,
-                    start,
-                    end,
-                    loss: fault.loss,
-                    duplication: fault.duplication,
-                    reorder: fault.reorder,
-                    reorder_by: fault.reorder_by.unwrap_or(file::DurationText::ZERO).0,
-                    corrupt: fault.corrupt,
-                    delay: fault.delay.unwrap_or(file::DurationText::ZERO).0,
-                });
-            }
+    fn add_link_fault(&mut self, location: &str, fault: &LinkFaultTable) {
+        let (start, end) = self.span(location, fault.start, fault.end);
+        for (field, share) in [
+            ("loss", fault.loss),
+            ("duplication", fault.duplication),
+            ("reorder", fault.reorder),
+            ("corrupt", fault.corrupt),
+        ] {
+            self.notes.share(&format!("{location}, {field}"), share);
         }
-        faults
+        if fault.reorder > 0.0 && fault.reorder_by.is_none() {
+            self.notes.add(
+                location,
+                "`reorder` without `reorder_by`; add the delay, such as `reorder_by = \"200ms\"`",
+            );
+        }
+        for (from, to) in self.pairs(location, &fault.from, &fault.to, fault.both_ways) {
+            self.topology.link_faults.push(LinkFault {
+                from,
+                to,
+                start,
+                end,
+                loss: fault.loss,
+                duplication: fault.duplication,
+                reorder: fault.reorder,
+                reorder_by: fault.reorder_by.unwrap_or_default().0,
+                corrupt: fault.corrupt,
+                delay: fault.delay.unwrap_or_default().0,
+            });
+        }
     }
 
     /// Validates the later configurations: each replaces the one before.
-    fn configs(&mut self, files: &[file::RegionChangeTable]) -> Vec<(SimTime, Regions)> {
+    fn configs(&mut self, files: &[RegionChangeTable]) -> Vec<(SimTime, Regions)> {
         if files.is_empty() {
             return Vec::new();
         }
@@ -257,12 +245,12 @@ impl FaultBuilder<'_> {
         let mut configs: Vec<(SimTime, Regions)> = Vec::new();
         for (n, config) in files.iter().enumerate() {
             let location = format!("config {}", n + 1);
-            let at = self.moment(&format!("{location}, at"), config.at);
+            let at = self.moment(&location, "at", config.at.0);
             if configs.last().is_some_and(|(earlier, _)| *earlier >= at) {
                 self.notes.add(&location, "`at` must be later than in the previous entry");
             }
-            let effective = config.effective.unwrap_or(file::DurationText::ZERO);
-            let effective = self.moment(&format!("{location}, effective"), effective);
+            let effective = config.effective.unwrap_or_default();
+            let effective = self.moment(&location, "effective", effective.0);
             let region = |builder: &mut Self, name: &String| {
                 let at = builder.region(&location, name)?;
                 Some(RegionNumber::of(&builder.topology.regions[at].name))
@@ -288,198 +276,149 @@ impl FaultBuilder<'_> {
         configs
     }
 
-    fn restarts(&mut self, files: &[file::RestartTable]) -> Vec<Restart> {
-        let mut restarts: Vec<Restart> = Vec::new();
-        for (n, restart) in files.iter().enumerate() {
-            let location = format!("restart {}", n + 1);
-            let at = self.moment(&format!("{location}, at"), restart.at);
-            let down = restart.down.map(|length| length.0);
-            if let Some(down) = down {
-                self.moment(
-                    &format!("{location}, at + down"),
-                    file::DurationText(restart.at.0 + down),
-                );
-            }
-            let Some(node) = self.node(&location, &restart.node) else { continue };
-            let clock_back = restart.clock_back.unwrap_or(file::DurationText::ZERO).0;
-            if clock_back > OFFSET_MAX {
-                self.notes.add(&format!("{location}, clock_back"), "more than a day");
-            }
-            if down.is_none() && clock_back > Micros::ZERO {
-                self.notes.add(
-                    &format!("{location}, clock_back"),
-                    "the node never restarts, since it has no `down`",
-                );
-            }
-            let restart = Restart {
-                node,
-                at,
-                down,
-                store: restart.store,
-                is_orderly: restart.orderly,
-                clock_back,
-            };
-            let end =
-                |restart: &Restart| restart.down.map_or(SimTime(u64::MAX), |d| restart.at + d);
-            let overlaps = |other: &Restart| {
-                other.node == node && at <= end(other) && other.at <= end(&restart)
-            };
-            if restarts.iter().any(overlaps) {
-                self.notes.add(&location, "the node is still down from another restart");
-            }
-            restarts.push(restart);
+    fn add_restart(&mut self, location: &str, restart: &RestartTable) {
+        let at = self.moment(location, "at", restart.at.0);
+        let down = restart.down.map(|length| length.0);
+        if let Some(down) = down {
+            self.moment(location, "at + down", restart.at.0 + down);
         }
-        restarts
-    }
-
-    fn pauses(&mut self, files: &[file::PauseTable]) -> Vec<NodePause> {
-        let mut pauses: Vec<NodePause> = Vec::new();
-        for (n, pause) in files.iter().enumerate() {
-            let location = format!("pause {}", n + 1);
-            let at = self.moment(&format!("{location}, at"), pause.at);
-            self.moment(
-                &format!("{location}, at + lasts"),
-                file::DurationText(pause.at.0 + pause.lasts.0),
+        let Some(node) = self.node(location, &restart.node) else { return };
+        let clock_back = restart.clock_back.unwrap_or_default().0;
+        if clock_back > OFFSET_MAX {
+            self.notes.add(&format!("{location}, clock_back"), "more than a day");
+        }
+        if down.is_none() && clock_back > Micros::ZERO {
+            self.notes.add(
+                &format!("{location}, clock_back"),
+                "the node never restarts, since it has no `down`",
             );
-            if pause.lasts.0 == Micros::ZERO {
-                self.notes.add(&location, "`lasts` must be above 0");
-            }
-            let Some(node) = self.node(&location, &pause.node) else { continue };
-            let pause = NodePause { node, at, lasts: pause.lasts.0 };
-            let overlaps = |other: &NodePause| {
-                other.node == node && at <= other.at + other.lasts && other.at <= at + pause.lasts
-            };
-            if pauses.iter().any(overlaps) {
-                self.notes.add(&location, "the node is still stopped by another pause");
-            }
-            pauses.push(pause);
         }
-        pauses
+        let (store, is_orderly) = (restart.store, restart.orderly);
+        let restart = Restart { node, at, down, store, is_orderly, clock_back };
+        let end = |restart: &Restart| restart.down.map_or(SimTime(u64::MAX), |d| restart.at + d);
+        let overlaps =
+            |other: &Restart| other.node == node && at <= end(other) && other.at <= end(&restart);
+        if self.faults.restarts.iter().any(overlaps) {
+            self.notes.add(location, "the node is still down from another restart");
+        }
+        self.faults.restarts.push(restart);
     }
 
-    fn lies(&mut self, files: &[file::LieTable]) -> Vec<Lie> {
-        let mut lies = Vec::new();
-        for (n, lie) in files.iter().enumerate() {
-            let location = format!("lie {}", n + 1);
-            let (start, end) = self.span(&location, lie.start, lie.end);
-            let node = self.node(&location, &lie.node);
-            lies.extend(node.map(|node| Lie { node, start, end, claims: lie.claims }));
+    fn add_pause(&mut self, location: &str, pause: &PauseTable) {
+        let at = self.moment(location, "at", pause.at.0);
+        self.moment(location, "at + lasts", pause.at.0 + pause.lasts.0);
+        if pause.lasts.0 == Micros::ZERO {
+            self.notes.add(location, "`lasts` must be above 0");
         }
-        lies
+        let Some(node) = self.node(location, &pause.node) else { return };
+        let pause = NodePause { node, at, lasts: pause.lasts.0 };
+        let overlaps = |other: &NodePause| {
+            other.node == node && at <= other.at + other.lasts && other.at <= at + pause.lasts
+        };
+        if self.faults.pauses.iter().any(overlaps) {
+            self.notes.add(location, "the node is still stopped by another pause");
+        }
+        self.faults.pauses.push(pause);
     }
 
-    fn store_faults(&mut self, files: &[file::StoreFaultTable]) -> Vec<StoreFault> {
-        let mut faults = Vec::new();
-        for (n, fault) in files.iter().enumerate() {
-            let location = format!("store_fault {}", n + 1);
-            let (start, end) = self.span(&location, fault.start, fault.end);
-            let shares = [
-                ("late", fault.late),
-                ("twice", fault.twice),
-                ("never", fault.never),
-                ("slow", fault.slow),
-                ("gone", fault.gone),
-                ("refuse", fault.refuse),
-            ];
-            for (field, share) in shares {
-                self.notes.share(&format!("{location}, {field}"), share);
-            }
-            if shares.iter().map(|(_, share)| share).sum::<f64>() > 1.0 {
-                self.notes.add(
-                    &location,
-                    "`late`, `twice`, `never`, `slow`, `gone` and `refuse` add up to more than 1",
-                );
-            }
-            for (field, share, by) in
-                [("late", fault.late, fault.late_by), ("slow", fault.slow, fault.slow_by)]
-            {
-                if share > 0.0 && by.is_none() {
-                    self.notes.add(&location, format_args!(
-                        "`{field}` without `{field}_by`; add the delay, such as `{field}_by = \"50ms\"`"));
-                }
-            }
-            let Some(region) = self.region(&format!("{location}, region"), &fault.region) else {
-                continue;
-            };
-            faults.push(StoreFault {
-                region,
-                start,
-                end,
-                late: fault.late,
-                late_by: fault.late_by.unwrap_or(file::DurationText::ZERO).0,
-                twice: fault.twice,
-                never: fault.never,
-                slow: fault.slow,
-                slow_by: fault.slow_by.unwrap_or(file::DurationText::ZERO).0,
-                gone: fault.gone,
-                refuse: fault.refuse,
-            });
-        }
-        faults
+    fn add_lie(&mut self, location: &str, lie: &LieTable) {
+        let (start, end) = self.span(location, lie.start, lie.end);
+        let node = self.node(location, &lie.node);
+        self.faults.lies.extend(node.map(|node| Lie { node, start, end, claims: lie.claims }));
     }
 
-    fn store_losses(&mut self, files: &[file::StoreLossTable]) -> Vec<StoreLoss> {
-        let mut losses = Vec::new();
-        for (n, loss) in files.iter().enumerate() {
-            let location = format!("store_loss {}", n + 1);
-            let at = self.moment(&format!("{location}, at"), loss.at);
-            let back = loss.back.map(|length| length.0);
-            if back.is_some_and(|back| back == Micros::ZERO || back > at.since(SimTime(0))) {
-                self.notes.add(&location, "`back` must be above 0 and not before the run began; leave it out for a store that is empty afterwards");
-            }
-            let lingers = loss.lingers.unwrap_or(file::DurationText::ZERO).0;
-            self.moment(
-                &format!("{location}, at + lingers"),
-                file::DurationText(loss.at.0 + lingers),
+    fn add_store_fault(&mut self, location: &str, fault: &StoreFaultTable) {
+        let (start, end) = self.span(location, fault.start, fault.end);
+        let shares = [
+            ("late", fault.late),
+            ("twice", fault.twice),
+            ("never", fault.never),
+            ("slow", fault.slow),
+            ("gone", fault.gone),
+            ("refuse", fault.refuse),
+        ];
+        for (field, share) in shares {
+            self.notes.share(&format!("{location}, {field}"), share);
+        }
+        if shares.iter().map(|(_, share)| share).sum::<f64>() > 1.0 {
+            self.notes.add(
+                location,
+                "`late`, `twice`, `never`, `slow`, `gone` and `refuse` add up to more than 1",
             );
-            if let Some(region) = self.region(&format!("{location}, region"), &loss.region) {
-                losses.push(StoreLoss { region, at, back, lingers });
+        }
+        for (field, share, by) in
+            [("late", fault.late, fault.late_by), ("slow", fault.slow, fault.slow_by)]
+        {
+            if share > 0.0 && by.is_none() {
+                self.notes.add(location, format_args!(
+                    "`{field}` without `{field}_by`; add the delay, such as `{field}_by = \"50ms\"`"));
             }
         }
-        losses
+        let Some(region) = self.region(&format!("{location}, region"), &fault.region) else {
+            return;
+        };
+        self.faults.store_faults.push(StoreFault {
+            region,
+            start,
+            end,
+            late: fault.late,
+            late_by: fault.late_by.unwrap_or_default().0,
+            twice: fault.twice,
+            never: fault.never,
+            slow: fault.slow,
+            slow_by: fault.slow_by.unwrap_or_default().0,
+            gone: fault.gone,
+            refuse: fault.refuse,
+        });
     }
 
-    fn clocks(&mut self, files: &[file::ClockFaultTable]) -> Vec<ClockFault> {
-        let mut clocks = Vec::new();
-        for (n, clock) in files.iter().enumerate() {
-            let location = format!("clock {}", n + 1);
-            let by =
-                |length: Option<file::DurationText>| length.unwrap_or(file::DurationText::ZERO).0;
-            let (ahead, behind) = (by(clock.ahead), by(clock.behind));
-            if clock.ahead.is_some() && clock.behind.is_some() {
-                self.notes.add(&location, "`ahead` and `behind` contradict each other; give one");
-            }
-            if ahead.max(behind) > OFFSET_MAX {
-                self.notes.add(&location, "must be off by a day at most");
-            }
-            if clock.drift_ppm.abs() > DRIFT_MAX {
-                let message = format!("{}; must be {} to {DRIFT_MAX}", clock.drift_ppm, -DRIFT_MAX);
-                self.notes.add(&format!("{location}, drift_ppm"), message);
-            }
-            if ahead == behind && clock.drift_ppm == 0 {
-                self.notes.add(&location, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
-            }
-            let offset = ahead.0 as i64 - behind.0 as i64;
-            let drift_ppm = clock.drift_ppm;
-            match (&clock.node, &clock.store) {
-                (Some(node), None) => {
-                    if clock.at.is_some() {
-                        self.notes.add(&format!("{location}, at"), "a node reads its wall clock once, when it starts: only a store's clock steps");
-                    }
-                    if let Some(node) = self.node(&location, node) {
-                        clocks.push(ClockFault::Node { node, offset, drift_ppm });
-                    }
-                }
-                (None, Some(region)) => {
-                    let at = clock.at.map(|at| self.moment(&format!("{location}, at"), at));
-                    let at = at.unwrap_or(SimTime(0));
-                    if let Some(region) = self.region(&format!("{location}, store"), region) {
-                        clocks.push(ClockFault::Store { region, at, offset, drift_ppm });
-                    }
-                }
-                _ => self.notes.add(&location, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
-            }
+    fn add_store_loss(&mut self, location: &str, loss: &StoreLossTable) {
+        let at = self.moment(location, "at", loss.at.0);
+        let back = loss.back.map(|length| length.0);
+        if back.is_some_and(|back| back == Micros::ZERO || back > at.since(SimTime(0))) {
+            self.notes.add(location, "`back` must be above 0 and not before the run began; leave it out for a store that is empty afterwards");
         }
-        clocks
+        let lingers = loss.lingers.unwrap_or_default().0;
+        self.moment(location, "at + lingers", loss.at.0 + lingers);
+        if let Some(region) = self.region(&format!("{location}, region"), &loss.region) {
+            self.faults.store_losses.push(StoreLoss { region, at, back, lingers });
+        }
+    }
+
+    fn add_clock(&mut self, location: &str, clock: &ClockFaultTable) {
+        let [ahead, behind] = [clock.ahead, clock.behind].map(|by| by.unwrap_or_default().0);
+        if clock.ahead.is_some() && clock.behind.is_some() {
+            self.notes.add(location, "`ahead` and `behind` contradict each other; give one");
+        }
+        if ahead.max(behind) > OFFSET_MAX {
+            self.notes.add(location, "must be off by a day at most");
+        }
+        if clock.drift_ppm.abs() > DRIFT_MAX {
+            let message = format!("{}; must be {} to {DRIFT_MAX}", clock.drift_ppm, -DRIFT_MAX);
+            self.notes.add(&format!("{location}, drift_ppm"), message);
+        }
+        if ahead == behind && clock.drift_ppm == 0 {
+            self.notes.add(location, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
+        }
+        let offset = ahead.0 as i64 - behind.0 as i64;
+        let drift_ppm = clock.drift_ppm;
+        match (&clock.node, &clock.store) {
+            (Some(node), None) => {
+                if clock.at.is_some() {
+                    self.notes.add(&format!("{location}, at"), "a node reads its wall clock once, when it starts: only a store's clock steps");
+                }
+                if let Some(node) = self.node(location, node) {
+                    self.faults.clocks.push(ClockFault::Node { node, offset, drift_ppm });
+                }
+            }
+            (None, Some(region)) => {
+                let at = clock.at.map(|at| self.moment(location, "at", at.0));
+                let at = at.unwrap_or(SimTime(0));
+                if let Some(region) = self.region(&format!("{location}, store"), region) {
+                    self.faults.clocks.push(ClockFault::Store { region, at, offset, drift_ppm });
+                }
+            }
+            _ => self.notes.add(location, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Validates loads: callers, rates, costs and times.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 use tidegate_core::{
     check::LIMITS_MAX,
@@ -8,11 +8,15 @@ use tidegate_core::{
     time::Micros,
 };
 
-use super::{ScenarioMistakes, file, shapes};
+use super::{ScenarioMistakes, shapes};
 use crate::{
-    scenario::{CALLERS_MAX, LoadCallers, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad},
+    scenario::{
+        CALLERS_MAX, LoadCallers, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad,
+        file_load::{CostValue, LoadTable},
+        read_at_most,
+    },
     topology::Topology,
-    workload::{BYTES_MAX, COST_MAX, Cost, LeasingClients, Recording, StreamSettings},
+    workload::{BYTES_MAX, COST_MAX, Cost, LeasingClients, Recording, StreamSettings, borrowed},
 };
 
 /// Requests per second, at most: more than can be simulated.
@@ -30,7 +34,7 @@ const LIST_MAX: usize = 1_000;
 
 pub(super) fn build(
     notes: &mut ScenarioMistakes,
-    files: &[file::LoadTable],
+    files: &[LoadTable],
     topology: &Topology,
     policies: &PolicySet,
     folder: &Path,
@@ -67,10 +71,7 @@ pub(super) fn build(
             end,
             reserve: file.reserve,
             retries: file.retries,
-            leases: file.leases.as_ref().map(|leases| LeasingClients {
-                clients: leases.clients,
-                lifetime: leases.lifetime.as_ref().map(|lifetime| lifetime.0),
-            }),
+            leases: file.leases,
             streams: file.streams.as_ref().map(|streams| StreamSettings {
                 lasts: streams.lasts.0,
                 reserve: streams.reserve,
@@ -103,8 +104,8 @@ pub(super) fn build(
         if load.leases.is_some() && !matched_limits(&load, policies).iter().all(is_fixed) {
             notes.add(&location, "clients take leases of fixed windows only; leave out `leases`");
         }
-        let first = load.attributes_of(0);
-        let first: Vec<_> = first.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+        let attributes = load.attributes_of(0);
+        let first = borrowed(&attributes);
         let met: usize =
             policies.matching(&first).map(|policy| policy.limits_for(&first).count()).sum();
         if met > LIMITS_MAX {
@@ -165,7 +166,7 @@ fn check_streams(
 fn check_callers(
     notes: &mut ScenarioMistakes,
     location: &str,
-    file: &file::LoadTable,
+    file: &LoadTable,
     callers: &LoadCallers,
 ) {
     if let LoadCallers::Named(_) = callers {
@@ -200,9 +201,9 @@ fn check_callers(
 /// All limits that apply to a load's first caller.
 fn matched_limits<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Vec<&'a Limit> {
     let attributes = load.attributes_of(0);
-    let attributes: Vec<_> = attributes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+    let attributes = borrowed(&attributes);
     let limits_of = |policy: &'a Arc<Policy>| {
-        policy.limits_for(&attributes).map(|location| policy.limit(location)).collect::<Vec<_>>()
+        policy.limits_for(&attributes).map(|index| policy.limit(index)).collect::<Vec<_>>()
     };
     policies.policies.iter().filter(|p| p.applies_to(&attributes)).flat_map(limits_of).collect()
 }
@@ -258,11 +259,12 @@ pub(super) fn check_times(
 fn traffic(
     notes: &mut ScenarioMistakes,
     location: &str,
-    file: &file::LoadTable,
+    file: &LoadTable,
     limit: &Limit,
     topology: &Topology,
 ) -> RandomTraffic {
-    let cost = build_cost(notes, location, file.cost.as_ref());
+    let cost =
+        file.cost.as_ref().map_or(Cost::Constant(1), |cost| build_cost(notes, location, cost));
     // What the limit allows, in requests.
     let allowed_requests = allowed(limit, file.callers) / cost.mean();
     let added = file.split.as_ref().filter(|split| split.shape == "flash");
@@ -293,7 +295,7 @@ fn traffic(
     let window = limit.window.usual_length();
     let shape =
         shapes::build(notes, location, file, topology, window, per_second / allowed_requests);
-    let bursts = file.bursty.as_ref().map(|file| shapes::bursts(notes, location, file));
+    let bursts = file.bursty.inspect(|bursts| shapes::check_bursts(notes, location, bursts));
     let (zipf, batch) = (file.zipf, file.batch.unwrap_or(1));
     if zipf.is_some_and(|zipf| !(0.0..=ZIPF_MAX).contains(&zipf)) {
         notes.add(
@@ -308,29 +310,23 @@ fn traffic(
     RandomTraffic { per_second, shape, bursts, cost, zipf, batch }
 }
 
-fn build_cost(
-    notes: &mut ScenarioMistakes,
-    location: &str,
-    file: Option<&file::CostValue>,
-) -> Cost {
-    use file::Distribution::{Geometric, List, Pareto, Uniform};
-    let reported = notes.0.len();
+fn build_cost(notes: &mut ScenarioMistakes, location: &str, file: &CostValue) -> Cost {
+    let mistakes = notes.0.len();
     let range = |notes: &mut ScenarioMistakes, least: u64, most: u64| {
         if least < 1 || most > COST_MAX || least > most {
             notes.add(location, format_args!("`cost` must be 1 to {COST_MAX}, the least first"));
         }
     };
     let cost = match file {
-        None => Cost::Constant(1),
-        Some(file::CostValue::Constant(cost)) => {
+        CostValue::Constant(cost) => {
             range(notes, *cost, *cost);
             Cost::Constant(*cost)
         }
-        Some(file::CostValue::Drawn(Uniform([least, most]))) => {
+        CostValue::Uniform([least, most]) => {
             range(notes, *least, *most);
             Cost::Uniform { least: *least, most: *most }
         }
-        Some(file::CostValue::Drawn(Pareto(pareto))) => {
+        CostValue::Pareto(pareto) => {
             range(notes, pareto.least, pareto.most);
             if !PARETO_SHAPES.contains(&pareto.shape) {
                 let (from, to) = PARETO_SHAPES.into_inner();
@@ -338,13 +334,13 @@ fn build_cost(
             }
             Cost::Pareto { shape: pareto.shape, least: pareto.least, most: pareto.most }
         }
-        Some(file::CostValue::Drawn(Geometric(mean))) => {
+        CostValue::Geometric(mean) => {
             if !(*mean > 1.0 && *mean <= GEOMETRIC_MEAN_MAX) {
                 notes.add(location, format_args!("`cost.geometric` is the mean; it must be above 1 and at most {GEOMETRIC_MEAN_MAX}"));
             }
             Cost::Geometric { mean: *mean }
         }
-        Some(file::CostValue::Drawn(List(list))) => {
+        CostValue::List(list) => {
             if list.is_empty() || list.len() > LIST_MAX {
                 notes.add(location, format_args!("`cost.list` must have 1 to {LIST_MAX} costs"));
             }
@@ -356,14 +352,14 @@ fn build_cost(
         }
     };
     // The mistake is recorded already; the cost is not used.
-    if notes.0.len() == reported { cost } else { Cost::Constant(1) }
+    if notes.0.len() == mistakes { cost } else { Cost::Constant(1) }
 }
 
 /// The requests of a load's `trace` or `log`; `None` if it has neither.
 fn read_recording(
     notes: &mut ScenarioMistakes,
     location: &str,
-    file: &file::LoadTable,
+    file: &LoadTable,
     folder: &Path,
     topology: &Topology,
 ) -> Option<Arc<Recording>> {
@@ -372,9 +368,10 @@ fn read_recording(
         (None, None) => return None,
         (Some(name), None) => {
             let path = folder.join(name);
-            (path.display().to_string(), read_trace(&path, &regions))
+            let text = read_at_most(&path, BYTES_MAX).map_err(|why| vec![why]);
+            (path.display().to_string(), text.and_then(|text| Recording::parse(&text, &regions)))
         }
-        (None, Some(log)) => ("log".into(), log.read(folder, &regions).map_err(|error| error.0)),
+        (None, Some(log)) => ("log".into(), log.read(folder, &regions).map_err(|why| vec![why])),
         (Some(_), Some(_)) => ("log".into(), Err(vec!["give `trace` or `log`, not both".into()])),
     };
     shapes::unfit_beside_trace(notes, location, file);
@@ -382,13 +379,4 @@ fn read_recording(
         notes.add(location, format_args!("{source}: {mistake}"));
     }
     Some(Arc::new(read.unwrap_or_default()))
-}
-
-fn read_trace(path: &Path, regions: &[&str]) -> Result<Recording, Vec<String>> {
-    let length = fs::metadata(path).map_err(|error| vec![error.to_string()])?.len();
-    if length > BYTES_MAX {
-        return Err(vec![format!("{length} bytes; at most {BYTES_MAX} are read")]);
-    }
-    let text = fs::read_to_string(path).map_err(|error| vec![error.to_string()])?;
-    Recording::parse(&text, regions).map_err(|error| error.0)
 }

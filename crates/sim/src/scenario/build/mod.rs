@@ -3,15 +3,15 @@
 use std::{fmt::Display, path::Path};
 
 use tidegate_core::{
-    ids::{NAME_BYTES_MAX, RegionName, RegionNumber},
+    ids::{NAME_BYTES_MAX, RegionName},
     policy::{Limit, PolicySet},
     rights::RegionWeights,
     time::{ClusterTime, Micros},
 };
 
 use super::{
-    LEAD_IN, NODES_MAX, REGIONS_MAX, Refunds, Reload, RunSchedule, Scenario, ScenarioError,
-    WINDOWS_MAX, file, parse_policies, policy_text, reloads::differ_in_quantities,
+    LEAD_IN, NODES_MAX, REGIONS_MAX, Reload, RunSchedule, Scenario, ScenarioError, WINDOWS_MAX,
+    file, parse_policies, policy_text, reloads::differ_in_quantities,
 };
 use crate::{
     queue::SimTime,
@@ -45,6 +45,10 @@ impl ScenarioMistakes {
         self.0.push(format!("{location}: {message}"));
     }
 
+    fn into_error(self, name: &str) -> ScenarioError {
+        ScenarioError(self.0.into_iter().map(|line| format!("{name}: {line}")).collect())
+    }
+
     /// Records a share that is not between 0 and 1.
     fn share(&mut self, location: &str, share: f64) {
         if !(0.0..=1.0).contains(&share) {
@@ -55,22 +59,20 @@ impl ScenarioMistakes {
     fn region(&mut self, location: &str, topology: &Topology, name: &str) -> Option<usize> {
         let at = topology.region(name);
         if at.is_none() {
-            let names: Vec<_> = topology.regions.iter().map(|r| r.name.as_str()).collect();
-            self.add(
-                location,
-                format_args!("no region is called `{name}`; there are {}", names.join(", ")),
-            );
+            let names = topology.region_names().join(", ");
+            self.add(location, format_args!("no region is called `{name}`; there are {names}"));
         }
         at
     }
 }
 
-/// Builds the scenario. `folder` is the directory of recorded loads.
+/// Builds the scenario. `name` is its name in errors, and `folder` is the directory of recorded loads.
 pub(super) fn build(
     file: file::ScenarioFile,
     policies: PolicySet,
+    name: &str,
     folder: &Path,
-) -> Result<Scenario, Vec<String>> {
+) -> Result<Scenario, ScenarioError> {
     let mut notes = ScenarioMistakes::default();
     if file.gossip.0 < GOSSIP_MIN {
         notes.add("gossip", "must be 1ms or longer");
@@ -89,7 +91,7 @@ pub(super) fn build(
         }
     }
     let mut topology = build_topology(&mut notes, &file.topology);
-    let store = store::build(&mut notes, &file.store);
+    store::check(&mut notes, &file.store);
     let loads = loads::build(&mut notes, &file.load, &topology, &policies, folder);
     let limit = loads.first().and_then(|load| Some((load, loads::subject(load, &policies)?)));
     let schedule = limit.and_then(|(load, limit)| {
@@ -98,19 +100,18 @@ pub(super) fn build(
         build_schedule(&mut notes, &file, &topology, limit, longest, multiple)
     });
     // Without a window no times can be validated.
-    let Some(schedule) = schedule else { return Err(notes.0) };
+    let Some(schedule) = schedule else { return Err(notes.into_error(name)) };
     loads::check_times(&mut notes, &loads, &schedule);
-    let refunds = file.refunds.as_ref().map(|refunds| {
+    if let Some(refunds) = file.refunds {
         notes.share("refunds.share", refunds.share);
-        if !(Micros::from_millis(1)..=Micros::from_secs(60)).contains(&refunds.after.0) {
+        if !(Micros::from_millis(1)..=Micros::from_secs(60)).contains(&refunds.after) {
             notes.add("refunds.after", "must be from 1ms to 60s");
         }
-        Refunds { share: refunds.share, after: refunds.after.0 }
-    });
+    }
     let reloads = build_reloads(&mut notes, &file.reload, &policies, &schedule, folder);
     let faults = faults::build(&mut notes, &file, &mut topology, &schedule);
     if !notes.0.is_empty() {
-        return Err(notes.0);
+        return Err(notes.into_error(name));
     }
     Ok(Scenario {
         name: file.name,
@@ -119,10 +120,10 @@ pub(super) fn build(
         topology,
         gossip: file.gossip.0,
         reclaim_after: file.reclaim_after.0,
-        store,
+        store: file.store,
         node: file.node,
         loads,
-        refunds,
+        refunds: file.refunds,
         reloads,
         recover_within: file.recover_within.0,
         retries: file.retries,
@@ -214,16 +215,14 @@ fn build_topology(notes: &mut ScenarioMistakes, file: &file::TopologyTable) -> T
         loss: file.loss,
         duplication: file.duplication,
     };
-    for name in
-        file.weights.keys().filter(|name| !regions.iter().any(|r| r.name.as_str() == **name))
-    {
+    let mut topology = Topology::usual(regions, weather);
+    for name in file.weights.keys().filter(|name| topology.region(name).is_none()) {
         notes.add("topology.weights", format_args!("`{name}` is not one of the regions"));
     }
-    let weights: Vec<_> = regions.iter().map(|r| (RegionNumber::of(&r.name), r.weight)).collect();
+    let weights = topology.weights();
     if let (Err(error), false) = (RegionWeights::new(&weights), weights.is_empty()) {
         notes.add("topology.weights", error);
     }
-    let mut topology = Topology::usual(regions, weather);
     for (a, row) in &file.round_trips {
         for (b, length) in row {
             let location = format!("topology.round_trips.{a}.{b}");
@@ -294,7 +293,6 @@ fn build_schedule(
     let measured_to = load_start + lengths.measured;
     let load_end = load_start + lengths.all;
     Some(RunSchedule {
-        window,
         load_start,
         measured_from: load_start + lengths.warm_up,
         measured_to,

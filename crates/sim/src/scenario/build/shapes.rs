@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::Micros;
 
-use super::{ScenarioMistakes, file};
+use super::ScenarioMistakes;
 use crate::{
+    duration::DurationText,
+    scenario::file_load::{LoadTable, SplitTable},
     topology::Topology,
     workload::{Bursts, TrafficShape},
 };
@@ -37,7 +39,7 @@ const SPAN_MIN: Micros = Micros::from_millis(1);
 pub(super) fn build(
     notes: &mut ScenarioMistakes,
     location: &str,
-    load: &file::LoadTable,
+    load: &LoadTable,
     topology: &Topology,
     window: Micros,
     multiple: f64,
@@ -72,20 +74,14 @@ pub(super) fn build(
             let share = split.share.unwrap_or(HOP_SHARE);
             notes.share(&format!("{location}: split.share"), share);
             let share = if regions > 1 { share } else { 1.0 };
-            TrafficShape::Moving {
-                regions,
-                period: span(notes, location, "period", split.period, HOP),
-                share,
-            }
+            let period = period_or(notes, location, split.period, HOP);
+            TrafficShape::Moving { regions, period, share }
         }
         "sine" => {
             let swing = split.swing.unwrap_or(SWING);
             notes.share(&format!("{location}: split.swing"), swing);
-            TrafficShape::Sine {
-                regions,
-                period: span(notes, location, "period", split.period, DAY),
-                swing,
-            }
+            let period = period_or(notes, location, split.period, DAY);
+            TrafficShape::Sine { regions, period, swing }
         }
         "flash" => flash(notes, location, split, [regions, region], window, multiple),
         other => {
@@ -100,7 +96,7 @@ pub(super) fn build(
 }
 
 /// Records settings that do not belong to a split's shape.
-fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &file::SplitTable) {
+fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &SplitTable) {
     let given = [
         ("region", split.region.is_some()),
         ("period", split.period.is_some()),
@@ -122,30 +118,29 @@ fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &file::Sp
     }
 }
 
-fn span(
+fn period_or(
     notes: &mut ScenarioMistakes,
     location: &str,
-    setting: &str,
-    given: Option<file::DurationText>,
+    given: Option<DurationText>,
     usual: Micros,
 ) -> Micros {
     let span = given.map_or(usual, |length| length.0);
     if (SPAN_MIN..=SPAN_MAX).contains(&span) {
         return span;
     }
-    notes.add(location, format_args!("split.{setting} must be 1ms to 400d"));
+    notes.add(location, "split.period must be 1ms to 400d");
     usual
 }
 
 /// The base of a flash in multiples of the limit, and the part of the time that flashes last.
-fn flash_of(split: &file::SplitTable, window: Micros) -> (f64, Micros, Micros) {
+fn flash_of(split: &SplitTable, window: Micros) -> (f64, Micros, Micros) {
     let every = split.every.map_or(window.times(FLASH_EVERY), |length| length.0);
     let lasts = split.lasts.map_or(window.times(FLASH_LASTS), |length| length.0);
     (split.base.unwrap_or(BASE), every, lasts)
 }
 
 /// The mean, in multiples of the limit, of a load with flashes of `add` times the limit beside its base.
-pub(super) fn mean_of_flash(split: &file::SplitTable, add: f64, window: Micros) -> f64 {
+pub(super) fn mean_of_flash(split: &SplitTable, add: f64, window: Micros) -> f64 {
     let (base, every, lasts) = flash_of(split, window);
     base + add * lasts.0 as f64 / every.0.max(1) as f64
 }
@@ -153,7 +148,7 @@ pub(super) fn mean_of_flash(split: &file::SplitTable, add: f64, window: Micros) 
 fn flash(
     notes: &mut ScenarioMistakes,
     location: &str,
-    split: &file::SplitTable,
+    split: &SplitTable,
     [regions, region]: [usize; 2],
     window: Micros,
     multiple: f64,
@@ -199,12 +194,7 @@ fn weights(
     TrafficShape::Still(weights.iter().map(|weight| weight / sum).collect())
 }
 
-pub(super) fn bursts(notes: &mut ScenarioMistakes, location: &str, file: &file::Bursty) -> Bursts {
-    let bursts = Bursts {
-        rates: file.rates,
-        stays: file.stays.map(|length| length.0),
-        together: file.together,
-    };
+pub(super) fn check_bursts(notes: &mut ScenarioMistakes, location: &str, bursts: &Bursts) {
     let [a, b] = bursts.rates;
     if !(a >= 0.0 && b >= 0.0 && (a + b).is_finite() && a + b > 0.0) {
         notes.add(location, "bursty.rates are two numbers of 0 or more, such as [1.0, 9.0]: how the rates of the two states compare");
@@ -212,15 +202,10 @@ pub(super) fn bursts(notes: &mut ScenarioMistakes, location: &str, file: &file::
     if !bursts.stays.iter().all(|stay| (SPAN_MIN..=SPAN_MAX).contains(stay)) {
         notes.add(location, "bursty.stays are two spans of 1ms to 400d, such as [\"3s\", \"1s\"]: how long the states last on average");
     }
-    bursts
 }
 
 /// Records settings that do not apply to a recorded load.
-pub(super) fn unfit_beside_trace(
-    notes: &mut ScenarioMistakes,
-    location: &str,
-    load: &file::LoadTable,
-) {
+pub(super) fn unfit_beside_trace(notes: &mut ScenarioMistakes, location: &str, load: &LoadTable) {
     let given = [
         ("multiple", load.multiple.is_some()),
         ("per_second", load.per_second.is_some()),

@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use tidegate_core::{breaker, time::Micros};
+use tidegate_core::{breaker::BreakerSettings, time::Micros};
 
-use super::{ScenarioMistakes, file};
+use super::ScenarioMistakes;
 use crate::scenario::StoreSettings;
 
 /// Calls per second that a store may carry out, if that is limited: a service time in whole microseconds.
@@ -12,19 +12,8 @@ const CALLS_PER_SECOND: RangeInclusive<u32> = 1..=1_000_000;
 /// Calls of a node that may wait, at most.
 const CALLS_MAX: u32 = 65_536;
 
-pub(super) fn build(
-    notes: &mut ScenarioMistakes,
-    file: &file::ScenarioStoreTable,
-) -> StoreSettings {
-    let settings = StoreSettings {
-        delay: file.delay.0,
-        timeout: file.timeout.0,
-        records: file.records,
-        per_second: file.per_second,
-        calls_max: file.calls_max,
-        fence: file.fence.0,
-        breaker: build_breaker(notes, &file.breaker),
-    };
+pub(super) fn check(notes: &mut ScenarioMistakes, settings: &StoreSettings) {
+    check_breaker(notes, &settings.breaker);
     if settings.timeout == Micros::ZERO {
         notes.add("store.timeout", "must be above 0");
     }
@@ -41,23 +30,19 @@ pub(super) fn build(
     if !(1..=CALLS_MAX).contains(&settings.calls_max) {
         notes.add("store.calls_max", format_args!("must be 1 to {CALLS_MAX}"));
     }
-    settings
 }
 
 /// The ranges are those of a server.
-fn build_breaker(
-    notes: &mut ScenarioMistakes,
-    file: &file::ScenarioBreakerTable,
-) -> breaker::BreakerSettings {
+fn check_breaker(notes: &mut ScenarioMistakes, breaker: &BreakerSettings) {
     let mut count = |field: &str, n: u32, most: u32| {
         if !(1..=most).contains(&n) {
             notes.add(&format!("store.breaker.{field}"), format_args!("{n}; must be 1 to {most}"));
         }
     };
-    count("failures", file.failures, 100);
-    count("calls_min", file.calls_min, 1_000_000);
-    count("in_a_row", file.in_a_row, 1_000_000);
-    count("probes", file.probes, 1_000);
+    count("failures", breaker.failures_percent, 100);
+    count("calls_min", breaker.calls_min, 1_000_000);
+    count("in_a_row", breaker.in_a_row, 1_000_000);
+    count("probes", breaker.probes, 1_000);
     let mut span = |field: &str, span: Micros, least: Micros, most: Micros| {
         if span < least || span > most {
             let [ms, least, most] = [span, least, most].map(Micros::as_millis);
@@ -65,20 +50,10 @@ fn build_breaker(
             notes.add(&location, format_args!("{ms} ms; must be {least} to {most} ms"));
         }
     };
-    if let Some(p95) = file.p95.0 {
+    if let Some(p95) = breaker.p95 {
         span("p95", p95, Micros::from_millis(1), Micros::from_secs(5));
     }
-    span("window", file.window.0, Micros::from_secs(1), Micros::from_secs(600));
-    span("backoff", file.backoff.0, Micros::from_millis(10), Micros::from_secs(60));
-    span("backoff_max", file.backoff_max.0, file.backoff.0, Micros::from_secs(60));
-    breaker::BreakerSettings {
-        failures_percent: file.failures,
-        p95: file.p95.0,
-        calls_min: file.calls_min,
-        in_a_row: file.in_a_row,
-        window: file.window.0,
-        backoff: file.backoff.0,
-        backoff_max: file.backoff_max.0,
-        probes: file.probes,
-    }
+    span("window", breaker.window, Micros::from_secs(1), Micros::from_secs(600));
+    span("backoff", breaker.backoff, Micros::from_millis(10), Micros::from_secs(60));
+    span("backoff_max", breaker.backoff_max, breaker.backoff, Micros::from_secs(60));
 }

@@ -1,4 +1,4 @@
-//! Targets: the command line, and the files that come with the project.
+//! The command line: its output, and its exit codes.
 
 use std::{
     fs,
@@ -6,9 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use tidegate_sim::targets;
-
-use crate::scratch::folder;
+use tidegate_sim::{run, scenario::Scenario};
 
 const BASE: &str = r#"
 name = "small"
@@ -39,7 +37,8 @@ const OPTIONS: &str = "[calm]\nload = { multiple = 0.2 }\n[hot]\nload = { multip
 
 /// A folder with a scenario, options, and targets of these names and grids.
 fn targets_in(test: &str, targets: &[(&str, &str)]) -> PathBuf {
-    let folder = folder(&format!("targets-{test}"));
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("targets-{test}"));
+    fs::create_dir_all(&folder).expect("a writable folder");
     let write = |name: &str, text: &str| {
         fs::write(folder.join(name), text).expect("a writable folder");
     };
@@ -56,8 +55,8 @@ fn targets_in(test: &str, targets: &[(&str, &str)]) -> PathBuf {
 }
 
 fn measure(folder: &Path, more: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate-sim"));
-    command.arg("targets").arg(folder).args(more).output().expect("it can be run")
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate-targets"));
+    command.arg(folder).args(more).output().expect("it can be run")
 }
 
 fn text(bytes: &[u8]) -> &str {
@@ -98,15 +97,9 @@ fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
     assert!(line.contains(" hot |") && line.contains("|  NO |"), "{line}");
 
     let scenario = kept.join("b-plain-hot-over-mean.toml");
-    let again = Command::new(env!("CARGO_BIN_EXE_tidegate-sim"))
-        .arg("run")
-        .arg(&scenario)
-        .arg("--json")
-        .output()
-        .expect("it can be run");
-    assert_eq!(again.status.code(), Some(0), "{}", text(&again.stderr));
-    let json: serde_json::Value = serde_json::from_slice(&again.stdout).expect("JSON");
-    assert!(json["over"]["mean_pct"].as_f64().is_some_and(|over| over > 0.5), "{json}");
+    let scenario = Scenario::load(&scenario).expect("a good scenario");
+    let again = run(&scenario, scenario.seed).expect("little to measure");
+    assert!(again.holds() && again.over.mean_pct > 0.5, "{again}");
 }
 
 #[test]
@@ -195,22 +188,4 @@ fn random_worlds_are_measured_too() {
     let output = measure(&folder, &[]);
     assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stdout), text(&output.stderr));
     assert!(text(&output.stderr).contains("2 of 2 runs"));
-}
-
-#[test]
-fn the_projects_targets_are_all_there_in_short_too() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/targets");
-    let load = |short| targets::load(&folder, &[], short).unwrap_or_else(|error| panic!("{error}"));
-    let (whole, short) = (load(false), load(true));
-    let ids: Vec<_> = whole.iter().map(|target| target.id.as_str()).collect();
-    let expected =
-        "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19 T20 T21 T22";
-    assert_eq!(ids.join(" "), expected);
-    for (whole, short) in whole.iter().zip(&short) {
-        assert_eq!((&whole.id, whole.grids.len()), (&short.id, short.grids.len()));
-        for (a, b) in whole.grids.iter().zip(&short.grids) {
-            assert_eq!((&a.mode, &a.wanted), (&b.mode, &b.wanted), "{}", whole.id);
-            assert!(b.runs() <= a.runs() && b.runs() > 0, "{}", whole.id);
-        }
-    }
 }

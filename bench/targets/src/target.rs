@@ -1,69 +1,47 @@
-//! Accuracy targets of the limits, as files, and whether they are met.
-//!
-//! A target file names a scenario, a grid of settings on top of it, and the requirements for every cell: see [`file`].
-//! Each cell is run with several seeds, all of them on as many threads as there are cores. The worst cell is compared
-//! with the target.
-
-mod cells;
-mod file;
-mod measure;
-mod report;
-mod runs;
-mod worlds;
+//! Targets and their grids, and how a folder of them is read.
 
 use std::path::{Path, PathBuf};
 
-pub use measure::{Measure, RunSample};
-pub use report::{MissedTarget, TargetLine, TargetResults, TargetVerdict};
-pub use runs::measure_all;
+use tidegate_sim::scenario::ScenarioError;
 
-use cells::GridCell;
-
-use crate::scenario::ScenarioError;
+use crate::{cells::GridCell, file, measure::Measure};
 
 /// One requirement on the cells of a grid.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Requirement {
+pub(crate) struct Requirement {
     /// What is measured.
-    pub measure: Measure,
+    pub(crate) measure: Measure,
     /// The largest value that meets it. Without one, the measure is only reported.
-    pub at_most: Option<f64>,
+    pub(crate) at_most: Option<f64>,
 }
 
 /// Cells that share a mode and requirements.
 #[derive(Debug, Clone)]
-pub struct Grid {
+pub(crate) struct Grid {
     /// Its description; may be empty.
-    pub what: String,
+    pub(crate) what: String,
     /// The mode of its global limits, with the overdraft if there is one.
-    pub mode: String,
+    pub(crate) mode: String,
     /// Its requirements.
-    pub wanted: Vec<Requirement>,
+    pub(crate) wanted: Vec<Requirement>,
     /// Its cells; or why the mode is refused.
-    cells: Result<Vec<GridCell>, String>,
-}
-
-impl Grid {
-    /// How many runs it takes; 0 if its mode is refused.
-    pub fn runs(&self) -> u64 {
-        self.cells.iter().flatten().map(GridCell::runs).sum()
-    }
+    pub(crate) cells: Result<Vec<GridCell>, String>,
 }
 
 /// One target.
 #[derive(Debug, Clone)]
-pub struct MeasuredTarget {
+pub(crate) struct MeasuredTarget {
     /// Its ID, such as `T6b`.
-    pub id: String,
+    pub(crate) id: String,
     /// Its description.
-    pub what: String,
+    pub(crate) what: String,
     /// Its grids; all must meet their requirements.
-    pub grids: Vec<Grid>,
+    pub(crate) grids: Vec<Grid>,
 }
 
 /// Reads every target of a folder, in the order of the files' names. `only` selects targets by ID; empty: all. `short`
 /// runs fewer seeds and windows.
-pub fn load(
+pub(crate) fn load(
     folder: &Path,
     only: &[String],
     short: bool,
@@ -102,4 +80,37 @@ pub fn load(
         ));
     }
     Ok(targets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cells::CellScenario;
+
+    /// How many runs a grid takes; 0 if its mode is refused.
+    fn runs(grid: &Grid) -> u64 {
+        let runs = |cell: &GridCell| match cell.plan {
+            CellScenario::Fixed { seeds, .. } => seeds,
+            CellScenario::Drawn { .. } => 1,
+        };
+        grid.cells.iter().flatten().map(runs).sum()
+    }
+
+    #[test]
+    fn the_projects_targets_are_all_there_in_short_too() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/targets");
+        let read = |short| load(&folder, &[], short).unwrap_or_else(|error| panic!("{error}"));
+        let (whole, short) = (read(false), read(true));
+        let ids: Vec<_> = whole.iter().map(|target| target.id.as_str()).collect();
+        let expected =
+            "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19 T20 T21 T22";
+        assert_eq!(ids.join(" "), expected);
+        for (whole, short) in whole.iter().zip(&short) {
+            assert_eq!((&whole.id, whole.grids.len()), (&short.id, short.grids.len()));
+            for (a, b) in whole.grids.iter().zip(&short.grids) {
+                assert_eq!((&a.mode, &a.wanted), (&b.mode, &b.wanted), "{}", whole.id);
+                assert!(runs(b) <= runs(a) && runs(b) > 0, "{}", whole.id);
+            }
+        }
+    }
 }

@@ -1,23 +1,17 @@
 //! Runs every cell with every seed, on several threads, and compares the worst with the targets.
 
-use std::{
-    path::Path,
-    sync::{
-        atomic::{AtomicUsize, Ordering},
-        mpsc,
-    },
-    thread,
+use std::path::Path;
+
+use tidegate_sim::{
+    parallel::{catch_panic, for_each},
+    scenario::{Scenario, ScenarioLoad},
 };
 
-use super::{
-    Grid, Measure, MeasuredTarget, Requirement, RunSample, TargetLine, TargetResults,
-    TargetVerdict,
-    cells::{CellScenario, GridCell},
-    report::MissedTarget,
-};
 use crate::{
-    explore::catch_panic,
-    scenario::{Scenario, ScenarioLoad},
+    cells::{CellScenario, GridCell},
+    measure::{Measure, RunSample},
+    report::{MissedTarget, TargetLine, TargetResults, TargetVerdict},
+    target::{Grid, MeasuredTarget, Requirement},
 };
 
 /// One run.
@@ -88,11 +82,11 @@ fn text_of(cell: &GridCell, folder: &Path) -> Option<String> {
 
 /// Measures all targets, `threads` runs at a time. `folder` is the directory of their files. `progress` receives how
 /// many runs are done, and how many there are.
-pub fn measure_all(
+pub(crate) fn measure_all(
     targets: &[MeasuredTarget],
     folder: &Path,
     threads: usize,
-    mut progress: impl FnMut(usize, usize),
+    mut progress: impl FnMut(u64, u64),
 ) -> TargetResults {
     let cells: Vec<&GridCell> = targets
         .iter()
@@ -104,24 +98,12 @@ pub fn measure_all(
     // The longest first, so that none is left over when all others are done.
     jobs.sort_by(|a, b| b.weight.total_cmp(&a.weight));
     let mut samples: Vec<Vec<RunSample>> = vec![Vec::new(); cells.len()];
-    let next = AtomicUsize::new(0);
-    let (sender, receiver) = mpsc::sync_channel::<(usize, RunSample)>(64);
-    thread::scope(|scope| {
-        for _ in 0..threads.max(1) {
-            let (sender, next, jobs) = (sender.clone(), &next, &jobs);
-            scope.spawn(move || {
-                while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if sender.send((job.index, run(job, folder))).is_err() {
-                        return;
-                    }
-                }
-            });
-        }
-        drop(sender);
-        for (done, (index, sample)) in receiver.into_iter().enumerate() {
-            samples[index].push(sample);
-            progress(done + 1, jobs.len());
-        }
+    let (mut done, total) = (0, jobs.len() as u64);
+    let run_job = |n| run(&jobs[n as usize], folder);
+    for_each(0..total, threads, run_job, |n, sample| {
+        samples[jobs[n as usize].index].push(sample);
+        done += 1;
+        progress(done, total);
     });
     // Threads finish in any order; sums of fractions must not depend on it.
     samples.iter_mut().for_each(|list| list.sort_by_key(|sample| sample.seed));
@@ -217,17 +199,14 @@ fn judge(
                 let value = |sample: &RunSample| measure.aggregate(std::slice::from_ref(sample));
                 value(a).total_cmp(&value(b))
             });
-            let receiver = samples[cell].iter().flat_map(|sample| &sample.violations);
+            let failed = samples[cell].iter().flat_map(|sample| &sample.violations);
             results.missed.push(MissedTarget {
                 id: target.id.clone(),
                 mode: grid.mode.clone(),
                 measure: measure.name(),
                 cell: name.clone(),
                 seed: seed.map_or(1, |sample| sample.seed),
-                messages: receiver
-                    .flat_map(|(_, violations)| violations.messages.clone())
-                    .take(3)
-                    .collect(),
+                messages: failed.flat_map(|checker| checker.messages.clone()).take(3).collect(),
                 scenario: text_of(&cells[cell], folder).unwrap_or_default(),
             });
         }

@@ -3,13 +3,12 @@
 use std::fmt;
 
 use serde::Serialize;
-
-use crate::table::table;
+use tidegate_sim::table::table;
 
 /// Whether one requirement is met.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "verdict", rename_all = "lowercase")]
-pub enum TargetVerdict {
+pub(crate) enum TargetVerdict {
     /// The requirement is met.
     Met,
     /// It is missed.
@@ -25,51 +24,51 @@ pub enum TargetVerdict {
 
 /// One requirement on one grid.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct TargetLine {
+pub(crate) struct TargetLine {
     /// The target's ID.
-    pub id: String,
+    pub(crate) id: String,
     /// The description of the target and this grid.
-    pub what: String,
+    pub(crate) what: String,
     /// The mode of its limits.
-    pub mode: String,
+    pub(crate) mode: String,
     /// What is measured.
-    pub measure: String,
+    pub(crate) measure: String,
     /// The required value; empty if the measure is only reported.
-    pub wanted: String,
+    pub(crate) wanted: String,
     /// The measured value; null if it cannot be measured, or never came.
-    pub measured: Option<f64>,
+    pub(crate) measured: Option<f64>,
     /// The measured value as text.
     #[serde(skip)]
-    pub shown: String,
+    pub(crate) shown: String,
     /// The worst cell.
-    pub cell: String,
+    pub(crate) cell: String,
     /// Whether the requirement is met.
     #[serde(flatten)]
-    pub verdict: TargetVerdict,
+    pub(crate) verdict: TargetVerdict,
 }
 
 /// A requirement that was missed, and how to reproduce it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct MissedTarget {
+pub(crate) struct MissedTarget {
     /// The target's ID.
-    pub id: String,
+    pub(crate) id: String,
     /// The mode of its limits.
-    pub mode: String,
+    pub(crate) mode: String,
     /// What is measured.
-    pub measure: String,
+    pub(crate) measure: String,
     /// The worst cell …
-    pub cell: String,
+    pub(crate) cell: String,
     /// … and its worst seed.
-    pub seed: u64,
+    pub(crate) seed: u64,
     /// The checkers' descriptions.
-    pub messages: Vec<String>,
+    pub(crate) messages: Vec<String>,
     /// The cell as a scenario file.
-    pub scenario: String,
+    pub(crate) scenario: String,
 }
 
 impl MissedTarget {
     /// A file name for its scenario.
-    pub fn file_name(&self) -> String {
+    pub(crate) fn file_name(&self) -> String {
         let name = format!("{} {} {} {}", self.id, self.mode, self.cell, self.measure);
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
         let dashed: String = name.chars().map(plain).collect();
@@ -80,27 +79,22 @@ impl MissedTarget {
 
 /// The results of all targets.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct TargetResults {
+pub(crate) struct TargetResults {
     /// Requirements, in the order of the files.
-    pub lines: Vec<TargetLine>,
+    pub(crate) lines: Vec<TargetLine>,
     /// How many targets there are.
-    pub targets: usize,
+    pub(crate) targets: usize,
     /// Targets of which every requirement is met.
-    pub met: usize,
+    pub(crate) met: usize,
     /// The missed requirements.
     #[serde(skip)]
-    pub missed: Vec<MissedTarget>,
+    pub(crate) missed: Vec<MissedTarget>,
 }
 
 impl TargetResults {
     /// Whether every target is met.
-    pub const fn holds(&self) -> bool {
+    pub(crate) const fn holds(&self) -> bool {
         self.met == self.targets
-    }
-
-    /// One line of JSON.
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and names can always be written as JSON")
     }
 }
 
@@ -128,7 +122,7 @@ impl fmt::Display for TargetResults {
             ]
         });
         let head = ["id", "what", "mode", "measure", "target", "measured", "worst cell", "met"];
-        table(f, &head, &rows.collect::<Vec<_>>())?;
+        table(f, &head, rows)?;
         let mut refused: Vec<(&str, &str)> = Vec::new();
         for line in &self.lines {
             if let TargetVerdict::Refused { why } = &line.verdict
@@ -144,7 +138,7 @@ impl fmt::Display for TargetResults {
                 "\n{} ({}), {}, seed {}:",
                 missed.id, missed.mode, missed.cell, missed.seed
             )?;
-            missed.messages.iter().try_for_each(|messages| writeln!(f, "- {messages}"))?;
+            missed.messages.iter().try_for_each(|message| writeln!(f, "- {message}"))?;
         }
         writeln!(f, "\n{} of {} targets met", self.met, self.targets)
     }

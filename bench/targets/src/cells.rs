@@ -2,47 +2,39 @@
 
 use std::path::Path;
 
-use toml::{Table, Value};
-
-use crate::scenario::{
+use tidegate_sim::scenario::{
     Scenario, ScenarioError,
     settings::{self, error_at},
 };
+use toml::{Table, Value};
+
+use crate::worlds::WorldRanges;
 
 /// Cells in a grid, and seeds of a cell, at most.
-pub(super) const CELLS_MAX: usize = 1_000;
-pub(super) const SEEDS_MAX: u64 = 100_000;
+pub(crate) const CELLS_MAX: usize = 1_000;
+pub(crate) const SEEDS_MAX: u64 = 100_000;
 
 /// One combination, or one random world.
 #[derive(Debug, Clone)]
-pub(super) struct GridCell {
+pub(crate) struct GridCell {
     /// Its options, or its seed.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Its scenario.
-    pub(super) plan: CellScenario,
+    pub(crate) plan: CellScenario,
 }
 
 /// Where a cell's scenario comes from.
 #[derive(Debug, Clone)]
-pub(super) enum CellScenario {
+pub(crate) enum CellScenario {
     /// The same for each seed, from 1 to `seeds`.
     Fixed { scenario: Box<Scenario>, settings: CellSettings, seeds: u64 },
     /// Drawn from one seed when it runs.
-    Drawn { worlds: super::worlds::WorldRanges, base: CellSettings, seed: u64 },
-}
-
-impl GridCell {
-    pub(super) const fn runs(&self) -> u64 {
-        match &self.plan {
-            CellScenario::Fixed { seeds, .. } => *seeds,
-            CellScenario::Drawn { .. } => 1,
-        }
-    }
+    Drawn { worlds: WorldRanges, base: CellSettings, seed: u64 },
 }
 
 /// A scenario that is being put together.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CellSettings {
+pub(crate) struct CellSettings {
     /// The table of a scenario file.
     table: Table,
     /// Keys that are replaced in every global limit.
@@ -51,13 +43,13 @@ pub(super) struct CellSettings {
 
 impl CellSettings {
     /// The settings of a scenario file, unchanged.
-    pub(super) fn new(table: Table) -> Self {
+    pub(crate) fn new(table: Table) -> Self {
         Self { table, limits: Table::new() }
     }
 
     /// Replaces some keys, as a variant does. A table `load` is applied to every load, and a table `limit` to every
     /// global limit.
-    pub(super) fn set(&mut self, mut given: Table, location: &str) -> Result<(), ScenarioError> {
+    pub(crate) fn set(&mut self, mut given: Table, location: &str) -> Result<(), ScenarioError> {
         match given.remove("limit") {
             None => {}
             Some(Value::Table(limits)) => settings::merge(&mut self.limits, limits),
@@ -84,7 +76,7 @@ impl CellSettings {
     }
 
     /// Sets the mode of every global limit.
-    pub(super) fn set_mode(&mut self, consistency: &str, overdraft: Option<&str>) {
+    pub(crate) fn set_mode(&mut self, consistency: &str, overdraft: Option<&str>) {
         self.limits.insert("consistency".into(), consistency.into());
         self.limits.remove("overdraft");
         if let Some(overdraft) = overdraft {
@@ -93,7 +85,7 @@ impl CellSettings {
     }
 
     /// Builds the scenario with the current settings.
-    pub(super) fn scenario(
+    pub(crate) fn scenario(
         &self,
         location: &str,
         folder: &Path,
@@ -102,14 +94,14 @@ impl CellSettings {
     }
 
     /// The scenario file with everything inline.
-    pub(super) fn text(&self, folder: &Path) -> Result<String, ScenarioError> {
+    pub(crate) fn text(&self, folder: &Path) -> Result<String, ScenarioError> {
         let table = settings::in_place(self.table.clone(), &self.limits, "policies", folder)?;
         Ok(table.to_string())
     }
 }
 
 /// Every combination of one option from each axis, the last axis first to change.
-pub(super) fn combinations(axes: &[Vec<String>]) -> Vec<Vec<&str>> {
+pub(crate) fn combinations(axes: &[Vec<String>]) -> Vec<Vec<&str>> {
     let mut all: Vec<Vec<&str>> = vec![Vec::new()];
     for axis in axes {
         all = all

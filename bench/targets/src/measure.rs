@@ -1,15 +1,12 @@
 //! The measurements of a run, and their aggregates over the runs of a cell.
 
-use serde::Serialize;
-
-use crate::{
-    checker::Violations, ledger::WindowDeviation, queue::SimTime, report::RunReport,
-    scenario::Scenario, simulation::Simulation,
+use tidegate_sim::{
+    ledger::WindowDeviation, report::CheckerReport, scenario::Scenario, simulation::Simulation,
 };
 
 /// A quantity that is measured.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Measure {
+pub(crate) enum Measure {
     /// Over-admission, mean of all windows.
     OverMean,
     /// Over-admission of the worst window.
@@ -39,7 +36,7 @@ pub enum Measure {
 
 impl Measure {
     /// Its name in reports.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match self {
             Self::OverMean => "over, mean".into(),
             Self::OverWorst => "over, worst window".into(),
@@ -57,7 +54,7 @@ impl Measure {
     }
 
     /// Formats a value of it.
-    pub fn show(&self, value: f64) -> String {
+    pub(crate) fn show(&self, value: f64) -> String {
         if value.is_infinite() {
             return "never".into();
         }
@@ -73,7 +70,7 @@ impl Measure {
     }
 
     /// Aggregates the runs of a cell: the mean for means, and else the worst.
-    pub fn aggregate(&self, samples: &[RunSample]) -> f64 {
+    pub(crate) fn aggregate(&self, samples: &[RunSample]) -> f64 {
         let windows = || samples.iter().flat_map(|sample| &sample.windows);
         let mean = |values: &mut dyn Iterator<Item = f64>| {
             let (sum, count) = values.fold((0.0, 0.0), |(sum, n), value| (sum + value, n + 1.0));
@@ -102,71 +99,58 @@ impl Measure {
             Self::Fairness => mean(&mut samples.iter().map(|s| s.fairness_points)),
             Self::Violations(checkers) => {
                 let found = samples.iter().flat_map(|sample| &sample.violations);
-                let wanted = found.filter(|(name, _)| {
+                let wanted = found.filter(|CheckerReport { name, .. }| {
                     // A run that ended in a panic counts as a violation of every property.
                     checkers.is_empty() || *name == PANIC || checkers.iter().any(|c| c == name)
                 });
-                wanted.map(|(_, violations)| violations.count).sum::<u64>() as f64
+                wanted.map(|checker| checker.violations).sum::<u64>() as f64
             }
         }
     }
 }
 
 /// The name of the violation of a run that ended in a panic.
-pub(super) const PANIC: &str = "panic";
+pub(crate) const PANIC: &str = "panic";
 
 /// The measurements of one run.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct RunSample {
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct RunSample {
     /// The seed.
-    pub seed: u64,
+    pub(crate) seed: u64,
     /// Measured windows of enforced limits, in the order of time for each.
-    #[serde(skip)]
-    pub windows: Vec<WindowDeviation>,
+    pub(crate) windows: Vec<WindowDeviation>,
     /// When the last fault had ended, by true cluster time in µs.
-    #[serde(skip)]
-    pub healed: Option<u64>,
+    pub(crate) healed: Option<u64>,
     /// From then until all nodes had exchanged counts.
-    pub heal_ms: Option<f64>,
+    pub(crate) heal_ms: Option<f64>,
     /// UDP payload between regions.
-    pub bytes_per_admitted: f64,
+    pub(crate) bytes_per_admitted: f64,
     /// Percentage points.
-    pub fairness_points: f64,
+    pub(crate) fairness_points: f64,
     /// By checker, those with violations.
-    #[serde(skip)]
-    pub violations: Vec<(String, Violations)>,
+    pub(crate) violations: Vec<CheckerReport>,
 }
 
 impl RunSample {
     /// Runs a scenario that was validated.
-    pub(super) fn run(scenario: &Scenario, seed: u64) -> Result<Self, String> {
-        let world = Simulation::new(scenario, seed).map_err(|error| error.to_string())?;
-        let mut finished = world.run();
-        let keys = &finished.subjects.keys;
-        let windows = finished.ledger.windows(&finished.subjects, |key| keys[key].enforced);
-        let heal_ms = finished.panel.heal_time().map(|span| span.0 as f64 / 1e3);
-        let report = RunReport::new(scenario, seed, &mut finished);
-        let found = report.checkers.into_iter().filter(|checker| checker.violations > 0);
-        let violations = found.map(|checker| {
-            let violations = Violations { count: checker.violations, messages: checker.messages };
-            (checker.name.to_owned(), violations)
-        });
+    pub(crate) fn run(scenario: &Scenario, seed: u64) -> Result<Self, String> {
+        let mut world = Simulation::new(scenario, seed).map_err(|error| error.to_string())?;
+        let report = world.run();
         let healed = scenario.faults.healed(&scenario.topology);
-        let time = |at: SimTime| scenario.schedule.cluster_time(at).0;
         Ok(Self {
             seed,
-            windows,
-            healed: healed.map(time),
-            heal_ms,
+            windows: world.windows(),
+            healed: healed.map(|at| scenario.schedule.cluster_time(at).0),
+            heal_ms: world.heal_time().map(|span| span.0 as f64 / 1e3),
             bytes_per_admitted: report.bytes_per_admitted,
             fairness_points: report.fairness_points,
-            violations: violations.collect(),
+            violations: report.failed_checkers().cloned().collect(),
         })
     }
 
     /// A run that ended in a panic, or never began.
-    pub(super) fn broken(seed: u64, why: String) -> Self {
-        let violations = vec![(PANIC.to_owned(), Violations { count: 1, messages: vec![why] })];
+    pub(crate) fn broken(seed: u64, why: String) -> Self {
+        let violations = vec![CheckerReport { name: PANIC, violations: 1, messages: vec![why] }];
         Self { seed, violations, ..Self::default() }
     }
 
@@ -220,7 +204,7 @@ mod tests {
     fn violations_are_those_of_the_named_checkers_and_panics() {
         let mut bad = sample(&[]);
         for (name, count) in [("gate", 2), ("convergence", 3)] {
-            bad.violations.push((name.into(), Violations { count, messages: Vec::new() }));
+            bad.violations.push(CheckerReport { name, violations: count, messages: Vec::new() });
         }
         let of = |names: &[&str], sample: &RunSample| {
             let names = names.iter().map(|name| (*name).to_owned()).collect();

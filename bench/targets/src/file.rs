@@ -19,20 +19,18 @@
 //!
 //! Instead of `cells` a grid may have `worlds`: random worlds, one for each seed.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, path::Path};
 
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
+use tidegate_sim::scenario::{self, Scenario, ScenarioError, settings::error_at};
 use toml::{Table, Value};
 
-use super::{
-    Grid, Measure, MeasuredTarget, Requirement,
+use crate::{
     cells::{CELLS_MAX, CellScenario, CellSettings, GridCell, SEEDS_MAX, combinations},
+    measure::Measure,
+    target::{Grid, MeasuredTarget, Requirement},
     worlds::WorldRanges,
 };
-use crate::scenario::{ScenarioError, settings::error_at};
-
-/// Bytes of a file, at most.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -154,26 +152,22 @@ impl GridTable {
 }
 
 fn read(path: &Path) -> Result<Table, ScenarioError> {
-    let shown = path.display().to_string();
-    let reported = |message: String| error_at(&shown, &message);
-    let length = fs::metadata(path).map_err(|error| reported(error.to_string()))?.len();
-    if length > FILE_BYTES_MAX {
-        return Err(reported(format!("{length} bytes; at most {FILE_BYTES_MAX} are read")));
-    }
-    let text = fs::read_to_string(path).map_err(|error| reported(error.to_string()))?;
-    text.parse().map_err(|error: toml::de::Error| reported(error.to_string().trim().to_owned()))
+    parse(&scenario::read(path)?, path)
+}
+
+fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T, ScenarioError> {
+    toml::from_str(text)
+        .map_err(|error| error_at(&path.display().to_string(), error.to_string().trim()))
 }
 
 /// Reads one file; `None` if it has no target.
-pub(super) fn load(path: &Path, short: bool) -> Result<Option<MeasuredTarget>, ScenarioError> {
-    let table = read(path)?;
-    if !table.contains_key("target") {
+pub(crate) fn load(path: &Path, short: bool) -> Result<Option<MeasuredTarget>, ScenarioError> {
+    let text = scenario::read(path)?;
+    if !parse::<Table>(&text, path)?.contains_key("target") {
         return Ok(None);
     }
     let name = path.display().to_string();
-    let text = fs::read_to_string(path).map_err(|error| error_at(&name, &error.to_string()))?;
-    let file: TargetFile =
-        toml::from_str(&text).map_err(|error| error_at(&name, error.to_string().trim()))?;
+    let file: TargetFile = parse(&text, path)?;
     let folder = path.parent().unwrap_or(Path::new("."));
     let mut builder = TargetBuilder { name, folder, short, mistakes: Vec::new() };
     let target = builder.target(file)?;
@@ -285,7 +279,7 @@ impl TargetBuilder<'_> {
         rows: &GridTable,
         settings: &CellSettings,
         location: &str,
-    ) -> Result<Result<(CellSettings, crate::scenario::Scenario), String>, ScenarioError> {
+    ) -> Result<Result<(CellSettings, Scenario), String>, ScenarioError> {
         let mut plain = settings.clone();
         plain.set_mode("plain", None);
         plain.scenario(location, self.folder)?;

@@ -6,9 +6,8 @@
 
 use serde::Deserialize;
 use tidegate_core::time::Micros;
+use tidegate_sim::{duration::DurationText, rng::RandomStream};
 use toml::{Table, Value};
-
-use crate::{rng::RandomStream, scenario::DurationText};
 
 /// Regions; the first five at their usual distances, the others 100 ms from all.
 const REGIONS: [&str; 10] = [
@@ -32,7 +31,7 @@ const MULTIPLE_MAX: f64 = 100.0;
 /// The ranges from which worlds are drawn: least and most.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct WorldRanges {
+pub(crate) struct WorldRanges {
     /// How many regions.
     regions: [u64; 2],
     /// How many nodes in each.
@@ -89,7 +88,7 @@ fn whole(number: u64) -> Value {
 
 impl WorldRanges {
     /// The mistakes in these ranges.
-    pub(super) fn mistakes(&self) -> Vec<String> {
+    pub(crate) fn mistakes(&self) -> Vec<String> {
         let mut mistakes = Vec::new();
         let mut check = |name: &str, good: bool, range: &str| {
             if !good {
@@ -125,40 +124,43 @@ impl WorldRanges {
     }
 
     /// The settings of a seed's world.
-    pub(super) fn draw(&self, seed: u64) -> Table {
-        let mut pen = WorldDice { random: RandomStream::new(seed, "target-world", 0) };
-        let count = pen.between(self.regions);
-        let first = pen.pick(REGIONS.len() as u64) as usize;
+    pub(crate) fn draw(&self, seed: u64) -> Table {
+        let mut dice = WorldDice { random: RandomStream::new(seed, "target-world", 0) };
+        let count = dice.between(self.regions);
+        let first = dice.pick(REGIONS.len() as u64) as usize;
         let regions: Vec<&str> =
             (0..count as usize).map(|n| REGIONS[(first + n) % REGIONS.len()]).collect();
         // Many regions have few nodes each: the number of links grows with the square.
         let [least, most] = self.nodes_per_region;
-        let nodes = pen.between([least, most.min((8 / count).max(least))]);
-        let quantity = pen.spread(self.quantity.map(|n| n as f64));
-        let gossip = pen.spread(self.gossip.map(|length| length.0.as_millis() as f64));
-        let loss = [0.0, self.loss, self.loss * pen.random.fraction()][pen.pick(3) as usize];
+        let nodes = dice.between([least, most.min((8 / count).max(least))]);
+        let quantity = dice.spread(self.quantity.map(|n| n as f64));
+        let gossip = dice.spread(self.gossip.map(|length| length.0.as_millis() as f64));
+        let loss = [0.0, self.loss, self.loss * dice.random.fraction()][dice.pick(3) as usize];
         let topology = table([
             ("regions", Value::Array(regions.iter().map(|name| text(name)).collect())),
             ("nodes_per_region", whole(nodes)),
             ("loss", Value::Float(loss)),
-            ("duplication", Value::Float([0.0, 0.0, 0.1][pen.pick(3) as usize])),
+            ("duplication", Value::Float([0.0, 0.0, 0.1][dice.pick(3) as usize])),
         ]);
         let mut world = table([
             ("topology", Value::Table(topology)),
             ("limit", Value::Table(table([("quantity", whole(quantity as u64))]))),
             ("gossip", millis(gossip as u64)),
-            ("load", Value::Table(self.load(&mut pen, &regions))),
-            ("store", Value::Table(table([("delay", millis([0, 0, 2, 8][pen.pick(4) as usize]))]))),
+            ("load", Value::Table(self.load(&mut dice, &regions))),
+            (
+                "store",
+                Value::Table(table([("delay", millis([0, 0, 2, 8][dice.pick(4) as usize]))])),
+            ),
         ]);
-        world.insert("cut".into(), Value::Array(self.cuts(&mut pen, &regions)));
-        world.insert("clock".into(), Value::Array(self.clocks(&mut pen, &regions, nodes)));
+        world.insert("cut".into(), Value::Array(self.cuts(&mut dice, &regions)));
+        world.insert("clock".into(), Value::Array(self.clocks(&mut dice, &regions, nodes)));
         world
     }
 
-    fn load(&self, pen: &mut WorldDice, regions: &[&str]) -> Table {
-        let region = text(regions[pen.pick(regions.len() as u64) as usize]);
-        let multiple = Value::Float(pen.spread(self.multiple));
-        let shape = ["uniform", "80/20", "one", "moving", "sine", "flash"][pen.pick(6) as usize];
+    fn load(&self, dice: &mut WorldDice, regions: &[&str]) -> Table {
+        let region = text(regions[dice.pick(regions.len() as u64) as usize]);
+        let multiple = Value::Float(dice.spread(self.multiple));
+        let shape = ["uniform", "80/20", "one", "moving", "sine", "flash"][dice.pick(6) as usize];
         let mut split = table([("shape", text(shape))]);
         let mut load = table([]);
         match shape {
@@ -166,7 +168,7 @@ impl WorldRanges {
                 split.insert("region".into(), region);
             }
             "moving" | "sine" => {
-                split.insert("period".into(), millis(200 + pen.pick(5_000)));
+                split.insert("period".into(), millis(200 + dice.pick(5_000)));
             }
             "flash" => {
                 split.insert("region".into(), region);
@@ -178,12 +180,12 @@ impl WorldRanges {
             load.insert("multiple".into(), multiple);
         }
         load.insert("split".into(), Value::Table(split));
-        let cost = pen.pick(4);
+        let cost = dice.pick(4);
         if cost == 0 {
-            let most = Value::Array(vec![whole(1), whole(2 + pen.pick(6))]);
+            let most = Value::Array(vec![whole(1), whole(2 + dice.pick(6))]);
             load.insert("cost".into(), Value::Table(table([("uniform", most)])));
         }
-        if pen.pick(4) == 0 {
+        if dice.pick(4) == 0 {
             load.insert("bursty".into(), Value::Table(Table::new()));
         }
         load
@@ -191,12 +193,12 @@ impl WorldRanges {
 
     /// None, or up to three periods in which regions are cut off: one, one of them in one direction only, or each of
     /// them from all others.
-    fn cuts(&self, pen: &mut WorldDice, regions: &[&str]) -> Vec<Value> {
+    fn cuts(&self, dice: &mut WorldDice, regions: &[&str]) -> Vec<Value> {
         let all = self.cuts_within.0.as_millis();
         let mut cuts = Vec::new();
-        for _ in 0..pen.pick(4) {
-            let start = pen.pick(all - 1);
-            let end = start + 1 + pen.pick(all - start);
+        for _ in 0..dice.pick(4) {
+            let start = dice.pick(all - 1);
+            let end = start + 1 + dice.pick(all - start);
             let mut cut = |from: &str, to: &str, both_ways: bool| {
                 cuts.push(Value::Table(table([
                     ("from", text(from)),
@@ -206,8 +208,8 @@ impl WorldRanges {
                     ("end", millis(end)),
                 ])));
             };
-            let region = regions[pen.pick(regions.len() as u64) as usize];
-            match pen.pick(4) {
+            let region = regions[dice.pick(regions.len() as u64) as usize];
+            match dice.pick(4) {
                 0 => cut(region, "*", true),
                 1 => cut(region, "*", false),
                 // It receives nothing, and all others receive its frames.
@@ -223,7 +225,7 @@ impl WorldRanges {
     }
 
     /// Half of the clocks of nodes and stores are off.
-    fn clocks(&self, pen: &mut WorldDice, regions: &[&str], nodes: u64) -> Vec<Value> {
+    fn clocks(&self, dice: &mut WorldDice, regions: &[&str], nodes: u64) -> Vec<Value> {
         let most = self.clocks.0.as_millis();
         let mut clocks = Vec::new();
         let whose = regions.iter().flat_map(|region| {
@@ -231,9 +233,9 @@ impl WorldRanges {
             [("store", (*region).to_owned())].into_iter().chain(nodes)
         });
         for (kind, name) in whose {
-            let off = pen.pick(2) == 1;
-            let side = ["ahead", "behind"][pen.pick(2) as usize];
-            let by = 1 + pen.pick(most.max(1));
+            let off = dice.pick(2) == 1;
+            let side = ["ahead", "behind"][dice.pick(2) as usize];
+            let by = 1 + dice.pick(most.max(1));
             if off && most > 0 {
                 clocks
                     .push(Value::Table(table([(kind, text(&name)), (side, millis(by.min(most)))])));
