@@ -381,7 +381,7 @@ async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
     let endless = [b"$3000000000\r\n", &[b'x'; 1 << 20][..]].concat();
     let many = format!("*1000000000\r\n{}", ":1\r\n".repeat(1 << 18)).into_bytes();
     let long = format!("-ERR {}\r\n", FORGED.repeat(100_000)).into_bytes();
-    let short = format!("-ERR no\n{}\r\n", FORGED.repeat(1_000)).into_bytes();
+    let short = format!("-ERR no\n{}\r\n", FORGED.repeat(100)).into_bytes();
     for (at, (answer, why)) in [
         (endless, "its answer has more than"),
         (many, "its answer has more than"),

@@ -48,7 +48,7 @@ pub(super) struct Progress {
     /// How many of these came before the newest answer was ready.
     reads_answered: AtomicU32,
     /// Requests whose head has arrived.
-    asked: AtomicU32,
+    requests: AtomicU32,
     /// Requests that were answered or cancelled.
     answered: AtomicU32,
     /// Whether the client uses HTTP/2, where bytes arrive between requests too. Known since its first request in
@@ -68,7 +68,7 @@ impl Progress {
             outbox,
             reads: AtomicU32::new(0),
             reads_answered: AtomicU32::new(0),
-            asked: AtomicU32::new(0),
+            requests: AtomicU32::new(0),
             answered: AtomicU32::new(0),
             multiplexed: AtomicBool::new(false),
             draining,
@@ -100,12 +100,12 @@ impl Progress {
 
     /// Whether every request that has arrived is answered, and the answer is written.
     pub(super) fn is_between_requests(&self) -> bool {
-        self.asked.load(Relaxed) == self.answered.load(Relaxed) && !self.outbox.is_waiting()
+        self.requests.load(Relaxed) == self.answered.load(Relaxed) && !self.outbox.is_waiting()
     }
 
     /// Counts a request that has arrived completely.
     pub(super) fn begin_request(&self) {
-        self.asked.fetch_add(1, Relaxed);
+        self.requests.fetch_add(1, Relaxed);
     }
 
     /// Counts its answer.
@@ -128,7 +128,7 @@ pub(super) enum ConnectionHealth {
 /// What the last inspection saw, and how many inspections each standstill has lasted.
 #[derive(Debug, Default)]
 pub(super) struct ActivityTracker {
-    asked: u32,
+    requests: u32,
     answered: u32,
     writes: u32,
     idle: u32,
@@ -139,7 +139,7 @@ pub(super) struct ActivityTracker {
 impl ActivityTracker {
     /// How many inspections in a row have found no new request. It is 0 if one has arrived since.
     pub(super) fn idle_looks(&self, progress: &Progress) -> u32 {
-        if progress.asked.load(Relaxed) == self.asked { self.idle } else { 0 }
+        if progress.requests.load(Relaxed) == self.requests { self.idle } else { 0 }
     }
 
     pub(super) fn look(&mut self, progress: &Progress) -> ConnectionHealth {
@@ -152,17 +152,17 @@ impl ActivityTracker {
         if self.unread >= UNREAD_LOOKS {
             return ConnectionHealth::Stalled;
         }
-        let (asked, answered) = (load(&progress.asked), load(&progress.answered));
-        if (asked, answered) != (self.asked, self.answered) {
-            (self.asked, self.answered) = (asked, answered);
+        let (requests, answered) = (load(&progress.requests), load(&progress.answered));
+        if (requests, answered) != (self.requests, self.answered) {
+            (self.requests, self.answered) = (requests, answered);
             (self.idle, self.stalled) = (0, 0);
             return ConnectionHealth::Alive;
         }
         self.idle += 1;
-        let waits_for_us = asked != answered;
+        let waits_for_us = requests != answered;
         let came = load(&progress.reads) != load(&progress.reads_answered);
         let begun = came && !progress.multiplexed.load(Relaxed);
-        if !waits_for_us && (asked == 0 || begun) {
+        if !waits_for_us && (requests == 0 || begun) {
             self.stalled += 1;
         }
         if self.stalled >= HEAD_LOOKS {
@@ -189,7 +189,7 @@ impl hyper::service::Service<Request<Incoming>> for CountingService {
 
     fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         let version = request.version();
-        self.progress.asked.fetch_add(1, Relaxed);
+        self.progress.requests.fetch_add(1, Relaxed);
         if version == Version::HTTP_2 {
             self.progress.multiplexed.store(true, Relaxed);
         }
@@ -307,7 +307,7 @@ mod tests {
         let mut answer = ResponseChunk::new(vec![0; 100].into(), &connected.outbox());
         for _ in 0..50 {
             // It also sends requests all the time.
-            progress.asked.fetch_add(1, Relaxed);
+            progress.requests.fetch_add(1, Relaxed);
             progress.answered.fetch_add(1, Relaxed);
             answer.advance(1);
             for _ in 0..UNREAD_LOOKS {
@@ -339,7 +339,7 @@ mod tests {
         );
 
         let mut watched = ActivityTracker::default();
-        progress.asked.store(1, Relaxed);
+        progress.requests.store(1, Relaxed);
         assert_eq!(looks(&mut watched, IDLE_LOOKS), None, "we owe an answer");
         progress.answered.store(1, Relaxed);
         assert_eq!(looks(&mut watched, IDLE_LOOKS), None);
@@ -348,7 +348,8 @@ mod tests {
         progress.reads.store(7, Relaxed);
         assert_eq!(looks(&mut watched, HEAD_LOOKS), Some(ConnectionHealth::Stalled));
         progress.multiplexed.store(true, Relaxed);
-        let mut watched = ActivityTracker { asked: 1, answered: 1, ..ActivityTracker::default() };
+        let mut watched =
+            ActivityTracker { requests: 1, answered: 1, ..ActivityTracker::default() };
         assert_eq!(looks(&mut watched, HEAD_LOOKS), None, "HTTP/2 speaks between requests");
     }
 }

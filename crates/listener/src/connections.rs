@@ -4,12 +4,15 @@
 //! others. So the listener inspects its connections every few seconds. That costs a request a few increments; a timer
 //! for each connection would be polled with each request.
 //!
-//! When all places are taken, an idle connection is closed to make room for a new one.
+//! When the bound is reached, an idle connection is closed to make room for a new one.
 
 use std::{
     collections::VecDeque,
     future::{Future, poll_fn},
-    io,
+    io::{
+        self,
+        ErrorKind::{ConnectionAborted, ConnectionReset},
+    },
     net::IpAddr,
     pin::pin,
     sync::{
@@ -26,9 +29,10 @@ use hyper_util::{
     server::conn::auto,
 };
 use parking_lot::Mutex;
+use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
 use tokio::{
     io::AsyncWriteExt as _,
-    sync::{Semaphore, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{self, Instant, MissedTickBehavior},
 };
 
@@ -46,8 +50,8 @@ use super::{
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// How many connections are compared to find the idlest one (approximated LRU). The next search begins behind them.
 const COMPARED_MAX: usize = 256;
-/// How long a new connection waits for the place of one that was closed for it.
-const PLACE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a new connection waits for the permit of one that was closed for it.
+const PERMIT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How many bytes a connection in HTTP/1 may buffer, each of unread requests and of unwritten answers. A request's head
 /// that does not fit is answered with 431.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -66,13 +70,11 @@ const STREAM_WINDOW: u32 = 64 << 10;
 const SEND_BYTES_MAX: usize = 64 << 10;
 /// The pause after the system could not accept a connection, for want of file descriptors mostly.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How often that is logged at most: clients decide how often it happens.
-const ACCEPT_LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// The connections of one listener: their bound, and their counters.
 #[derive(Debug)]
 pub struct Connections {
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     max: usize,
     /// For how many inspections a connection must have been idle before it makes room. A gateway may be about to use
     /// its connection again, and would lose that check.
@@ -105,7 +107,7 @@ pub struct ConnectionStats {
     /// Refused since the start, at the bound on open connections.
     pub refused: u64,
     /// Closed since the start, since a request's head did not arrive in time, answers were not read, or a new
-    /// connection needed the place of an idle one.
+    /// connection has replaced an idle one.
     pub stalled: u64,
 }
 
@@ -120,7 +122,7 @@ impl Connections {
         Arc::new(Self::unshared(look_every, waiting_max, max))
     }
 
-    /// The connections of another listener, which have as many places of their own and drain at the same time. They
+    /// The connections of another listener, which have as many permits of their own and drain at the same time. They
     /// end after `age_max`, so that load balancers of connections use new nodes too.
     pub fn beside(&self, age_max: Duration) -> Arc<Self> {
         Arc::new(Self {
@@ -132,7 +134,7 @@ impl Connections {
         })
     }
 
-    /// Lets every connection without a request under way make room. Otherwise a stranger could keep all places by a
+    /// Lets every connection without a request under way make room. Otherwise a stranger could keep all permits by a
     /// request every few seconds.
     pub fn open_to_strangers(mut self: Arc<Self>) -> Arc<Self> {
         Arc::get_mut(&mut self).expect("no listener uses them yet").idle_looks_min = 0;
@@ -141,7 +143,7 @@ impl Connections {
 
     fn unshared(look_every: Duration, waiting_max: u64, max: usize) -> Self {
         Self {
-            permits: Semaphore::new(max),
+            permits: Arc::new(Semaphore::new(max)),
             max,
             idle_looks_min: 1,
             age_max: None,
@@ -155,19 +157,15 @@ impl Connections {
         }
     }
 
-    /// A place for a connection: a free one, or that of an idle connection.
-    async fn take_permit(self: &Arc<Self>) -> Option<ConnectionPermit> {
-        let permit = match self.permits.try_acquire() {
-            Ok(permit) => permit,
-            Err(_) => {
-                self.idlest()?.outbox.close();
-                self.stalled.fetch_add(1, Relaxed);
-                // The place is free once the aborted task is dropped, and its file descriptor with it.
-                time::timeout(PLACE_WAIT_MAX, self.permits.acquire()).await.ok()?.ok()?
-            }
-        };
-        permit.forget();
-        Some(ConnectionPermit(Arc::clone(self)))
+    /// Room for a connection: a free permit, or that of an idle connection.
+    async fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
+            return Some(permit);
+        }
+        self.idlest()?.outbox.close();
+        self.stalled.fetch_add(1, Relaxed);
+        // The permit is free once the aborted task is dropped, and its file descriptor with it.
+        time::timeout(PERMIT_WAIT_MAX, self.permits.clone().acquire_owned()).await.ok()?.ok()
     }
 
     /// The connection that should make room, if any may. A tie goes to the first, usually the oldest.
@@ -217,14 +215,12 @@ impl Connections {
             if ends_at.take_if(|at| *at <= now).is_some() {
                 progress.end();
             }
-            let health = match last {
-                Some(last) => last.look(&progress),
+            let Some(last) = last else {
                 // It may have begun just now.
-                None => {
-                    *last = Some(ActivityTracker::default());
-                    return true;
-                }
+                *last = Some(ActivityTracker::default());
+                return true;
             };
+            let health = last.look(&progress);
             match health {
                 ConnectionHealth::Alive => {}
                 ConnectionHealth::Stalled => {
@@ -277,7 +273,7 @@ pub async fn serve(
     // Every connection holds a receiver: it signals the end, and `serve` waits until all are dropped.
     let (stopping, _) = watch::channel(false);
     let mut shutdown = pin!(shutdown);
-    let mut logged_at = None;
+    let (clock, errors) = (SystemClock::start(), LogThrottle::default());
     let mut inspection = time::interval(connections.look_every);
     inspection.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -288,31 +284,32 @@ pub async fn serve(
                 connections.inspect();
                 continue;
             }
-            accepted = accept(&listener, &mut logged_at) => accepted,
+            accepted = accept(&listener, clock, &errors) => accepted,
         };
-        match connections.take_permit().await {
-            Some(permit) => {
-                let connected = connections.outgoing.connect();
-                let outbox = connected.outbox();
-                let connection = serve_connection(
-                    (stream, listener.tls.clone()),
-                    direct.clone(),
-                    front.for_peer(peer),
-                    connections.clone(),
-                    connected,
-                    stopping.subscribe(),
-                );
-                let task = tokio::spawn(hold(permit, connection));
-                outbox.belongs_to(task.abort_handle());
+        let Some(permit) = connections.take_permit().await else {
+            connections.refused.fetch_add(1, Relaxed);
+            // Over TLS the reason would cost a handshake: the client only sees the end.
+            if listener.tls.is_none() {
+                connections.refusals.refuse(stream);
             }
-            None => {
-                connections.refused.fetch_add(1, Relaxed);
-                // Over TLS the reason would cost a handshake: the client only sees the end.
-                if listener.tls.is_none() {
-                    connections.refusals.refuse(stream);
-                }
-            }
-        }
+            continue;
+        };
+        let connected = connections.outgoing.connect();
+        let outbox = connected.outbox();
+        let connection = serve_connection(
+            stream,
+            listener.tls.clone(),
+            direct.clone(),
+            front.for_peer(peer),
+            connections.clone(),
+            connected,
+            stopping.subscribe(),
+        );
+        let task = tokio::spawn(async move {
+            connection.await;
+            drop(permit);
+        });
+        outbox.belongs_to(task.abort_handle());
     }
     drop(listener);
     stopping.send_replace(true);
@@ -326,39 +323,24 @@ pub async fn serve(
 }
 
 /// Accepts the next connection. Errors are logged, and followed by a pause: the listener itself does not break.
-async fn accept(listener: &Listener, logged_at: &mut Option<Instant>) -> (AcceptedStream, IpAddr) {
+async fn accept(
+    listener: &Listener,
+    clock: SystemClock,
+    errors: &LogThrottle,
+) -> (AcceptedStream, IpAddr) {
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
             // One client that went away before it was accepted.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
-                ) => {}
+            Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset) => {}
             Err(error) => {
-                if logged_at.is_none_or(|at| at.elapsed() >= ACCEPT_LOG_EVERY) {
-                    *logged_at = Some(Instant::now());
+                if errors.take_count(clock.now()).is_some() {
                     tracing::error!(%error, "cannot accept connections: does `ulimit -n` allow enough?");
                 }
                 time::sleep(ACCEPT_PAUSE).await;
             }
         }
     }
-}
-
-/// The place of an open connection, released on drop.
-struct ConnectionPermit(Arc<Connections>);
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.0.permits.add_permits(1);
-    }
-}
-
-async fn hold(permit: ConnectionPermit, connection: impl Future<Output = ()>) {
-    connection.await;
-    drop(permit);
 }
 
 /// The HTTP server, with explicit bounds: its defaults change with its releases. HTTP/1 keeps its default of 100 header
@@ -402,7 +384,8 @@ async fn open(
 
 /// Serves one connection's requests until it ends, stalls or has to stop.
 async fn serve_connection(
-    accepted: (AcceptedStream, Option<Arc<ServerTls>>),
+    stream: AcceptedStream,
+    tls: Option<Arc<ServerTls>>,
     direct: impl DirectEndpoints,
     front: HttpService,
     connections: Arc<Connections>,
@@ -414,7 +397,7 @@ async fn serve_connection(
     let progress = Arc::new(Progress::new(connected.outbox(), draining, waker));
     // Before the handshake, so that one which never ends stalls, or makes room.
     connections.watch(&progress);
-    let (stream, tls) = accepted;
+
     let Some(mut stream) = open(stream, tls, &mut stopping).await else { return };
     // The listener may have ended all connections just before.
     if *stopping.borrow() {

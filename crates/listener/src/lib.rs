@@ -8,12 +8,11 @@ pub use config::{ListenAddress, ListenTls, UNIX_PEER};
 pub use connections::{ConnectionStats, Connections};
 pub use front::HttpService;
 pub use grouping::runtime_builder;
-pub use socket::Listener;
+pub use socket::{Listener, is_left_behind};
 pub use tls::ServerTls;
 
 pub use body::refused as bodies_refused;
 pub use refuse::TURNED_AWAY_MAX;
-pub use socket::is_left_behind;
 
 use problem::HttpProblem;
 

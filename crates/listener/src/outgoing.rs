@@ -27,7 +27,7 @@ pub(super) const WAITING_BYTES_MAX: u64 = 64 << 20;
 const OVERHEAD_BYTES: u64 = 3 << 10;
 
 /// The unwritten answers of one listener; beyond their bound, connections are closed (load shedding).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PendingResponses {
     waiting_max: u64,
     /// Bytes of all answers since the start. It is also the clock that says how long an answer waits.
@@ -43,15 +43,7 @@ pub(super) struct PendingResponses {
 
 impl PendingResponses {
     pub(super) fn new(waiting_max: u64) -> Arc<Self> {
-        Arc::new(Self {
-            waiting_max,
-            made: AtomicU64::new(0),
-            gone: AtomicU64::new(0),
-            next_closing: AtomicU64::new(0),
-            outboxes: Mutex::default(),
-            connections: AtomicU64::new(0),
-            closed: AtomicU64::new(0),
-        })
+        Arc::new(Self { waiting_max, ..Self::default() })
     }
 
     /// The outbox of a new connection.
@@ -104,6 +96,18 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
+    /// Closes the connection.
+    pub(super) fn close(&self) {
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
+    }
+
+    /// Names the task that is aborted to close the connection.
+    pub(super) fn belongs_to(&self, task: AbortHandle) {
+        let _ = self.task.set(task);
+    }
+
     /// Whether answers wait to be written.
     pub(super) fn is_waiting(&self) -> bool {
         self.waiting.lock().since().is_some()
@@ -181,20 +185,6 @@ impl OutboxHandle {
 impl Drop for OutboxHandle {
     fn drop(&mut self) {
         self.outbox.outgoing.outboxes.lock().remove(&self.id);
-    }
-}
-
-impl Outbox {
-    /// Closes the connection.
-    pub(super) fn close(&self) {
-        if let Some(task) = self.task.get() {
-            task.abort();
-        }
-    }
-
-    /// Names the task that is aborted to close the connection.
-    pub(super) fn belongs_to(&self, task: AbortHandle) {
-        let _ = self.task.set(task);
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink},
     sync::Semaphore,
     time,
 };
@@ -53,8 +53,7 @@ impl OverflowResponder {
     }
 
     /// Sends the reason, and closes the connection; never waits.
-    pub(super) fn refuse(&self, stream: impl Into<AcceptedStream>) {
-        let stream = stream.into();
+    pub(super) fn refuse(&self, stream: AcceptedStream) {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             // A fresh socket takes a short answer at once; if not, the client only sees the end.
             let _ = stream.write_at_once(ANSWER.as_bytes());
@@ -73,15 +72,7 @@ impl OverflowResponder {
 async fn part(mut stream: Box<dyn ByteStream>) -> io::Result<()> {
     stream.write_all(ANSWER.as_bytes()).await?;
     stream.shutdown().await?;
-    let mut buffer = [0; 1_024];
-    let mut received = 0;
-    while received < BYTES_MAX {
-        match stream.read(&mut buffer).await? {
-            0 => break,
-            n => received += n,
-        }
-    }
-    Ok(())
+    copy(&mut stream.take(BYTES_MAX as u64), &mut sink()).await.map(drop)
 }
 
 #[cfg(test)]
@@ -118,7 +109,7 @@ mod tests {
         // It arrives before the answer, and is never read.
         client.write_all(&[b'x'; 20_000]).await.unwrap();
         ours.readable().await.unwrap();
-        refusals.refuse(ours);
+        refusals.refuse(AcceptedStream::Tcp(ours));
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.expect("no reset");
         assert_eq!(answer, *ANSWER);
@@ -130,7 +121,7 @@ mod tests {
     async fn a_client_that_stays_is_left_after_a_while() {
         let refusals = OverflowResponder::listening_for(Duration::from_millis(50));
         let (mut client, ours) = pair().await;
-        refusals.refuse(ours);
+        refusals.refuse(AcceptedStream::Tcp(ours));
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
         assert_eq!(answer, *ANSWER);
@@ -142,7 +133,7 @@ mod tests {
         // Longer than the test may take: what ends it is the number of bytes.
         let refusals = OverflowResponder::listening_for(10 * TIMEOUT);
         let (mut client, ours) = pair().await;
-        refusals.refuse(ours);
+        refusals.refuse(AcceptedStream::Tcp(ours));
         let talk = async { while client.write_all(&[b'x'; 4_096]).await.is_ok() {} };
         time::timeout(TIMEOUT, talk).await.expect("it is cut off");
         until_all_left(&refusals).await;
@@ -154,12 +145,12 @@ mod tests {
         let mut stay = Vec::new();
         for _ in 0..TURNED_AWAY_MAX {
             let (client, ours) = pair().await;
-            refusals.refuse(ours);
+            refusals.refuse(AcceptedStream::Tcp(ours));
             stay.push(client);
         }
         assert_eq!(refusals.permits.available_permits(), 0);
         let (mut further, ours) = pair().await;
-        refusals.refuse(ours);
+        refusals.refuse(AcceptedStream::Tcp(ours));
         let mut answer = String::new();
         further.read_to_string(&mut answer).await.unwrap();
         assert_eq!(answer, *ANSWER);

@@ -141,9 +141,3 @@ impl AcceptedStream {
         }
     }
 }
-
-impl From<TcpStream> for AcceptedStream {
-    fn from(stream: TcpStream) -> Self {
-        Self::Tcp(stream)
-    }
-}

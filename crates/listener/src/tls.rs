@@ -94,8 +94,7 @@ impl ServerTls {
 impl FileContents {
     fn read(files: &ListenTls) -> Result<Self, String> {
         let read = |field: &str, path: &Path| {
-            let found = fs::read(path);
-            found.map_err(|error| {
+            fs::read(path).map_err(|error| {
                 format!("cannot read listen.{field} `{}`: {error}", path.display())
             })
         };

@@ -24,10 +24,10 @@ impl StoreError {
         Self::new(StoreFailure::Refused, detail)
     }
 
-    /// The error of a call to a store without a connection, given why its last probe failed. What the store refused
-    /// says more than that it cannot be reached.
-    pub(super) fn without_connection(last: Option<Self>) -> Self {
-        let refused = last.filter(|error| error.kind == StoreFailure::Refused);
+    /// The error of a call to a store without a connection, given why the last attempts failed. A refusal explains
+    /// more than that the store cannot be reached.
+    pub(super) fn without_connection(errors: impl IntoIterator<Item = Self>) -> Self {
+        let refused = errors.into_iter().find(|error| error.kind == StoreFailure::Refused);
         refused.unwrap_or_else(|| StoreFailure::Unreachable.into())
     }
 

@@ -6,7 +6,6 @@
 
 use std::{
     collections::VecDeque,
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -269,12 +268,6 @@ impl Drop for Permit {
         let Some(call) = self.call.take() else { return };
         let change = self.guard.update(None, |state, now| state.calls.end(now, call));
         self.guard.log_change(change, self.failure.as_deref());
-    }
-}
-
-impl fmt::Debug for StoreGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.state.lock().calls.fmt(f)
     }
 }
 

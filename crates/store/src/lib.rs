@@ -16,15 +16,16 @@ pub use error::StoreError;
 pub use fill::StoreFill;
 pub use guard::{Permit, StoreAccess};
 pub use memory::MemoryStore;
-pub use redis::{LuaScript, SideConnection, StaticScript};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use redis::fuzz_reply;
 pub use redis::{
-    RedisLogin, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, ServerFindings, hash_tag,
+    LuaScript, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, ServerFindings,
+    SideConnection, StaticScript, hash_tag,
 };
 pub use rights_safety::UnsafeForRights;
 pub use throttled_log::ThrottledLog;
 
 mod error;
-mod files;
 mod fill;
 mod guard;
 mod marker;
@@ -33,12 +34,6 @@ mod redis;
 mod rights_safety;
 pub mod snapshot;
 mod throttled_log;
-
-/// Parses an answer of Redis, as bytes of its protocol.
-#[cfg(any(test, feature = "fuzzing"))]
-pub fn fuzz_reply(bytes: &[u8]) {
-    redis::fuzz_reply(bytes);
-}
 
 /// A regional store of any kind.
 pub enum Store {
@@ -49,6 +44,13 @@ pub enum Store {
 }
 
 impl Store {
+    fn redis(&self) -> Option<&RedisStore> {
+        match self {
+            Self::Memory(_) => None,
+            Self::Redis(redis) => Some(redis),
+        }
+    }
+
     /// Keeps the store in order: connects to Redis and probes it, or removes expired records from memory. Never
     /// returns; drop it to stop.
     pub async fn maintain(&self) {
@@ -65,10 +67,7 @@ impl Store {
     ///
     /// Why the command cannot be sent to any server.
     pub fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
-        match self {
-            Self::Memory(_) => Ok(None),
-            Self::Redis(redis) => redis.access(command),
-        }
+        self.redis().map_or(Ok(None), |redis| redis.access(command))
     }
 
     /// Requests a permit for a command; `None` if it needs none. `before` is a permit that is unused, or whose call
@@ -112,10 +111,7 @@ impl Store {
 
     /// The state of its circuit breaker and its concurrency limit, of all servers together; `None` if it has none.
     pub fn guard_state(&self) -> Option<CallAdmissionStatus> {
-        match self {
-            Self::Memory(_) => None,
-            Self::Redis(redis) => Some(redis.guard_state()),
-        }
+        self.redis().map(RedisStore::guard_state)
     }
 
     /// Carries out one command as one atomic step.
@@ -134,7 +130,7 @@ impl Store {
     ) -> Result<RosterReply, StoreError> {
         match self {
             Self::Memory(memory) => Ok(memory.answer_roster(call)),
-            Self::Redis(redis) => redis.answer_roster(bucket, call).await,
+            Self::Redis(redis) => Box::pin(redis.answer_roster(bucket, call)).await,
         }
     }
 
@@ -195,26 +191,17 @@ impl Store {
 
     /// Why it cannot be used at the moment, if its last probe failed.
     pub fn last_error(&self) -> Option<StoreError> {
-        match self {
-            Self::Memory(_) => None,
-            Self::Redis(redis) => redis.last_error(),
-        }
+        self.redis()?.last_error()
     }
 
     /// The parts that cannot be used while the rest can, a sentence for each.
     pub fn unavailable(&self) -> Vec<String> {
-        match self {
-            Self::Memory(_) => Vec::new(),
-            Self::Redis(redis) => redis.unavailable(),
-        }
+        self.redis().map(RedisStore::unavailable).unwrap_or_default()
     }
 
     /// Why it is unsafe for limits under rights, as far as was seen.
     pub fn unsafe_for_rights(&self) -> Option<UnsafeForRights> {
-        match self {
-            Self::Memory(_) => None,
-            Self::Redis(redis) => *redis.unsafe_for_rights().borrow(),
-        }
+        *self.redis()?.unsafe_for_rights().borrow()
     }
 
     /// How full it is; `None` if Redis has not reported that.
@@ -232,18 +219,12 @@ impl Store {
 
     /// Whether it could be used at any time since this node started.
     pub fn has_worked(&self) -> bool {
-        match self {
-            Self::Memory(_) => true,
-            Self::Redis(redis) => redis.has_worked(),
-        }
+        self.redis().is_none_or(RedisStore::has_worked)
     }
 
     /// Whether the store, or a part of it, can be used at the moment.
     pub fn is_reachable(&self) -> bool {
-        match self {
-            Self::Memory(_) => true,
-            Self::Redis(redis) => redis.is_reachable(),
-        }
+        self.redis().is_none_or(RedisStore::is_reachable)
     }
 }
 

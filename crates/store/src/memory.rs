@@ -24,19 +24,19 @@ use tidegate_core::{
     store_guard::StoreFailure,
     time::{IDLE_TICK, Micros, StoreTime},
 };
-use tidegate_system::clock::SystemClock;
+use tidegate_system::{clock::SystemClock, files};
 use tokio::{task, time};
 
-use super::{StoreError, files};
+use super::StoreError;
 
 /// Locks. More of them cost memory only while they are full.
 const SHARDS: usize = 64;
 /// How often expired records are removed, while records come or go.
 const SWEEP_EVERY: Micros = Micros::from_millis(100);
 /// The most table entries that one sweep visits, per shard.
-const SWEEP_PLACES: usize = 2_048;
+const SWEEP_SLOTS: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
-const COPY_PLACES: u32 = 2_048;
+const COPY_SLOTS: u32 = 2_048;
 /// One part in this many of each shard takes no record that only a merge brings.
 const KEPT_FROM_MERGES: usize = 8;
 
@@ -73,12 +73,12 @@ fn is_refund_under_rights(operation: &Operation) -> bool {
     matches!((operation.work, &operation.basis), (Work::Refund { .. }, Basis::Rights(_)))
 }
 
-/// Splits a cursor into a shard and a place in its table. A cursor is `place * SHARDS + shard`.
+/// Splits a cursor into a shard and a slot in its table. A cursor is `slot * SHARDS + shard`.
 const fn split_cursor(cursor: u64) -> (usize, u64) {
     ((cursor % SHARDS as u64) as usize, cursor / SHARDS as u64)
 }
 
-/// The cursor of the next place in a shard, or else of the next shard.
+/// The cursor of the next slot in a shard, or else of the next shard.
 fn next_cursor(shard: usize, slot: Option<u64>) -> Option<u64> {
     let next_shard = (shard + 1 < SHARDS).then_some(shard as u64 + 1);
     slot.map(|slot| slot * SHARDS as u64 + shard as u64).or(next_shard)
@@ -250,11 +250,11 @@ impl MemoryStore {
         &self,
         mut show: impl FnMut(&Key, &Record) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut copied = Vec::with_capacity(COPY_PLACES as usize);
+        let mut copied = Vec::with_capacity(COPY_SLOTS as usize);
         for shard in &self.shards {
             let mut from = Some(0);
             while let Some(slot) = from {
-                from = shard.lock().copy_from(slot, COPY_PLACES, &mut copied);
+                from = shard.lock().copy_from(slot, COPY_SLOTS, &mut copied);
                 let now = self.clock.store_time();
                 for (key, record) in copied.drain(..).filter(|(_, record)| record.expires > now) {
                     show(&key, &record)?;
@@ -289,12 +289,12 @@ impl MemoryStore {
             for shard in &self.shards {
                 let records = {
                     let mut table = shard.lock();
-                    dropped += table.sweep_lazily(self.clock.store_time(), SWEEP_PLACES);
+                    dropped += table.sweep_lazily(self.clock.store_time(), SWEEP_SLOTS);
                     table.len()
                 };
                 kept += records;
                 // It has taken a while: checks that have come meanwhile are answered first.
-                if records >= SWEEP_PLACES {
+                if records >= SWEEP_SLOTS {
                     task::yield_now().await;
                 }
             }

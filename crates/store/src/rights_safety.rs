@@ -1,35 +1,24 @@
 //! Why a store is unsafe for limits under rights. It may lose counts and begin no new epoch, or begin one while the
 //! server that it replaces still writes.
 
-use std::fmt;
-
 /// A setting of the store under which `strict` and `bounded` would not be what they promise.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnsafeForRights {
     /// Its settings have not been checked yet.
+    #[error("its settings have not been checked yet")]
     NotChecked,
     /// It evicts records when memory runs out, and no reply shows that.
+    #[error("redis may evict counts when its memory is full: set `maxmemory-policy noeviction`")]
     Evicts,
     /// It has replicas, and writes without them: two servers may spend the same rights after a failover.
+    #[error(
+        "redis has replicas, but accepts writes without them: set `min-replicas-to-write 1`, and \
+         `min-replicas-max-lag` to no more than store.fence"
+    )]
     WritesWithoutReplicas,
     /// It does not report its eviction policy or its replication ID, as proxies and some hosted services.
+    #[error("redis does not report its eviction policy and its replicas (INFO)")]
     Unverifiable,
-}
-
-impl fmt::Display for UnsafeForRights {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotChecked => "its settings have not been checked yet",
-            Self::Evicts => {
-                "redis may evict counts when its memory is full: set `maxmemory-policy noeviction`"
-            }
-            Self::WritesWithoutReplicas => {
-                "redis has replicas, but accepts writes without them: set `min-replicas-to-write 1`, and \
-                 `min-replicas-max-lag` to no more than store.fence"
-            }
-            Self::Unverifiable => "redis does not report its eviction policy and its replicas (INFO)",
-        })
-    }
 }
 
 /// What `INFO memory` and `INFO replication` of a server report.

@@ -3,17 +3,11 @@
 //! A cluster has one certificate authority. Each node's certificate has two names: a DNS name that is the same on all
 //! nodes, so that TLS has a server name to check, and the URI `tidegate://region/node`, the node's identity.
 
-use std::{
-    fs, io,
-    ops::RangeInclusive,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt::Display, fs, io, ops::RangeInclusive, path::Path, sync::Arc, time::Duration};
 
 use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, SanType,
 };
 use rustls::{
     crypto::CryptoProvider,
@@ -21,7 +15,9 @@ use rustls::{
 };
 use tidegate_core::ids::NodeId;
 use time::{Duration as SignedDuration, OffsetDateTime};
-use x509_parser::{extensions::GeneralName, prelude::FromDer, time::ASN1Time};
+use x509_parser::{extensions::GeneralName, parse_x509_certificate, time::ASN1Time};
+
+use crate::files::directory_of;
 
 /// The DNS name that every node's certificate carries.
 pub const SERVER_NAME: &str = "node.tidegate.internal";
@@ -48,6 +44,10 @@ const LIFETIMES: RangeInclusive<Duration> =
 const DAY: u64 = 86_400;
 /// How far validity reaches back, for nodes whose clock is behind.
 const LEEWAY_DAYS: i64 = 1;
+/// The mode of a certificate's file, as far as the umask allows.
+const PUBLIC: u32 = 0o666;
+/// The mode of a key's file: only its owner can ever read it.
+const PRIVATE: u32 = 0o600;
 
 /// The validity period of a certificate, in time since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,73 +58,15 @@ pub struct Validity {
     pub not_after: Duration,
 }
 
-/// Why certificates could not be made.
-#[derive(Debug, thiserror::Error)]
-pub enum CertsError {
-    /// The directory has an authority already; overwriting it would cut off all its nodes.
-    #[error(
-        "{0} exists already: a new authority would cut off every node of the old one; name another directory with `--out`, or move the old files away"
-    )]
-    Exists(PathBuf),
-    /// A file or directory could not be read or written.
-    #[error("cannot {doing} {path}: {error}")]
-    File {
-        /// The operation that failed.
-        doing: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        error: io::Error,
-    },
-    /// The authority's files are not a certificate and its key.
-    #[error(
-        "{path} is not usable as an authority ({error}): make one with `tidegate certs ca --out {dir}`"
-    )]
-    Authority {
-        /// The file.
-        path: PathBuf,
-        /// Its directory.
-        dir: String,
-        /// What is wrong with it.
-        error: String,
-    },
-    /// The authority signs nothing that is valid any more.
-    #[error(
-        "the authority in {0} has expired: make another one with `tidegate certs ca`, and add it to `cluster.ca` on all nodes"
-    )]
-    Expired(PathBuf),
-    /// A lifetime that no certificate may have.
-    #[error("a certificate is valid for 1m to 36500d: write --valid 90d")]
-    Lifetime,
-    /// The certificate could not be made.
-    #[error("cannot make the certificate: {0}")]
-    Make(#[from] rcgen::Error),
-}
-
-/// Why a certificate has no valid identity of a node.
+/// Why a certificate could not be made or read, as a sentence for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum IdentityError {
-    /// Not a certificate.
-    #[error("the certificate cannot be parsed: {0}")]
-    Malformed(String),
-    /// No URI of a node.
-    #[error(
-        "the certificate has no name `{SCHEME}region/node`: make node certificates with `tidegate certs node`"
-    )]
-    Missing,
-    /// More than one URI of a node.
-    #[error(
-        "the certificate has more than one name `{SCHEME}region/node`: a certificate is for one node only"
-    )]
-    Several,
-    /// A URI with our scheme that is not `tidegate://region/node`.
-    #[error("the certificate's name `{uri}` is not `{SCHEME}region/node`: {why}")]
-    BadUri {
-        /// The name.
-        uri: String,
-        /// What is wrong with it.
-        why: String,
-    },
+#[error("{0}")]
+pub struct CertsError(String);
+
+impl From<rcgen::Error> for CertsError {
+    fn from(error: rcgen::Error) -> Self {
+        Self(format!("cannot make the certificate: {error}"))
+    }
 }
 
 /// A certificate authority: signs the certificates of nodes.
@@ -161,15 +103,12 @@ impl Authority {
     /// Reads `ca.pem` and `ca.key` from `dir`.
     pub fn read(dir: &Path) -> Result<Self, CertsError> {
         let (cert_path, key_path) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
-        let unusable = |path: &Path, error: rcgen::Error| CertsError::Authority {
-            path: path.into(),
-            dir: dir.display().to_string(),
-            error: error.to_string(),
-        };
-        let key = KeyPair::from_pem(&read_text(&key_path)?).map_err(|e| unusable(&key_path, e))?;
-        let cert_pem = read_text(&cert_path)?;
-        let issuer =
-            Issuer::from_ca_cert_pem(&cert_pem, key).map_err(|e| unusable(&cert_path, e))?;
+        let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
+        let key = KeyPair::from_pem(&read(&key_path)?);
+        let key = key.map_err(|error| unusable(dir, CA_KEY_FILE, error))?;
+        let cert_pem = read(&cert_path)?;
+        let issuer = Issuer::from_ca_cert_pem(&cert_pem, key);
+        let issuer = issuer.map_err(|error| unusable(dir, CA_CERT_FILE, error))?;
         Ok(Self { issuer, cert_pem })
     }
 
@@ -184,34 +123,24 @@ impl Authority {
     }
 
     /// How long this authority is still valid.
-    fn time_left(&self) -> Result<Duration, IdentityError> {
-        let der = CertificateDer::from_pem_slice(self.cert_pem.as_bytes())
-            .map_err(|error| IdentityError::Malformed(error.to_string()))?;
+    fn time_left(&self) -> Result<Duration, CertsError> {
+        let der = CertificateDer::from_pem_slice(self.cert_pem.as_bytes()).map_err(malformed)?;
         Ok(validity(&der)?.not_after.saturating_sub(crate::clock::unix_time()))
     }
 
     /// Signs a certificate for the node `id`, valid for `lifetime`.
     pub fn sign_for(&self, id: &NodeId, lifetime: SignedDuration) -> Result<NodeCert, CertsError> {
         let key = KeyPair::generate()?;
-        let cert = self.sign_key(id, &key, lifetime)?;
-        Ok(NodeCert { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
-    }
-
-    fn sign_key(
-        &self,
-        id: &NodeId,
-        key: &KeyPair,
-        lifetime: SignedDuration,
-    ) -> Result<Certificate, CertsError> {
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, id.to_string());
-        params.subject_alt_names.push(SanType::URI(identity_uri(id).try_into()?));
+        params.subject_alt_names.push(SanType::URI(format!("{SCHEME}{id}").try_into()?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, lifetime);
-        Ok(params.signed_by(key, &self.issuer)?)
+        let cert_pem = params.signed_by(&key, &self.issuer)?.pem();
+        Ok(NodeCert { cert_pem, key_pem: key.serialize_pem() })
     }
 }
 
@@ -222,15 +151,17 @@ impl Authority {
 pub fn make_ca(dir: &Path, valid: Option<Duration>) -> Result<(), CertsError> {
     let lifetime = lifetime(valid, CA_LIFETIME)?;
     let (cert_path, key_path) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
-    for path in [&cert_path, &key_path] {
-        if path.exists() {
-            return Err(CertsError::Exists(path.clone()));
-        }
+    if let Some(path) = [&cert_path, &key_path].into_iter().find(|path| path.exists()) {
+        return Err(CertsError(format!(
+            "{} exists already: a new authority would cut off every node of the old one; name another directory \
+             with `--out`, or move the old files away",
+            path.display()
+        )));
     }
     let authority = Authority::generate_for(lifetime)?;
     create_dir(dir)?;
-    write_secret(&key_path, &authority.issuer.key().serialize_pem())?;
-    write(&cert_path, authority.cert_pem())
+    replace(&key_path, &authority.issuer.key().serialize_pem(), PRIVATE)?;
+    replace(&cert_path, authority.cert_pem(), PUBLIC)
 }
 
 /// `tidegate certs node`: writes `node.pem` and `node.key` for `id` to `out`, signed by the
@@ -247,26 +178,28 @@ pub fn make_node(
 ) -> Result<Duration, CertsError> {
     let lifetime = lifetime(valid, NODE_LIFETIME)?;
     let authority = Authority::read(ca_dir)?;
-    let left = authority.time_left().map_err(|error| CertsError::Authority {
-        path: ca_dir.join(CA_CERT_FILE),
-        dir: ca_dir.display().to_string(),
-        error: error.to_string(),
-    })?;
+    let left = authority.time_left().map_err(|error| unusable(ca_dir, CA_CERT_FILE, error))?;
     if left.is_zero() {
-        return Err(CertsError::Expired(ca_dir.join(CA_CERT_FILE)));
+        return Err(CertsError(format!(
+            "the authority in {} has expired: make another one with `tidegate certs ca`, and add it to \
+             `cluster.ca` on all nodes",
+            ca_dir.join(CA_CERT_FILE).display()
+        )));
     }
     let lifetime = lifetime.min(left);
     let made = authority.sign_for(id, signed(lifetime))?;
     create_dir(out)?;
-    write_secret(&out.join(NODE_KEY_FILE), &made.key_pem)?;
-    write(&out.join(NODE_CERT_FILE), &made.cert_pem)?;
+    replace(&out.join(NODE_KEY_FILE), &made.key_pem, PRIVATE)?;
+    replace(&out.join(NODE_CERT_FILE), &made.cert_pem, PUBLIC)?;
     Ok(lifetime)
 }
 
 /// The requested lifetime, if a certificate may have it.
 fn lifetime(requested: Option<Duration>, default: Duration) -> Result<Duration, CertsError> {
-    let lifetime = requested.unwrap_or(default);
-    if LIFETIMES.contains(&lifetime) { Ok(lifetime) } else { Err(CertsError::Lifetime) }
+    let lifetime = Some(requested.unwrap_or(default)).filter(|time| LIFETIMES.contains(time));
+    lifetime.ok_or_else(|| {
+        CertsError("a certificate is valid for 1m to 36500d: write --valid 90d".into())
+    })
 }
 
 /// The cryptography of all TLS and QUIC connections.
@@ -280,27 +213,28 @@ fn signed(lifetime: Duration) -> SignedDuration {
 }
 
 /// Reads a node's identity from a certificate (DER). Does not verify who signed it.
-pub fn identity(der: &[u8]) -> Result<NodeId, IdentityError> {
-    let malformed = |e: &dyn std::fmt::Display| IdentityError::Malformed(e.to_string());
-    let (_, cert) =
-        x509_parser::certificate::X509Certificate::from_der(der).map_err(|e| malformed(&e))?;
-    let names = cert.subject_alternative_name().map_err(|e| malformed(&e))?;
+pub fn identity(der: &[u8]) -> Result<NodeId, CertsError> {
+    let (_, cert) = parse_x509_certificate(der).map_err(malformed)?;
+    let names = cert.subject_alternative_name().map_err(malformed)?;
     let mut uris =
         names.iter().flat_map(|san| &san.value.general_names).filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
             _ => None,
         });
     match (uris.next(), uris.next()) {
-        (None, _) => Err(IdentityError::Missing),
-        (Some(_), Some(_)) => Err(IdentityError::Several),
+        (None, _) => Err(CertsError(format!(
+            "the certificate has no name `{SCHEME}region/node`: make node certificates with `tidegate certs node`"
+        ))),
+        (Some(_), Some(_)) => Err(CertsError(format!(
+            "the certificate has more than one name `{SCHEME}region/node`: a certificate is for one node only"
+        ))),
         (Some(uri), None) => parse_uri(uri),
     }
 }
 
 /// Reads the validity period of a certificate (DER).
-pub fn validity(der: &[u8]) -> Result<Validity, IdentityError> {
-    let (_, cert) = x509_parser::certificate::X509Certificate::from_der(der)
-        .map_err(|e| IdentityError::Malformed(e.to_string()))?;
+pub fn validity(der: &[u8]) -> Result<Validity, CertsError> {
+    let (_, cert) = parse_x509_certificate(der).map_err(malformed)?;
     let since_1970 =
         |time: ASN1Time| Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default());
     let validity = cert.validity();
@@ -322,12 +256,10 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
     }
 }
 
-fn identity_uri(id: &NodeId) -> String {
-    format!("{SCHEME}{id}")
-}
-
-fn parse_uri(uri: &str) -> Result<NodeId, IdentityError> {
-    let bad = |why: String| IdentityError::BadUri { uri: uri.into(), why };
+fn parse_uri(uri: &str) -> Result<NodeId, CertsError> {
+    let bad = |why: String| {
+        CertsError(format!("the certificate's name `{uri}` is not `{SCHEME}region/node`: {why}"))
+    };
     let names = uri.strip_prefix(SCHEME).unwrap_or_default();
     let (region, node) =
         names.split_once('/').ok_or_else(|| bad("there is no `/` after the region".into()))?;
@@ -340,35 +272,17 @@ fn set_validity(params: &mut CertificateParams, lifetime: SignedDuration) {
     params.not_after = now + lifetime;
 }
 
-fn read_text(path: &Path) -> Result<String, CertsError> {
-    fs::read_to_string(path).map_err(file_error("read", path))
-}
-
 fn create_dir(path: &Path) -> Result<(), CertsError> {
     fs::create_dir_all(path).map_err(file_error("create the directory", path))
-}
-
-fn write(path: &Path, text: &str) -> Result<(), CertsError> {
-    // As far as the umask lets.
-    replace(path, text, 0o666)
-}
-
-/// Writes a file that only its owner can ever read.
-fn write_secret(path: &Path, text: &str) -> Result<(), CertsError> {
-    replace(path, text, 0o600)
 }
 
 /// Replaces a file atomically: a reader sees the old or the new one, whole.
 fn replace(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
     use std::{io::Write, os::unix::fs::PermissionsExt};
 
-    let directory = match path.parent() {
-        Some(directory) if !directory.as_os_str().is_empty() => directory,
-        _ => Path::new("."),
-    };
     let written = tempfile::Builder::new()
         .permissions(fs::Permissions::from_mode(mode))
-        .tempfile_in(directory)
+        .tempfile_in(directory_of(path))
         .and_then(|mut file| {
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
@@ -379,7 +293,20 @@ fn replace(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
 }
 
 fn file_error(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> CertsError {
-    move |error| CertsError::File { doing, path: path.into(), error }
+    move |error| CertsError(format!("cannot {doing} {}: {error}", path.display()))
+}
+
+/// The error if a file of the authority in `dir` is no certificate, or no key.
+fn unusable(dir: &Path, file: &str, error: impl Display) -> CertsError {
+    CertsError(format!(
+        "{} is not usable as an authority ({error}): make one with `tidegate certs ca --out {}`",
+        dir.join(file).display(),
+        dir.display()
+    ))
+}
+
+fn malformed(error: impl Display) -> CertsError {
+    CertsError(format!("the certificate cannot be parsed: {error}"))
 }
 
 #[cfg(test)]
@@ -466,13 +393,12 @@ mod tests {
 
     #[test]
     fn a_certificate_names_exactly_one_node() {
-        assert_eq!(identity(&with_uris(&["https://example.org/"])), Err(IdentityError::Missing));
-        let two = with_uris(&["tidegate://eu/a", "tidegate://eu/b"]);
-        assert_eq!(identity(&two), Err(IdentityError::Several));
+        let error = |uris: &[&str]| identity(&with_uris(uris)).unwrap_err().to_string();
+        assert!(error(&["https://example.org/"]).contains("has no name"));
+        assert!(error(&["tidegate://eu/a", "tidegate://eu/b"]).contains("more than one name"));
         for bad in ["tidegate://eu", "tidegate://eu/a/b", "tidegate:///a", "tidegate://e u/a"] {
-            let error = identity(&with_uris(&[bad])).unwrap_err();
-            assert!(matches!(error, IdentityError::BadUri { .. }), "{bad}: {error}");
+            assert!(error(&[bad]).contains(&format!("name `{bad}` is not")), "{bad}");
         }
-        assert!(matches!(identity(b"not DER"), Err(IdentityError::Malformed(_))));
+        assert!(identity(b"not DER").unwrap_err().to_string().contains("cannot be parsed"));
     }
 }

@@ -6,6 +6,7 @@ pub mod certs;
 pub mod client_tls;
 pub mod clock;
 pub mod file_watch;
+pub mod files;
 pub mod guard;
 pub mod log_throttle;
 pub mod reload_state;

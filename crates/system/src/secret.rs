@@ -61,20 +61,14 @@ pub fn read(file: &Path) -> Result<Secret, String> {
     read_file(file, from_bytes)
 }
 
-/// The content of a file, as far as one byte beyond the longest secret.
-fn contents(file: &Path) -> Result<Vec<u8>, String> {
+fn read_file<T>(file: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
     let mut bytes = Vec::new();
+    // One byte more shows that the file is too long.
     File::open(file)
         .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
-    Ok(bytes)
-}
-
-fn read_file<T>(file: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
-    parse(&contents(file)?).map_err(|wrong| {
-        let remedy = "write one with: openssl rand -hex 32";
-        format!("{} {wrong}: {remedy}", file.display())
-    })
+    let remedy = "write one with: openssl rand -hex 32";
+    parse(&bytes).map_err(|wrong| format!("{} {wrong}: {remedy}", file.display()))
 }
 
 /// The content of a secret file without the white space around it, if it is long enough: 32 to 128 hexadecimal digits,

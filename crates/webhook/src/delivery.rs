@@ -128,13 +128,13 @@ impl Webhooks {
 
     /// Sends a delivery, and computes the pauses after it.
     async fn attempt(&self, sender: &Sender, leased: &LeasedDelivery) -> AttemptEnd {
-        let (result, reason, asked) = self.send(sender, leased).await;
+        let (result, reason, retry_after) = self.send(sender, leased).await;
         let config = &self.config;
         let backoff = config.backoff.saturating_mul(2_u32.saturating_pow(leased.attempts));
-        let pause = backoff.max(asked).min(config.backoff_max);
+        let pause = backoff.max(retry_after).min(config.backoff_max);
         // Only a receiver that is unavailable speaks for all deliveries.
-        let queue_pause =
-            if result == AttemptResult::Unavailable { asked.min(pause) } else { Duration::ZERO };
+        let is_for_all = result == AttemptResult::Unavailable;
+        let queue_pause = if is_for_all { retry_after.min(pause) } else { Duration::ZERO };
         AttemptEnd { result, reason, pause, queue_pause }
     }
 
@@ -170,7 +170,7 @@ impl Webhooks {
         }
     }
 
-    /// Sends a delivery. Returns the result, its reason, and the pause that the receiver has asked for.
+    /// Sends a delivery. Returns the result, its reason, and the pause that the receiver has requested.
     async fn send(
         &self,
         sender: &Sender,
@@ -200,12 +200,12 @@ impl Webhooks {
         };
         let (head, body) = response.into_parts();
         let _read = time::timeout_at(end, Limited::new(body, ANSWER_BYTES_MAX).collect()).await;
-        let asked =
+        let retry_after =
             head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         (
             result_of(head.status),
             format!("the receiver has answered {}", head.status),
-            Duration::from_secs(asked.unwrap_or(0)),
+            Duration::from_secs(retry_after.unwrap_or(0)),
         )
     }
 }

@@ -11,15 +11,17 @@ mod socket;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::SocketAddr,
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use rand::{Rng, RngExt};
 use tidegate_core::ids::RegionName;
+
+use crate::canonical;
 
 pub use rules::{Baseline, FaultsError, FaultsRequest, FaultsTable, RuleView};
 use rules::{EVERYONE, FaultRule};
@@ -32,7 +34,6 @@ const ADDRESSES_MAX: usize = 4096;
 pub struct FaultInjector {
     own: RegionName,
     table: Mutex<FaultState>,
-    dropped: DropCounts,
     delayed_bytes: AtomicUsize,
 }
 
@@ -44,14 +45,15 @@ struct FaultState {
     everyone: Option<FaultRule>,
     addresses: HashMap<SocketAddr, RegionName>,
     rng: Box<dyn Rng + Send>,
+    dropped: DropCounts,
 }
 
 /// Datagrams that were not sent, by cause.
 #[derive(Default)]
 struct DropCounts {
-    cut: AtomicU64,
-    loss: AtomicU64,
-    full: AtomicU64,
+    cut: u64,
+    loss: u64,
+    full: u64,
 }
 
 /// What happens to one datagram.
@@ -76,13 +78,9 @@ impl FaultInjector {
             everyone: None,
             addresses: HashMap::new(),
             rng,
-        };
-        Self {
-            own,
-            table: Mutex::new(table),
             dropped: DropCounts::default(),
-            delayed_bytes: AtomicUsize::new(0),
-        }
+        };
+        Self { own, table: Mutex::new(table), delayed_bytes: AtomicUsize::new(0) }
     }
 
     /// Records that `address` belongs to `region`, in place of an earlier region. Beyond 4096 addresses new ones are
@@ -104,7 +102,8 @@ impl FaultInjector {
             table.rules.clear();
             table.everyone = Some(rule);
         } else {
-            let region = self.known(&table, &request.to)?;
+            let region = self.others(&table).into_iter().find(|known| known.as_str() == request.to);
+            let region = region.ok_or_else(|| FaultsError::UnknownRegion(request.to.clone()))?;
             table.rules.insert(region, rule);
         }
         Ok(self.view(&table))
@@ -133,11 +132,11 @@ impl FaultInjector {
         let mut table = self.table.lock();
         let Some((rule, baseline)) = self.holding(&table, to) else { return DatagramAction::Send };
         if rule.cut {
-            self.count(&self.dropped.cut);
+            table.dropped.cut += 1;
             return DatagramAction::Drop;
         }
         if rule.loss > 0.0 && table.rng.random_bool(rule.loss) {
-            self.count(&self.dropped.loss);
+            table.dropped.loss += 1;
             return DatagramAction::Drop;
         }
         let jitter = rule.jitter(baseline);
@@ -151,19 +150,14 @@ impl FaultInjector {
 
     /// Whether a delayed datagram may still be sent; counts it if not.
     fn may_leave(&self, to: SocketAddr) -> bool {
-        let cut = self.holding(&self.table.lock(), to).is_some_and(|(rule, _)| rule.cut);
-        if cut {
-            self.count(&self.dropped.cut);
-        }
+        let mut table = self.table.lock();
+        let cut = self.holding(&table, to).is_some_and(|(rule, _)| rule.cut);
+        table.dropped.cut += u64::from(cut);
         !cut
     }
 
-    fn count(&self, counter: &AtomicU64) {
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
-
     fn count_full(&self) {
-        self.count(&self.dropped.full);
+        self.table.lock().dropped.full += 1;
     }
 
     /// The rule and baseline that apply to an address; none for this node's own region.
@@ -175,18 +169,10 @@ impl FaultInjector {
         }
     }
 
-    fn known(&self, table: &FaultState, name: &str) -> Result<RegionName, FaultsError> {
-        self.others(table)
-            .into_iter()
-            .find(|region| region.as_str() == name)
-            .ok_or_else(|| FaultsError::UnknownRegion(name.into()))
-    }
-
-    fn others(&self, table: &FaultState) -> std::collections::BTreeSet<RegionName> {
-        let mut regions: std::collections::BTreeSet<RegionName> =
-            table.baseline.keys().chain(table.addresses.values()).cloned().collect();
-        regions.remove(&self.own);
-        regions
+    /// The known regions, except this node's own.
+    fn others(&self, table: &FaultState) -> BTreeSet<RegionName> {
+        let known = table.baseline.keys().chain(table.addresses.values());
+        known.filter(|region| **region != self.own).cloned().collect()
     }
 
     fn view(&self, table: &FaultState) -> FaultsTable {
@@ -194,13 +180,12 @@ impl FaultInjector {
             let (rule, baseline) = table.rule(&region);
             (region.to_string(), RuleView::new(rule, baseline))
         };
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         FaultsTable {
             region: self.own.to_string(),
             to: self.others(table).into_iter().map(view).collect(),
-            dropped_cut: count(&self.dropped.cut),
-            dropped_loss: count(&self.dropped.loss),
-            dropped_full: count(&self.dropped.full),
+            dropped_cut: table.dropped.cut,
+            dropped_loss: table.dropped.loss,
+            dropped_full: table.dropped.full,
         }
     }
 }
@@ -210,9 +195,4 @@ impl FaultState {
         let rule = self.rules.get(region).copied().or(self.everyone).unwrap_or_default();
         (rule, self.baseline.get(region).copied().unwrap_or_default())
     }
-}
-
-/// The form in which addresses are compared: IPv4 also where an IPv6 socket shows it mapped.
-fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }

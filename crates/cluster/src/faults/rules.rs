@@ -103,10 +103,8 @@ pub(super) struct FaultRule {
 impl FaultRule {
     pub(super) fn from_request(request: &FaultsRequest) -> Result<Self, FaultsError> {
         let millis = |field, value: Option<f64>| {
-            value
-                .map(|v| in_range(field, v, DELAY_MS_MAX))
-                .transpose()
-                .map(|v| v.map(|ms| Duration::from_secs_f64(ms / 1000.0)))
+            let millis = value.map(|value| in_range(field, value, DELAY_MS_MAX)).transpose()?;
+            Ok(millis.map(|millis| Duration::from_secs_f64(millis / 1000.0)))
         };
         Ok(Self {
             cut: request.cut,

@@ -3,7 +3,7 @@
 //! chitchat stores whatever it receives about a run, and bounds neither the number of runs nor their size. It cannot
 //! forget a part either, so with too much it is restarted empty.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use chitchat::{Chitchat, ChitchatId, NodeState, VersionedValue};
 
@@ -31,32 +31,17 @@ pub(super) struct GossipSize {
 }
 
 /// What chitchat holds too much of.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum GossipOverflow {
-    /// Runs of nodes.
+    #[error("it received {0} sessions of nodes, more than {RUNS_MAX}")]
     Runs(usize),
-    /// Keys or text of one run.
+    #[error(
+        "it received {keys} keys with {text} bytes for a session of {name:?}, more than {KEYS_MAX} keys or \
+         {TEXT_MAX} bytes"
+    )]
     Run { name: String, keys: usize, text: usize },
-    /// Bytes of all runs.
+    #[error("the state that it received takes {0} bytes, more than {BYTES_MAX}")]
     Bytes(usize),
-}
-
-impl fmt::Display for GossipOverflow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Runs(runs) => {
-                write!(f, "it received {runs} sessions of nodes, more than {RUNS_MAX}")
-            }
-            Self::Run { name, keys, text } => write!(
-                f,
-                "it received {keys} keys with {text} bytes for a session of {name:?}, more than {KEYS_MAX} keys or \
-                 {TEXT_MAX} bytes"
-            ),
-            Self::Bytes(bytes) => {
-                write!(f, "the state that it received takes {bytes} bytes, more than {BYTES_MAX}")
-            }
-        }
-    }
 }
 
 impl GossipSize {

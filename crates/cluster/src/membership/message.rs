@@ -105,7 +105,7 @@ pub(super) fn edit_digest(
 
 fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
     let mut unpacker = zstd::bulk::Decompressor::new().map_err(anyhow::Error::from)?;
-    let mut index = vec![0; BLOCK_MAX];
+    let mut buffer = vec![0; BLOCK_MAX];
     let mut sum = 0;
     loop {
         let kind = u8::deserialize(rest)?;
@@ -119,7 +119,7 @@ fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
         *rest = after;
         sum += match kind {
             PACKED => unpacker
-                .decompress_to_buffer(block, &mut index[..])
+                .decompress_to_buffer(block, &mut buffer[..])
                 .map_err(|error| anyhow::anyhow!("a block cannot be unpacked: {error}"))?,
             PLAIN => length,
             _ => return Err(anyhow::anyhow!("{kind} is not a known kind of block").into()),
@@ -132,7 +132,7 @@ fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
 
 /// Reads a message, and compares the result with that of chitchat.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(super) fn fuzz(bytes: &[u8]) {
+pub fn fuzz(bytes: &[u8]) {
     if let Ok(copy) = edit_digest(bytes, |_| {}) {
         assert!(copy.len() <= bytes.len());
     }

@@ -17,7 +17,6 @@ mod witness;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     net::SocketAddr,
     panic::AssertUnwindSafe,
     sync::{
@@ -38,15 +37,17 @@ use tidegate_core::{
     rights::Regions,
 };
 use tidegate_system::{clock, sanitize::sanitize};
-use tokio::{sync::watch, task::AbortHandle, time::Instant};
+use tokio::{sync::watch, time::Instant};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::transport::Transport;
 
 use gossip_size::{GossipOverflow, GossipSize};
 use member_table::MemberTable;
+#[cfg(any(test, feature = "fuzzing"))]
+pub use message::fuzz as fuzz_message;
 use seeds::{GossipSeeds, LOOK_UP};
-use socket::{CurrentSender, GossipTransport, UnpackedBudget};
-use witness::Witness;
+use socket::GossipTransport;
 
 /// Gossip with peers of another cluster is ignored; certificates already keep them out.
 const CLUSTER: &str = "tidegate";
@@ -121,9 +122,9 @@ pub struct NodeFacts {
     pub policy_hash: String,
     /// The identity of the store that it uses, equal on all nodes that use the same.
     pub store: String,
-    /// Callers that it was told to reset; see `server/resets.rs`.
+    /// The callers that operators have reset through it.
     pub resets: String,
-    /// The progress and the counts of its canary; see `server/canary.rs`.
+    /// The progress and the counts of its canary.
     pub canary: String,
 }
 
@@ -172,7 +173,7 @@ pub struct Membership {
     members: watch::Receiver<Vec<Member>>,
     facts: watch::Sender<NodeFacts>,
     bytes: Arc<AtomicU64>,
-    task: AbortHandle,
+    task: AbortOnDropHandle<()>,
 }
 
 impl Membership {
@@ -185,20 +186,18 @@ impl Membership {
         let seeds = GossipSeeds::new(&config.seeds)?;
         let (members_sender, members) = watch::channel(Vec::new());
         let (facts_sender, facts) = watch::channel(config.facts.clone());
-        let (transport, bytes) = (transport.clone(), Arc::<AtomicU64>::default());
+        let bytes = Arc::<AtomicU64>::default();
         let gossip = Gossip {
             seeds,
             roster: MemberTable::new(config.regions.clone()),
             connected: Vec::new(),
             config,
-            transport,
+            network: GossipTransport::new(transport.clone()),
             facts,
             members: members_sender,
             bytes: Arc::clone(&bytes),
-            taken: UnpackedBudget::default(),
-            witness: Witness::default(),
         };
-        let task = tokio::spawn(gossip.supervise()).abort_handle();
+        let task = AbortOnDropHandle::new(tokio::spawn(gossip.supervise()));
         Ok(Self { members, facts: facts_sender, bytes, task })
     }
 
@@ -232,16 +231,10 @@ impl Membership {
     }
 }
 
-impl Drop for Membership {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
 /// The gossip task: its settings and its channels.
 struct Gossip {
     config: MembershipConfig,
-    transport: Transport,
+    network: GossipTransport,
     seeds: GossipSeeds,
     roster: MemberTable,
     /// The seeds and members that were connected at the last review.
@@ -250,34 +243,26 @@ struct Gossip {
     members: watch::Sender<Vec<Member>>,
     /// The memory that chitchat uses, in bytes.
     bytes: Arc<AtomicU64>,
-    taken: UnpackedBudget,
-    witness: Witness,
 }
 
 /// Why chitchat has ended.
+#[derive(Debug, thiserror::Error)]
 enum GossipEnd {
     /// It died by itself.
+    #[error("{0}")]
     Died(String),
     /// It was stopped: it held too much, which its sender may only have passed on.
+    #[error("{0}")]
     Full(GossipOverflow),
-}
-
-impl fmt::Display for GossipEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Died(why) => f.write_str(why),
-            Self::Full(what) => what.fmt(f),
-        }
-    }
 }
 
 impl Gossip {
     /// Runs chitchat, and restarts it when it dies: a malformed message of a peer can kill it.
     async fn supervise(mut self) {
-        let (mut restarts, in_hand) = (Restarts::default(), CurrentSender::default());
+        let mut restarts = Restarts::default();
         while let Some(generation) = generation(self.config.boot, restarts.number) {
             let began = Instant::now();
-            match self.spawn(generation, in_hand.clone()).await {
+            match self.spawn(generation).await {
                 Ok(handle) => {
                     let handle = ChitchatTask(handle);
                     // chitchat's own code runs in it, too.
@@ -287,10 +272,10 @@ impl Gossip {
                     self.bytes.store(0, Ordering::Relaxed);
                     let why = sanitize(&ended.to_string());
                     tracing::warn!("gossip has stopped and is restarted: {why}");
-                    let whose = in_hand.take();
+                    let whose = self.network.in_hand.take();
                     if let (GossipEnd::Died(_), Some(peer)) = (ended, whose) {
                         tracing::warn!(%peer, "gossip crashed on a message from this peer");
-                        self.transport.report_unreadable(peer).await;
+                        self.network.transport.report_unreadable(peer).await;
                     }
                 }
                 Err(error) => tracing::warn!(%error, "gossip cannot be started; retrying"),
@@ -299,11 +284,7 @@ impl Gossip {
         }
     }
 
-    async fn spawn(
-        &self,
-        generation: u64,
-        in_hand: CurrentSender,
-    ) -> anyhow::Result<ChitchatHandle> {
+    async fn spawn(&self, generation: u64) -> anyhow::Result<ChitchatHandle> {
         let MembershipConfig { identity, advertise, .. } = &self.config;
         let config = ChitchatConfig {
             chitchat_id: ChitchatId::new(identity.to_string(), generation, *advertise),
@@ -332,9 +313,7 @@ impl Gossip {
         let announced = announced.keys().map(|(key, value)| (key, value.to_owned()));
         let facts = identity.into_iter().chain(announced);
         let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
-        let (transport, taken) = (self.transport.clone(), self.taken.clone());
-        let network = GossipTransport { transport, in_hand, taken, witness: self.witness.clone() };
-        spawn_chitchat(config, facts, &network).await
+        spawn_chitchat(config, facts, &self.network).await
     }
 
     /// Passes changes on, in both directions, until chitchat ends; returns why it did.
@@ -352,12 +331,12 @@ impl Gossip {
                 }
                 _ = review.tick() => {
                     let look = |chitchat: &mut Chitchat| {
-                        self.taken.reset();
+                        self.network.taken.reset();
                         let held = GossipSize::of(chitchat);
                         self.bytes.store(held.bytes(), Ordering::Relaxed);
                         // If it holds too much, no members are passed on either.
                         held.too_much().map_or(Ok(()), Err)?;
-                        self.witness.update(Instant::now(), chitchat);
+                        self.network.witness.update(Instant::now(), chitchat);
                         Ok(read_members(chitchat))
                     };
                     let members = match handle.0.with_chitchat(look).await {
@@ -373,7 +352,8 @@ impl Gossip {
                     // chitchat could resolve names itself, but would start only after all were answered.
                     let mut more = self.seeds.found();
                     // After a cut of more than `FORGOTTEN_AFTER` neither side's chitchat has the other.
-                    let is_connected = |address: &SocketAddr| self.transport.peer_at(*address).is_some();
+                    let transport = &self.network.transport;
+                    let is_connected = |address: &SocketAddr| transport.peer_at(*address).is_some();
                     more.extend(self.roster.not_in_gossip().filter(is_connected));
                     for address in more {
                         // Fails only when chitchat has ended, which is seen above.
@@ -403,7 +383,7 @@ impl Gossip {
 
     /// Publishes the members, and keeps them dialled. Returns whether they or their connections have changed.
     fn publish(&mut self, in_gossip: Vec<Member>) -> bool {
-        let transport = &self.transport;
+        let transport = &self.network.transport;
         let is_connected = |member: &Member| {
             transport.peer_at(member.address).is_some_and(|session| session.id == member.id)
         };
@@ -417,7 +397,7 @@ impl Gossip {
         let connected: Vec<_> = connected.copied().collect();
         let has_new_peer = connected.iter().any(|peer| !self.connected.contains(peer));
         self.connected = connected;
-        self.transport.keep_dialled(wanted);
+        transport.keep_dialled(wanted);
         let has_changed = self.members.send_if_modified(|known| {
             let differs = *known != members;
             *known = members;
@@ -503,10 +483,4 @@ fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member>
             canary: text(KEY_CANARY),
         },
     })
-}
-
-/// Reads a message that came from a peer.
-#[cfg(any(test, feature = "fuzzing"))]
-pub fn fuzz_message(bytes: &[u8]) {
-    message::fuzz(bytes);
 }

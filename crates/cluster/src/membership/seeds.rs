@@ -31,11 +31,12 @@ impl GossipSeeds {
     pub(super) fn new(seeds: &[String]) -> Result<Self, MembershipError> {
         let (mut addresses, mut names) = (BTreeSet::new(), Vec::new());
         for seed in seeds {
-            match seed.parse() {
-                Ok(address) => {
-                    addresses.insert(address);
-                }
-                Err(_) => names.push(checked_name(seed)?),
+            if let Ok(address) = seed.parse() {
+                addresses.insert(address);
+            } else if is_name_with_port(seed) {
+                names.push(seed.clone());
+            } else {
+                return Err(MembershipError::Seed(seed.clone()));
             }
         }
         Ok(Self { addresses, names, found: Arc::default() })
@@ -68,10 +69,7 @@ async fn look_up(name: String, found: Arc<Mutex<ResolvedSeeds>>) {
     found.lock().insert(name, addresses);
 }
 
-fn checked_name(seed: &str) -> Result<String, MembershipError> {
-    let port = seed.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
-    match port.map(str::parse::<u16>) {
-        Some(Ok(_)) => Ok(seed.to_owned()),
-        _ => Err(MembershipError::Seed(seed.into())),
-    }
+fn is_name_with_port(seed: &str) -> bool {
+    seed.rsplit_once(':')
+        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }

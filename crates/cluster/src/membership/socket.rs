@@ -66,7 +66,8 @@ impl UnpackedBudget {
     }
 }
 
-/// chitchat's network, over the node's own transport.
+/// chitchat's network, over the node's own transport. Clones share their state.
+#[derive(Clone)]
 pub(super) struct GossipTransport {
     pub(super) transport: Transport,
     pub(super) in_hand: CurrentSender,
@@ -76,11 +77,15 @@ pub(super) struct GossipTransport {
 
 /// chitchat's socket. Neither method ever fails: an error would end the gossip.
 struct Socket {
-    transport: Transport,
+    network: GossipTransport,
     messages: Inbox<GossipMessage>,
-    in_hand: CurrentSender,
-    taken: UnpackedBudget,
-    witness: Witness,
+}
+
+impl GossipTransport {
+    pub(super) fn new(transport: Transport) -> Self {
+        let (in_hand, taken, witness) = Default::default();
+        Self { transport, in_hand, taken, witness }
+    }
 }
 
 #[async_trait]
@@ -90,9 +95,7 @@ impl chitchat::transport::Transport for GossipTransport {
         _listen: SocketAddr,
     ) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
         let messages = self.transport.membership_messages();
-        let (transport, in_hand) = (self.transport.clone(), self.in_hand.clone());
-        let (taken, witness) = (self.taken.clone(), self.witness.clone());
-        Ok(Box::new(Socket { transport, messages, in_hand, taken, witness }))
+        Ok(Box::new(Socket { network: self.clone(), messages }))
     }
 }
 
@@ -101,40 +104,40 @@ impl chitchat::transport::Socket for Socket {
     /// Only queues. A peer that is not connected does not get the message; gossip repeats itself.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // chitchat answers, so it has survived the last message.
-        self.in_hand.set(None);
+        self.network.in_hand.set(None);
         let bytes = message.serialize_to_vec();
-        let bytes = self.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
+        let bytes = self.network.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
         // A node that received too much must not be accused for passing it on.
         if let Err(GossipMessageError::Large) = message::unpacked(&bytes) {
             tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {UNPACKED_MAX} bytes");
             return Ok(());
         }
-        let _ = self.transport.send_membership(to, bytes.into());
+        let _ = self.network.transport.send_membership(to, bytes.into());
         Ok(())
     }
 
     /// Dropping this future loses no valid message: nothing is awaited once one is taken.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         // chitchat has survived the last message.
-        self.in_hand.set(None);
+        self.network.in_hand.set(None);
         loop {
-            self.taken.until_there_is_room().await;
+            self.network.taken.until_there_is_room().await;
             let Some(GossipMessage { from, address, bytes }) = self.messages.recv().await else {
                 // Another socket was opened instead of this one.
                 anyhow::bail!("the socket was replaced");
             };
             let skipped =
-                self.witness.skip(Instant::now(), &bytes).map_err(GossipMessageError::from);
+                self.network.witness.skip(Instant::now(), &bytes).map_err(GossipMessageError::from);
             match skipped.and_then(|bytes| message::read(&bytes)) {
                 Ok((message, unpacked)) => {
-                    self.taken.add(bytes.len() + unpacked);
-                    self.in_hand.set(Some(from));
+                    self.network.taken.add(bytes.len() + unpacked);
+                    self.network.in_hand.set(Some(from));
                     return Ok((address, message));
                 }
                 Err(error) => {
                     let error = sanitize(&error.to_string());
                     tracing::warn!(from = %address, %error, "a gossip message cannot be read");
-                    self.transport.report_unreadable(from).await;
+                    self.network.transport.report_unreadable(from).await;
                 }
             }
         }

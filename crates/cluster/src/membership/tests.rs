@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use tidegate_system::certs::Authority;
 
-use super::*;
+use super::{socket::CurrentSender, *};
 use crate::{
     faults::FaultsRequest,
     transport::{
@@ -281,13 +281,7 @@ fn names_without_a_sign_of_life_push_no_living_member_out() {
 }
 
 fn over(node: &TransportNode, in_hand: &CurrentSender) -> GossipTransport {
-    let (transport, in_hand) = (node.transport.clone(), in_hand.clone());
-    GossipTransport {
-        transport,
-        in_hand,
-        taken: UnpackedBudget::default(),
-        witness: Witness::default(),
-    }
+    GossipTransport { in_hand: in_hand.clone(), ..GossipTransport::new(node.transport.clone()) }
 }
 
 #[tokio::test]
@@ -359,11 +353,9 @@ fn gossip_of(
         connected: Vec::new(),
         facts: watch::channel(config.facts.clone()).1,
         config,
-        transport: node.transport.clone(),
+        network: GossipTransport::new(node.transport.clone()),
         members,
         bytes: Arc::default(),
-        taken: UnpackedBudget::default(),
-        witness: Witness::default(),
     };
     (gossip, published)
 }
@@ -399,9 +391,7 @@ async fn what_a_run_reports_too_much_is_not_kept() {
     let us = TransportNode::start(us_config);
     us.transport.keep_dialled([eu.node.address()]);
     let (gossip, _members) = gossip_of(&us, gossip, MemberTable::new(None));
-    let us = ChitchatTask(
-        gossip.spawn(generation(Boot(1), 0).unwrap(), CurrentSender::default()).await.unwrap(),
-    );
+    let us = ChitchatTask(gossip.spawn(generation(Boot(1), 0).unwrap()).await.unwrap());
     // The memory of this one is not measured: it accepts what it may, which is enough here.
     let mut seen = us.0.with_chitchat(|chitchat| chitchat.live_nodes_watcher()).await;
     let swell = |chitchat: &mut Chitchat| {

@@ -49,10 +49,6 @@ pub(super) struct HandshakePermit {
 }
 
 impl HandshakeLimiter {
-    pub(super) fn new() -> Self {
-        Self::default()
-    }
-
     /// Decides how a connection from `address` is answered. `proven`: whether the peer has proved that it owns it.
     pub(super) fn admit(&self, address: IpAddr, proven: bool) -> HandshakeVerdict {
         let source = proven.then(|| source(address));
@@ -114,7 +110,7 @@ mod tests {
 
     #[test]
     fn the_gate_asks_for_proof_when_it_is_busy_and_closes_when_it_is_full() {
-        let gate = HandshakeLimiter::new();
+        let gate = HandshakeLimiter::default();
         let mut permits = Vec::new();
         for n in 0..MEETINGS_MAX {
             if n >= MEETINGS_UNPROVEN_MAX {
@@ -135,7 +131,7 @@ mod tests {
 
     #[test]
     fn one_address_takes_a_share_and_leaves_the_others_theirs() {
-        let gate = HandshakeLimiter::new();
+        let gate = HandshakeLimiter::default();
         let mut permits = Vec::new();
         for _ in 0..1_000 {
             if let HandshakeVerdict::Answer(permit) = gate.admit(from(1), true) {
@@ -154,7 +150,7 @@ mod tests {
 
     #[test]
     fn what_is_sent_in_somebodys_name_does_not_cost_him_his_share() {
-        let gate = HandshakeLimiter::new();
+        let gate = HandshakeLimiter::default();
         let permits: Vec<_> =
             (0..MEETINGS_UNPROVEN_MAX).map(|_| gate.admit(from(1), false)).collect();
         assert!(permits.iter().all(|permit| matches!(permit, HandshakeVerdict::Answer(_))));

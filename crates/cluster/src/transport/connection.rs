@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
-use tidegate_core::ids::Session;
+use tidegate_core::{Hello, ids::Session};
 use tidegate_system::sanitize::sanitize;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -69,35 +69,34 @@ pub(super) struct PeerConnection {
     own_room: PeerReserve,
 }
 
+/// Both directions of the stream of the handshake.
+pub(super) type HelloStream = (SendStream, RecvStream);
+
 /// What the task that serves a connection owns.
 pub(super) struct ConnectionParts {
     queue: mpsc::Receiver<(Channel, Bytes)>,
-    hello_send: SendStream,
-    hello_recv: RecvStream,
+    hello: HelloStream,
 }
 
 impl PeerConnection {
     pub(super) fn new(
-        session: Session,
-        advertise: SocketAddr,
+        theirs: Hello,
         connection: Connection,
         ours: bool,
-        hello_send: SendStream,
-        hello_recv: RecvStream,
+        hello: HelloStream,
     ) -> (Arc<Self>, ConnectionParts) {
         let (sender, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
-        let remote = connection.remote_address();
         let link = Self {
-            session,
+            session: theirs.session,
+            advertise: theirs.advertise,
+            remote: connection.remote_address(),
             connection,
             ours,
-            advertise,
-            remote,
             queue: sender,
             queued_bytes: AtomicUsize::new(0),
             own_room: PeerReserve::default(),
         };
-        (Arc::new(link), ConnectionParts { queue, hello_send, hello_recv })
+        (Arc::new(link), ConnectionParts { queue, hello })
     }
 
     /// Whether both are the same connection.
@@ -136,9 +135,7 @@ impl PeerConnection {
         if !fits {
             return self.enqueue(Channel::Membership, message);
         }
-        let mut datagram = Vec::with_capacity(1 + message.len());
-        datagram.push(Channel::Membership as u8);
-        datagram.extend_from_slice(&message);
+        let datagram = [&[Channel::Membership as u8], &message[..]].concat();
         self.connection.send_datagram(datagram.into()).map_err(|_| SendError::NotConnected)
     }
 
@@ -185,18 +182,19 @@ async fn run_connection(
     ends: ConnectionParts,
     predecessor: Option<Predecessor>,
 ) {
-    let ConnectionParts { queue, mut hello_send, mut hello_recv } = ends;
+    let ConnectionParts { queue, mut hello } = ends;
     let mut helpers = JoinSet::new();
     let outgoing = SendQueue { inner: inner.clone(), queue, current: None };
     helpers.spawn(write_queue(outgoing, link.clone()));
     helpers.spawn(watch_silence(inner.clone(), link.clone()));
     helpers.spawn(credentials::watch(inner.clone(), link.clone()));
 
-    if let Some(predecessor) = predecessor {
+    if let Some(mut predecessor) = predecessor {
         predecessor.link.close(CODE_SUPERSEDED, "another connection replaces this one");
-        predecessor.wait_for_events().await;
+        // An error means that its task is gone, and sends no more events.
+        let _ = predecessor.events_sent.wait_for(|sent| *sent).await;
     }
-    let begun = finish_hello(&inner, &link, &mut hello_send, &mut hello_recv).await;
+    let begun = finish_hello(&inner, &link, &mut hello).await;
     if begun {
         tracing::debug!(peer = %link.session, address = %link.remote, dialled = link.ours, "connected");
         inner.emit(TransportEvent::Connected(link.session.clone())).await;
@@ -219,28 +217,24 @@ async fn run_connection(
 async fn finish_hello(
     inner: &TransportInner,
     link: &PeerConnection,
-    send: &mut SendStream,
-    recv: &mut RecvStream,
+    stream: &mut HelloStream,
 ) -> bool {
+    let (send, recv) = stream;
     let steps = async {
         if !link.ours {
-            return hello::write_accepted(send).await.map(|()| true);
+            return hello::write(send, &[hello::ACCEPTED]).await.map(|()| true);
         }
-        hello::write_confirm(send).await?;
-        hello::read_accepted(recv).await?;
+        hello::write(send, &[hello::CONFIRM]).await?;
+        hello::read_step(recv, hello::ACCEPTED).await?;
         Ok(inner.registry.accepted(link))
     };
-    match tokio::time::timeout(ACCEPTED_TIMEOUT, steps).await {
-        Ok(Ok(stands)) => stands,
-        Ok(Err(failure)) => {
-            link.close(CODE_PROTOCOL, &failure.to_string());
-            false
-        }
-        Err(_) => {
-            link.close(CODE_PROTOCOL, "the hello was not finished in time");
-            false
-        }
-    }
+    let why = match tokio::time::timeout(ACCEPTED_TIMEOUT, steps).await {
+        Ok(Ok(stands)) => return stands,
+        Ok(Err(failure)) => failure.to_string(),
+        Err(_) => "the hello was not finished in time".into(),
+    };
+    link.close(CODE_PROTOCOL, &why);
+    false
 }
 
 /// The reading end of a connection's queue. Counts the frames that are lost with the connection, also when its task is
@@ -365,7 +359,7 @@ async fn read_stream(
         }
         Ok(Ok(None)) => {
             drop(held);
-            unreadable(&inner, &link).await;
+            inner.report_unreadable(link.session.clone()).await;
         }
         // Reset, mostly with its connection.
         Ok(Err(_)) => inner.counters.dropped_malformed.add(1),
@@ -409,7 +403,7 @@ async fn deliver(
             inner.counters.frames_received.add(1);
             inner.counters.bytes_received.add(bytes.len() as u64);
             let frame = TransportEvent::Frame { from: link.session.clone(), bytes };
-            inner.emit_with_permit(frame, Some(held)).await;
+            inner.events.send(frame, Some(held)).await;
         }
         Some(Channel::Membership) => {
             // Membership messages have room of their own.
@@ -418,15 +412,9 @@ async fn deliver(
         }
         None => {
             drop(held);
-            unreadable(inner, link).await;
+            inner.report_unreadable(link.session.clone()).await;
         }
     }
-}
-
-/// Counts and reports a message that no working node sends.
-async fn unreadable(inner: &TransportInner, link: &PeerConnection) {
-    inner.counters.dropped_malformed.add(1);
-    inner.emit(TransportEvent::Unreadable(link.session.clone())).await;
 }
 
 fn deliver_datagram(inner: &TransportInner, link: &PeerConnection, datagram: &Bytes) {

@@ -10,15 +10,10 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
 use quinn::{ClientConfig, Connection, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use tidegate_core::ids::NodeId;
-use tidegate_system::{
-    certs::{self, Validity},
-    clock,
-};
-use tokio::sync::watch;
+use tidegate_system::{certs, clock};
 
 use super::{
     TransportError, TransportInner,
@@ -35,27 +30,16 @@ const JUDGE_EVERY: Duration = Duration::from_secs(60);
 /// Keyed anew in every process, so that a hash reveals nothing to others.
 static FINGERPRINTS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// The credentials in force.
+/// Both halves of an endpoint, and the rules by which it checks peers.
 pub(super) struct Credentials {
-    current: ArcSwap<ActiveCredentials>,
-    /// Notifies when they were replaced.
-    replaced: watch::Sender<()>,
-}
-
-struct ActiveCredentials {
-    client: ClientConfig,
-    trust: Trust,
-    /// A hash of the texts, which detects unchanged ones without a second copy of the key.
-    fingerprint: u64,
-}
-
-/// New credentials: the server's and the client's half.
-pub(super) struct NewCredentials {
     pub(super) server: ServerConfig,
-    current: ActiveCredentials,
+    pub(super) client: ClientConfig,
+    pub(super) trust: Trust,
+    /// A hash of the texts, which detects unchanged ones without a second copy of the key.
+    pub(super) fingerprint: u64,
 }
 
-impl NewCredentials {
+impl Credentials {
     /// Checks the three texts (PEM) against each other and against `identity`, and builds both halves.
     pub(super) fn new(
         identity: &NodeId,
@@ -66,47 +50,12 @@ impl NewCredentials {
         let tls = tls::build(identity, ca_pem, cert_pem, key_pem)?;
         let transport = Arc::new(transport_config());
         let mut server = ServerConfig::with_crypto(Arc::new(tls.server));
-        server.transport_config(transport.clone()).migration(false).max_incoming(
-            // Beyond the handshakes under way, a few more may wait.
-            2 * MEETINGS_MAX,
-        );
+        // Beyond the handshakes under way, a few more may wait.
+        server.transport_config(transport.clone()).migration(false).max_incoming(2 * MEETINGS_MAX);
         let mut client = ClientConfig::new(Arc::new(tls.client));
         client.transport_config(transport);
         let fingerprint = FINGERPRINTS.hash_one((ca_pem, cert_pem, key_pem));
-        Ok(Self { server, current: ActiveCredentials { client, trust: tls.trust, fingerprint } })
-    }
-}
-
-impl Credentials {
-    /// Puts `built` in force from the start; the server's half is for the endpoint.
-    pub(super) fn new(built: NewCredentials) -> (Self, ServerConfig) {
-        let current = ArcSwap::from_pointee(built.current);
-        (Self { current, replaced: watch::Sender::new(()) }, built.server)
-    }
-
-    pub(super) fn are_in_force(&self, built: &NewCredentials) -> bool {
-        self.current.load().fingerprint == built.current.fingerprint
-    }
-
-    /// Replaces the credentials. The endpoint must have received the server's half before.
-    pub(super) fn replace(&self, built: NewCredentials) {
-        self.current.store(Arc::new(built.current));
-        self.replaced.send_replace(());
-    }
-
-    /// The client's half, for dialling.
-    pub(super) fn client(&self) -> ClientConfig {
-        self.current.load().client.clone()
-    }
-
-    /// When this node's own certificate is valid.
-    pub(super) fn validity(&self) -> Validity {
-        self.current.load().trust.own
-    }
-
-    /// Whether a peer with these certificates would be accepted now; if not, why.
-    fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
-        self.current.load().trust.judge(chain, clock::unix_time())
+        Ok(Self { server, client, trust: tls.trust, fingerprint })
     }
 }
 
@@ -120,10 +69,10 @@ pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
 /// Closes a connection as soon as its peer's certificates would not be accepted any more.
 pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
     let chain = shown(&link.connection);
-    // Subscribed before the first check, so that no replacement is missed.
-    let mut replaced = inner.credentials.replaced.subscribe();
+    let mut credentials = inner.credentials.subscribe();
     loop {
-        if let Err(why) = inner.credentials.judge(&chain) {
+        let verdict = credentials.borrow_and_update().trust.judge(&chain, clock::unix_time());
+        if let Err(why) = verdict {
             let detail =
                 format!("the certificate of {} is no longer accepted: {why}", link.session.id);
             let refusal = Refusal::ForeignCertificate;
@@ -133,7 +82,7 @@ pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>)
         }
         tokio::select! {
             // The sender lives as long as `inner`.
-            _ = replaced.changed() => {}
+            _ = credentials.changed() => {}
             () = tokio::time::sleep(next_look(&chain)) => {}
         }
     }

@@ -15,11 +15,8 @@ use std::{
     time::Duration,
 };
 
-use rand::RngExt;
-use tokio::{
-    sync::watch,
-    task::{AbortHandle, JoinSet},
-};
+use tokio::{sync::watch, task::JoinSet};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     TransportInner, canonical,
@@ -50,7 +47,7 @@ const ATTEMPTS_MAX: usize = 10;
 /// The addresses that are kept dialled.
 #[derive(Default)]
 pub(super) struct Dialer {
-    tasks: HashMap<SocketAddr, AbortHandle>,
+    tasks: HashMap<SocketAddr, AbortOnDropHandle<()>>,
     closed: bool,
 }
 
@@ -61,13 +58,7 @@ impl Dialer {
             return;
         }
         let own = [canonical(inner.advertise), canonical(inner.local)];
-        self.tasks.retain(|address, task| {
-            let wanted = addresses.contains(address);
-            if !wanted {
-                task.abort();
-            }
-            wanted
-        });
+        self.tasks.retain(|address, _| addresses.contains(address));
         for address in addresses {
             if self.tasks.len() >= ADDRESSES_MAX {
                 tracing::warn!("too many addresses of peers: only {ADDRESSES_MAX} are dialled");
@@ -75,7 +66,7 @@ impl Dialer {
             }
             if !own.contains(&canonical(*address)) && !self.tasks.contains_key(address) {
                 let task = tokio::spawn(keep_connected(inner.clone(), *address));
-                self.tasks.insert(*address, task.abort_handle());
+                self.tasks.insert(*address, AbortOnDropHandle::new(task));
             }
         }
     }
@@ -83,9 +74,7 @@ impl Dialer {
     /// Stops dialling, for good.
     pub(super) fn close(&mut self) {
         self.closed = true;
-        for (_, task) in self.tasks.drain() {
-            task.abort();
-        }
+        self.tasks.clear();
     }
 }
 
@@ -167,11 +156,10 @@ async fn dial_until_reachable(
 
 /// Whether a refusal may end soon, after this many attempts.
 fn may_pass(failure: &ConnectError, tried: u64) -> bool {
-    let taken =
-        matches!(failure, ConnectError::Rejected { reason: Some(Refusal::DuplicateName), .. });
+    let taken = matches!(failure, ConnectError::Rejected { reason: Refusal::DuplicateName, .. });
     taken && tried <= ATTEMPTS_PATIENT
 }
 
 fn with_jitter(pause: Duration) -> Duration {
-    pause.mul_f64(rand::rng().random_range(1.0 - PAUSE_JITTER..1.0 + PAUSE_JITTER))
+    pause.mul_f64(rand::random_range(1.0 - PAUSE_JITTER..1.0 + PAUSE_JITTER))
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use quinn::{Connection, Incoming, RecvStream, SendStream};
+use quinn::{Connection, Incoming};
 use tidegate_core::{
     Hello,
     ids::{NodeId, Session},
@@ -12,7 +12,7 @@ use tidegate_system::{certs, sanitize::sanitize};
 use super::{
     TransportInner,
     admission::{HandshakeLimiter, HandshakeVerdict},
-    connection::{self, ConnectionParts, PeerConnection},
+    connection::{self, ConnectionParts, HelloStream, PeerConnection},
     credentials, hello,
     refusal::{CODE_GOODBYE, CODE_SUPERSEDED, ConnectError, Refusal},
 };
@@ -22,7 +22,7 @@ const MEET_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(inner: Arc<TransportInner>) {
-    let gate = HandshakeLimiter::new();
+    let gate = HandshakeLimiter::default();
     while let Some(incoming) = inner.endpoint.accept().await {
         let peer = incoming.remote_address();
         match gate.admit(peer.ip(), incoming.remote_address_validated()) {
@@ -57,15 +57,12 @@ async fn answer(inner: &Arc<TransportInner>, incoming: Incoming) -> Result<(), C
         check(inner, &proven, &theirs)?;
         inner.registry.check(&theirs.session, connection.remote_address())?;
         hello::write_hello(&mut send, &inner.hello()).await?;
-        hello::read_confirm(&mut recv).await?;
+        hello::read_step(&mut recv, hello::CONFIRM).await?;
         Ok((theirs, (send, recv)))
     };
-    let met = match tokio::time::timeout(MEET_TIMEOUT, steps).await {
-        Ok(met) => met,
-        Err(_) => {
-            Err(ConnectError::refused(Refusal::Timeout, "it did not finish the handshake in time"))
-        }
-    };
+    let met = tokio::time::timeout(MEET_TIMEOUT, steps).await.unwrap_or_else(|_| {
+        Err(ConnectError::refused(Refusal::Timeout, "it did not finish the handshake in time"))
+    });
     conclude(inner, started, met, None)
 }
 
@@ -76,11 +73,9 @@ pub(super) async fn dial(
 ) -> Result<(), ConnectError> {
     let mut started = None;
     let steps = async {
-        let connection = inner
-            .endpoint
-            .connect_with(inner.credentials.client(), address, certs::SERVER_NAME)
-            .map_err(|e| ConnectError::Unreachable(e.to_string()))?
-            .await?;
+        let client = inner.credentials.borrow().client.clone();
+        let connecting = inner.endpoint.connect_with(client, address, certs::SERVER_NAME);
+        let connection = connecting.map_err(|e| ConnectError::Unreachable(e.to_string()))?.await?;
         let connection = &*started.insert(connection);
         let proven = proven_identity(inner, connection, &[address])?;
         let (mut send, mut recv) = connection.open_bi().await?;
@@ -90,10 +85,8 @@ pub(super) async fn dial(
         Ok((theirs, (send, recv)))
     };
     // Without an answer the peer is unreachable, which is not a refusal.
-    let met = match tokio::time::timeout(MEET_TIMEOUT, steps).await {
-        Ok(met) => met,
-        Err(_) => Err(ConnectError::Unreachable("no answer in time".into())),
-    };
+    let met = tokio::time::timeout(MEET_TIMEOUT, steps).await;
+    let met = met.unwrap_or_else(|_| Err(ConnectError::Unreachable("no answer in time".into())));
     conclude(inner, started, met, Some(address))
 }
 
@@ -102,19 +95,13 @@ pub(super) async fn dial(
 fn conclude(
     inner: &Arc<TransportInner>,
     connection: Option<Connection>,
-    met: Result<(Hello, (SendStream, RecvStream)), ConnectError>,
+    met: Result<(Hello, HelloStream), ConnectError>,
     dialled: Option<SocketAddr>,
 ) -> Result<(), ConnectError> {
     let Some(connection) = connection else { return met.map(|_| ()) };
-    let result = met.and_then(|(theirs, (hello_send, hello_recv))| {
-        let (link, ends) = PeerConnection::new(
-            theirs.session,
-            theirs.advertise,
-            connection.clone(),
-            dialled.is_some(),
-            hello_send,
-            hello_recv,
-        );
+    let result = met.and_then(|(theirs, streams)| {
+        let (link, ends) =
+            PeerConnection::new(theirs, connection.clone(), dialled.is_some(), streams);
         let_in(inner, link, ends, dialled)
     });
     match &result {
@@ -143,18 +130,12 @@ fn let_in(
     }
     // Checked again: it may have been quarantined since it introduced itself.
     let may = || inner.quarantine.check(&link.session.id);
-    match inner.registry.admit(&link, dialled, may) {
-        Ok(seat) => {
-            tokio::spawn(connection::serve(inner.clone(), link, ends, seat));
-            Ok(())
-        }
-        Err(failure) => {
-            if matches!(failure, ConnectError::Duplicate) && dialled.is_none() {
-                tokio::spawn(connection::close_late(link));
-            }
-            Err(failure)
-        }
+    let admitted = inner.registry.admit(&link, dialled, may);
+    if matches!(admitted, Err(ConnectError::Duplicate)) && dialled.is_none() {
+        tokio::spawn(connection::close_late(link.clone()));
     }
+    tokio::spawn(connection::serve(inner.clone(), link, ends, admitted?));
+    Ok(())
 }
 
 /// The identity in the peer's certificate, which TLS has verified against the authority.

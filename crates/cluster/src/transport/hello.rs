@@ -22,8 +22,9 @@ pub(super) const PROTOCOL: u16 = 1;
 /// The longest hello in bytes: two names of 63, numbers, an address, and room to grow.
 const HELLO_MAX: usize = 512;
 
-const CONFIRM: u8 = 1;
-const ACCEPTED: u8 = 2;
+/// The last two steps, each of one byte.
+pub(super) const CONFIRM: u8 = 1;
+pub(super) const ACCEPTED: u8 = 2;
 
 /// A hello with its length and protocol, ready to be written.
 pub(super) fn packed(hello: &Hello) -> Vec<u8> {
@@ -73,23 +74,7 @@ pub(super) async fn read_hello(stream: &mut RecvStream) -> Result<Hello, Connect
     unpacked(&bytes)
 }
 
-pub(super) async fn write_confirm(stream: &mut SendStream) -> Result<(), ConnectError> {
-    write(stream, &[CONFIRM]).await
-}
-
-pub(super) async fn read_confirm(stream: &mut RecvStream) -> Result<(), ConnectError> {
-    read_step(stream, CONFIRM).await
-}
-
-pub(super) async fn write_accepted(stream: &mut SendStream) -> Result<(), ConnectError> {
-    write(stream, &[ACCEPTED]).await
-}
-
-pub(super) async fn read_accepted(stream: &mut RecvStream) -> Result<(), ConnectError> {
-    read_step(stream, ACCEPTED).await
-}
-
-async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), ConnectError> {
+pub(super) async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), ConnectError> {
     stream.write_all(bytes).await.map_err(|error| match error {
         quinn::WriteError::ConnectionLost(error) => error.into(),
         other => ConnectError::Unreachable(other.to_string()),
@@ -106,7 +91,7 @@ async fn read(stream: &mut RecvStream, bytes: &mut [u8]) -> Result<(), ConnectEr
     })
 }
 
-async fn read_step(stream: &mut RecvStream, expected: u8) -> Result<(), ConnectError> {
+pub(super) async fn read_step(stream: &mut RecvStream, expected: u8) -> Result<(), ConnectError> {
     let mut step = [0];
     read(stream, &mut step).await?;
     if step[0] == expected {

@@ -20,7 +20,6 @@ mod recent_refusals;
 mod refusal;
 mod registry;
 mod stats;
-mod supervision;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tls;
@@ -33,16 +32,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use parking_lot::Mutex;
 use quinn::{
-    AsyncUdpSocket, Endpoint, EndpointConfig, IdleTimeout, Runtime, TokioRuntime, TransportConfig,
-    VarInt,
+    Endpoint, EndpointConfig, IdleTimeout, Runtime, TokioRuntime, TransportConfig, VarInt,
 };
 use tidegate_core::{
     Hello,
     ids::{Boot, NodeId, RegionName, Secret, Session},
 };
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 pub use received::Inbox;
 pub use refusal::Refusal;
@@ -51,18 +53,20 @@ pub use tls::TransportError;
 
 use tidegate_system::certs::Validity;
 
-use crate::faults::{FaultInjector, FaultySocket};
+use crate::{
+    canonical,
+    faults::{FaultInjector, FaultySocket},
+};
 
 use connection::{Channel, PeerConnection};
-use credentials::{Credentials, NewCredentials};
+use credentials::Credentials;
 use dialer::Dialer;
 use quarantine::QuarantineList;
-use received::{InboxSender, ReceiveBudget, ReceivePermit};
+use received::{InboxSender, ReceiveBudget};
 use recent_refusals::RecentRefusals;
 use refusal::{CODE_GOODBYE, ConnectError, FailureLog};
 use registry::Registry;
 use stats::Counters;
-use supervision::SupervisedTask;
 
 /// The longest message in bytes: a frame of 64 KiB and a little.
 pub const FRAME_BYTES_MAX: usize = 65 * 1024;
@@ -179,7 +183,8 @@ pub struct ConnectionInfo {
 #[derive(Clone)]
 pub struct Transport {
     inner: Arc<TransportInner>,
-    accepting: SupervisedTask,
+    /// Why the task that accepts connections has ended.
+    accepting: Shared<BoxFuture<'static, String>>,
 }
 
 struct TransportInner {
@@ -188,7 +193,7 @@ struct TransportInner {
     advertise: SocketAddr,
     local: SocketAddr,
     endpoint: Endpoint,
-    credentials: Credentials,
+    credentials: watch::Sender<Credentials>,
     quarantine: QuarantineList,
     faults: Option<Arc<FaultInjector>>,
     registry: Registry,
@@ -212,34 +217,18 @@ impl Transport {
     pub fn start(
         config: TransportSettings,
     ) -> Result<(Self, Inbox<TransportEvent>), TransportError> {
-        let TransportSettings {
-            identity,
-            boot,
-            secret,
-            socket,
-            advertise,
-            ca_pem,
-            cert_pem,
-            key_pem,
-            faults,
-        } = config;
-        let built = NewCredentials::new(&identity, &ca_pem, &cert_pem, &key_pem)?;
-        let (credentials, server) = Credentials::new(built);
+        let TransportSettings { identity, boot, secret, socket, advertise, faults, .. } = config;
+        let credentials =
+            Credentials::new(&identity, &config.ca_pem, &config.cert_pem, &config.key_pem)?;
         let local = socket.local_addr()?;
         socket.set_nonblocking(true)?;
         let runtime = Arc::new(TokioRuntime);
         let mut wrapped = runtime.wrap_udp_socket(socket)?;
         if let Some(faults) = &faults {
-            let faulty: Arc<dyn AsyncUdpSocket> =
-                Arc::new(FaultySocket::new(wrapped, faults.clone()));
-            wrapped = faulty;
+            wrapped = Arc::new(FaultySocket::new(wrapped, faults.clone()));
         }
-        let endpoint = Endpoint::new_with_abstract_socket(
-            EndpointConfig::default(),
-            Some(server),
-            wrapped,
-            runtime,
-        )?;
+        let (settings, server) = (EndpointConfig::default(), Some(credentials.server.clone()));
+        let endpoint = Endpoint::new_with_abstract_socket(settings, server, wrapped, runtime)?;
 
         let (events, receiver) = received::inbox(EVENTS_MAX);
         let inner = Arc::new(TransportInner {
@@ -249,7 +238,7 @@ impl Transport {
             advertise,
             local,
             endpoint,
-            credentials,
+            credentials: watch::Sender::new(credentials),
             quarantine: QuarantineList::default(),
             faults,
             kept: Mutex::default(),
@@ -261,29 +250,20 @@ impl Transport {
             failures: FailureLog::default(),
             refusals: RecentRefusals::default(),
         });
-        let accepting = SupervisedTask::spawn(handshake::accept(inner.clone()));
-        Ok((Self { inner, accepting }, receiver))
+        let accepting = tokio::spawn(handshake::accept(inner.clone()))
+            .map(|end| end.map_or_else(|broken| broken.to_string(), |()| "it ended".into()));
+        Ok((Self { inner, accepting: accepting.boxed().shared() }, receiver))
     }
 
     /// Waits until no peer is accepted any more, and returns why: after [`close`](Self::close), or since the socket or
     /// the accepting task broke. Then no further peer can connect, and only a new transport helps.
     pub async fn ended(&self) -> String {
-        self.accepting.ended().await
-    }
-
-    /// The session of this node.
-    pub fn session(&self) -> &Session {
-        &self.inner.session
+        self.accepting.clone().await
     }
 
     /// The address that peers dial.
     pub fn advertised(&self) -> SocketAddr {
         self.inner.advertise
-    }
-
-    /// The address of the socket.
-    pub fn local_address(&self) -> SocketAddr {
-        self.inner.local
     }
 
     /// Replaces the certificates (PEM, as in [`TransportSettings`]), and returns whether they have changed. They apply
@@ -295,12 +275,12 @@ impl Transport {
         cert_pem: &[u8],
         key_pem: &[u8],
     ) -> Result<bool, TransportError> {
-        let built = NewCredentials::new(&self.inner.session.id, ca_pem, cert_pem, key_pem)?;
-        if self.inner.credentials.are_in_force(&built) {
+        let built = Credentials::new(&self.inner.session.id, ca_pem, cert_pem, key_pem)?;
+        if self.inner.credentials.borrow().fingerprint == built.fingerprint {
             return Ok(false);
         }
         self.inner.endpoint.set_server_config(Some(built.server.clone()));
-        self.inner.credentials.replace(built);
+        self.inner.credentials.send_replace(built);
         Ok(true)
     }
 
@@ -329,7 +309,7 @@ impl Transport {
 
     /// When this node's own certificate is valid.
     pub fn validity(&self) -> Validity {
-        self.inner.credentials.validity()
+        self.inner.credentials.borrow().trust.own
     }
 
     /// Sends a frame to a session; never waits.
@@ -421,8 +401,7 @@ impl Transport {
 
     /// Reports that a connected peer sent a membership message that no working node sends.
     pub async fn report_unreadable(&self, peer: Session) {
-        self.inner.counters.dropped_malformed.add(1);
-        self.inner.emit(TransportEvent::Unreadable(peer)).await;
+        self.inner.report_unreadable(peer).await;
     }
 
     /// The membership messages that arrive from now on. An earlier receiver gets no more.
@@ -463,25 +442,25 @@ impl TransportInner {
 
     /// Emits an event; waits while the queue is full. Without a reader it is dropped.
     async fn emit(&self, event: TransportEvent) {
-        self.emit_with_permit(event, None).await;
+        self.events.send(event, None).await;
     }
 
-    /// Emits an event, with the permit for its bytes.
-    async fn emit_with_permit(&self, event: TransportEvent, held: Option<ReceivePermit>) {
-        let _ = self.events.send(event, held).await;
+    /// Counts and reports a message that no working node sends.
+    async fn report_unreadable(&self, peer: Session) {
+        self.counters.dropped_malformed.add(1);
+        self.emit(TransportEvent::Unreadable(peer)).await;
     }
 
     /// Delivers a membership message, if there is room for it. It is copied, since a piece of a datagram keeps the
     /// whole datagram in memory.
     fn deliver_membership(&self, link: &PeerConnection, message: &[u8]) {
-        let taken = match &*self.membership.lock() {
-            Some(sender) => self.received.membership(message.len()).is_some_and(|held| {
+        let taken = self.membership.lock().as_ref().is_some_and(|sender| {
+            self.received.membership(message.len()).is_some_and(|held| {
                 let (from, address) = (link.session.clone(), link.advertise);
                 let bytes = Bytes::copy_from_slice(message);
                 sender.try_send(GossipMessage { from, address, bytes }, Some(held))
-            }),
-            None => false,
-        };
+            })
+        });
         if !taken {
             self.counters.dropped_membership.add(1);
         }
@@ -495,7 +474,7 @@ pub fn check_credentials(
     cert_pem: &[u8],
     key_pem: &[u8],
 ) -> Result<(), TransportError> {
-    NewCredentials::new(identity, ca_pem, cert_pem, key_pem).map(drop)
+    Credentials::new(identity, ca_pem, cert_pem, key_pem).map(drop)
 }
 
 /// Reads a hello behind its length.
@@ -521,9 +500,4 @@ fn transport_config() -> TransportConfig {
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER);
     config
-}
-
-/// The form in which addresses are compared: an IPv4-mapped IPv6 address becomes IPv4.
-fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -111,10 +111,7 @@ impl Drop for ReceivePermit {
 }
 
 /// An item that waits for its reader, and the permit for its bytes, if it has any.
-struct InboxItem<T> {
-    what: T,
-    _held: Option<ReceivePermit>,
-}
+type InboxItem<T> = (T, Option<ReceivePermit>);
 
 /// A bounded queue; its two ends.
 pub(super) fn inbox<T>(items_max: usize) -> (InboxSender<T>, Inbox<T>) {
@@ -128,12 +125,12 @@ pub(super) struct InboxSender<T>(mpsc::Sender<InboxItem<T>>);
 impl<T> InboxSender<T> {
     /// Waits while the queue is full; false if the receiver is gone.
     pub(super) async fn send(&self, what: T, held: Option<ReceivePermit>) -> bool {
-        self.0.send(InboxItem { what, _held: held }).await.is_ok()
+        self.0.send((what, held)).await.is_ok()
     }
 
     /// False if the queue is full, or the receiver is gone.
     pub(super) fn try_send(&self, what: T, held: Option<ReceivePermit>) -> bool {
-        self.0.try_send(InboxItem { what, _held: held }).is_ok()
+        self.0.try_send((what, held)).is_ok()
     }
 }
 
@@ -147,21 +144,15 @@ pub struct Inbox<T> {
 impl<T> Inbox<T> {
     /// The next item; `None` if there will be no more. If the future is dropped, nothing is lost.
     pub async fn recv(&mut self) -> Option<T> {
-        self.waiting.recv().await.map(|waiting| waiting.what)
+        self.waiting.recv().await.map(|(item, _)| item)
     }
 
     /// Appends the next items, up to `at_most`, and returns how many; 0 if there will be no more. If the future is
     /// dropped, nothing is lost.
     pub async fn recv_many(&mut self, to: &mut Vec<T>, at_most: usize) -> usize {
         let came = self.waiting.recv_many(&mut self.taken, at_most).await;
-        to.extend(self.taken.drain(..).map(|waiting| waiting.what));
+        to.extend(self.taken.drain(..).map(|(item, _)| item));
         came
-    }
-
-    /// The next item, if there is one already.
-    #[cfg(test)]
-    pub fn try_recv(&mut self) -> Result<T, mpsc::error::TryRecvError> {
-        self.waiting.try_recv().map(|waiting| waiting.what)
     }
 }
 
@@ -170,6 +161,13 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+
+    impl<T> Inbox<T> {
+        /// The next item, if there is one already.
+        pub(crate) fn try_recv(&mut self) -> Result<T, mpsc::error::TryRecvError> {
+            self.waiting.try_recv().map(|(item, _)| item)
+        }
+    }
 
     fn come(received: &ReceiveBudget, own: &PeerReserve, bytes: usize) -> Option<ReceivePermit> {
         let mut held = received.room(own).now_or_never()?;

@@ -27,10 +27,8 @@ impl RecentRefusals {
     /// Records how an attempt to connect with a peer failed.
     pub(super) fn note(&self, peer: SocketAddr, failure: &ConnectError, now: Instant) {
         let last = match failure {
-            ConnectError::Rejected { reason: Some(Refusal::DuplicateName), .. } => {
-                &self.duplicate_name
-            }
-            ConnectError::Rejected { reason: Some(Refusal::OtherSecret), .. }
+            ConnectError::Rejected { reason: Refusal::DuplicateName, .. } => &self.duplicate_name,
+            ConnectError::Rejected { reason: Refusal::OtherSecret, .. }
             | ConnectError::Refused { reason: Refusal::OtherSecret, .. } => &self.other_secret,
             _ => return,
         };
@@ -54,8 +52,7 @@ mod tests {
     fn a_duplicate_name_counts_only_if_a_peer_reports_it_and_only_for_a_while() {
         let (refusals, now) = (RecentRefusals::default(), Instant::now());
         let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-        let rejected =
-            |reason| ConnectError::Rejected { reason: Some(reason), detail: String::new() };
+        let rejected = |reason| ConnectError::Rejected { reason, detail: String::new() };
         refusals.note(peer, &rejected(Refusal::Quarantined), now);
         // This node refused a process with its own name, so the name is its own.
         refusals.note(peer, &ConnectError::refused(Refusal::DuplicateName, ""), now);

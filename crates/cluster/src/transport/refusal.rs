@@ -138,20 +138,10 @@ impl Refusal {
 pub(super) enum ConnectError {
     /// This node refused the peer.
     #[error("{detail}")]
-    Refused {
-        /// Why.
-        reason: Refusal,
-        /// The details.
-        detail: String,
-    },
+    Refused { reason: Refusal, detail: String },
     /// The peer refused this node.
     #[error("the peer refused this node: {detail}")]
-    Rejected {
-        /// The reason, if its code is a known one.
-        reason: Option<Refusal>,
-        /// The message of the peer.
-        detail: String,
-    },
+    Rejected { reason: Refusal, detail: String },
     /// There is a good connection to that node already.
     #[error("connected already")]
     Duplicate,
@@ -167,17 +157,16 @@ impl ConnectError {
 
     /// Whether only an operator can fix it, so that trying again soon is useless.
     pub(super) fn needs_operator(&self) -> bool {
-        let reason = match self {
-            Self::Refused { reason, .. } => Some(reason),
-            Self::Rejected { reason, .. } => reason.as_ref(),
-            Self::Duplicate | Self::Unreachable(_) => None,
+        let (Self::Refused { reason, .. } | Self::Rejected { reason, .. }) = self else {
+            return false;
         };
-        reason.is_some_and(|reason| !matches!(reason, Refusal::Timeout | Refusal::Limit))
+        !matches!(reason, Refusal::Timeout | Refusal::Limit)
     }
 }
 
 impl From<ConnectionError> for ConnectError {
     fn from(error: ConnectionError) -> Self {
+        let message = sanitize(&error.to_string());
         match &error {
             // Detected here: the peer's half of the TLS handshake was not acceptable.
             ConnectionError::TransportError(e) => match alert(u64::from(e.code)) {
@@ -188,22 +177,26 @@ impl From<ConnectionError> for ConnectError {
                     Self::refused(Refusal::Version, "it speaks another protocol")
                 }
                 Some(_) => Self::refused(Refusal::ForeignCertificate, sanitize(&e.reason)),
-                None => Self::Unreachable(sanitize(&error.to_string())),
+                None => Self::Unreachable(message),
             },
             // Detected by the peer.
             ConnectionError::ConnectionClosed(e) => match alert(u64::from(e.error_code)) {
-                Some(ALERT_CERTIFICATE_REQUIRED) => rejected(Some(Refusal::NoCertificate), &error),
-                Some(ALERT_NO_APPLICATION_PROTOCOL) => rejected(Some(Refusal::Version), &error),
-                Some(_) => rejected(Some(Refusal::ForeignCertificate), &error),
-                None => Self::Unreachable(sanitize(&error.to_string())),
+                Some(ALERT_CERTIFICATE_REQUIRED) => {
+                    Self::Rejected { reason: Refusal::NoCertificate, detail: message }
+                }
+                Some(ALERT_NO_APPLICATION_PROTOCOL) => {
+                    Self::Rejected { reason: Refusal::Version, detail: message }
+                }
+                Some(_) => Self::Rejected { reason: Refusal::ForeignCertificate, detail: message },
+                None => Self::Unreachable(message),
             },
             ConnectionError::ApplicationClosed(e) => {
                 match Refusal::from_code(e.error_code.into_inner()) {
                     Some(reason) => Self::Rejected {
-                        reason: Some(reason),
+                        reason,
                         detail: sanitize(&String::from_utf8_lossy(&e.reason)),
                     },
-                    None => Self::Unreachable(sanitize(&error.to_string())),
+                    None => Self::Unreachable(message),
                 }
             }
             ConnectionError::VersionMismatch => {
@@ -214,10 +207,6 @@ impl From<ConnectionError> for ConnectError {
     }
 }
 
-fn rejected(reason: Option<Refusal>, error: &ConnectionError) -> ConnectError {
-    ConnectError::Rejected { reason, detail: sanitize(&error.to_string()) }
-}
-
 /// The TLS alert in a QUIC transport error code.
 fn alert(code: u64) -> Option<u64> {
     (0x100..0x200).contains(&code).then_some(code & 0xff)
@@ -226,32 +215,28 @@ fn alert(code: u64) -> Option<u64> {
 /// Logs failures, each at most once in a while, so that a peer that retries does not fill the log.
 #[derive(Default)]
 pub(super) struct FailureLog {
-    last: Mutex<HashMap<(IpAddr, Option<Refusal>), Instant>>,
+    last: Mutex<HashMap<(IpAddr, Refusal), Instant>>,
 }
 
 impl FailureLog {
     pub(super) fn log(&self, peer: SocketAddr, failure: &ConnectError) {
-        let (reason, remedy) = match failure {
-            ConnectError::Refused { reason, .. } => (Some(*reason), reason.remedy()),
-            ConnectError::Rejected { reason, .. } => (*reason, reason.map_or("", Refusal::remedy)),
-            ConnectError::Duplicate | ConnectError::Unreachable(_) => {
-                tracing::debug!(%peer, "no connection: {failure}");
-                return;
-            }
+        let (ConnectError::Refused { reason, .. } | ConnectError::Rejected { reason, .. }) =
+            failure
+        else {
+            return tracing::debug!(%peer, "no connection: {failure}");
         };
-        if !self.is_due(peer, reason) {
-            return;
-        }
+        let remedy = reason.remedy();
         match (failure, reason) {
-            (_, Some(Refusal::Own)) => tracing::info!(%peer, "this is our own address; {remedy}"),
-            (ConnectError::Refused { .. }, Some(reason)) => {
+            _ if !self.is_due(peer, *reason) => {}
+            (_, Refusal::Own) => tracing::info!(%peer, "this is our own address; {remedy}"),
+            (ConnectError::Refused { .. }, _) => {
                 tracing::warn!(%peer, reason = reason.name(), "refused a peer: {failure}; {remedy}");
             }
             _ => tracing::warn!(%peer, "{failure}; {remedy}"),
         }
     }
 
-    fn is_due(&self, peer: SocketAddr, reason: Option<Refusal>) -> bool {
+    fn is_due(&self, peer: SocketAddr, reason: Refusal) -> bool {
         // A stranger can use another port each time, and another address of its IPv6 network.
         let peer = source(peer.ip());
         let (mut last, now) = (self.last.lock(), Instant::now());
@@ -289,10 +274,10 @@ mod tests {
     fn the_log_states_a_thing_once_in_a_while_and_is_bounded() {
         let log = FailureLog::default();
         let peer = |n: u32| SocketAddr::from((n.to_be_bytes(), 1));
-        assert!(log.is_due(peer(1), Some(Refusal::Version)));
-        assert!(!log.is_due(peer(1), Some(Refusal::Version)));
-        assert!(log.is_due(peer(1), Some(Refusal::Limit)));
-        let message = (2..10_000).filter(|n| log.is_due(peer(*n), None)).count();
+        assert!(log.is_due(peer(1), Refusal::Version));
+        assert!(!log.is_due(peer(1), Refusal::Version));
+        assert!(log.is_due(peer(1), Refusal::Limit));
+        let message = (2..10_000).filter(|n| log.is_due(peer(*n), Refusal::Timeout)).count();
         assert_eq!(message, LOGGED_MAX - 2);
     }
 
@@ -300,7 +285,7 @@ mod tests {
     fn an_outsider_is_logged_once_whatever_its_ports() {
         let log = FailureLog::default();
         let peers = (1..1_000).map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
-        let lines = peers.filter(|peer| log.is_due(*peer, Some(Refusal::NoCertificate))).count();
+        let lines = peers.filter(|peer| log.is_due(*peer, Refusal::NoCertificate)).count();
         assert_eq!(lines, 1);
     }
 }

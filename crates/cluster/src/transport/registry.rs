@@ -58,23 +58,8 @@ pub(super) struct PeerSlot {
 /// A connection that gave way to another.
 pub(super) struct Predecessor {
     pub(super) link: Arc<PeerConnection>,
-    events_sent: watch::Receiver<bool>,
-}
-
-impl Predecessor {
-    /// Waits until all events of that connection have been sent.
-    pub(super) async fn wait_for_events(mut self) {
-        // An error means that its task is gone, and sends no more events.
-        let _ = self.events_sent.wait_for(|sent| *sent).await;
-    }
-}
-
-/// Which of two connections with a peer is kept.
-enum Precedence {
-    /// The old one; the new one is not needed.
-    Old,
-    /// The new one; it begins when the old one has ended.
-    New,
+    /// Becomes true when all its events are sent.
+    pub(super) events_sent: watch::Receiver<bool>,
 }
 
 impl Registry {
@@ -106,30 +91,26 @@ impl Registry {
     ) -> Result<PeerSlot, ConnectError> {
         let mut guard = self.peers.lock();
         may()?;
-        let PeerTable { by_id, by_address } = &mut *guard;
+        let table = &mut *guard;
         let id = &link.session.id;
-        let mut addresses: BTreeSet<SocketAddr> =
-            [Some(link.advertise), Some(link.remote), dialled]
-                .into_iter()
-                .flatten()
-                .map(canonical)
-                .collect();
+        let addresses = [link.advertise, link.remote].into_iter().chain(dialled);
+        let mut addresses: BTreeSet<SocketAddr> = addresses.map(canonical).collect();
 
-        let full = by_id.len() >= PEERS_MAX;
+        let full = table.by_id.len() >= PEERS_MAX;
         let mut predecessor = None;
-        match by_id.get_mut(id) {
+        match table.by_id.get_mut(id) {
             None if full => {
                 let detail = format!("{PEERS_MAX} peers are connected already");
                 return Err(ConnectError::refused(Refusal::Limit, detail));
             }
             None => {}
             Some(old) => {
-                check_name(old, link)?;
-                if let Precedence::Old = self.precedence(old, link) {
+                check_session(old, &link.session, link.remote)?;
+                if !self.gives_way(old, link) {
                     // Its addresses lead to the same peer.
                     let room = ADDRESSES_PER_PEER_MAX.saturating_sub(old.addresses.len());
                     for address in addresses.into_iter().take(room) {
-                        by_address.entry(address).or_insert_with(|| id.clone());
+                        table.by_address.entry(address).or_insert_with(|| id.clone());
                         old.addresses.insert(address);
                     }
                     drop(guard);
@@ -144,16 +125,16 @@ impl Registry {
                     link: old.link.clone(),
                     events_sent: old.events_sent.clone(),
                 });
-                forget(by_id, by_address, id);
+                table.forget(id);
             }
         }
 
         let (events_sent, all_sent) = watch::channel(false);
         for address in &addresses {
             // An address belongs to the peer that authenticated there last.
-            if let Some(before) = by_address.insert(*address, id.clone())
+            if let Some(before) = table.by_address.insert(*address, id.clone())
                 && before != *id
-                && let Some(other) = by_id.get_mut(&before)
+                && let Some(other) = table.by_id.get_mut(&before)
             {
                 other.addresses.remove(address);
             }
@@ -165,7 +146,7 @@ impl Registry {
             silent: false,
             events_sent: all_sent,
         };
-        by_id.insert(id.clone(), peer);
+        table.by_id.insert(id.clone(), peer);
         drop(guard);
         self.changed.send_replace(());
         Ok(PeerSlot { events_sent, predecessor })
@@ -174,26 +155,19 @@ impl Registry {
     /// Whether a peer's hello may be answered; [`admit`](Self::admit) decides.
     pub(super) fn check(&self, session: &Session, remote: SocketAddr) -> Result<(), ConnectError> {
         let peers = self.peers.lock();
-        match peers.by_id.get(&session.id) {
-            Some(old) => check_session(old, session, remote),
-            None => Ok(()),
-        }
+        peers.by_id.get(&session.id).map_or(Ok(()), |old| check_session(old, session, remote))
     }
 
-    fn precedence(&self, old: &PeerEntry, new: &PeerConnection) -> Precedence {
-        if new.session.boot != old.link.session.boot {
-            return Precedence::New;
-        }
+    /// Whether the old connection with a peer gives way to a new one. Otherwise the new one is not needed.
+    fn gives_way(&self, old: &PeerEntry, new: &PeerConnection) -> bool {
         match (new.ours, old.link.ours) {
+            _ if new.session.boot != old.link.session.boot => true,
             // This node dials a connected peer only to replace a silent connection.
-            (true, _) if old.silent => Precedence::New,
-            (true, _) => Precedence::Old,
+            (true, _) => old.silent,
             // The peer dialled again, so it has given up the old one.
-            (false, false) => Precedence::New,
-            (false, true) if old.stands || old.silent => Precedence::New,
-            // Both dialled at the same time, and ours has not begun: the one that the smaller name dialled is kept.
-            (false, true) if new.session.id < self.own => Precedence::New,
-            (false, true) => Precedence::Old,
+            (false, false) => true,
+            // If both dialled at the same time, and ours has not begun, the one that the smaller name dialled is kept.
+            (false, true) => old.stands || old.silent || new.session.id < self.own,
         }
     }
 
@@ -211,21 +185,15 @@ impl Registry {
 
     fn with_current(&self, link: &PeerConnection, change: impl FnOnce(&mut PeerEntry)) -> bool {
         let mut peers = self.peers.lock();
-        match peers.by_id.get_mut(&link.session.id) {
-            Some(peer) if peer.link.is(link) => {
-                change(peer);
-                true
-            }
-            _ => false,
-        }
+        let peer = peers.by_id.get_mut(&link.session.id).filter(|peer| peer.link.is(link));
+        peer.map(change).is_some()
     }
 
     /// Removes a connection that has ended, unless another has replaced it.
     pub(super) fn remove(&self, link: &PeerConnection) {
         let mut peers = self.peers.lock();
-        let PeerTable { by_id, by_address } = &mut *peers;
-        if by_id.get(&link.session.id).is_some_and(|peer| peer.link.is(link)) {
-            forget(by_id, by_address, &link.session.id);
+        if peers.by_id.get(&link.session.id).is_some_and(|peer| peer.link.is(link)) {
+            peers.forget(&link.session.id);
             drop(peers);
             self.changed.send_replace(());
         }
@@ -273,10 +241,6 @@ impl Registry {
     }
 }
 
-fn check_name(old: &PeerEntry, link: &PeerConnection) -> Result<(), ConnectError> {
-    check_session(old, &link.session, link.remote)
-}
-
 /// Refuses a second process with the same name, at another address, while the first is alive.
 ///
 /// Boot numbers cannot decide this. A copy of a running node has a larger one, and a later run a smaller one if the
@@ -298,15 +262,11 @@ fn check_session(
     Err(ConnectError::refused(Refusal::DuplicateName, detail))
 }
 
-fn forget(
-    by_id: &mut BTreeMap<NodeId, PeerEntry>,
-    by_address: &mut HashMap<SocketAddr, NodeId>,
-    id: &NodeId,
-) {
-    if let Some(peer) = by_id.remove(id) {
-        for address in peer.addresses {
-            if by_address.get(&address) == Some(id) {
-                by_address.remove(&address);
+impl PeerTable {
+    fn forget(&mut self, id: &NodeId) {
+        for address in self.by_id.remove(id).into_iter().flat_map(|peer| peer.addresses) {
+            if self.by_address.get(&address) == Some(id) {
+                self.by_address.remove(&address);
             }
         }
     }

@@ -16,13 +16,13 @@ use super::{
 /// Characters of a host's name, at most.
 const HOST_CHARS_MAX: usize = 253;
 /// How long one sentinel may take to connect, and to answer.
-const ASK_MAX: Duration = Duration::from_millis(500);
+const QUERY_MAX: Duration = Duration::from_millis(500);
 
 /// How to find the server.
 pub(super) enum ServerLocator {
-    At(Box<RedisEndpoint>),
+    At(RedisEndpoint),
     /// The primary of this name, as the sentinel with the latest failover reports it.
-    Primary(Box<Sentinels>),
+    Primary(Sentinels),
 }
 
 /// The sentinels that monitor a primary.
@@ -65,30 +65,10 @@ impl ClusterSeeds {
 }
 
 impl ServerLocator {
-    pub(super) fn at(server: RedisEndpoint) -> Self {
-        Self::At(Box::new(server))
-    }
-
-    /// Follows the primary of this name. `login` is for the primary, and `tls` for it and the sentinels.
-    pub(super) fn through_sentinels(
-        addresses: &[(String, u16)],
-        sentinel_login: &RedisLogin,
-        name: String,
-        login: RedisLogin,
-        tls: Option<RedisTlsConnector>,
-    ) -> Self {
-        let endpoint = |(host, port): &(String, u16)| {
-            RedisEndpoint::new(host, *port, sentinel_login.clone(), tls.clone())
-        };
-        let endpoints = addresses.iter().map(endpoint).collect();
-        let tls = tls.map(|tls| tls.with_hosts_of_url(addresses));
-        Self::Primary(Box::new(Sentinels { name, endpoints, login, tls }))
-    }
-
     /// The server, wherever it is now.
     pub(super) async fn server(&self) -> Result<RedisEndpoint, StoreError> {
         match self {
-            Self::At(server) => Ok((**server).clone()),
+            Self::At(server) => Ok(server.clone()),
             Self::Primary(sentinels) => {
                 let SentinelReply { host, port, .. } = sentinels.primary().await?;
                 Ok(RedisEndpoint::new(&host, port, sentinels.login.clone(), sentinels.tls.clone()))
@@ -111,12 +91,28 @@ impl ServerLocator {
 }
 
 impl Sentinels {
+    /// Follows the primary of this name. `login` is for the primary, and `tls` for it and the sentinels.
+    pub(super) fn new(
+        addresses: &[(String, u16)],
+        sentinel_login: &RedisLogin,
+        name: String,
+        login: RedisLogin,
+        tls: Option<RedisTlsConnector>,
+    ) -> Self {
+        let endpoint = |(host, port): &(String, u16)| {
+            RedisEndpoint::new(host, *port, sentinel_login.clone(), tls.clone())
+        };
+        let endpoints = addresses.iter().map(endpoint).collect();
+        let tls = tls.map(|tls| tls.with_hosts_of_url(addresses));
+        Self { name, endpoints, login, tls }
+    }
+
     /// Finds the primary. All sentinels are queried at once, and the one with the latest failover is believed: one that
     /// was cut off still names the old primary.
     async fn primary(&self) -> Result<SentinelReply, StoreError> {
         let name = &self.name;
         let answers = self.endpoints.iter().map(async |sentinel| {
-            ask(sentinel, name).await.map_err(|mut error| {
+            query(sentinel, name).await.map_err(|mut error| {
                 if error.kind == StoreFailure::Refused {
                     const SETTING: &str = "`store.sentinel_password_file`";
                     let detail = if error.detail == WANTS_PASSWORD {
@@ -137,13 +133,10 @@ impl Sentinels {
         });
         let (known, errors): (Vec<_>, Vec<_>) =
             join_all(answers).await.into_iter().partition(Result::is_ok);
-        if let Some(newest) = known.into_iter().flatten().max_by_key(|known| known.failover) {
-            return Ok(newest);
-        }
-        // A sentinel's refusal explains more than another one's silence.
-        let refused = |error: &StoreError| error.kind == StoreFailure::Refused;
-        let mut errors = errors.into_iter().filter_map(Result::err);
-        Err(errors.find(refused).unwrap_or_else(|| StoreFailure::Unreachable.into()))
+        let newest = known.into_iter().flatten().max_by_key(|known| known.failover);
+        newest.ok_or_else(|| {
+            StoreError::without_connection(errors.into_iter().filter_map(Result::err))
+        })
     }
 }
 
@@ -156,8 +149,8 @@ struct SentinelReply {
 }
 
 /// Queries a sentinel for the address of a primary.
-async fn ask(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, StoreError> {
-    let mut sentinel = sentinel.connect(0, ASK_MAX).await?;
+async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, StoreError> {
+    let mut sentinel = sentinel.connect(0, QUERY_MAX).await?;
     let mut question = redis::cmd("SENTINEL");
     let answer = question.arg("master").arg(name).query_async(&mut sentinel).await;
     let fields: HashMap<String, String> = answer.map_err(|error| StoreError::from_redis(&error))?;

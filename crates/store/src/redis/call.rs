@@ -35,7 +35,7 @@ enum Path {
 
 /// Commands whose records are in one bucket.
 pub(super) struct StepCall<'a> {
-    /// Each with its place among the commands that were given, ordered by path.
+    /// Each with its index among the commands that were given, ordered by path.
     commands: Vec<(Path, usize, &'a StoreCommand)>,
 }
 
@@ -214,14 +214,13 @@ impl ResultReader<'_, '_> {
 
 /// Every answer of Redis is parsed or refused.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn fuzz_reply(bytes: &[u8]) {
+pub fn fuzz_reply(bytes: &[u8]) {
     use tidegate_core::{
         ids::{Caller, LimitId},
         store::Basis,
         time::WindowId,
     };
 
-    super::answer_limit::fuzz(bytes);
     read_record(bytes);
     let Ok(value) = redis::parse_redis_value(bytes) else { return };
     let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };

@@ -4,32 +4,32 @@ use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::select_ok};
 use redis::{
-    AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisError, RedisFuture,
+    AsyncConnectionConfig, Cmd, ErrorKind, Pipeline, RedisConnectionInfo, RedisError, RedisFuture,
     RedisResult, Value, ValueCodec,
     aio::{ConnectionLike, MultiplexedConnection},
 };
 use tidegate_core::store_guard::StoreFailure;
 use tidegate_system::sanitize::sanitize;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpStream, UnixStream, lookup_host},
-    task::{AbortHandle, JoinSet},
     time,
 };
-use tokio_util::codec::FramedRead;
+use tokio_util::{codec::FramedRead, task::AbortOnDropHandle};
 
 use super::{
     StoreError,
-    answer_limit::LimitedAnswers,
-    grouped_writes::GroupedWrites,
     login::{Credentials, RedisLogin},
     renewal::renew_login,
     role::connect_to_primary,
+    stream::{ReadBudget, RedisStream},
     tls::{RedisTlsConnector, speaks_tls},
 };
 
 /// Bytes of an answer, at most. The longest is that of a transfer command: 13,000 numbers with 32 regions.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Bytes of the answer to the first command, at most. It is one word, or an error.
+const GREETING_BYTES_MAX: u64 = 16 << 10;
 /// Addresses of one host that are tried at a time.
 const ADDRESSES_MAX: usize = 16;
 
@@ -78,6 +78,15 @@ enum AddressChoice {
     /// An address of the host that leads to no replica.
     Primary,
     Socket(PathBuf),
+}
+
+/// How one connection is set up.
+#[derive(Clone, Copy)]
+pub(super) struct ConnectOptions<'a> {
+    pub(super) credentials: &'a Credentials,
+    pub(super) database: i64,
+    /// The bound on each step, and later on each answer.
+    pub(super) within: Duration,
 }
 
 /// The other end of one connection.
@@ -135,7 +144,8 @@ impl RedisEndpoint {
         let last_good = self.login.last_good();
         let current = time::timeout(within, self.login.current()).await;
         let mut credentials = current.unwrap_or_else(|_| last_good.clone());
-        let mut connection = match Box::pin(self.connect_as(&credentials, database, within)).await {
+        let options = ConnectOptions { credentials: &credentials, database, within };
+        let mut connection = match Box::pin(self.connect_as(options)).await {
             Ok(connection) if credentials == last_good => connection,
             Ok(connection) => {
                 self.login.mark_accepted(&credentials);
@@ -143,8 +153,9 @@ impl RedisEndpoint {
             }
             // The file may be half written, or ahead of the server.
             Err(error) if error.kind == StoreFailure::Refused && credentials != last_good => {
-                let fallback = Box::pin(self.connect_as(&last_good, database, within)).await;
-                let Ok(connection) = fallback else { return Err(error) };
+                let fallback =
+                    self.connect_as(ConnectOptions { credentials: &last_good, ..options });
+                let Ok(connection) = Box::pin(fallback).await else { return Err(error) };
                 self.login.mark_failed(&credentials, &error);
                 credentials = last_good;
                 connection
@@ -152,51 +163,41 @@ impl RedisEndpoint {
             Err(error) => return Err(error),
         };
         if self.login.has_files() {
-            let mut renewal = JoinSet::new();
-            renewal.spawn(renew_login(self.clone(), connection.clone(), credentials));
-            connection.renewal = Some(Arc::new(renewal));
+            let renewal = tokio::spawn(renew_login(self.clone(), connection.clone(), credentials));
+            connection.renewal = Some(Arc::new(AbortOnDropHandle::new(renewal)));
         }
         Ok(connection)
     }
 
     /// Chooses an address, and connects to it.
-    async fn connect_as(
-        &self,
-        credentials: &Credentials,
-        database: i64,
-        within: Duration,
-    ) -> Result<RedisConnection, StoreError> {
+    async fn connect_as(&self, options: ConnectOptions<'_>) -> Result<RedisConnection, StoreError> {
         if let AddressChoice::Socket(path) = &self.choice {
-            return self
-                .open(&SocketAddress::Unix(path.clone()), credentials, database, within)
-                .await;
+            return self.open(&SocketAddress::Unix(path.clone()), options).await;
         }
-        let found = self.in_time(within, lookup_host((&*self.host, self.port))).await?;
+        let found = self.in_time(options.within, lookup_host((&*self.host, self.port))).await?;
         let addresses: Vec<_> = found.take(ADDRESSES_MAX).collect();
         if matches!(self.choice, AddressChoice::Primary) && addresses.len() > 1 {
-            return connect_to_primary(self, &addresses, credentials, database, within).await;
+            return connect_to_primary(self, &addresses, options).await;
         }
-        let stream = self.in_time(within, first_of(addresses.into_iter())).await?;
-        self.log_in_over_tcp(stream, credentials, database, within).await
+        let stream = self.in_time(options.within, first_of(addresses.into_iter())).await?;
+        self.log_in_over_tcp(stream, options).await
     }
 
     /// Connects to one address, logs in, and selects a database.
     pub(super) async fn open(
         &self,
         address: &SocketAddress,
-        credentials: &Credentials,
-        database: i64,
-        within: Duration,
+        options: ConnectOptions<'_>,
     ) -> Result<RedisConnection, StoreError> {
         match address {
             SocketAddress::Tcp(address) => {
-                let stream = self.in_time(within, TcpStream::connect(*address)).await?;
-                self.log_in_over_tcp(stream, credentials, database, within).await
+                let stream = self.in_time(options.within, TcpStream::connect(*address)).await?;
+                self.log_in_over_tcp(stream, options).await
             }
             SocketAddress::Unix(path) => {
-                let stream = self.in_time(within, UnixStream::connect(path)).await?;
+                let stream = self.in_time(options.within, UnixStream::connect(path)).await?;
                 let address = SocketAddress::Unix(path.clone());
-                Box::pin(self.log_in(stream, address, credentials, database, within)).await
+                Box::pin(self.log_in(stream, address, options)).await
             }
         }
     }
@@ -214,34 +215,28 @@ impl RedisEndpoint {
     async fn log_in_over_tcp(
         &self,
         stream: TcpStream,
-        credentials: &Credentials,
-        database: i64,
-        within: Duration,
+        options: ConnectOptions<'_>,
     ) -> Result<RedisConnection, StoreError> {
         let address = stream.set_nodelay(true).and_then(|()| stream.peer_addr());
         let address = SocketAddress::Tcp(address.map_err(|error| self.no_connection(&error))?);
         let Some(tls) = &self.tls else {
-            return Box::pin(self.log_in(stream, address, credentials, database, within)).await;
+            return Box::pin(self.log_in(stream, address, options)).await;
         };
-        let stream = match time::timeout(within, Box::pin(tls.handshake(&self.host, stream))).await
-        {
-            Ok(stream) => stream.map_err(|error| no_tls(&error.to_string()))?,
-            // A server without TLS waits for the end of a line.
-            Err(_) => return Err(no_tls("no answer in time")),
-        };
-        Box::pin(self.log_in(stream, address, credentials, database, within)).await
+        let handshake = time::timeout(options.within, Box::pin(tls.handshake(&self.host, stream)));
+        // A server without TLS waits for the end of a line.
+        let stream = handshake.await.map_err(|_| no_tls("no answer in time"))?;
+        let stream = stream.map_err(|error| no_tls(&error.to_string()))?;
+        Box::pin(self.log_in(stream, address, options)).await
     }
 
     /// Sends `PING`, and if necessary `AUTH` and `SELECT`. Nothing else: twemproxy hangs up at an unknown command.
     async fn log_in(
         &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         address: SocketAddress,
-        credentials: &Credentials,
-        database: i64,
-        within: Duration,
+        options: ConnectOptions<'_>,
     ) -> Result<RedisConnection, StoreError> {
-        let mut stream = LimitedAnswers::new(stream, self.answer_bytes_max);
+        let ConnectOptions { credentials, database, within } = options;
         let greeted = time::timeout(within, greet(&mut stream)).await;
         if let Err(error) = greeted.map_err(|_| StoreFailure::Timeout)?
             && is_turned_away(&error, credentials)
@@ -252,14 +247,14 @@ impl RedisEndpoint {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         // The library sends nothing itself: it does not report why a login failed, and proxies lack `CLIENT SETINFO`.
         let silent = RedisConnectionInfo::default().set_skip_set_lib_name();
-        let stream = GroupedWrites::new(stream);
+        let budget = ReadBudget::new(self.answer_bytes_max);
+        let stream = RedisStream::new(stream, Arc::clone(&budget));
         let made = MultiplexedConnection::new_with_config(&silent, stream, config).await;
         let (calls, driver) = made.map_err(|error| StoreError::from_redis(&error))?;
-        let mut drivers = JoinSet::new();
-        let driver = drivers.spawn(driver);
-        let driver = Arc::new(Driver { task: driver, _owner: drivers });
+        let driver = Arc::new(AbortOnDropHandle::new(tokio::spawn(driver)));
         let address = Arc::new(address);
-        let mut connection = RedisConnection { calls, driver, renewal: None, address, within };
+        let mut connection =
+            RedisConnection { calls, driver, budget, renewal: None, address, within };
 
         self.authenticate(&mut connection, credentials).await?;
         if database != 0 {
@@ -382,8 +377,16 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResul
         stream.flush().await
     };
     let sent = sent.await;
-    let answer = FramedRead::new(stream, ValueCodec::default()).next().await;
+    let mut stream = stream.take(GREETING_BYTES_MAX);
+    let answer = FramedRead::new(&mut stream, ValueCodec::default()).next().await;
+    let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why).into();
     match answer {
+        None | Some(Err(_)) if stream.limit() == 0 => {
+            Err(invalid(&format!("its answer has more than {GREETING_BYTES_MAX} bytes")))
+        }
+        Some(Err(error)) if error.kind() == ErrorKind::Parse => {
+            Err(invalid("its answer is not one of a Redis server"))
+        }
         Some(answer) => answer?.extract_error(),
         None => Err(sent.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()).into()),
     }
@@ -409,41 +412,44 @@ fn no_tls(why: &str) -> StoreError {
 #[derive(Clone)]
 pub(super) struct RedisConnection {
     calls: MultiplexedConnection,
-    driver: Arc<Driver>,
+    /// The task that writes calls and reads answers.
+    driver: Arc<AbortOnDropHandle<()>>,
+    budget: Arc<ReadBudget>,
     /// The task that logs in again. It ends with the last clone, and its own clone lacks this field.
-    renewal: Option<Arc<JoinSet<()>>>,
+    renewal: Option<Arc<AbortOnDropHandle<()>>>,
     pub(super) address: Arc<SocketAddress>,
     /// How long a call through [`ConnectionLike`] waits for its answer.
     pub(super) within: Duration,
 }
 
-/// The task that writes calls and reads answers.
-struct Driver {
-    task: AbortHandle,
-    /// Ends the task when it is dropped.
-    _owner: JoinSet<()>,
-}
-
 impl RedisConnection {
     /// Whether the connection has ended: what is sent now does not reach the server.
     pub(super) fn has_ended(&self) -> bool {
-        self.driver.task.is_finished()
+        self.driver.is_finished()
     }
 
     /// Sends a command, and waits for its answer without a timeout. The caller must have a deadline.
     pub(super) async fn send_without_timeout(&mut self, command: &Cmd) -> RedisResult<Value> {
-        self.calls.req_packed_command(command).await?.extract_error()
+        let answer = self.calls.req_packed_command(command).await?;
+        self.budget.renew();
+        answer.extract_error()
     }
 }
 
-/// Fails a call with a timeout if it takes longer than `within`.
-fn with_timeout<'a, T: 'a>(within: Duration, call: RedisFuture<'a, T>) -> RedisFuture<'a, T> {
-    Box::pin(async move { time::timeout(within, call).await.map_err(io::Error::from)? })
+/// Fails a call with a timeout if it takes longer than `within`. Its answer renews the budget.
+fn with_timeout<'a, T: 'a>(
+    within: Duration,
+    budget: &'a ReadBudget,
+    call: RedisFuture<'a, T>,
+) -> RedisFuture<'a, T> {
+    Box::pin(async move {
+        time::timeout(within, call).await.map_err(io::Error::from)?.inspect(|_| budget.renew())
+    })
 }
 
 impl ConnectionLike for RedisConnection {
     fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
-        with_timeout(self.within, self.calls.req_packed_command(command))
+        with_timeout(self.within, &self.budget, self.calls.req_packed_command(command))
     }
 
     fn req_packed_commands<'a>(
@@ -452,7 +458,8 @@ impl ConnectionLike for RedisConnection {
         offset: usize,
         count: usize,
     ) -> RedisFuture<'a, Vec<Value>> {
-        with_timeout(self.within, self.calls.req_packed_commands(commands, offset, count))
+        let call = self.calls.req_packed_commands(commands, offset, count);
+        with_timeout(self.within, &self.budget, call)
     }
 
     fn get_db(&self) -> i64 {
@@ -463,10 +470,7 @@ impl ConnectionLike for RedisConnection {
 #[cfg(test)]
 mod tests {
     use tidegate_core::{rights::REGIONS_MAX, store::COUNT_MAX};
-    use tokio::{
-        io::AsyncReadExt as _,
-        net::{TcpListener, TcpSocket},
-    };
+    use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
     use crate::redis::{ServerFindings, link::ConnectionManager};
@@ -511,17 +515,51 @@ mod tests {
         connection
     }
 
-    #[tokio::test]
-    async fn the_longest_answer_to_a_node_passes() {
+    #[test]
+    fn the_longest_answer_to_a_node_fits() {
         /// Operations of a command that transfers rights or heals.
         const OPERATIONS: usize = 64;
         // All regions were replaced by others within the window.
         let numbers = 7 + OPERATIONS * (8 + 6 * 2 * REGIONS_MAX);
-        let answer = format!("*{numbers}\r\n{}", format!(":{COUNT_MAX}\r\n").repeat(numbers));
-        let mut stream = LimitedAnswers::new(answer.as_bytes(), ANSWER_BYTES_MAX);
-        let mut read = Vec::new();
-        stream.read_to_end(&mut read).await.expect("it is not too long");
-        assert_eq!(read.len(), answer.len());
+        assert!(numbers * format!(":{COUNT_MAX}\r\n").len() < ANSWER_BYTES_MAX);
+    }
+
+    #[tokio::test]
+    async fn many_long_answers_pass_and_an_endless_one_is_not_read() {
+        const BYTES_MAX: usize = 10_000;
+        let server = RedisEndpoint::new("unused", 0, RedisLogin::default(), None);
+        let server = server.with_answers_of(BYTES_MAX);
+        let (stream, far_end) = tokio::io::duplex(1_024);
+        let (read, mut write) = tokio::io::split(far_end);
+        let (text, mut endless_bytes) = ("x".repeat(BYTES_MAX - 100), 0);
+        let serve = async {
+            let mut commands = FramedRead::new(read, ValueCodec::default());
+            // One `PING`, and ten other commands.
+            for _ in 0..11 {
+                commands.next().await;
+                write.write_all(format!("+{text}\r\n").as_bytes()).await.unwrap();
+            }
+            commands.next().await;
+            write.write_all(b"$3000000000\r\n").await.unwrap();
+            while write.write_all(&[b'x'; 100]).await.is_ok() {
+                endless_bytes += 100;
+            }
+        };
+        let calls = async {
+            let (address, nobody) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let options = ConnectOptions { credentials: &nobody, database: 0, within: SOON };
+            let mut connection = server.log_in(stream, address, options).await.unwrap();
+            let get = redis::cmd("GET");
+            let call = async |mut connection: RedisConnection| {
+                connection.send_without_timeout(&get).await.is_ok()
+            };
+            let all = futures_util::future::join_all((0..10).map(|_| call(connection.clone())));
+            assert_eq!(time::timeout(SOON, all).await, Ok(vec![true; 10]));
+            connection.within = Duration::from_millis(200);
+            assert!(get.exec_async(&mut connection).await.unwrap_err().is_timeout());
+        };
+        tokio::join!(serve, calls);
+        assert!(endless_bytes < 2 * BYTES_MAX, "{endless_bytes}");
     }
 
     #[tokio::test]
@@ -574,7 +612,8 @@ mod tests {
         };
         let calls = async {
             let (address, nobody) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
-            let mut connection = server.log_in(stream, address, &nobody, 0, SOON).await.unwrap();
+            let options = ConnectOptions { credentials: &nobody, database: 0, within: SOON };
+            let mut connection = server.log_in(stream, address, options).await.unwrap();
             assert_eq!(connection.within, SOON);
             connection.within = Duration::from_millis(10);
             let alone = redis::cmd("GET").exec_async(&mut connection).await;

@@ -13,14 +13,17 @@ use arc_swap::ArcSwapOption;
 use tokio::task;
 use tracing::{info, warn};
 
-use super::{StoreError, url::RedisUrl};
+use super::{
+    StoreError,
+    url::{RedisServers, RedisUrl},
+};
 
 /// Bytes of a file with a URL or a password, at most. Redis accepts no longer password.
 const FILE_BYTES_MAX: usize = 16_384;
 
 /// How to log in at a server. `Debug` shows neither user nor password.
 #[derive(Clone, Default)]
-pub struct RedisLogin {
+pub(super) struct RedisLogin {
     /// User and password at the node's start.
     pub(super) credentials: Credentials,
     pub(super) database: i64,
@@ -63,14 +66,14 @@ impl RedisUrl {
     pub fn read(file: &Path) -> Result<Self, String> {
         let mut url = read_url(file)?;
         let mut servers = url.clone();
-        servers.login_mut().credentials = Credentials::default();
-        url.login_mut().url_file = Some((file.to_owned(), Box::new(servers)));
+        servers.login.credentials = Credentials::default();
+        url.login.url_file = Some((file.to_owned(), Box::new(servers)));
         Ok(url)
     }
 
     /// Whether the login has a password now.
     pub const fn has_password(&self) -> bool {
-        self.login().credentials.password.is_some()
+        self.login.credentials.password.is_some()
     }
 
     /// Takes the password from a file: now, at each connect, and when the file changes.
@@ -82,18 +85,18 @@ impl RedisUrl {
         if self.has_password() {
             return Err("the URL has a password too: remove one of the two".into());
         }
-        self.login_mut().follow(file, "store.password_file", false)?;
+        self.login.follow(file, "store.password_file", false)?;
         Ok(self)
     }
 
     /// Takes `password` or `user:password` from the file of `REDIS_AUTH_FILE`.
     pub fn follow_auth_file(&mut self, file: &Path) -> Result<(), String> {
-        self.login_mut().follow(file, "REDIS_AUTH_FILE", true)
+        self.login.follow(file, "REDIS_AUTH_FILE", true)
     }
 
     /// Takes the sentinels' password from a file.
     pub fn with_sentinel_password_file(mut self, file: &Path) -> Result<Self, String> {
-        let Self::Sentinel { sentinel_login, .. } = &mut self else {
+        let RedisServers::Sentinel { sentinel_login, .. } = &mut self.servers else {
             return Err(
                 "is for sentinels: leave it out, or write a url with redis-sentinel://".into()
             );
@@ -104,7 +107,7 @@ impl RedisUrl {
 
     /// Sets the login at the sentinels, if there are some, from `password` or `user:password`.
     pub fn set_sentinel_auth(&mut self, text: &str) {
-        if let Self::Sentinel { sentinel_login, .. } = self {
+        if let RedisServers::Sentinel { sentinel_login, .. } = &mut self.servers {
             let credentials = Credentials::split(text);
             **sentinel_login = RedisLogin::new(credentials, 0, sentinel_login.has_tls);
         }
@@ -191,7 +194,7 @@ impl RedisLogin {
         let mut credentials = self.credentials.clone();
         if let Some((path, servers)) = &self.url_file {
             let mut url = read_url(path)?;
-            credentials = mem::take(&mut url.login_mut().credentials);
+            credentials = mem::take(&mut url.login.credentials);
             // Half a URL may name another server too. And one server must not get the password of another.
             if url != **servers {
                 return Err(format!(
@@ -274,7 +277,7 @@ mod tests {
             ("", "first"),
         ] {
             fs::write(&file, text).unwrap();
-            assert_eq!(url.login().current().await.password.as_deref(), Some(expected), "{text}");
+            assert_eq!(url.login.current().await.password.as_deref(), Some(expected), "{text}");
         }
     }
 }

@@ -6,7 +6,6 @@
 //! [`StoreFailure::Broken`], and its caller decides.
 
 use std::{
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,7 +19,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
 use tidegate_core::{
     ids::{Caller, StoreEpoch},
-    store::{BUCKETS, CallerBucket, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{BUCKETS, CallerBucket, StoreCommand, StoreReply},
     store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
     time::{MonoTime, StoreTime},
 };
@@ -36,10 +35,10 @@ use super::{
     identity_of,
 };
 
-use address::{ClusterSeeds, ServerLocator};
+use address::{ClusterSeeds, Sentinels, ServerLocator};
 use batch::CommandQueue;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(super) use call::fuzz_reply;
+pub use call::fuzz_reply;
 use call::{StepCall, StepResults};
 use cluster::ClusterRouter;
 use connection::RedisEndpoint;
@@ -47,7 +46,6 @@ pub use inspect::ServerFindings;
 use inspect::ServerRole;
 use ledger::CallLedger;
 use link::RedisLink;
-pub use login::RedisLogin;
 use names::KeyNames;
 pub use names::hash_tag;
 use probe::PROBE_TIMEOUT;
@@ -56,16 +54,15 @@ use scripts::{STEP, UPKEEP};
 use server::Server;
 pub use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
+use url::RedisServers;
 pub use url::RedisUrl;
 
 mod address;
-mod answer_limit;
 mod batch;
 mod call;
 mod cluster;
 mod connection;
 mod error;
-mod grouped_writes;
 mod inspect;
 mod ledger;
 mod link;
@@ -84,6 +81,7 @@ mod scripts;
 mod secret;
 mod server;
 mod side_connection;
+mod stream;
 mod tls;
 mod two_phase;
 mod url;
@@ -119,40 +117,29 @@ impl RedisSettings {
     }
 }
 
-/// Omits the TLS keys.
-impl fmt::Debug for RedisSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RedisSettings")
-            .field("url", &self.url)
-            .field("namespace", &self.namespace)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Store {
     /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it.
     pub fn on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
-        let tls = settings.tls.clone();
-        let server = match settings.url.clone() {
-            RedisUrl::Server { host, port, login } => {
-                ServerLocator::at(RedisEndpoint::primary_of(&host, port, login, tls))
-            }
-            RedisUrl::Proxy { host, port, login } => {
-                ServerLocator::at(RedisEndpoint::new(&host, port, login, tls))
-            }
-            RedisUrl::Socket { path, login } => {
-                ServerLocator::at(RedisEndpoint::socket(path, login))
-            }
-            RedisUrl::Sentinel { sentinels, name, login, sentinel_login } => {
-                ServerLocator::through_sentinels(&sentinels, &sentinel_login, name, login, tls)
-            }
-            RedisUrl::Cluster { seeds, login } => {
-                let seeds = ClusterSeeds::new(seeds, login, tls);
-                let topology = Topology::Cluster(Box::new(ClusterRouter::new(seeds)));
-                return Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)));
-            }
+        let (RedisUrl { servers, login }, tls) = (settings.url.clone(), settings.tls.clone());
+        let new_server = |_| Arc::new(Server::new(settings.new_guard(clock)));
+        let found_by = |locator| {
+            Topology::At(Box::new(locator), (0..settings.buckets()).map(new_server).collect())
         };
-        let topology = Topology::at(server, &settings, clock);
+        let at = |server| found_by(ServerLocator::At(server));
+        let topology = match servers {
+            RedisServers::Server { host, port } => {
+                at(RedisEndpoint::primary_of(&host, port, login, tls))
+            }
+            RedisServers::Proxy { host, port } => at(RedisEndpoint::new(&host, port, login, tls)),
+            RedisServers::Socket(path) => at(RedisEndpoint::socket(path, login)),
+            RedisServers::Sentinel { sentinels, name, sentinel_login } => {
+                let sentinels = Sentinels::new(&sentinels, &sentinel_login, name, login, tls);
+                found_by(ServerLocator::Primary(sentinels))
+            }
+            RedisServers::Cluster(seeds) => Topology::Cluster(Box::new(ClusterRouter::new(
+                ClusterSeeds::new(seeds, login, tls),
+            ))),
+        };
         Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)))
     }
 }
@@ -192,13 +179,6 @@ struct Bucket {
 struct ScriptCall<'a> {
     script: &'a LuaScript,
     build: &'a (dyn Fn(&RedisLink) -> Cmd + Sync),
-}
-
-impl Topology {
-    fn at(locator: ServerLocator, settings: &RedisSettings, clock: SystemClock) -> Self {
-        let server = |_| Arc::new(Server::new(settings.new_guard(clock)));
-        Self::At(Box::new(locator), (0..settings.buckets()).map(server).collect())
-    }
 }
 
 impl ScriptCall<'_> {
@@ -271,27 +251,18 @@ impl RedisStore {
         match self.bucket_of(command) {
             // Checks must not wait for merges, and a reading of the clock not for checks.
             Some(bucket) if call::has_merges(command) || command.operations.is_empty() => {
-                Box::pin(self.step(bucket, command, self.settings.timeout())).await
+                Box::pin(self.step(bucket, command)).await
             }
             Some(bucket) => self.step_in_batch(bucket, command, self.settings.timeout()).await,
             None => Box::pin(self.apply_two_phase(command)).await,
         }
     }
 
-    /// Answers a node's call about the roster of a bucket.
-    pub async fn answer_roster(
-        &self,
-        bucket: CallerBucket,
-        call: &RosterCall,
-    ) -> Result<RosterReply, StoreError> {
-        Box::pin(roster::answer(self, bucket, call)).await
-    }
-
     /// The clock of the first server that answers its probes.
     pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
         let is_up = |bucket: &_| self.server_of(*bucket).is_ok_and(|server| server.is_reachable());
         let bucket = self.all_buckets().find(is_up).unwrap_or_default();
-        Ok(self.step(bucket, &StoreCommand::default(), self.settings.timeout()).await?.now())
+        Ok(self.empty_step(bucket).await?.now())
     }
 
     /// Carries out a command in a call of its own.
@@ -299,9 +270,9 @@ impl RedisStore {
         &self,
         bucket: CallerBucket,
         command: &StoreCommand,
-        within: Duration,
     ) -> Result<StoreReply, StoreError> {
-        self.steps(bucket, &[command], Instant::now() + within).await?.swap_remove(0)
+        let until = Instant::now() + self.settings.timeout();
+        self.steps(bucket, &[command], until).await?.swap_remove(0)
     }
 
     /// Carries out commands in one call, on the server that has their bucket.

@@ -22,7 +22,7 @@ use super::{
 /// on, followed by the idempotency record.
 pub(super) fn pack_command(list: &mut Packer, first: u64, command: &StoreCommand) -> Vec<Key> {
     let mut keys: Vec<Key> = Vec::with_capacity(command.operations.len());
-    let place_of = |operation: &Operation| {
+    let index_of = |operation: &Operation| {
         let known = keys.iter().position(|key| *key == operation.key);
         let index = known.unwrap_or_else(|| {
             keys.push(operation.key);
@@ -30,7 +30,7 @@ pub(super) fn pack_command(list: &mut Packer, first: u64, command: &StoreCommand
         });
         first + index as u64
     };
-    let indices: Vec<_> = command.operations.iter().map(place_of).collect();
+    let indices: Vec<_> = command.operations.iter().map(index_of).collect();
     list.list(1 + indices.len());
     match &command.idempotency {
         Some(idempotency) => {

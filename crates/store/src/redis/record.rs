@@ -31,7 +31,7 @@ pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
     (numbers, ENTRY_NUMBERS - zeros)
 }
 
-/// The sizes of the fields of a plain record's entry, in bytes: label, region, epoch tag and used.
+/// The sizes of the fields of a plain record's entry, in bytes: window ID, region, epoch tag and used.
 const PLAIN_ENTRY: [usize; PLAIN_FIELDS] = [5, 4, 4, 3];
 const PLAIN_FIELDS: usize = 4;
 

@@ -6,7 +6,7 @@ use tokio::time;
 
 use super::{
     StoreError,
-    connection::{RedisConnection, RedisEndpoint},
+    connection::{ConnectOptions, RedisConnection, RedisEndpoint},
     login::Credentials,
 };
 
@@ -48,6 +48,7 @@ async fn log_in_again(
     credentials: &Credentials,
 ) -> Result<(), StoreError> {
     // A wrong password ends the earlier login at twemproxy and Envoy. So another connection tries it first.
-    server.open(&connection.address, credentials, 0, connection.within).await?;
+    let options = ConnectOptions { credentials, database: 0, within: connection.within };
+    server.open(&connection.address, options).await?;
     server.authenticate(connection, credentials).await
 }

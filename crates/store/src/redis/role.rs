@@ -1,6 +1,6 @@
 //! Finds the primary among the addresses of a name that also leads to replicas, such as a headless service.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use redis::{RedisResult, Value};
@@ -8,28 +8,23 @@ use tidegate_core::store_guard::StoreFailure;
 
 use super::{
     StoreError,
-    connection::{RedisConnection, RedisEndpoint, SocketAddress},
-    login::Credentials,
+    connection::{ConnectOptions, RedisConnection, RedisEndpoint, SocketAddress},
 };
 
 /// Connects to all addresses at once. Returns the first connection whose server does not report to be a replica.
 pub(super) async fn connect_to_primary(
     server: &RedisEndpoint,
     addresses: &[SocketAddr],
-    credentials: &Credentials,
-    database: i64,
-    within: Duration,
+    options: ConnectOptions<'_>,
 ) -> Result<RedisConnection, StoreError> {
     let attempt = |address: SocketAddr| async move {
         let address = SocketAddress::Tcp(address);
-        let mut connection = server.open(&address, credentials, database, within).await?;
+        let mut connection = server.open(&address, options).await?;
         match is_replica(&mut connection).await {
             Ok(is_replica) => Ok((!is_replica).then_some(connection)),
             Err(error) if error.is_timeout() => Err(StoreError::from_redis(&error)),
             // twemproxy closes the connection at a command that it does not know.
-            Err(error) if error.is_io_error() => {
-                server.open(&address, credentials, database, within).await.map(Some)
-            }
+            Err(error) if error.is_io_error() => server.open(&address, options).await.map(Some),
             // The server does not report its role.
             Err(_) => Ok(Some(connection)),
         }
@@ -70,12 +65,14 @@ async fn is_replica(connection: &mut RedisConnection) -> RedisResult<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use redis::ValueCodec;
     use tokio::{io::AsyncWriteExt as _, net::TcpListener, time};
     use tokio_util::codec::FramedRead;
 
     use super::*;
-    use crate::RedisLogin;
+    use crate::redis::login::{Credentials, RedisLogin};
 
     const DENIED: &str = "-NOPERM no\r\n";
 
@@ -106,7 +103,8 @@ mod tests {
     async fn choose(addresses: &[SocketAddr]) -> Result<SocketAddr, StoreError> {
         let server = RedisEndpoint::new("name", 1, RedisLogin::default(), None);
         let (nobody, long) = (Credentials::default(), Duration::from_secs(3_600));
-        let chosen = connect_to_primary(&server, addresses, &nobody, 0, long);
+        let options = ConnectOptions { credentials: &nobody, database: 0, within: long };
+        let chosen = connect_to_primary(&server, addresses, options);
         let mut connection = time::timeout(Duration::from_secs(10), chosen).await.unwrap()?;
         redis::cmd("PING").exec_async(&mut connection).await.expect("it is open");
         let SocketAddress::Tcp(address) = *connection.address else { panic!("no TCP") };

@@ -15,62 +15,64 @@ const TRIES: usize = 16;
 /// How long a change may take: less than any sensible `store.fence`, since it may report which windows are unused.
 const CHANGE_MAX: Micros = Micros::from_secs(2);
 
-/// Answers a node's call about the roster of a bucket.
-pub(super) async fn answer(
-    store: &RedisStore,
-    bucket: CallerBucket,
-    call: &RosterCall,
-) -> Result<RosterReply, StoreError> {
-    let (made_for, change) = match call {
-        RosterCall::Change(epoch, change) => (*epoch, change),
-        RosterCall::ReadAccounts(page) => return read_accounts(store, bucket, *page).await,
-    };
-    let mut until = None;
-    for _ in 0..TRIES {
-        let reply = empty_step(store, bucket).await?;
-        let epoch = reply.epoch();
-        let until = *until.get_or_insert(reply.now() + CHANGE_MAX);
-        let name = &store.buckets[bucket.index()].names.marker;
-        let text: Option<String> = store.upkeep(bucket, &[], "read_marker").await?;
-        let Some(text) = text else { continue };
-        let Some(mut marker) = Marker::read(&text) else {
-            let reason = format!("the marker {name} was not written by Tidegate: remove it");
-            return Err(StoreError::refused(reason));
+impl RedisStore {
+    /// Answers a node's call about the roster of a bucket.
+    pub async fn answer_roster(
+        &self,
+        bucket: CallerBucket,
+        call: &RosterCall,
+    ) -> Result<RosterReply, StoreError> {
+        let (made_for, change) = match call {
+            RosterCall::Change(epoch, change) => (*epoch, change),
+            RosterCall::ReadAccounts(page) => return self.read_accounts(bucket, *page).await,
         };
-        if marker.epoch != epoch {
-            continue;
+        let mut until = None;
+        for _ in 0..TRIES {
+            let reply = self.empty_step(bucket).await?;
+            let epoch = reply.epoch();
+            let until = *until.get_or_insert(reply.now() + CHANGE_MAX);
+            let name = &self.buckets[bucket.index()].names.marker;
+            let text: Option<String> = self.upkeep(bucket, &[], "read_marker").await?;
+            let Some(text) = text else { continue };
+            let Some(mut marker) = Marker::read(&text) else {
+                let reason = format!("the marker {name} was not written by Tidegate: remove it");
+                return Err(StoreError::refused(reason));
+            };
+            if marker.epoch != epoch {
+                continue;
+            }
+            let before = marker.roster.clone();
+            let allowed = made_for == epoch && marker.roster.apply(change);
+            let is_done = marker.roster == before || {
+                let change = ("change_marker", &text, marker.to_text(), until.0);
+                self.upkeep(bucket, &[], change).await?
+            };
+            if is_done {
+                return Ok(RosterReply::Roster { epoch, allowed, roster: marker.roster });
+            }
         }
-        let before = marker.roster.clone();
-        let allowed = made_for == epoch && marker.roster.apply(change);
-        let is_done = marker.roster == before || {
-            let change = ("change_marker", &text, marker.to_text(), until.0);
-            store.upkeep(bucket, &[], change).await?
-        };
-        if is_done {
-            return Ok(RosterReply::Roster { epoch, allowed, roster: marker.roster });
-        }
+        Err(StoreError::refused(format!(
+            "other nodes changed the marker of {bucket:?} during each of {TRIES} attempts"
+        )))
     }
-    Err(StoreError::refused(format!(
-        "other nodes changed the marker of {bucket:?} during each of {TRIES} attempts"
-    )))
-}
 
-async fn read_accounts(
-    store: &RedisStore,
-    bucket: CallerBucket,
-    cursor: u64,
-) -> Result<RosterReply, StoreError> {
-    let RecordPage { records, next } = store.scan(bucket, cursor).await?;
-    let account = |(key, record): (Key, Record)| {
-        Some((key, record.window_id, record.current, *record.account?))
-    };
-    let accounts = records.into_iter().filter_map(account).collect();
-    // All pages must be of one epoch: a later one would show here.
-    let epoch = empty_step(store, bucket).await?.epoch();
-    Ok(RosterReply::Accounts { epoch, accounts, next })
-}
+    async fn read_accounts(
+        &self,
+        bucket: CallerBucket,
+        cursor: u64,
+    ) -> Result<RosterReply, StoreError> {
+        let RecordPage { records, next } = self.scan(bucket, cursor).await?;
+        let account = |(key, record): (Key, Record)| {
+            Some((key, record.window_id, record.current, *record.account?))
+        };
+        let accounts = records.into_iter().filter_map(account).collect();
+        // All pages must be of one epoch: a later one would show here.
+        let epoch = self.empty_step(bucket).await?.epoch();
+        Ok(RosterReply::Accounts { epoch, accounts, next })
+    }
 
-/// Carries out an empty step, which begins a new epoch if necessary. Its answer has the epoch and the time.
-async fn empty_step(store: &RedisStore, bucket: CallerBucket) -> Result<StoreReply, StoreError> {
-    store.step(bucket, &StoreCommand::default(), store.settings.timeout()).await
+    /// Carries out an empty step, which begins a new epoch if necessary. Its answer has the epoch and the time.
+    pub(super) async fn empty_step(&self, bucket: CallerBucket) -> Result<StoreReply, StoreError> {
+        self.step(bucket, &StoreCommand::default()).await
+    }
 }

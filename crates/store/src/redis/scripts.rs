@@ -127,7 +127,7 @@ numbers_of_the_script! {
     PLAIN = 9;
     PLAIN_BUCKET = 10;
     PLAIN_RIGHTS = 11;
-    // The largest count of a plain record, its largest quantity and expiry, and its largest label.
+    // The largest count of a plain record, its largest quantity and expiry, and its largest window ID.
     PLAIN_COUNT_MAX = 16_777_215;
     PLAIN_NUMBER_MAX = 4_294_967_295;
     PLAIN_WINDOW_ID_MAX = 1_099_511_627_775;
@@ -141,7 +141,7 @@ numbers_of_the_script! {
 
     /// The length of a record's field. Longer fields have the pages of its holds and its log.
     CALLER_BYTES = 16;
-    /// The place of the first hash in the step's keys.
+    /// The index of the first hash in the step's keys.
     FIRST_HASH = 3;
     /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
     CALLS_KEPT = 7_200_000_000;

@@ -14,52 +14,24 @@ const PORT: u16 = 6_379;
 
 /// A parsed `store.url`: which servers to use, and how to log in there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RedisUrl {
-    /// One server: `redis://[user:password@]host:port/database`, or `rediss://…`.
-    Server {
-        /// Its name or address.
-        host: String,
-        /// Its port.
-        port: u16,
-        /// How to log in.
-        login: RedisLogin,
-    },
+pub struct RedisUrl {
+    pub(super) servers: RedisServers,
+    pub(super) login: RedisLogin,
+}
+
+/// The servers that a URL names. A scheme that begins with `rediss` has TLS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum RedisServers {
+    /// One server: `redis://[user:password@]host:port/database`.
+    Server { host: String, port: u16 },
     /// One server on this machine: `unix://[user:password@]/path[?db=database]`, or `redis+unix://…`.
-    Socket {
-        /// The path of its Unix socket.
-        path: PathBuf,
-        /// How to log in.
-        login: RedisLogin,
-    },
-    /// A proxy that spreads keys over several servers by their hash tag: `redis-proxy://[user:password@]host:port`, or
-    /// `rediss-proxy://…`.
-    Proxy {
-        /// Its name or address.
-        host: String,
-        /// Its port.
-        port: u16,
-        /// How to log in.
-        login: RedisLogin,
-    },
-    /// The primary that sentinels report: `redis-sentinel://[user:password@]host:port,host:port/name[/database]`, or
-    /// `rediss-sentinel://…`.
-    Sentinel {
-        /// Hosts and ports of the sentinels.
-        sentinels: Vec<(String, u16)>,
-        /// The sentinels' name for the primary.
-        name: String,
-        /// How to log in at the primary.
-        login: RedisLogin,
-        /// How to log in at the sentinels.
-        sentinel_login: Box<RedisLogin>,
-    },
-    /// A Redis Cluster: `redis-cluster://[user:password@]host:port,host:port`, or `rediss-cluster://…`.
-    Cluster {
-        /// Hosts and ports of some of its servers.
-        seeds: Vec<(String, u16)>,
-        /// How to log in at all of its servers.
-        login: RedisLogin,
-    },
+    Socket(PathBuf),
+    /// A proxy that spreads keys over several servers by their hash tag: `redis-proxy://[user:password@]host:port`.
+    Proxy { host: String, port: u16 },
+    /// The primary that sentinels report: `redis-sentinel://[user:password@]host:port,host:port/name[/database]`.
+    Sentinel { sentinels: Vec<(String, u16)>, name: String, sentinel_login: Box<RedisLogin> },
+    /// Some servers of a Redis Cluster: `redis-cluster://[user:password@]host:port,host:port`.
+    Cluster(Vec<(String, u16)>),
 }
 
 impl RedisUrl {
@@ -98,7 +70,7 @@ impl RedisUrl {
         match kind {
             "" => {
                 let (host, port, login) = parse_server(rest, has_tls).ok_or("is not complete")?;
-                Ok(Self::Server { host, port, login })
+                Ok(Self { servers: RedisServers::Server { host, port }, login })
             }
             "-proxy" => {
                 let (host, port, login) =
@@ -106,7 +78,7 @@ impl RedisUrl {
                 if login.database != 0 {
                     return Err("names a database: a proxy has only database 0, leave it out");
                 }
-                Ok(Self::Proxy { host, port, login })
+                Ok(Self { servers: RedisServers::Proxy { host, port }, login })
             }
             "-sentinel" => Self::parse_sentinel(user, servers, has_tls)
                 .ok_or("is not redis-sentinel://host:port,host:port/name or …/name/database"),
@@ -124,7 +96,7 @@ impl RedisUrl {
         }
         let login = parse_login(user, &database.parse::<u32>().ok()?.to_string(), false)?;
         let path = percent_decode_str(path).decode_utf8().ok()?.into_owned().into();
-        Some(Self::Socket { path, login })
+        Some(Self { servers: RedisServers::Socket(path), login })
     }
 
     /// Parses `host:port,host:port/name[/database]`. `user` ends with an `@`, or is empty.
@@ -137,7 +109,8 @@ impl RedisUrl {
         let name = parts.next().filter(|name| !name.is_empty())?.to_owned();
         let login = parse_login(user, parts.next().unwrap_or("0"), has_tls)?;
         let sentinel_login = Box::new(RedisLogin::new(Credentials::default(), 0, has_tls));
-        parts.next().is_none().then_some(Self::Sentinel { sentinels, name, login, sentinel_login })
+        let servers = RedisServers::Sentinel { sentinels, name, sentinel_login };
+        parts.next().is_none().then_some(Self { servers, login })
     }
 
     /// Parses `host:port,host:port[/0]`. `user` ends with an `@`, or is empty.
@@ -152,40 +125,17 @@ impl RedisUrl {
         }
         let seeds = parse_hosts(hosts, PORT).ok_or(WANTED)?;
         let login = parse_login(user, "0", has_tls).ok_or("is not complete")?;
-        Ok(Self::Cluster { seeds, login })
-    }
-
-    /// Whether it names a Redis Cluster.
-    pub const fn is_cluster(&self) -> bool {
-        matches!(self, Self::Cluster { .. })
+        Ok(Self { servers: RedisServers::Cluster(seeds), login })
     }
 
     /// Whether keys are spread over several servers: by a Redis Cluster, or by a proxy.
     pub const fn is_spread(&self) -> bool {
-        matches!(self, Self::Cluster { .. } | Self::Proxy { .. })
+        matches!(self.servers, RedisServers::Cluster(_) | RedisServers::Proxy { .. })
     }
 
     /// Whether connections to the servers are encrypted.
     pub const fn has_tls(&self) -> bool {
-        self.login().has_tls
-    }
-
-    pub(super) const fn login(&self) -> &RedisLogin {
-        let (Self::Server { login, .. }
-        | Self::Socket { login, .. }
-        | Self::Proxy { login, .. }
-        | Self::Sentinel { login, .. }
-        | Self::Cluster { login, .. }) = self;
-        login
-    }
-
-    pub(super) const fn login_mut(&mut self) -> &mut RedisLogin {
-        let (Self::Server { login, .. }
-        | Self::Socket { login, .. }
-        | Self::Proxy { login, .. }
-        | Self::Sentinel { login, .. }
-        | Self::Cluster { login, .. }) = self;
-        login
+        self.login.has_tls
     }
 }
 
@@ -237,20 +187,26 @@ mod tests {
     #[test]
     fn a_url_names_a_server() {
         let server = |url| match RedisUrl::parse(url) {
-            Ok(RedisUrl::Server { host, port, login }) => (host, port, login),
+            Ok(RedisUrl { servers: RedisServers::Server { host, port }, login }) => {
+                (host, port, login)
+            }
             other => panic!("{url}: {other:?}"),
         };
         assert_eq!(server("redis://u:p@a:1/3"), ("a".to_owned(), 1, login(3, false)));
         assert_eq!(server("rediss://u:p@a"), ("a".to_owned(), PORT, login(0, true)));
-        assert!(!RedisUrl::parse("redis://cluster:1/0").is_ok_and(|url| url.is_cluster()));
+        assert!(!RedisUrl::parse("redis://cluster:1/0").is_ok_and(|url| url.is_spread()));
         assert!(RedisUrl::parse("redis://a:1/0?protocol=resp3").is_err());
     }
 
     #[test]
     fn a_url_names_a_proxy_or_a_socket() {
-        let proxy = RedisUrl::Proxy { host: "a".into(), port: 1, login: login(0, true) };
+        let proxy = RedisUrl {
+            servers: RedisServers::Proxy { host: "a".into(), port: 1 },
+            login: login(0, true),
+        };
         assert_eq!(RedisUrl::parse("rediss-proxy://u:p@a:1/0"), Ok(proxy));
-        let socket = RedisUrl::Socket { path: "/run/r@1 a".into(), login: login(3, false) };
+        let socket =
+            RedisUrl { servers: RedisServers::Socket("/run/r@1 a".into()), login: login(3, false) };
         assert_eq!(RedisUrl::parse("redis+unix://u:p@/run/r@1%20a?db=3"), Ok(socket));
         for bad in ["redis-proxy://a:1/3", "unix://run/r", "unix:///", "unix:///r?db=1&pass=p"] {
             assert!(RedisUrl::parse(bad).is_err(), "{bad}");
@@ -260,13 +216,12 @@ mod tests {
     #[test]
     fn a_url_names_sentinels_and_the_primary() {
         let url = RedisUrl::parse("rediss-sentinel://u:p@a:1,b,[::1]:7,[::1]/main/3");
-        let expected = RedisUrl::Sentinel {
+        let servers = RedisServers::Sentinel {
             sentinels: hosts([("a", 1), ("b", SENTINEL_PORT), ("::1", 7), ("::1", SENTINEL_PORT)]),
             name: "main".into(),
-            login: login(3, true),
             sentinel_login: Box::new(RedisLogin::new(Credentials::default(), 0, true)),
         };
-        assert_eq!(url, Ok(expected));
+        assert_eq!(url, Ok(RedisUrl { servers, login: login(3, true) }));
         let bad = ["a:1", "a:1/", "/main", "a:x/main", "a:1,/main", "a:1/main/0/1", "a:1/main/x"];
         let worse =
             ["u:p@a:1,u:p@b:1/main", "u:p?x@a:1/main", "u:p#@a/main", "[::1/main", "a/main?x"];
@@ -280,9 +235,12 @@ mod tests {
     fn a_url_names_servers_of_a_cluster() {
         let url = "rediss-cluster://u:p@a:1,b,[::1]:7/0";
         let seeds = hosts([("a", 1), ("b", PORT), ("::1", 7)]);
-        assert_eq!(RedisUrl::parse(url), Ok(RedisUrl::Cluster { seeds, login: login(0, true) }));
+        assert_eq!(
+            RedisUrl::parse(url),
+            Ok(RedisUrl { servers: RedisServers::Cluster(seeds), login: login(0, true) })
+        );
         for good in ["redis-cluster://a", "redis-cluster://a:1,b:2/"] {
-            assert!(RedisUrl::parse(good).is_ok_and(|url| url.is_cluster()), "{good}");
+            assert!(RedisUrl::parse(good).is_ok_and(|url| url.is_spread()), "{good}");
         }
         for (bad, expected) in [
             ("a:1/3", "only database 0"),

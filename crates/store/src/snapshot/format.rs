@@ -41,10 +41,15 @@ use tidegate_core::{
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
 const VERSION: u32 = 5;
-const RECORD_BYTES: usize = 84;
 const CHECKSUM_BYTES: usize = 16;
 /// Entries of a log or of a record, at most; no record has as many.
-const ENTRIES_MAX: u32 = 1 << 20;
+const ENTRIES_MAX: usize = 1 << 20;
+/// The kinds of meters.
+const LEVEL: u8 = 1;
+const LOG: u8 = 2;
+const MARK: u8 = 3;
+const LEVEL_IN_DEBT: u8 = 4;
+const MARK_IN_DEBT: u8 = 5;
 
 /// The secret that hashes a node's callers, and where it comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,9 +114,8 @@ impl<W: Write> SnapshotWriter<W> {
 
     pub(super) fn record(&mut self, key: &Key, record: &Record) -> io::Result<()> {
         self.write(&[1])?;
-        let mut bytes = [0; RECORD_BYTES];
-        bytes[..16].copy_from_slice(&key.caller.to_bytes());
-        bytes[16..20].copy_from_slice(&key.limit.0.to_le_bytes());
+        self.write(&key.caller.to_bytes())?;
+        self.write(&key.limit.0.to_le_bytes())?;
         let Record {
             window_id,
             current,
@@ -128,20 +132,8 @@ impl<W: Write> SnapshotWriter<W> {
             meter,
             holds,
         } = record;
-        let numbers = [
-            window_id.0,
-            current.used,
-            current.refunded,
-            previous.used,
-            previous.refunded,
-            expires.0,
-            *refused,
-            *quantity,
-        ];
-        for (index, number) in bytes[20..].chunks_exact_mut(8).zip(numbers) {
-            index.copy_from_slice(&number.to_le_bytes());
-        }
-        self.write(&bytes)?;
+        self.numbers(&[window_id.0, current.used, current.refunded])?;
+        self.numbers(&[previous.used, previous.refunded, expires.0, *refused, *quantity])?;
         self.write(&epoch.0.to_le_bytes())?;
         self.meter(meter.as_deref())?;
         self.holds(holds.as_ref().map_or(&[], |holds| holds.all()))?;
@@ -152,38 +144,31 @@ impl<W: Write> SnapshotWriter<W> {
     }
 
     fn entries(&mut self, entries: &[Entry]) -> io::Result<()> {
-        self.write(&u32::try_from(entries.len()).map_err(io::Error::other)?.to_le_bytes())?;
+        self.count(entries.len())?;
         for &Entry { region, epoch, window_id, counts, refused, at, given, received, rest } in
             entries
         {
             self.write(&region.0.to_le_bytes())?;
             self.write(&epoch.0.to_le_bytes())?;
-            for number in
-                [window_id.0, counts.used, counts.refunded, refused, at.0, given, received, rest]
-            {
-                self.number(number)?;
-            }
+            self.numbers(&[window_id.0, counts.used, counts.refunded, refused])?;
+            self.numbers(&[at.0, given, received, rest])?;
         }
         Ok(())
     }
 
     fn row(&mut self, row: Option<&RegionTotals>) -> io::Result<()> {
-        let count = row.map_or(0, |row| row.iter().len());
-        self.write(&u32::try_from(count).map_err(io::Error::other)?.to_le_bytes())?;
+        self.count(row.map_or(0, |row| row.iter().len()))?;
         for (region, amount) in row.into_iter().flat_map(RegionTotals::iter) {
             self.write(&region.0.to_le_bytes())?;
-            self.number(amount)?;
+            self.numbers(&[amount])?;
         }
         Ok(())
     }
 
     fn holds(&mut self, holds: &[Hold]) -> io::Result<()> {
-        let count = u32::try_from(holds.len()).map_err(io::Error::other)?;
-        self.write(&count.to_le_bytes())?;
+        self.count(holds.len())?;
         for Hold { ends, id, made, window_id, amount, on_expiry } in holds {
-            for number in [ends.0, id.0, made.0, window_id.0, *amount] {
-                self.number(number)?;
-            }
+            self.numbers(&[ends.0, id.0, made.0, window_id.0, *amount])?;
             self.write(&[match on_expiry {
                 OnExpiry::Refund => 0,
                 OnExpiry::Rollback => 1,
@@ -195,47 +180,41 @@ impl<W: Write> SnapshotWriter<W> {
 
     fn meter(&mut self, meter: Option<&Meter>) -> io::Result<()> {
         let Some(Meter { at, held }) = meter else { return self.write(&[0]) };
-        let kind = match held {
-            MeterState::Level(Level { debt: 1.., .. }) => 4,
-            MeterState::Renewal(RenewalMark { in_debt: true, .. }) => 5,
-            MeterState::Level(_) => 1,
-            MeterState::Log(_) => 2,
-            MeterState::Renewal(_) => 3,
-        };
-        self.write(&[kind])?;
-        self.number(at.0)?;
         match held {
-            MeterState::Level(Level { units, unit, debt }) => {
-                self.number(*units)?;
-                self.number(*unit)?;
-                if *debt > 0 { self.number(*debt) } else { Ok(()) }
+            MeterState::Level(Level { units, unit, debt: 0 }) => {
+                self.write(&[LEVEL])?;
+                self.numbers(&[at.0, *units, *unit])
             }
-            MeterState::Renewal(RenewalMark { at, rest, .. }) => {
-                self.number(at.0)?;
-                self.number(*rest)
+            MeterState::Level(Level { units, unit, debt }) => {
+                self.write(&[LEVEL_IN_DEBT])?;
+                self.numbers(&[at.0, *units, *unit, *debt])
+            }
+            MeterState::Renewal(mark) => {
+                self.write(&[if mark.in_debt { MARK_IN_DEBT } else { MARK }])?;
+                self.numbers(&[at.0, mark.at.0, mark.rest])
             }
             MeterState::Log(log) => {
-                let entries = log.entries();
-                let count = u32::try_from(entries.len()).map_err(io::Error::other)?;
-                self.write(&count.to_le_bytes())?;
-                for (used, cost) in entries {
-                    self.number(used.0)?;
-                    self.number(*cost)?;
-                }
-                Ok(())
+                self.write(&[LOG])?;
+                self.numbers(&[at.0])?;
+                self.count(log.entries().len())?;
+                log.entries().iter().try_for_each(|(used, cost)| self.numbers(&[used.0, *cost]))
             }
         }
     }
 
-    fn number(&mut self, number: u64) -> io::Result<()> {
-        self.write(&number.to_le_bytes())
+    fn numbers(&mut self, numbers: &[u64]) -> io::Result<()> {
+        numbers.iter().try_for_each(|number| self.write(&number.to_le_bytes()))
+    }
+
+    /// Writes the length of a list.
+    fn count(&mut self, count: usize) -> io::Result<()> {
+        self.write(&u32::try_from(count).map_err(io::Error::other)?.to_le_bytes())
     }
 
     /// Ends the snapshot and returns its writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.write(&[0])?;
-        let checksum = checksum(&self.hash);
-        self.to.write_all(&checksum)?;
+        self.to.write_all(&self.hash.finish128().as_bytes())?;
         self.to.flush()?;
         Ok(self.to)
     }
@@ -297,49 +276,37 @@ impl<R: Read> SnapshotReader<R> {
             [1] => {}
             _ => return Err(SnapshotError::Damaged("there is other data between its records")),
         }
-        let bytes: [u8; RECORD_BYTES] = self.read()?;
-        let array = |at: usize| -> [u8; 8] {
-            bytes[at..at + 8].try_into().expect("a record has as many bytes")
-        };
-        let number = |n: usize| u64::from_le_bytes(array(20 + 8 * n));
-        let mut caller = [0; 16];
-        caller.copy_from_slice(&bytes[..16]);
-        let limit = u32::from_le_bytes([bytes[16], bytes[17], bytes[18], bytes[19]]);
-        let counts = |n: usize| {
-            let counts = Counts { used: number(n), refunded: number(n + 1) };
-            let sound = counts.refunded <= counts.used && counts.used <= COUNT_MAX;
-            sound.then_some(counts).ok_or(SnapshotError::Damaged("an impossible count"))
-        };
+        let caller = Caller::from_bytes(self.read()?);
+        let limit = LimitId(u32::from_le_bytes(self.read()?));
+        let (window_id, current, previous) =
+            (WindowId(self.number()?), self.counts()?, self.counts()?);
+        let (expires, refused, quantity) = (self.number()?, self.number()?, self.number()?);
         let epoch = EpochTag(u32::from_le_bytes(self.read()?));
         let (meter, holds) = (self.meter()?.map(Box::new), self.holds()?.map(Box::new));
         let account = RightsAccount { given: self.row()?, received: self.row()? };
         let renews =
             meter.as_ref().is_some_and(|meter| matches!(meter.held, MeterState::Renewal(_)));
         let record = Record {
-            window_id: WindowId(number(0)),
-            current: counts(1)?,
-            previous: counts(3)?,
+            window_id,
+            current,
+            previous,
             epoch,
-            refused: number(6).min(COUNT_MAX),
+            refused: refused.min(COUNT_MAX),
             previous_refused: 0,
             shares_end: StoreTime(0),
             entries: self.entries()?,
-            quantity: number(7).min(COUNT_MAX),
-            expires: StoreTime(number(5)),
+            quantity: quantity.min(COUNT_MAX),
+            expires: StoreTime(expires),
             account: (renews || !account.is_empty()).then(|| account.into()),
             meter,
             holds,
         };
-        Ok(Some((Key { caller: Caller::from_bytes(caller), limit: LimitId(limit) }, record)))
+        Ok(Some((Key { caller, limit }, record)))
     }
 
     fn entries(&mut self) -> Result<Entries, SnapshotError> {
-        let count = u32::from_le_bytes(self.read()?);
-        if count > ENTRIES_MAX {
-            return Err(SnapshotError::Damaged("too many entries"));
-        }
         let mut entries = Entries::new();
-        for _ in 0..count {
+        for _ in 0..self.count(ENTRIES_MAX, "too many entries")? {
             let entry = Entry {
                 region: RegionNumber(u32::from_le_bytes(self.read()?)),
                 epoch: EpochTag(u32::from_le_bytes(self.read()?)),
@@ -366,23 +333,17 @@ impl<R: Read> SnapshotReader<R> {
         }
         let at = StoreTime(self.number()?);
         let held = match kind {
-            1 | 4 => {
+            LEVEL | LEVEL_IN_DEBT => {
                 let (units, unit) = (self.number()?, self.number()?);
-                let level = Level { units, unit, debt: if kind == 4 { self.number()? } else { 0 } };
-                let sound =
-                    units.max(level.debt) <= COUNT_MAX && (1..=COUNT_MAX).contains(&level.unit);
-                if !sound {
+                let debt = if kind == LEVEL_IN_DEBT { self.number()? } else { 0 };
+                if units.max(debt) > COUNT_MAX || !(1..=COUNT_MAX).contains(&unit) {
                     return Err(SnapshotError::Damaged("an impossible level"));
                 }
-                MeterState::Level(level)
+                MeterState::Level(Level { units, unit, debt })
             }
-            2 => {
-                let count = u32::from_le_bytes(self.read()?);
-                if count > ENTRIES_MAX {
-                    return Err(SnapshotError::Damaged("an impossible log"));
-                }
+            LOG => {
                 let mut entries = Vec::new();
-                for _ in 0..count {
+                for _ in 0..self.count(ENTRIES_MAX, "an impossible log")? {
                     entries.push((StoreTime(self.number()?), self.number()?));
                 }
                 if !entries.is_sorted() {
@@ -390,12 +351,16 @@ impl<R: Read> SnapshotReader<R> {
                 }
                 MeterState::Log(SlidingLog::from_entries(entries))
             }
-            3 | 5 => {
+            MARK | MARK_IN_DEBT => {
                 let (at, rest) = (self.number()?, self.number()?);
                 if at.max(rest) > COUNT_MAX {
                     return Err(SnapshotError::Damaged("an impossible mark"));
                 }
-                MeterState::Renewal(RenewalMark { at: ClusterTime(at), rest, in_debt: kind == 5 })
+                MeterState::Renewal(RenewalMark {
+                    at: ClusterTime(at),
+                    rest,
+                    in_debt: kind == MARK_IN_DEBT,
+                })
             }
             _ => return Err(SnapshotError::Damaged("an unknown kind of meter")),
         };
@@ -403,12 +368,8 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     fn holds(&mut self) -> Result<Option<Holds>, SnapshotError> {
-        let count = u32::from_le_bytes(self.read()?) as usize;
-        if count > HOLDS_MAX {
-            return Err(SnapshotError::Damaged("too many holds"));
-        }
         let mut holds = Vec::new();
-        for _ in 0..count {
+        for _ in 0..self.count(HOLDS_MAX, "too many holds")? {
             let (ends, id) = (StoreTime(self.number()?), HoldId(self.number()?));
             let (made, window_id) = (StoreTime(self.number()?), WindowId(self.number()?));
             let amount = self.number()?;
@@ -428,16 +389,24 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     fn row(&mut self) -> Result<RegionTotals, SnapshotError> {
-        let count = u32::from_le_bytes(self.read()?) as usize;
-        if count > REGIONS_MAX {
-            return Err(SnapshotError::Damaged("too many regions"));
-        }
         let mut row = RegionTotals::new();
-        for _ in 0..count {
+        for _ in 0..self.count(REGIONS_MAX, "too many regions")? {
             let region = RegionNumber(u32::from_le_bytes(self.read()?));
             row.lift(region, self.number()?.min(COUNT_MAX));
         }
         Ok(row)
+    }
+
+    fn counts(&mut self) -> Result<Counts, SnapshotError> {
+        let counts = Counts { used: self.number()?, refunded: self.number()? };
+        let is_sound = counts.refunded <= counts.used && counts.used <= COUNT_MAX;
+        is_sound.then_some(counts).ok_or(SnapshotError::Damaged("an impossible count"))
+    }
+
+    /// Reads the length of a list. Beyond `max`, the snapshot has this `damage`.
+    fn count(&mut self, max: usize, damage: &'static str) -> Result<usize, SnapshotError> {
+        let count = u32::from_le_bytes(self.read()?) as usize;
+        if count > max { Err(SnapshotError::Damaged(damage)) } else { Ok(count) }
     }
 
     fn number(&mut self) -> Result<u64, SnapshotError> {
@@ -446,7 +415,7 @@ impl<R: Read> SnapshotReader<R> {
 
     /// Verifies the checksum.
     pub(super) fn finish(mut self) -> Result<(), SnapshotError> {
-        let expected = checksum(&self.hash);
+        let expected = self.hash.finish128().as_bytes();
         let mut found = [0; CHECKSUM_BYTES];
         self.from.read_exact(&mut found)?;
         let mut more = [0];
@@ -458,8 +427,4 @@ impl<R: Read> SnapshotReader<R> {
         }
         Ok(())
     }
-}
-
-fn checksum(hash: &SipHasher24) -> [u8; CHECKSUM_BYTES] {
-    hash.finish128().as_bytes()
 }

@@ -17,9 +17,9 @@ use std::{
 };
 
 use tidegate_core::ids::Secret;
-use tidegate_system::clock::SystemClock;
+use tidegate_system::{clock::SystemClock, files::directory_of};
 
-use super::{MemoryStore, files::directory_of, marker::Marker};
+use super::{MemoryStore, marker::Marker};
 
 use format::{SecretNote, SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter};
 
@@ -82,12 +82,7 @@ pub fn load(
         Err(error) => return Err(error),
     };
     let reason = match read(&file, cluster, records_max, clock, read_roster(path)) {
-        Ok(SnapshotContent::Fits(store, secret)) => {
-            return Ok(LoadedSnapshot::Store { store, secret });
-        }
-        Ok(SnapshotContent::TooLarge { records }) => {
-            return Ok(LoadedSnapshot::TooLarge { records });
-        }
+        Ok(loaded) => return Ok(loaded),
         Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             SnapshotError::Damaged("it ends too early").to_string()
         }
@@ -107,12 +102,6 @@ fn put_aside(path: &Path) -> Option<PathBuf> {
     fs::rename(path, &aside).is_ok().then_some(aside)
 }
 
-/// The content of a snapshot, once all of it was read and verified.
-enum SnapshotContent {
-    Fits(MemoryStore, Option<Secret>),
-    TooLarge { records: u64 },
-}
-
 /// Reads into a store that is not in use yet: if anything is wrong, it is dropped as a whole.
 fn read(
     file: &File,
@@ -120,7 +109,7 @@ fn read(
     records_max: usize,
     clock: SystemClock,
     roster: Option<(Marker, PathBuf)>,
-) -> Result<SnapshotContent, SnapshotError> {
+) -> Result<LoadedSnapshot, SnapshotError> {
     let (mut reader, SnapshotHeader { epoch, secret }) = SnapshotReader::new(BufReader::new(file))?;
     let secret = match (secret, cluster) {
         (SecretNote::Own(secret), None) => Some(secret),
@@ -138,7 +127,7 @@ fn read(
     }
     reader.finish()?;
     if left_out > 0 {
-        return Ok(SnapshotContent::TooLarge { records: live });
+        return Ok(LoadedSnapshot::TooLarge { records: live });
     }
     if let Some((mut marker, file)) = complete {
         if keeps_epoch {
@@ -148,7 +137,7 @@ fn read(
         }
         store.restore_roster(marker.roster, file);
     }
-    Ok(SnapshotContent::Fits(store, secret))
+    Ok(LoadedSnapshot::Store { store, secret })
 }
 
 /// Writes a snapshot in place of the old one, if any, and returns how many records it has. The old one stays until the

@@ -83,11 +83,11 @@ impl TransportNode {
     }
 
     pub(crate) fn session(&self) -> Session {
-        self.transport.session().clone()
+        self.transport.inner.session.clone()
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        self.transport.local_address()
+        self.transport.inner.local
     }
 
     pub(crate) fn keep(&self, others: &[&TransportNode]) {

@@ -66,8 +66,8 @@ impl RawQuicClient {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         hello::write_hello(&mut send, &hello_of(region, 1)).await.unwrap();
         hello::read_hello(&mut recv).await.unwrap();
-        hello::write_confirm(&mut send).await.unwrap();
-        hello::read_accepted(&mut recv).await.unwrap();
+        hello::write(&mut send, &[hello::CONFIRM]).await.unwrap();
+        hello::read_step(&mut recv, hello::ACCEPTED).await.unwrap();
         (connection, (send, recv))
     }
 
@@ -218,7 +218,7 @@ async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
     // It has passed the checks, or there would be no answer.
     hello::read_hello(&mut recv).await.unwrap();
     eu.transport.quarantine(&id("us"), TIMEOUT);
-    hello::write_confirm(&mut send).await.unwrap();
+    hello::write(&mut send, &[hello::CONFIRM]).await.unwrap();
     assert_refused(&closed(&connection).await, Refusal::Quarantined);
     assert_eq!(eu.refused("quarantined"), 1);
     assert_eq!(eu.transport.connections(), []);

@@ -70,10 +70,10 @@ impl ClusterRouter {
     /// The server that has a slot.
     pub(super) fn owner(&self, slot: u16) -> Result<Arc<Server>, StoreError> {
         let routes = self.routes.load();
-        self.place_of(&routes, slot).map(|index| Arc::clone(&routes.primaries[index]))
+        self.owner_index(&routes, slot).map(|index| Arc::clone(&routes.primaries[index]))
     }
 
-    fn place_of(&self, routes: &Routes, slot: u16) -> Result<usize, StoreError> {
+    fn owner_index(&self, routes: &Routes, slot: u16) -> Result<usize, StoreError> {
         routes.map.owner(slot).ok_or_else(|| match self.last_error() {
             Some(error) if routes.primaries.is_empty() => error,
             _ if routes.primaries.is_empty() => StoreFailure::Unreachable.into(),
@@ -124,7 +124,7 @@ impl ClusterRouter {
             let found = named.take().and_then(|address| routes.map.at(&address));
             // An unknown server is used once the slot map has it.
             asking &= found.is_some();
-            let index = found.map_or_else(|| self.place_of(&routes, slot), Ok)?;
+            let index = found.map_or_else(|| self.owner_index(&routes, slot), Ok)?;
             let server = &routes.primaries[index];
             if sent > 0 && !server.is_reachable() {
                 reason = "it was moved to a server that cannot be reached";

@@ -21,9 +21,9 @@ const LOOKS_PER_QUESTION: u32 = 4;
 /// The least time between two queries of the slot map.
 const QUESTIONS_APART: Duration = Duration::from_millis(20);
 /// Servers that are queried at a time. One that was cut off reports an old map; others correct it.
-const ASKED_MAX: usize = 3;
+const QUERIED_MAX: usize = 3;
 /// How long one server may take to connect, and to answer.
-const ASK_MAX: Duration = Duration::from_millis(500);
+const QUERY_MAX: Duration = Duration::from_millis(500);
 
 /// A primary that needs probes.
 type NewPrimary = (Address, Arc<Server>);
@@ -33,8 +33,7 @@ impl ClusterRouter {
     pub(in crate::redis) async fn keep_connected(&self, store: &RedisStore) {
         let (begin, mut begun) = mpsc::channel::<NewPrimary>(PRIMARIES_MAX);
         let probe = async |(address, server): NewPrimary| {
-            let locator =
-                ServerLocator::At(Box::new(self.seeds.server(&address.host, address.port)));
+            let locator = ServerLocator::At(self.seeds.server(&address.host, address.port));
             store.keep_probing(&server, &locator, Some(&address.to_string())).await;
         };
         let probe_all = async {
@@ -95,34 +94,31 @@ impl ClusterRouter {
             });
         let links: Vec<_> = links.collect();
         let first = turn.checked_rem(links.len()).unwrap_or(0);
-        let queries = links.iter().cycle().skip(first).take(ASKED_MAX.min(links.len()));
-        let queries: Vec<_> =
-            queries.map(|(address, link)| ask_link(address, &link.connection)).collect();
-        let words: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
-        if let Some(map) = SlotMap::merged(&words, self.seeds.are_named()) {
+        let queries = links.iter().cycle().skip(first).take(QUERIED_MAX.min(links.len()));
+        let queries: Vec<_> = queries
+            .map(|(address, link)| nodes((*address).clone(), link.connection.clone()))
+            .collect();
+        let reports: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+        if let Some(map) = SlotMap::merged(&reports, self.seeds.are_named()) {
             return Ok(map);
         }
         let seeds = self.seeds.addresses.iter();
-        let queries: Vec<_> = seeds.map(|(host, port)| self.ask_seed(host, *port)).collect();
-        let (words, errors): (Vec<_>, Vec<_>) =
+        let queries: Vec<_> = seeds.map(|(host, port)| self.query_seed(host, *port)).collect();
+        let (reports, errors): (Vec<_>, Vec<_>) =
             join_all(queries).await.into_iter().partition(Result::is_ok);
-        let words: Vec<_> = words.into_iter().flatten().collect();
-        SlotMap::merged(&words, self.seeds.are_named()).ok_or_else(|| {
-            // A server's refusal explains more than another one's silence.
-            let mut errors = errors.into_iter().filter_map(Result::err);
-            let refused = errors.find(|error| error.kind == StoreFailure::Refused);
-            refused.unwrap_or_else(|| StoreFailure::Unreachable.into())
+        let reports: Vec<_> = reports.into_iter().flatten().collect();
+        SlotMap::merged(&reports, self.seeds.are_named()).ok_or_else(|| {
+            StoreError::without_connection(errors.into_iter().filter_map(Result::err))
         })
     }
 
     /// Queries a server that the URL names, over a connection of its own.
-    async fn ask_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
+    async fn query_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
         let query = async {
-            let mut connection = self.seeds.server(host, port).connect(0, ASK_MAX).await?;
-            nodes(&mut connection).await
+            let connection = self.seeds.server(host, port).connect(0, QUERY_MAX).await?;
+            nodes(Address::new(host, port), connection).await
         };
-        let answer = query.await;
-        answer.map(|nodes| (Address::new(host, port), nodes)).map_err(|mut error| {
+        query.await.map_err(|mut error| {
             if error.kind == StoreFailure::Refused {
                 let detail = &error.detail;
                 error.detail = format!(
@@ -162,17 +158,13 @@ impl ClusterRouter {
     }
 }
 
-/// Queries a server over an open connection.
-async fn ask_link(
-    address: &Address,
-    connection: &RedisConnection,
+/// Queries `CLUSTER NODES`, and returns it with the address of the server that has reported it.
+async fn nodes(
+    address: Address,
+    mut connection: RedisConnection,
 ) -> Result<(Address, String), StoreError> {
-    Ok((address.clone(), nodes(&mut connection.clone()).await?))
-}
-
-/// The `CLUSTER NODES` of a server.
-async fn nodes(connection: &mut RedisConnection) -> Result<String, StoreError> {
-    let mut question = redis::cmd("CLUSTER");
-    let answer = time::timeout(ASK_MAX, question.arg("NODES").query_async(connection)).await;
-    answer.map_err(|_| StoreFailure::Timeout)?.map_err(|error| StoreError::from_redis(&error))
+    let mut query = redis::cmd("CLUSTER");
+    let answer = time::timeout(QUERY_MAX, query.arg("NODES").query_async(&mut connection)).await;
+    let answer = answer.map_err(|_| StoreFailure::Timeout)?;
+    Ok((address, answer.map_err(|error| StoreError::from_redis(&error))?))
 }

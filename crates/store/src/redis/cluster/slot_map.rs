@@ -90,7 +90,7 @@ impl<'a> NodeLine<'a> {
     /// name is preferred to its address.
     fn parse(line: &'a str, sent_by: &Address, named: bool) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
-        let (id, index, flags) = (fields.next()?, fields.next()?, fields.next()?);
+        let (id, endpoint, flags) = (fields.next()?, fields.next()?, fields.next()?);
         let flags: Vec<_> = flags.split(',').collect();
         if !flags.contains(&"master") || flags.contains(&"noaddr") || flags.contains(&"handshake") {
             return None;
@@ -109,8 +109,8 @@ impl<'a> NodeLine<'a> {
             room = room.saturating_sub(range.len());
             fits
         });
-        let (index, more) = index.split_once(',').unwrap_or((index, ""));
-        let by_address = Address::parse(index.split('@').next()?, sent_by)?;
+        let (address, more) = endpoint.split_once(',').unwrap_or((endpoint, ""));
+        let by_address = Address::parse(address.split('@').next()?, sent_by)?;
         let name = more.split(',').next().filter(|name| is_host(name));
         let by_name = name.map(|name| Address::new(name, by_address.port));
         let server = match by_name {
@@ -124,11 +124,11 @@ impl<'a> NodeLine<'a> {
 impl SlotMap {
     /// Merges the reports of several servers: each slot belongs to the claim with the highest epoch, since a server
     /// that was cut off reports old ones. `None` if no report has a primary.
-    pub(super) fn merged(words: &[(Address, String)], named: bool) -> Option<Self> {
+    pub(super) fn merged(reports: &[(Address, String)], named: bool) -> Option<Self> {
         let mut indices: BTreeMap<&str, u16> = BTreeMap::new();
         let mut map = Self { primaries: Vec::new(), owners: vec![0; SLOTS] };
         let mut epochs = vec![0_u64; SLOTS];
-        let lines = words.iter().flat_map(|(sent_by, text)| {
+        let lines = reports.iter().flat_map(|(sent_by, text)| {
             text.lines().filter_map(move |line| NodeLine::parse(line, sent_by, named))
         });
         // Each server reports the lines in another order.

@@ -10,7 +10,7 @@
 -- reply    a list: the count of the node's writing calls or 0, the time, the epoch, and the results in the same order
 --
 -- All of these are values in MessagePack, which Redis and the node handle faster than one argument for each number.
--- A label is the number of a window. Times are microseconds, and yes and no are 1 and 0. All numbers stay below 2^53,
+-- A window ID is the number of a window. Times are microseconds, and yes and no are 1 and 0. All numbers stay below 2^53,
 -- where Lua's doubles count exactly. A command reads everything before its first write, so that an error leaves nothing
 -- half done. Lua creates all functions anew in each call, so rare ones are made on demand.
 local known_history, node, newest_epoch, answered_calls, expected_start, other_commands = cmsgpack.unpack(ARGV[1])

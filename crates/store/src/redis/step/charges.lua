@@ -1,6 +1,6 @@
 -- The usual command: one charge each of some fixed windows, sliding windows or buckets, without holds.
 --
--- A charge is 12 values: how many more its command has, caller, label, expiry in seconds, quantity, cost, not_before,
+-- A charge is 12 values: how many more its command has, caller, window ID, expiry in seconds, quantity, cost, not_before,
 -- not_after, max_used, enforce, shares_last and basis. The parameters of its basis follow; of rights, the first nine.
 --
 -- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on

@@ -1,8 +1,8 @@
 -- The usual merge: one entry of another region, with nothing but a small count.
 --
--- A merge is 7 values: caller, label, expiry in seconds, quantity, the entry's name as a plain record has it, its count,
+-- A merge is 7 values: caller, window ID, expiry in seconds, quantity, the entry's name as a plain record has it, its count,
 -- and of a bucket {its parameters, perhaps the sender's level}. Any other merge has 0 for the name, and its operation in
--- the last place. The result is the record as it was found, as for a usual charge.
+-- the last value. The result is the record as it was found, as for a usual charge.
 local function merge_all(stream, key)
   local read, find = cmsgpack.unpack_limit, string.find
 
@@ -30,7 +30,7 @@ local function merge_all(stream, key)
     while first_entry < #found and unpack_bytes('>I5', found, first_entry) < window_id - 2 do
       first_entry = first_entry + ENTRY_BYTES
     end
-    -- The entry takes the place from `at` to just before `behind`.
+    -- The entry takes the bytes from `at` to just before `behind`.
     local at, known, behind = find(found, name, first_entry, true), 0, nil
     if not at then
       at = #found + 1

@@ -2,13 +2,13 @@
 -- Their fields have fixed sizes, so the usual commands read and write them without building tables.
 -- ../record.rs reads the same bytes, and general/records.lua has the form of all other records.
 --
--- head     kind, expiry in seconds, label, epoch tag, used, previous used, quantity
+-- head     kind, expiry in seconds, window ID, epoch tag, used, previous used, quantity
 -- level    only of the kind PLAIN_BUCKET: when it was last read, unit, units
--- entries  each with label, region, epoch tag and used, ordered by label. The first three are its name.
+-- entries  each with window ID, region, epoch tag and used, ordered by window ID. The first three are its name.
 -- The kind PLAIN_RIGHTS also has an account without transfers.
 local HEAD, LEVEL_FIELDS = '>BI4I5I4I3I3I4', '>I7I7I7'
 
--- Reads a record. Returns its bytes or '', the place of its first entry, and its head. An expired record counts as an
+-- Reads a record. Returns its bytes or '', the offset of its first entry, and its head. An expired record counts as an
 -- empty one in window `window_id`. Returns nothing if the record is not plain.
 local function read_plain(hash, caller, window_id)
   local found = redis.pcall('HGET', hash, caller)

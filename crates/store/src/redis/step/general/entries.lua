@@ -1,8 +1,8 @@
 -- Entries, a PN-counter whose actors are the regions' stores, and a record's own counts: the translation of
 -- crates/core/src/store/entry.rs, and of what record.rs does with them.
 --
--- An entry is a list with these places, also without zeros at its end. It needs no conversion but that of its label,
--- which is stored as the difference to the entry before. The first one has the difference to the record's label.
+-- An entry is a list with these fields, also without zeros at its end. It needs no conversion but that of its window ID,
+-- which is stored as the difference to the entry before. The first one has the difference to the record's window ID.
 local WINDOW_ID, REGION, EPOCH, USED, REFUNDED, REFUSED, AT, GIVEN, RECEIVED, REST = 1, 2, 3, 4, 5, 6, 7, 8, 9, 10
 
 local function net_of(entry)
@@ -60,7 +60,7 @@ local function merge_entry(entries, new)
       in_window = in_window + 1
     end
   end
-  -- An entry with nothing but a time may raise a known one, but is not worth a place.
+  -- An entry with nothing but a time may raise a known one, but is not worth adding.
   if not has_counted(new) then return end
   if in_window >= ENTRIES_MAX then
     -- A full window loses the entry with the least use.

@@ -8,7 +8,7 @@ end
 local function make_holds()
   local Holds = {}
   -- Further sums in the row of a page: the number of reservations, their amount, the amount that stays charged on
-  -- expiry, and the amount reserved in the window NEWEST_LABEL. No hold is of a later window, or made after LAST_MADE.
+  -- expiry, and the amount reserved in the window NEWEST_WINDOW_ID. No hold is of a later window, or made after LAST_MADE.
   local RESERVATIONS, RESERVED, KEPT, NEWEST_RESERVED, NEWEST_WINDOW_ID, LAST_MADE = 4, 5, 6, 7, 8, 9
   local ID_FIELD, ID_OFFSET = '<I7', 7
 

@@ -34,7 +34,7 @@ local function make_lists()
     return page
   end
 
-  -- The place of an entry's page, and its first byte there. Behind the last entry is the end of a page that has room.
+  -- The position of an entry's page, and its first byte there. Behind the last entry is the end of a page that has room.
   local function locate(list, index)
     local pages = list.pages
     for position = 1, #pages do
@@ -173,7 +173,7 @@ local function make_lists()
     end
   end
 
-  -- `List:walk` in one page, whose first entry has the index `first`.
+  -- `List:visit_all` in one page, whose first entry has the index `first`.
   local function visit_page(list, position, first, is_wanted, visit)
     local kind, page = list.kind, list.pages[position]
     local bytes, changed, pieces, copied = bytes_of(list, page), nil, {}, 0

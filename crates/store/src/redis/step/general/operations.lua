@@ -32,15 +32,15 @@ end
 
 local function charge_meter(draft, operation)
   local record, rule, cost, ceiling = draft.charged, operation.rule, operation.amount, operation.max_used
-  local algorithm, needed, is_placed = rule.algorithm, max(cost, 1), can_hold(record, operation)
+  local algorithm, needed, is_holdable = rule.algorithm, max(cost, 1), can_hold(record, operation)
   local has_room
   if algorithm.has_room then
     has_room = algorithm.has_room(record, rule, needed, ceiling)
   else
     has_room = algorithm.used(record, rule) + needed <= ceiling
   end
-  if not (is_placed and has_room) then
-    return false, max(algorithm.wait(record, rule, needed, ceiling), is_placed and 0 or hold_wait(record, operation))
+  if not (is_holdable and has_room) then
+    return false, max(algorithm.wait(record, rule, needed, ceiling), is_holdable and 0 or hold_wait(record, operation))
   end
   local wait = operation.shares_last > 0 and share_wait(record, operation, algorithm.used(record, rule))
   if wait then return false, wait end

@@ -2,7 +2,7 @@
 --
 -- A record that is not plain (../plain.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
 -- the end are left out:
---   RECORD_VERSION, expiry in seconds, label, epoch tag, used, previous used, quantity, entries, refunded,
+--   RECORD_VERSION, expiry in seconds, window ID, epoch tag, used, previous used, quantity, entries, refunded,
 --   previous refunded, refused, account, meter, the pages of its holds, previous refused, the end of shares
 -- Later fields go to the end, where this script ignores them.
 -- Account, meter and holds stay lists here, since most commands do not look into them. Their files describe them.
@@ -128,7 +128,7 @@ local function packed(record, meter, holds)
   local count = #fields
   while count > 2 and fields[count] == 0 do count = count - 1 end
   local value = cmsgpack.pack(unpack(fields, 1, count))
-  -- The step goes on with the entries, so they get their whole labels back.
+  -- The step goes on with the entries, so they get their whole window IDs back.
   last = record.window_id
   for i = 1, #entries do
     last = last + entries[i][WINDOW_ID]

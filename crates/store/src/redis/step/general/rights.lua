@@ -8,7 +8,7 @@
 local function make_rights()
   local rights = {}
 
-  -- Reads the account that begins at a place in a list. Returns it, and the place behind.
+  -- Reads the account that begins at an index of a list. Returns it, and the index behind.
   local function account_at(list, at)
     local account = {given = {}, received = {}}
     for _, amounts in ipairs({account.given, account.received}) do

@@ -1,25 +1,26 @@
 -- The general step: any command. All enforced operations pass, or nothing is charged.
 --
--- command    {once, operations …}, or {0, one merge}
--- once       0, or {index into KEYS, ms to keep the answer, fingerprint, nonce, whether a refusal is kept, answer to
+-- command    {idempotency, operations …}, or {0, one merge}
+-- idempotency
+--            0, or {index into KEYS, ms to keep the answer, fingerprint, nonce, whether a refusal is kept, answer to
 --            keep, progress}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps the used and kept that must be stored
--- operation  {index into KEYS, work, label, expires, caller, quantity, amount, not_before, not_after, max_used, enforce,
+-- operation  {index into KEYS, work, window ID, expires, caller, quantity, amount, not_before, not_after, max_used, enforce,
 --            refused, shares_last}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
--- merge      {index into KEYS, MERGE, label, expires, caller, quantity, entries}, and of a bucket or a log: basis, its
+-- merge      {index into KEYS, MERGE, window ID, expires, caller, quantity, entries}, and of a bucket or a log: basis, its
 --            parameters, perhaps the sender's level
 --
 -- The amount is a cost, the part of a hold to keep, or a transfer's new total. A transfer has its region in the place of
 -- max_used. The file of each basis describes its parameters.
 --
 -- The result is two lists. The first has numbers:
---   {WRONG_WINDOW, the newest label of each operation's record or 0}
+--   {WRONG_WINDOW, the newest window ID of each operation's record or 0}
 --   {IDEMPOTENCY_MISMATCH}
 --   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its answer}
 --   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each refused charge with
---   reservations in its way: its place from 0 on, their amount, and the wait for them}
+--   reservations in its way: its index from 0 on, their amount, and the wait for them}
 -- A detail is NO_DETAIL, an access under rights, or STATUS with used, wait and reset.
--- An answer is `admitted`, and for each operation: label, passes, used, refunded, use of other entries, and a detail.
+-- An answer is `admitted`, and for each operation: window ID, passes, used, refunded, use of other entries, and a detail.
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
 
 -- Carries out an operation on its draft, and keeps the result in it. Returns whether it has changed anything.

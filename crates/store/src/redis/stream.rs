@@ -1,30 +1,63 @@
-//! Sends the commands of concurrent checks together.
+//! The stream below the client library. It groups writes, and bounds the size of answers.
 //!
-//! The client library writes as soon as it has one command. Each write costs the node some microseconds, and the server
-//! as many to read it.
+//! The library writes as soon as it has one command. Each write costs the node some microseconds, and the server as
+//! many to read it. The library also buffers an answer until it is complete, however long that is.
 
 use std::{
     io,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
 };
 
+use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream that writes after all tasks that are ready have run, since they may add commands.
-pub(super) struct GroupedWrites<S> {
+/// How many bytes a connection may read until a call has its answer (backpressure).
+///
+/// An endless answer completes no call, so reading stops. Then the calls time out, and the connection is replaced.
+#[derive(Default)]
+pub(super) struct ReadBudget {
+    bytes_max: usize,
+    read: AtomicUsize,
+    reader: AtomicWaker,
+}
+
+impl ReadBudget {
+    pub(super) fn new(bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { bytes_max, ..Self::default() })
+    }
+
+    /// Records that a call has its answer.
+    pub(super) fn renew(&self) {
+        self.read.store(0, Relaxed);
+        self.reader.wake();
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.read.load(Relaxed) >= self.bytes_max
+    }
+}
+
+/// A stream that writes after all tasks that are ready have run, since they may add commands. It reads within
+/// its budget.
+pub(super) struct RedisStream<S> {
     stream: S,
+    budget: Arc<ReadBudget>,
     /// Whether these tasks have run since the last flush.
     others_have_run: bool,
 }
 
-impl<S> GroupedWrites<S> {
-    pub(super) fn new(stream: S) -> Self {
-        Self { stream, others_have_run: false }
+impl<S> RedisStream<S> {
+    pub(super) fn new(stream: S, budget: Arc<ReadBudget>) -> Self {
+        Self { stream, budget, others_have_run: false }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for GroupedWrites<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RedisStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -50,13 +83,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for GroupedWrites<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for GroupedWrites<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RedisStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        if self.budget.is_used_up() {
+            self.budget.reader.register(cx.waker());
+            // It may have been renewed just before the waker was there.
+            if self.budget.is_used_up() {
+                return Poll::Pending;
+            }
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        self.budget.read.fetch_add(buffer.filled().len() - before, Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -89,7 +132,7 @@ mod tests {
             }
         };
         let ask = async {
-            let stream = GroupedWrites::new(ours);
+            let stream = RedisStream::new(ours, ReadBudget::new(usize::MAX));
             let made = MultiplexedConnection::new_with_config(&no_login, stream, config).await;
             let (connection, driver) = made.unwrap();
             let driver = tokio::spawn(driver);
