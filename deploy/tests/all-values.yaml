@@ -22,7 +22,7 @@ cluster:
   annotations: { external-dns.alpha.kubernetes.io/hostname: eu.example.com }
 config:
   listen: { deadline: 150ms, connections_max: 20000 }
-  store: { calls_max: 4096, breaker: { failures: 40, p95: "off" } }
+  store: { calls_max: 4096, breaker: { in_a_row: 10, p95: "off" } }
   identity: { trusted_proxies: [10.0.0.0/8], headers: { device: X-Device-ID } }
   cluster: { regions: { eu: 1, us: 2 }, config_epoch: 1, regions_before: { eu: 1 }, config_effective: 1800000000000 }
 drainSeconds: 20

@@ -260,25 +260,22 @@ async fn a_gateway_sends_the_headers_of_the_original_request() {
 }
 
 /// The metrics that are in use in this version, on a node with peers.
-const METRICS: [&str; 25] = [
+const METRICS: [&str; 22] = [
     "rate_limit_requests_total{",
     "rate_limit_exceeded_total{",
     "rate_limit_check_seconds_bucket{",
     "rate_limit_check_seconds_count",
     "rate_limit_store_seconds_bucket{",
     "tidegate_unmatched_total",
-    "tidegate_joint_checks_total",
+    "tidegate_coalesced_checks_total",
     "tidegate_peer_connected{",
     "tidegate_peer_staleness_seconds{",
     "tidegate_peer_frames_total{",
     "tidegate_peer_bytes_total{",
-    "tidegate_peer_changes_total{",
     "tidegate_frames_dropped_total{",
     "tidegate_peer_refused_total{",
-    "tidegate_clock_offset_seconds{",
     "tidegate_policy_info{",
     "tidegate_cached_records",
-    "tidegate_memory_bytes",
     "tidegate_table_bytes",
     "tidegate_allocated_bytes",
     "tidegate_resident_bytes",

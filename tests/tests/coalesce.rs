@@ -33,7 +33,7 @@ scope = "region"
 algorithm = "token-bucket"
 "#;
 
-const WAITED: &str = "tidegate_joint_checks_total";
+const WAITED: &str = "tidegate_coalesced_checks_total";
 
 /// One region on one Redis.
 async fn region(nodes: usize, policies: &str) -> Cluster {

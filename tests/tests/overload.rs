@@ -180,10 +180,10 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
-    // The breaker stays closed, so that all checks wait for the store.
+    // The breaker stays closed, so that all checks wait for the store: it judges no share of fewer than 50 calls.
     let store = format!(
         "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"200ms\"\n[store.breaker]\np95 = \"off\"\n\
-         calls_min = 1000000\nin_a_row = 1000000",
+         in_a_row = 1000000",
         redis.url()
     );
     let config = site.config_alone(&spec, &store);

@@ -128,7 +128,7 @@ async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
     world.spend(2, 5, label).await;
     world.agree([5, 5, 5]).await;
     let window_retries = async |region: usize| {
-        world.node(region).metric("tidegate_checks_relabelled_total").await.expect("it is there")
+        world.node(region).metric("tidegate_window_retries_total").await.expect("it is there")
     };
     let mut used = [5, 5, 5];
     for (region, step) in [(0, STEP), (2, -STEP)] {

@@ -208,11 +208,13 @@ async fn paused() {
 #[tokio::test]
 async fn paused_again_and_again_without_a_breaker() {
     let redis = RedisServer::start().await.unwrap();
-    let patient = format!("{SHORT_TIMEOUT}\nbreaker.in_a_row = 1000\nbreaker.failures = 100");
+    let patient = format!("{SHORT_TIMEOUT}\nbreaker.in_a_row = 1000");
     let region = LoadedRegion::on_server(&redis.url(), &patient).await;
     let clients = region.load.read(|results| results.clients.len()) as u64;
     let mut healed = Instant::now();
     for _ in 0..5 {
+        // The breaker would open if half of the calls failed.
+        region.load.wait_for_more("further admissions", 200, LoadResults::admitted).await;
         redis.pause().unwrap();
         region.wait_for_degraded(3 * clients).await;
         healed = Instant::now();

@@ -16,7 +16,7 @@ use tidegate_core::{
     ids::{Boot, Secret, Session},
     policy::PolicySet,
 };
-use tidegate_store::{Store, snapshot::Lock};
+use tidegate_store::{MemoryStore, Store};
 use tidegate_system::clock::{self, SystemClock};
 
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
         advertise,
         replication::ReplicationDriver,
         round_trip::{self, LateMeasurement},
-        snapshots::{self, InitialStore, Snapshots},
+        snapshots::Snapshots,
     },
     config::{ClusterConfig, LimiterConfig, NodeAddress, StoreBackend},
     control::LimiterControl,
@@ -120,15 +120,11 @@ impl PreparedLimiter {
         let clock = SystemClock::start();
         let boot = Boot(SystemClock::boot_number(rand::random()));
         let session = Session { id: config.id.clone(), boot };
-        let (store, kept_secret, lock) = open_store(&config, clock)?;
-        let random = Box::new(StdRng::from_rng(&mut rand::rng()));
-        let engine = Engine::new(
-            config.engine_settings(&session),
-            clock.now(),
-            clock.cluster_guess(),
-            random,
-        )
-        .expect("its shards and buckets are constants");
+        let (store, kept_secret, snapshots) = open_store(&config, clock)?;
+        let (settings, random) =
+            (config.engine_settings(&session), StdRng::from_rng(&mut rand::rng()));
+        let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), Box::new(random))
+            .expect("its shards and buckets are constants");
 
         let (mut network, mut events) = (ClusterNetwork(None), None);
         if let Some((cluster, advertise)) = config.cluster.as_ref().zip(self.advertise) {
@@ -146,29 +142,33 @@ impl PreparedLimiter {
         };
         let limiter =
             Limiter::new(Arc::new(engine), Arc::new(store), policies, settings, metrics, clock);
-        let (network, snapshots) = (Arc::new(network), Snapshots::new(&config, lock));
-        let replication = ReplicationDriver::new(limiter.clone(), Arc::clone(&network), events);
-        let control = LimiterControl::new(limiter, config, network, snapshots, faults);
+        let network = Arc::new(network);
+        let replication =
+            ReplicationDriver { limiter: limiter.clone(), network: Arc::clone(&network), events };
+        let control =
+            LimiterControl::new(limiter, config, network, snapshots.map(Arc::new), faults);
         Ok(LimiterTasks::spawn(Arc::new(control), replication, self.late_measurement))
     }
 }
 
-/// Creates the regional store. Also returns the secret of its records, if it has kept one, and the lock on its
-/// snapshot, if there is one.
+/// Creates the regional store. Also returns the secret of its records, if it has kept one, and its snapshots.
 fn open_store(
     config: &LimiterConfig,
     clock: SystemClock,
-) -> Result<(Store, Option<Secret>, Option<Lock>), LimiterError> {
-    let redis = match &config.store {
-        StoreBackend::Memory(memory) => {
-            let cluster = config.cluster.as_ref().map(|cluster| cluster.secret);
-            let InitialStore { store, secret, lock } =
-                snapshots::memory_store(memory, cluster, clock)?;
-            return Ok((Store::Memory(store), secret, lock));
+) -> Result<(Store, Option<Secret>, Option<Snapshots>), LimiterError> {
+    let memory = match &config.store {
+        StoreBackend::Redis(redis) => {
+            return Ok((Store::on_redis(redis.settings()?, clock), None, None));
         }
-        StoreBackend::Redis(redis) => redis,
+        StoreBackend::Memory(memory) => memory,
     };
-    Ok((Store::on_redis(redis.settings()?, clock), None, None))
+    let Some(snapshot) = memory.snapshot.clone() else {
+        return Ok((Store::Memory(MemoryStore::new(memory.records_max, clock)), None, None));
+    };
+    let cluster = config.cluster.as_ref().map(|cluster| cluster.secret);
+    let snapshots = Snapshots::new(snapshot, cluster.is_some())?;
+    let (store, secret) = snapshots.load(cluster, memory.records_max, clock)?;
+    Ok((Store::Memory(store), secret, Some(snapshots)))
 }
 
 /// Starts the transport and gossip.

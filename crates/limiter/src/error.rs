@@ -1,6 +1,10 @@
 //! Why a limiter cannot start, or had to stop.
 
-use std::{io, net::SocketAddr, path::PathBuf};
+use std::{
+    io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use tidegate_cluster::{membership::MembershipError, transport::TransportError};
 
@@ -78,4 +82,11 @@ pub enum LimiterError {
     /// A background task has ended. Global limits no longer hold, so the process should stop.
     #[error("the limiter stopped: {0}")]
     Broken(String),
+}
+
+impl LimiterError {
+    /// Turns the error of reading the file of a setting into [`File`](Self::File).
+    pub(crate) fn of_file(field: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::File { field, path: path.into(), source }
+    }
 }

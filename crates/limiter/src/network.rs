@@ -1,14 +1,10 @@
 //! A limiter's connections to other nodes, and what gossip says about them.
 
-use std::net::SocketAddr;
-
 use tidegate_cluster::{
     membership::{Member, Membership, NodeFacts},
-    transport::{ConnectionInfo, Transport, TransportStats},
+    transport::Transport,
 };
-use tidegate_core::PeerStatus;
 use tidegate_system::certs::Validity;
-use tokio::sync::watch;
 
 /// Why this node cannot receive from peers any more.
 #[derive(Debug, thiserror::Error)]
@@ -26,53 +22,14 @@ impl ClusterNetwork {
         self.0.as_ref().map(|(transport, _)| transport)
     }
 
-    /// Whether the node is part of a cluster.
-    pub(crate) const fn is_clustered(&self) -> bool {
-        self.0.is_some()
-    }
-
-    /// The address that peers dial.
-    pub(crate) fn advertised(&self) -> Option<SocketAddr> {
-        self.transport().map(Transport::advertised)
-    }
-
-    /// Whether the peer at `seed` has sent a reading of its clock.
-    pub(crate) fn has_answered(&self, seed: SocketAddr, peers: &[PeerStatus]) -> bool {
-        let session = self.transport().and_then(|transport| transport.peer_at(seed));
-        session.is_some_and(|session| peers.iter().any(|p| p.answered && p.session == session))
-    }
-
-    pub(crate) fn connections(&self) -> Vec<ConnectionInfo> {
-        self.transport().map(Transport::connections).unwrap_or_default()
+    /// The gossip about members; `None` without a cluster.
+    pub(crate) fn membership(&self) -> Option<&Membership> {
+        self.0.as_ref().map(|(_, membership)| membership)
     }
 
     /// The known nodes of all regions, this one included.
     pub fn members(&self) -> Vec<Member> {
-        self.0.as_ref().map(|(_, membership)| membership.members()).unwrap_or_default()
-    }
-
-    /// The members whenever they change; `None` without a cluster.
-    pub(crate) fn watch_members(&self) -> Option<watch::Receiver<Vec<Member>>> {
-        self.0.as_ref().map(|(_, membership)| membership.watch())
-    }
-
-    /// The memory of gossip about members, in bytes.
-    pub(crate) fn gossip_bytes(&self) -> u64 {
-        self.0.as_ref().map(|(_, membership)| membership.memory_bytes()).unwrap_or_default()
-    }
-
-    /// A peer that refuses this node, since it is connected with another process of the same name.
-    pub(crate) fn refused_as_duplicate(&self) -> Option<SocketAddr> {
-        self.transport().and_then(Transport::refused_as_duplicate)
-    }
-
-    /// A node that is not connected, since it has another secret.
-    pub(crate) fn other_secret_at(&self) -> Option<SocketAddr> {
-        self.transport().and_then(Transport::other_secret_at)
-    }
-
-    pub(crate) fn stats(&self) -> TransportStats {
-        self.transport().map(Transport::stats).unwrap_or_default()
+        self.membership().map(Membership::members).unwrap_or_default()
     }
 
     /// Waits until the transport accepts no more peers, and returns why; never completes without a cluster.

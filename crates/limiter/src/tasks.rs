@@ -125,7 +125,7 @@ async fn upkeep(control: &LimiterControl, late_measurement: Option<LateMeasureme
             start::run(limiter, network, config, &control.progress),
             limiter.store().maintain(),
             clocks::watch(limiter),
-            heal::watch(limiter.engine(), limiter.clock()),
+            heal::watch(limiter),
             invariants::watch(limiter),
             regions::watch(limiter, config.region_names()),
             rights::suspend_if_unsafe(limiter, config),
@@ -133,16 +133,16 @@ async fn upkeep(control: &LimiterControl, late_measurement: Option<LateMeasureme
         );
     };
     let of_cluster = async {
-        let Some((cluster, advertised)) = config.cluster.as_ref().zip(network.advertised()) else {
+        let (Some(cluster), Some((transport, membership))) = (&config.cluster, &network.0) else {
             return;
         };
         tokio::join!(
-            advertise::watch(cluster, advertised),
+            advertise::watch(cluster, transport.advertised()),
             control.certificate.keep_reloading(cluster),
             departed::forget(limiter, network),
             mismatch::watch(limiter, network, &control.mismatches),
-            policy_drift::watch(limiter, network),
-            resets::follow(limiter, network),
+            policy_drift::watch(limiter, network, membership.watch()),
+            resets::follow(limiter, membership.watch()),
         );
     };
     let advice = async {

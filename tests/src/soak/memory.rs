@@ -72,7 +72,7 @@ pub(super) struct Growth {
     pub(super) keys: Course,
     /// `tidegate_table_bytes` of these keys.
     pub(super) counts_bytes: Course,
-    /// `tidegate_memory_bytes`, of all tables.
+    /// The sum of `tidegate_table_bytes`.
     pub(super) tables_bytes: Course,
     pub(super) tables_kib_per_minute: f64,
     /// `tidegate_allocated_bytes` less that.
@@ -137,10 +137,11 @@ pub(super) async fn table_sizes(node: &NodeClient) -> Result<TableSizes, String>
         let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok());
         value.ok_or_else(|| format!("{}: no {series}", node.name))
     };
+    let tables = metrics.lines().filter(|line| line.starts_with("tidegate_table_bytes{"));
     Ok(TableSizes {
         keys: value("tidegate_cached_records ")?,
         counts: value("tidegate_table_bytes{table=\"counts\"} ")?,
-        tables: value("tidegate_memory_bytes ")?,
+        tables: tables.filter_map(|line| line.rsplit_once(' ')?.1.parse::<u64>().ok()).sum(),
         allocated: value("tidegate_allocated_bytes ")?,
     })
 }

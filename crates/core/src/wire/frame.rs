@@ -283,7 +283,7 @@ impl FrameError {
             Self::UnknownSender => "unknown_sender",
             Self::Misdirected => "misdirected",
             Self::Unsound => "unsound",
-            Self::WindowAhead => "label_ahead",
+            Self::WindowAhead => "window_ahead",
             Self::Full => "full",
             Self::Quarantined => "quarantined",
         }

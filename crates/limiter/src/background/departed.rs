@@ -3,18 +3,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use crate::{network::ClusterNetwork, service::Limiter};
 use tidegate_core::{PeerStatus, time::Micros};
+
+use crate::{network::ClusterNetwork, service::Limiter};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A peer that sent something within this time is kept: gossip may not list it yet.
 const SILENCE_MIN: Micros = Micros::from_secs(10);
 
-/// Never returns, except at once without a cluster.
+/// Never returns.
 pub(crate) async fn forget(limiter: &Limiter, network: &ClusterNetwork) {
-    if !network.is_clustered() {
-        return;
-    }
     let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
     loop {
         every.tick().await;

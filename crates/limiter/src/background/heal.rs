@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use tidegate_core::engine::{Engine, HealStatus};
-use tidegate_system::{clock::SystemClock, guard::Mutexes};
+use tidegate_core::engine::HealStatus;
 use tokio::time::Instant;
 use tracing::{info, warn};
+
+use crate::service::Limiter;
 
 /// How often the status is read: healing takes a second at least.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -13,12 +14,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const UNDER_WAY: Duration = Duration::from_secs(1);
 
 /// Never returns.
-pub(crate) async fn watch(engine: &Engine<Mutexes>, clock: SystemClock) {
+pub(crate) async fn watch(limiter: &Limiter) {
     let mut log = HealLog::default();
     let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
     loop {
         every.tick().await;
-        log.log_status(engine.status(clock.now()).heal);
+        log.log_status(limiter.status().heal);
     }
 }
 
@@ -29,9 +30,9 @@ struct HealLog {
     /// The status when the healing began.
     begun: HealStatus,
     /// When the newest epoch was first seen.
-    met: Option<Instant>,
+    began_at: Option<Instant>,
     /// Whether an answer of an older epoch was logged since.
-    old: bool,
+    has_logged_old: bool,
 }
 
 impl HealLog {
@@ -39,8 +40,8 @@ impl HealLog {
         let before = std::mem::replace(&mut self.status, status);
         let Some(epoch) = status.epoch else { return };
         if status.epochs > before.epochs {
-            self.old = false;
-            self.met = Some(Instant::now());
+            self.has_logged_old = false;
+            self.began_at = Some(Instant::now());
             self.begun = before;
             warn!(
                 %epoch, parts = status.epochs - before.epochs,
@@ -49,9 +50,9 @@ impl HealLog {
         } else if before.epoch.is_none() {
             info!(%epoch, "the store's epoch is known");
         }
-        let is_late = self.met.is_none_or(|met| met.elapsed() > UNDER_WAY);
-        if status.old_answers > before.old_answers && is_late && !self.old {
-            self.old = true;
+        let is_late = self.began_at.is_none_or(|at| at.elapsed() > UNDER_WAY);
+        if status.old_answers > before.old_answers && is_late && !self.has_logged_old {
+            self.has_logged_old = true;
             warn!(
                 newest = %epoch,
                 "the store answered with an older epoch: a server that was replaced still receives calls"

@@ -15,7 +15,7 @@ pub(crate) async fn watch(limiter: &Limiter) {
     let mut logged = BTreeMap::new();
     loop {
         every.tick().await;
-        let broken = limiter.engine().status(limiter.clock().now()).broken;
+        let broken = limiter.status().broken;
         for (invariant, times) in broken.iter().filter(|(i, n)| logged.get(*i) != Some(*n)) {
             error!(%invariant, times, "an invariant was broken; the check was answered without the store");
         }

@@ -34,8 +34,6 @@ pub(crate) enum Mismatch {
 }
 
 impl Mismatch {
-    const ALL: [Self; 2] = [Self::SharedStore, Self::SplitRegion];
-
     /// How long a conflict must last, or be absent, before that is reported.
     const fn grace(self, is_seen: bool) -> Micros {
         match (self, is_seen) {
@@ -82,24 +80,14 @@ impl Mismatch {
     }
 }
 
-/// This node's settings, which members are compared with.
-pub(crate) struct OwnSettings<'a> {
-    pub(crate) id: &'a NodeId,
-    /// The store's identity; empty while it cannot be reached.
-    pub(crate) store: &'a str,
-}
-
-impl OwnSettings<'_> {
-    /// Whether a member contradicts this node; `None` where one of them has not announced enough to know.
-    fn compare(&self, member: &Member) -> (Mismatch, Option<bool>) {
-        let store = &member.facts.store;
-        let both_known = !store.is_empty() && !self.store.is_empty();
-        let is_same = both_known.then_some(store == self.store);
-        if member.id.region == self.id.region {
-            (Mismatch::SplitRegion, is_same.map(|same| !same))
-        } else {
-            (Mismatch::SharedStore, is_same)
-        }
+/// Whether a member contradicts this node and its store; `None` where one of them has not announced its store.
+fn compare(own: &NodeId, store: &str, member: &Member) -> (Mismatch, Option<bool>) {
+    let both_known = !store.is_empty() && !member.facts.store.is_empty();
+    let is_same = both_known.then_some(member.facts.store == store);
+    if member.id.region == own.region {
+        (Mismatch::SplitRegion, is_same.map(|same| !same))
+    } else {
+        (Mismatch::SharedStore, is_same)
     }
 }
 
@@ -115,11 +103,11 @@ struct MismatchState {
 }
 
 impl Mismatches {
-    /// Compares the members with this node. Members without a sign of life are ignored.
-    pub(crate) fn update(&mut self, now: MonoTime, own: &OwnSettings<'_>, members: &[Member]) {
+    /// Compares the live members with this node. `store` is its store's identity, or empty while that is unreachable.
+    fn update(&mut self, now: MonoTime, own: &NodeId, store: &str, members: &[Member]) {
         let mut before = std::mem::take(&mut self.0);
-        for member in members.iter().filter(|member| member.live && member.id != *own.id) {
-            let (mismatch, is_seen) = own.compare(member);
+        for member in members.iter().filter(|member| member.live && member.id != *own) {
+            let (mismatch, is_seen) = compare(own, store, member);
             let key = (member.id.clone(), mismatch);
             let mut finding = before.remove(&key).unwrap_or_default();
             finding.take(now, mismatch, is_seen);
@@ -153,16 +141,13 @@ impl MismatchState {
     }
 }
 
-/// Announces this node's store, compares members with this node, and logs when a mismatch begins and ends. Returns at
-/// once without a cluster.
+/// Announces this node's store, compares members with this node, and logs when a mismatch begins and ends.
+/// Never returns.
 pub(crate) async fn watch(
     limiter: &Limiter,
     network: &ClusterNetwork,
     mismatches: &Mutex<Mismatches>,
 ) {
-    if !network.is_clustered() {
-        return;
-    }
     let mut every = tidegate_system::clock::ticks(COMPARE_EVERY);
     let mut logged = BTreeSet::new();
     loop {
@@ -170,10 +155,9 @@ pub(crate) async fn watch(
         let session = limiter.engine().session();
         let store = limiter.store().identity(session).unwrap_or_default();
         network.announce(|facts| facts.store.clone_from(&store));
-        let own = OwnSettings { id: &session.id, store: &store };
         let mut mismatches = mismatches.lock();
-        mismatches.update(limiter.clock().now(), &own, &network.members());
-        for mismatch in Mismatch::ALL {
+        mismatches.update(limiter.clock().now(), &session.id, &store, &network.members());
+        for mismatch in [Mismatch::SharedStore, Mismatch::SplitRegion] {
             let nodes = mismatches.reported().filter(|(_, reported)| *reported == mismatch);
             let nodes: Vec<_> = nodes.map(|(node, _)| node.to_string()).collect();
             if nodes.is_empty() {
@@ -216,8 +200,7 @@ mod tests {
         members: &[Member],
     ) -> Vec<(String, Mismatch)> {
         let id = NodeId::new("eu", "eu-0").unwrap();
-        let own = OwnSettings { id: &id, store };
-        mismatches.update(MonoTime(second * 1_000_000), &own, members);
+        mismatches.update(MonoTime(second * 1_000_000), &id, store, members);
         mismatches.reported().map(|(node, mismatch)| (node.to_string(), mismatch)).collect()
     }
 

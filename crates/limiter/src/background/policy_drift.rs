@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidegate_cluster::membership::Member;
 use tidegate_core::ids::NodeId;
-use tokio::time;
+use tokio::{sync::watch::Receiver, time};
 use tracing::{info, warn};
 
 use crate::{network::ClusterNetwork, service::Limiter};
@@ -35,9 +35,9 @@ fn drifted_nodes(members: &[Member], own: &NodeId, hash: &str) -> Vec<DriftedNod
     let known = others.filter(|member| !member.facts.policy_hash.is_empty());
     known
         .filter(|member| member.facts.policy_hash != hash)
-        .map(|member| DriftedNode {
-            node: member.id.clone(),
-            hash: shown(&member.facts.policy_hash),
+        .map(|Member { id, facts, .. }| DriftedNode {
+            node: id.clone(),
+            hash: shown(&facts.policy_hash),
         })
         .collect()
 }
@@ -48,9 +48,12 @@ fn shown(hash: &str) -> String {
     if is_hash { hash } else { "unreadable" }.to_owned()
 }
 
-/// Logs when policies have differed for some seconds, and when they agree again. Returns at once without a cluster.
-pub(crate) async fn watch(limiter: &Limiter, network: &ClusterNetwork) {
-    let Some(mut members) = network.watch_members() else { return };
+/// Logs when policies have differed for some seconds, and when they agree again.
+pub(crate) async fn watch(
+    limiter: &Limiter,
+    network: &ClusterNetwork,
+    mut members: Receiver<Vec<Member>>,
+) {
     let mut agree = true;
     loop {
         if agree && !current(limiter, network).is_empty() {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::service::Limiter;
 use tidegate_core::{
     engine::ConfigStatus,
     ids::{ConfigEpoch, RegionName, RegionNumber},
 };
 use tracing::{info, warn};
+
+use crate::service::Limiter;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -17,7 +18,7 @@ pub(crate) async fn watch(limiter: &Limiter, regions: &[RegionName]) {
     let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
     loop {
         every.tick().await;
-        let status = limiter.engine().status(limiter.clock().now()).config;
+        let status = limiter.status().config;
         if known.as_ref() != Some(&status) {
             log_change(regions, &status, known.as_ref());
             known = Some(status);
@@ -56,16 +57,11 @@ fn log_change(regions: &[RegionName], now: &ConfigStatus, before: Option<&Config
             info!(config_epoch = acting, "all regions have adopted the same regions and weights");
         }
     } else {
-        let missing = names(regions, &now.missing).join(", ");
+        let missing = regions.iter().filter(|name| now.missing.contains(&RegionNumber::of(name)));
+        let missing = missing.map(RegionName::as_str).collect::<Vec<_>>().join(", ");
         info!(
             config_epoch = acting,
             missing, "some regions have not adopted the new regions and weights yet"
         );
     }
-}
-
-/// The names of configured regions.
-fn names(regions: &[RegionName], numbers: &[RegionNumber]) -> Vec<String> {
-    let names = regions.iter().filter(|name| numbers.contains(&RegionNumber::of(name)));
-    names.map(ToString::to_string).collect()
 }

@@ -4,8 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use tidegate_cluster::transport::{Inbox, TransportEvent};
-use tidegate_core::{QuarantineNotice, RegionStatus, engine::Engine, time::Micros};
-use tidegate_system::{clock::SystemClock, guard::Mutexes};
+use tidegate_core::{
+    QuarantineNotice, RegionStatus,
+    time::{Micros, MonoTime},
+};
+use tidegate_system::clock;
 use tokio::time;
 use tracing::{debug, info, warn};
 
@@ -27,29 +30,12 @@ const LAST_FRAMES: Duration = Duration::from_millis(50);
 
 /// Runs the replication with peers; without a cluster, only its timer.
 pub(crate) struct ReplicationDriver {
-    engine: Arc<Engine<Mutexes>>,
-    clock: SystemClock,
-    /// Its checks may request that frames are sent at once.
-    limiter: Limiter,
-    network: Arc<ClusterNetwork>,
-    events: Option<Inbox<TransportEvent>>,
+    pub(crate) limiter: Limiter,
+    pub(crate) network: Arc<ClusterNetwork>,
+    pub(crate) events: Option<Inbox<TransportEvent>>,
 }
 
 impl ReplicationDriver {
-    pub(crate) fn new(
-        limiter: Limiter,
-        network: Arc<ClusterNetwork>,
-        events: Option<Inbox<TransportEvent>>,
-    ) -> Self {
-        Self {
-            engine: Arc::clone(limiter.engine()),
-            clock: limiter.clock(),
-            limiter,
-            network,
-            events,
-        }
-    }
-
     /// Replicates counts until `stop` completes, sends the remaining ones, and closes the connections.
     ///
     /// # Errors
@@ -65,8 +51,8 @@ impl ReplicationDriver {
         if let Ok(ended) = time::timeout(HAND_OVER_MAX, self.run_until(Self::may_end)).await {
             ended?;
         }
-        if !self.engine.has_handed_over() {
-            let changes = self.engine.status(self.clock.now()).unacknowledged;
+        if !self.limiter.engine().has_handed_over() {
+            let changes = self.limiter.status().unacknowledged;
             info!(
                 changes,
                 "other regions have not acknowledged all changes: a sweep of the store sends them later"
@@ -89,7 +75,7 @@ impl ReplicationDriver {
             if is_done(self) {
                 return Ok(());
             }
-            let is_idle = self.engine.is_idle();
+            let is_idle = self.limiter.engine().is_idle();
             if was_idle && !is_idle {
                 // The timer of calls to the store was deferred too.
                 self.limiter.wake_store_calls();
@@ -101,25 +87,26 @@ impl ReplicationDriver {
                     _ => self.handle(&mut batch),
                 },
                 () = self.limiter.frames_requested() => {}
-                () = time::sleep_until(self.clock.timer_at(deadline)) => {}
+                () = time::sleep_until(self.limiter.clock().timer_at(deadline)) => {}
             }
         }
     }
 
     /// Whether a stopping node has handed over its changes, or waits only for regions that do not take them.
     fn may_end(&self) -> bool {
-        let mut waiting = self.engine.other_regions(self.clock.now());
+        let engine = self.limiter.engine();
+        let mut waiting = engine.other_regions(self.limiter.clock().now());
         waiting.retain(|region| region.unacknowledged > 0);
         let is_cut_off =
             |region: &RegionStatus| !region.has_route || region.unanswered > UNANSWERED_MAX;
-        self.engine.has_handed_over() || !waiting.is_empty() && waiting.iter().all(is_cut_off)
+        engine.has_handed_over() || !waiting.is_empty() && waiting.iter().all(is_cut_off)
     }
 
     fn handle(&self, batch: &mut Vec<TransportEvent>) {
-        let now = self.clock.now();
+        let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
         for event in batch.drain(..) {
             match event {
-                TransportEvent::Connected(peer) => match self.engine.handle_connected(now, &peer) {
+                TransportEvent::Connected(peer) => match engine.handle_connected(now, &peer) {
                     Ok(()) => info!(%peer, "connected"),
                     Err(reason) => {
                         warn!(
@@ -127,28 +114,25 @@ impl ReplicationDriver {
                             "connected, but the peer was rejected: the connection is closed and retried later"
                         );
                         // There may be room soon, but an open connection is not offered to the engine again.
-                        if let Some((transport, _)) = &self.network.0 {
-                            transport.close_after(
-                                &peer,
-                                REJECTED_PEER_PAUSE,
-                                "there is no room for this peer",
-                            );
+                        if let Some(transport) = self.network.transport() {
+                            let why = "there is no room for this peer";
+                            transport.close_after(&peer, REJECTED_PEER_PAUSE, why);
                         }
                     }
                 },
                 TransportEvent::Disconnected(peer) => {
-                    self.engine.handle_disconnected(now, &peer);
+                    engine.handle_disconnected(now, &peer);
                     info!(%peer, "disconnected");
                 }
-                TransportEvent::Unreadable(peer) => self.engine.handle_unreadable(now, &peer),
+                TransportEvent::Unreadable(peer) => engine.handle_unreadable(now, &peer),
                 TransportEvent::Frame { from, bytes } => {
-                    if let Err(reason) = self.engine.handle_frame(now, &from, &bytes) {
+                    if let Err(reason) = engine.handle_frame(now, &from, &bytes) {
                         debug!(%from, %reason, "frame rejected");
                     }
                 }
             }
         }
-        if self.engine.wants_store() {
+        if engine.wants_store() {
             self.limiter.wake_store_calls();
         }
         self.quarantine();
@@ -156,32 +140,33 @@ impl ReplicationDriver {
 
     /// Quarantines peers that reported impossible values too often, and closes their connections.
     fn quarantine(&self) {
-        while let Some(QuarantineNotice { session, reason, time }) = self.engine.poll_quarantine() {
+        let engine = self.limiter.engine();
+        while let Some(QuarantineNotice { session, reason, time }) = engine.poll_quarantine() {
             let seconds = time.as_secs_ceil();
             warn!(
                 peer = %session, last = reason.name(), seconds,
                 "quarantined a peer that reported impossible values several times: check which process uses its \
                  certificate, and run the same release on both nodes"
             );
-            if let Some((transport, _)) = &self.network.0 {
-                transport.quarantine(&session.id, tidegate_system::clock::duration(time));
+            if let Some(transport) = self.network.transport() {
+                transport.quarantine(&session.id, clock::duration(time));
             }
         }
     }
 
     /// Runs the timer and sends the frames that are due; returns the next deadline.
-    fn tick(&self) -> tidegate_core::time::MonoTime {
-        let now = self.clock.now();
-        self.engine.handle_timeout(now);
-        if let Some((transport, _)) = &self.network.0 {
-            while let Some((to, bytes)) = self.engine.poll_frame(now) {
+    fn tick(&self) -> MonoTime {
+        let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
+        engine.handle_timeout(now);
+        if let Some(transport) = self.network.transport() {
+            while let Some((to, bytes)) = engine.poll_frame(now) {
                 // A frame that is not sent is not acknowledged, so its counts are sent again.
                 if let Err(reason) = transport.send(&to, bytes.into()) {
                     debug!(%to, %reason, "frame not sent");
                 }
             }
         }
-        self.engine.next_deadline(self.clock.now())
+        engine.next_deadline(self.limiter.clock().now())
     }
 }
 

@@ -2,17 +2,18 @@
 //!
 //! A region that is cut off learns of it when the cut heals, as long as the node that received the request runs.
 
-use std::{collections::VecDeque, fmt::Write as _};
+use std::collections::VecDeque;
 
-use crate::{network::ClusterNetwork, service::Limiter};
 use parking_lot::Mutex;
+use tidegate_cluster::membership::Member;
 use tidegate_core::{
     engine::CallerReset,
     ids::{Caller, LimitId},
-    policy::{Attributes, Limit, Policy},
     time::{ClusterTime, Micros, MonoTime},
 };
-use tracing::info;
+use tokio::sync::watch::Receiver;
+
+use crate::service::Limiter;
 
 /// The most resets that a node announces at a time: the newest.
 const ANNOUNCED_MAX: usize = 16;
@@ -25,7 +26,7 @@ pub(crate) struct AnnouncedResets(Mutex<VecDeque<(MonoTime, String)>>);
 
 impl AnnouncedResets {
     /// Adds resets. Returns the text to announce, or `None` if older ones would have to make room too soon.
-    fn add(&self, now: MonoTime, resets: &[CallerReset]) -> Option<String> {
+    pub(crate) fn add(&self, now: MonoTime, resets: &[CallerReset]) -> Option<String> {
         let mut announced = self.0.lock();
         let excess = (announced.len() + resets.len()).saturating_sub(ANNOUNCED_MAX);
         let is_old = |(since, _): &(MonoTime, String)| now.since(*since) >= ANNOUNCED_FOR;
@@ -39,36 +40,8 @@ impl AnnouncedResets {
     }
 }
 
-/// Resets a caller under some limits. Returns false if there are too many resets at a time.
-pub(crate) fn begin(
-    limiter: &Limiter,
-    network: &ClusterNetwork,
-    announced: &AnnouncedResets,
-    attributes: &Attributes<'_>,
-    limits: &[(&Policy, &Limit)],
-) -> bool {
-    let (secret, now) = (limiter.secret(), limiter.clock().now());
-    let at = limiter.engine().cluster_time(now);
-    let (mut names, mut resets) = (Vec::new(), Vec::new());
-    for (policy, limit) in limits {
-        let caller = policy.caller(&secret, attributes);
-        resets.push(CallerReset { id: rand::random(), at, caller, limit: limit.id });
-        names.push(format!("{}/{}", policy.name, limit.name));
-    }
-    let Some(announced) = announced.add(now, &resets) else { return false };
-    if !resets.into_iter().all(|reset| limiter.engine().reset_caller(now, reset, true)) {
-        return false;
-    }
-    network.announce(|facts| facts.resets = announced);
-    // The task that calls the store carries them out.
-    limiter.wake_store_calls();
-    info!(limits = names.join(", "), "an operator has reset a caller");
-    true
-}
-
-/// Carries out the resets that other nodes announce. Returns at once without a cluster.
-pub(crate) async fn follow(limiter: &Limiter, network: &ClusterNetwork) {
-    let Some(mut members) = network.watch_members() else { return };
+/// Carries out the resets that other nodes announce.
+pub(crate) async fn follow(limiter: &Limiter, mut members: Receiver<Vec<Member>>) {
     loop {
         let announced: Vec<_> = members
             .borrow_and_update()
@@ -89,10 +62,7 @@ pub(crate) async fn follow(limiter: &Limiter, network: &ClusterNetwork) {
 /// 72 hexadecimal digits: the number, the time, the caller, the limit.
 fn written(reset: &CallerReset) -> String {
     let CallerReset { id, at, caller: Caller([low, high]), limit } = reset;
-    let mut text = String::new();
-    write!(text, "{id:016x}{:016x}{low:016x}{high:016x}{:08x}", at.0, limit.0)
-        .expect("a string takes all");
-    text
+    format!("{id:016x}{:016x}{low:016x}{high:016x}{:08x}", at.0, limit.0)
 }
 
 /// Reads what [`written`] writes. A peer may announce any text.

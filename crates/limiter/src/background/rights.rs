@@ -120,11 +120,8 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig) {
     let mut logged = None;
     loop {
         time::sleep(WARN_AFTER).await;
-        let reason = if limiter.has_started() {
-            reason(limiter, config, &limiter.engine().status(limiter.clock().now()))
-        } else {
-            None
-        };
+        let status = limiter.has_started().then(|| limiter.status());
+        let reason = status.and_then(|status| reason(limiter, config, &status));
         if reason != logged {
             match &reason {
                 Some(reason) => warn!("{reason}"),
@@ -138,13 +135,11 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig) {
 /// Suspends `strict` and `bounded` limits while the store's settings would break their guarantee, unless the operator
 /// accepts that.
 pub(crate) async fn suspend_if_unsafe(limiter: &Limiter, config: &LimiterConfig) {
+    let Store::Redis(redis) = &**limiter.store() else { return };
     if config.store.is_trust_assumed() {
         return;
     }
-    let mut unsafe_for_rights = match &**limiter.store() {
-        Store::Redis(redis) => redis.unsafe_for_rights(),
-        Store::Memory(_) => return,
-    };
+    let mut unsafe_for_rights = redis.unsafe_for_rights();
     loop {
         limiter.engine().rights().suspend(unsafe_for_rights.borrow_and_update().is_some());
         if unsafe_for_rights.changed().await.is_err() {

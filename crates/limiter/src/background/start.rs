@@ -141,7 +141,7 @@ async fn wait_until_admitted(limiter: &Limiter, store: &Store) {
 
 /// Waits a short while until every seed has answered.
 async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &LimiterConfig) {
-    let Some(cluster) = &config.cluster else { return };
+    let (Some(cluster), Some(transport)) = (&config.cluster, network.transport()) else { return };
     let mut look = time::interval(LOOK_EVERY);
     let mut silent: Vec<&NodeAddress> = cluster.seeds.iter().collect();
     let answered = async {
@@ -151,7 +151,10 @@ async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &Li
         }
         let has_answered = |addresses: &Vec<SocketAddr>| {
             let peers = limiter.engine().peers(limiter.clock().now());
-            addresses.iter().any(|address| network.has_answered(*address, &peers))
+            // A peer has answered when it has sent a reading of its clock.
+            let mut sessions = addresses.iter().filter_map(|address| transport.peer_at(*address));
+            sessions
+                .any(|session| peers.iter().any(|peer| peer.answered && peer.session == session))
         };
         while !silent.is_empty() {
             look.tick().await;

@@ -40,14 +40,14 @@ pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
         () = stop => {}
     }
     let is_written = || {
-        let status = engine.status(limiter.clock().now());
+        let status = limiter.status();
         status.updates.queued == 0 && !status.has_unwritten
     };
     let may_end = || is_written() || !may_call(limiter);
     let _ = time::timeout(WRITE_MAX, caller.run_until(may_end)).await;
     if !is_written() {
         warn!(
-            reports = engine.status(limiter.clock().now()).updates.queued,
+            reports = limiter.status().updates.queued,
             sums = engine.stats().unwritten,
             "usage is lost: the node stops before its store has taken what was admitted and reported without it"
         );
@@ -134,13 +134,10 @@ async fn carry_out(limiter: &Limiter, call: StoreCall) -> CallResult {
             limiter.store().answer_roster(*bucket, call).await.map(StoreAnswer::Roster)
         }
         StoreRequest::Page(cursor) => {
-            let sent_at = limiter.clock().now();
+            let (metrics, sent_at) = (limiter.metrics(), limiter.clock().now());
             let page = limiter.store().read_page(*cursor).await;
-            limiter
-                .metrics()
-                .store_answered(op, clock::duration(limiter.clock().now().since(sent_at)));
-            page.inspect_err(|error| limiter.metrics().store_failed(error.kind))
-                .map(StoreAnswer::Page)
+            metrics.store_answered(op, clock::duration(limiter.clock().now().since(sent_at)));
+            page.inspect_err(|error| metrics.store_failed(error.kind)).map(StoreAnswer::Page)
         }
     };
     (call.ticket, answer.map_err(|error| error.kind))
@@ -151,12 +148,12 @@ const fn name(task: StoreTask) -> &'static str {
     match task {
         StoreTask::Heal => "heal",
         StoreTask::Roster => "roster",
-        StoreTask::Places => "hold",
+        StoreTask::Places => "places",
         StoreTask::Merge => "merge",
         StoreTask::Refresh => "refresh",
         StoreTask::Sweep => "sweep",
         StoreTask::Sums | StoreTask::Update => "report",
-        StoreTask::Transfer => "grant",
+        StoreTask::Transfer => "transfer",
         StoreTask::Reset => "refund",
     }
 }

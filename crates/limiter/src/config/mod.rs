@@ -101,23 +101,15 @@ pub struct RedisConfig {
     pub fence: Duration,
     /// When the circuit breaker opens, since the store fails or is slow.
     pub breaker: breaker::BreakerSettings,
-    /// Whether `strict` and `bounded` limits need settings of the server that a node can verify.
-    pub trust: StoreTrust,
-}
-
-/// `store.trust`: what `strict` and `bounded` limits need of a Redis server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreTrust {
-    /// The server must show that it evicts nothing, and writes nothing without its replicas.
-    Verified,
-    /// The operator accepts that an eviction or a failover can make these limits go over.
-    Assumed,
+    /// `store.trust = "assumed"`: the operator accepts that an eviction or a failover can make `strict` and `bounded`
+    /// limits go over. Otherwise the server must show that it evicts nothing, and writes nothing without its replicas.
+    pub is_trust_assumed: bool,
 }
 
 impl StoreBackend {
     /// Whether `store.trust` is `assumed`.
     pub fn is_trust_assumed(&self) -> bool {
-        matches!(self, Self::Redis(redis) if redis.trust == StoreTrust::Assumed)
+        matches!(self, Self::Redis(redis) if redis.is_trust_assumed)
     }
 }
 
@@ -228,9 +220,9 @@ pub fn load_file<T>(
     parse: impl FnOnce(&str, &Path) -> Result<T, ConfigError>,
 ) -> Result<T, ConfigError> {
     read(file)
-        .map_err(|error| ConfigError::whole(format!("cannot be read: {error}")))
+        .map_err(|error| ConfigProblem::at("", None, "", format!("cannot be read: {error}")).into())
         .and_then(|text| parse(&text, file.parent().unwrap_or(Path::new(""))))
-        .map_err(|error| error.in_file(file))
+        .map_err(|error| ConfigError { file: Some(file.into()), ..error })
 }
 
 /// Reads a file, unless it is longer than [`FILE_BYTES_MAX`].

@@ -1,6 +1,6 @@
 //! Turns a configuration into the settings of the engine, the store and the transport.
 
-use std::{fs, net::SocketAddr, path::Path};
+use std::{fs, net::SocketAddr};
 
 use tidegate_core::{
     engine::EngineSettings, ids::Session, store::BUCKETS, store_guard::CallAdmissionSettings,
@@ -67,14 +67,8 @@ impl RedisConfig {
 impl ClusterConfig {
     /// Reads the files `ca`, `cert` and `key`.
     pub fn read_credentials(&self) -> [Result<Vec<u8>, LimiterError>; 3] {
-        let read = |field, path: &Path| {
-            fs::read(path).map_err(|source| LimiterError::File { field, path: path.into(), source })
-        };
-        [
-            read("cluster.ca", &self.ca),
-            read("cluster.cert", &self.cert),
-            read("cluster.key", &self.key),
-        ]
+        [("cluster.ca", &self.ca), ("cluster.cert", &self.cert), ("cluster.key", &self.key)]
+            .map(|(field, path)| fs::read(path).map_err(LimiterError::of_file(field, path)))
     }
 
     /// Removes this node itself from its seeds, as far as it is visible there.

@@ -2,10 +2,7 @@
 
 use std::{fmt::Display, fs, path::Path};
 
-use tidegate_core::{
-    ids::ConfigEpoch,
-    policy::{Limit, Policy, PolicySet},
-};
+use tidegate_core::{ids::ConfigEpoch, policy::PolicySet};
 use tracing::warn;
 
 use super::{LimiterConfig, StoreBackend};
@@ -19,11 +16,7 @@ impl LimiterConfig {
     /// The file cannot be read, has mistakes, or has limits that need other settings.
     pub fn read_policies(&self, file: impl AsRef<Path>) -> Result<PolicySet, LimiterError> {
         let path = file.as_ref();
-        let text = fs::read_to_string(path).map_err(|source| LimiterError::File {
-            field: "policies",
-            path: path.into(),
-            source,
-        })?;
+        let text = fs::read_to_string(path).map_err(LimiterError::of_file("policies", path))?;
         let source = path.display();
         let policies = PolicySet::parse(&text).map_err(|mistakes| {
             LimiterError::Policies(mistakes.iter().map(|one| one.in_source(&source)).collect())
@@ -46,19 +39,18 @@ impl LimiterConfig {
 
     /// The limits that this configuration cannot serve, each as a line that begins with `source`.
     pub fn unsupported_limits(&self, policies: &PolicySet, source: &dyn Display) -> Vec<String> {
-        let spent = policies.policies.iter().flat_map(|policy| {
-            let limits = policy.limits.iter().filter(|limit| limit.has_rights());
-            limits.map(move |limit| (&**policy, limit))
-        });
-        let refuse = |(policy, limit): (&Policy, &Limit)| {
-            let (name, consistency) = (&policy.name, limit.consistency.as_str());
-            let obstacle = self.rights_obstacle()?;
-            Some(format!(
-                "{source}: policy \"{name}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
-                limit.name,
-            ))
-        };
-        spent.filter_map(refuse).collect()
+        let Some(obstacle) = self.rights_obstacle() else { return Vec::new() };
+        let mut lines = Vec::new();
+        for policy in &policies.policies {
+            for limit in policy.limits.iter().filter(|limit| limit.has_rights()) {
+                let (policy, consistency) = (&policy.name, limit.consistency.as_str());
+                lines.push(format!(
+                    "{source}: policy \"{policy}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
+                    limit.name,
+                ));
+            }
+        }
+        lines
     }
 
     /// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
@@ -71,8 +63,8 @@ impl LimiterConfig {
         let is_spread = matches!(&self.store, StoreBackend::Redis(redis) if redis.url.is_spread());
         // Its servers would adopt a configuration bucket by bucket, and the region would be only as far as the last.
         (is_spread && regions.epoch() > ConfigEpoch(0)).then_some(
-        "is not supported if `store.url` is a Redis Cluster or redis-proxy:// and `cluster.config_epoch` is above 0: \
-         write consistency = \"eventual\", or give the region a standalone Redis or one with sentinels",
-    )
+            "is not supported if `store.url` is a Redis Cluster or redis-proxy:// and `cluster.config_epoch` is above 0: \
+             write consistency = \"eventual\", or give the region a standalone Redis or one with sentinels",
+        )
     }
 }

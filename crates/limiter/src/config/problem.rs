@@ -1,10 +1,6 @@
 //! Mistakes in a configuration, with file, line and field.
 
-use std::{
-    fmt,
-    ops::Range,
-    path::{Path, PathBuf},
-};
+use std::{fmt, ops::Range, path::PathBuf};
 
 /// One mistake in a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +14,7 @@ pub struct ConfigProblem {
 }
 
 impl ConfigProblem {
-    /// A problem at a place of `text`.
+    /// A problem at a position in `text`.
     pub fn at(
         text: &str,
         span: Option<Range<usize>>,
@@ -55,18 +51,6 @@ pub struct ConfigError {
     pub file: Option<PathBuf>,
     /// At least one.
     pub problems: Vec<ConfigProblem>,
-}
-
-impl ConfigError {
-    /// A problem with the file as a whole.
-    pub fn whole(message: String) -> Self {
-        Self::from(ConfigProblem { line: None, field: String::new(), message })
-    }
-
-    /// The same problems, with the file to which they belong.
-    pub fn in_file(self, file: &Path) -> Self {
-        Self { file: Some(file.into()), ..self }
-    }
 }
 
 impl From<ConfigProblem> for ConfigError {

@@ -77,14 +77,8 @@ pub struct StoreTable {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BreakerTable {
-    pub failures: Option<Spanned<u64>>,
     pub p95: Option<SpannedText>,
-    pub calls_min: Option<Spanned<u64>>,
     pub in_a_row: Option<Spanned<u64>>,
-    pub window: Option<SpannedText>,
-    pub backoff: Option<SpannedText>,
-    pub backoff_max: Option<SpannedText>,
-    pub probes: Option<Spanned<u64>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -106,8 +100,6 @@ pub struct ClusterTable {
     pub config_effective: Option<Spanned<u64>>,
     pub regions_before: Option<Spanned<BTreeMap<String, u32>>>,
     pub regions_gone: Option<Spanned<Vec<String>>>,
-    /// No longer a setting.
-    pub founded: Option<Spanned<u64>>,
     pub unproven: Option<SpannedText>,
 }
 

@@ -34,10 +34,14 @@ impl<'a> Variables<'a> {
 
     /// Replaces the variables in all text values of `table`. Returns what is wrong with them.
     pub(super) fn replace(&mut self, text: &str, table: &mut DeTable<'_>) -> Vec<ConfigProblem> {
-        let mut replacer = Replacer { text, variables: self, problems: Vec::new() };
-        replacer.table("", table);
-        replacer.problems.sort_by_key(|problem| problem.line);
-        replacer.problems
+        let mut mistakes = Vec::new();
+        for (name, value) in table.iter_mut() {
+            self.replace_in(name.get_ref(), value, &mut |location, field, message| {
+                mistakes.push(ConfigProblem::at(text, Some(location), field, message));
+            });
+        }
+        mistakes.sort_by_key(|problem| problem.line);
+        mistakes
     }
 
     /// Shows the names of variables in errors, and not their values, which may be secrets.
@@ -71,40 +75,36 @@ impl<'a> Variables<'a> {
         self.used.insert(name.to_owned(), value.clone());
         Ok(value)
     }
-}
 
-struct Replacer<'a, 'b> {
-    text: &'a str,
-    variables: &'a mut Variables<'b>,
-    problems: Vec<ConfigProblem>,
-}
-
-impl Replacer<'_, '_> {
-    fn table(&mut self, field: &str, table: &mut DeTable<'_>) {
-        for (name, value) in table.iter_mut() {
-            let separator = if field.is_empty() { "" } else { "." };
-            self.value(&format!("{field}{separator}{}", name.get_ref()), value);
-        }
-    }
-
-    fn value(&mut self, field: &str, value: &mut Spanned<DeValue<'_>>) {
+    /// Replaces the variables in a value and its parts. `refuse` gets the position, the field and each mistake.
+    fn replace_in(
+        &mut self,
+        field: &str,
+        value: &mut Spanned<DeValue<'_>>,
+        refuse: &mut impl FnMut(Range<usize>, &str, String),
+    ) {
         let location = value.span();
         match value.get_mut() {
-            DeValue::Table(table) => self.table(field, table),
+            DeValue::Table(table) => {
+                for (name, value) in table.iter_mut() {
+                    self.replace_in(&format!("{field}.{}", name.get_ref()), value, refuse);
+                }
+            }
             DeValue::Array(values) => {
                 for value in values.iter_mut() {
-                    self.value(field, value);
+                    self.replace_in(field, value, refuse);
                 }
             }
             DeValue::String(written) if written.contains("${") => {
-                *written = self.replaced(field, written, &location).into();
+                let refuse = |message| refuse(location.clone(), field, message);
+                *written = self.replaced(field, written, refuse).into();
             }
             _ => {}
         }
     }
 
     /// The text with the values of its variables. Errors never repeat a value, which may be a secret.
-    fn replaced(&mut self, field: &str, written: &str, location: &Range<usize>) -> String {
+    fn replaced(&mut self, field: &str, written: &str, mut refuse: impl FnMut(String)) -> String {
         let login = if URLS.contains(&field) { login_in(written) } else { 0..0 };
         let (mut replaced, mut at) = (String::new(), 0);
         while let Some(begin) = written[at..].find("${").map(|found| at + found) {
@@ -118,23 +118,19 @@ impl Replacer<'_, '_> {
             let Some(end) = written[begin..].find('}').map(|found| begin + found) else {
                 let message = "has a \"${\" without a \"}\": write ${NAME} for an environment variable, or $${ for the \
                                characters ${";
-                self.refuse(field, location, message.into());
+                refuse(message.into());
                 return replaced;
             };
-            match self.variables.value(&written[begin + 2..end]) {
+            match self.value(&written[begin + 2..end]) {
                 Ok(value) if login.contains(&begin) => {
                     replaced.extend(utf8_percent_encode(&value, LITERAL));
                 }
                 Ok(value) => replaced += &value,
-                Err(message) => self.refuse(field, location, message),
+                Err(message) => refuse(message),
             }
             at = end + 1;
         }
         replaced + &written[at..]
-    }
-
-    fn refuse(&mut self, field: &str, location: &Range<usize>, message: String) {
-        self.problems.push(ConfigProblem::at(self.text, Some(location.clone()), field, message));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidegate_cluster::membership::Member;
+use tidegate_cluster::{membership::Member, transport::Transport};
 use tidegate_core::{PeerStatus, ids, time::Micros};
 
 use super::{ClusterView, ConnectionState, LimiterControl, NodeView, RemoteRegionView};
@@ -51,31 +51,18 @@ impl RemoteNode {
     }
 }
 
-/// Connected is best.
-fn best(states: impl Iterator<Item = ConnectionState>) -> ConnectionState {
-    let rank = |state: &ConnectionState| match state {
-        ConnectionState::Connected => 2,
-        ConnectionState::HalfOpen => 1,
-        ConnectionState::Indirect | ConnectionState::Missing => 0,
-    };
-    states.max_by_key(rank).unwrap_or(ConnectionState::Missing)
-}
-
 impl LimiterControl {
     /// Whether each other region is connected to this node, or to a sibling that relays its changes.
     pub fn region_states(&self) -> BTreeMap<String, ConnectionState> {
-        let own = self.limiter.engine().session().id.region.as_str();
-        let others = self.remote_nodes().into_iter().filter(|(region, _)| region != own);
-        let mut states: BTreeMap<_, _> = others
-            .map(|(region, nodes)| (region, best(nodes.iter().map(RemoteNode::state))))
-            .collect();
+        let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
+        let mut states = BTreeMap::new();
+        for (region, nodes) in self.remote_nodes() {
+            let best = nodes.iter().map(RemoteNode::state).min();
+            states.insert(region, best.unwrap_or(ConnectionState::Missing));
+        }
+        states.remove(engine.session().id.region.as_str());
         // Siblings share a store, so one link serves the whole region.
-        let relayed = self
-            .limiter
-            .engine()
-            .other_regions(self.limiter.clock().now())
-            .into_iter()
-            .filter(|region| region.is_relayed);
+        let relayed = engine.other_regions(now).into_iter().filter(|region| region.is_relayed);
         states.extend(relayed.map(|region| (region.name.to_string(), ConnectionState::Connected)));
         states
     }
@@ -90,15 +77,12 @@ impl LimiterControl {
         }
         for peer in self.limiter.engine().peers(self.limiter.clock().now()) {
             let id = peer.session.id.clone();
-            let index = known.entry(id.clone());
-            index.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
+            let entry = known.entry(id.clone());
+            entry.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
         }
-        let configured = self
-            .config
-            .present_regions()
-            .into_iter()
-            .map(|region| (region.to_string(), Vec::new()));
-        let mut regions: BTreeMap<String, Vec<RemoteNode>> = configured.collect();
+        let configured = self.config.present_regions();
+        let mut regions: BTreeMap<_, _> =
+            configured.iter().map(|region| (region.to_string(), Vec::new())).collect();
         for node in known.into_values().filter(|node| node.id != *own) {
             regions.entry(node.id.region.to_string()).or_default().push(node);
         }
@@ -111,15 +95,12 @@ impl LimiterControl {
         nodes: &[RemoteNode],
         addresses: &BTreeMap<String, String>,
     ) -> RemoteRegionView {
-        let connected = |node: &&RemoteNode| node.peer.as_ref().is_some_and(|peer| peer.connected);
-        let staleness = |node: &RemoteNode| node.peer.as_ref().and_then(|peer| peer.staleness);
-        let stalest = nodes.iter().filter(connected).map(staleness).max();
-        let freshest = || nodes.iter().filter_map(staleness).min();
-        let nearest = nodes
-            .iter()
-            .filter(connected)
-            .filter_map(|node| node.peer.as_ref())
-            .min_by_key(|peer| peer.round_trip.map_or(u64::MAX, |trip| trip.0));
+        let peers = || nodes.iter().filter_map(|node| node.peer.as_ref());
+        let connected = || peers().filter(|peer| peer.connected);
+        let stalest = connected().map(|peer| peer.staleness).max();
+        let freshest = || peers().filter_map(|peer| peer.staleness).min();
+        let nearest =
+            connected().min_by_key(|peer| peer.round_trip.map_or(u64::MAX, |trip| trip.0));
         let is_connected = state == ConnectionState::Connected;
         RemoteRegionView {
             region: name,
@@ -135,15 +116,17 @@ impl LimiterControl {
     pub fn cluster(&self) -> ClusterView {
         let session = self.limiter.engine().session();
         let policy_hash = self.limiter.policies().hash.to_string();
-        let addresses: BTreeMap<String, String> = self
-            .network
-            .connections()
-            .into_iter()
-            .map(|info| (info.session.id.to_string(), info.address.to_string()))
-            .collect();
+        let connections = self.network.transport().into_iter().flat_map(Transport::connections);
+        let addresses =
+            connections.map(|one| (one.session.id.to_string(), one.address.to_string()));
+        let addresses: BTreeMap<_, _> = addresses.collect();
         let own = session.id.region.to_string();
         let mut regions = self.remote_nodes();
         let siblings = regions.remove(&own).unwrap_or_default();
+        let others = self.region_states().into_iter().map(|(region, state)| {
+            let nodes = regions.remove(&region).unwrap_or_default();
+            Self::region(region, state, &nodes, &addresses)
+        });
         ClusterView {
             region: own,
             node: session.id.node.to_string(),
@@ -151,14 +134,7 @@ impl LimiterControl {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             agree: policy_drift::current(&self.limiter, &self.network).is_empty(),
             nodes: siblings.iter().map(|node| node.view(&addresses, false)).collect(),
-            regions: self
-                .region_states()
-                .into_iter()
-                .map(|(region, state)| {
-                    let nodes = regions.remove(&region).unwrap_or_default();
-                    Self::region(region, state, &nodes, &addresses)
-                })
-                .collect(),
+            regions: others.collect(),
             policy_hash,
         }
     }

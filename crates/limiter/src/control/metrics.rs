@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use tidegate_cluster::transport::TransportStats;
+use tidegate_cluster::{
+    membership::Membership,
+    transport::{Transport, TransportStats},
+};
 use tidegate_core::{
     FrameError, MemoryUsage, PeerStatus, RegionStatus, TrafficTotals,
     breaker::BreakerState,
@@ -27,11 +30,11 @@ use crate::{
 impl LimiterControl {
     /// Reads all metrics of this scrape.
     pub fn sample(&self) -> MetricsSample {
-        let now = self.limiter.clock().now();
-        let (stats, status) = (self.limiter.engine().stats(), self.limiter.engine().status(now));
-        let transport = self.network.stats();
+        let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
+        let (stats, status) = (engine.stats(), engine.status(now));
+        let transport = self.network.transport().map(Transport::stats).unwrap_or_default();
         let mut out = MetricsSample::default();
-        add_peers(&mut out, &self.limiter.engine().peers(now));
+        add_peers(&mut out, &engine.peers(now));
         let regions = self.region_states();
         out.gauges(
             "tidegate_region_connected",
@@ -52,7 +55,7 @@ impl LimiterControl {
         self.add_agreement(&mut out);
         add_checks(&mut out, &stats, &status);
         self.add_global_limits(&mut out, &stats);
-        add_replication(&mut out, &stats, &status, &self.limiter.engine().other_regions(now));
+        add_replication(&mut out, &stats, &status, &engine.other_regions(now));
         if let Some(guard) = self.limiter.store().guard_state() {
             add_store_guard(&mut out, &guard);
         }
@@ -72,7 +75,7 @@ impl LimiterControl {
         out.gauge(
             "tidegate_secrets_agree",
             "Whether all nodes have the same secret as this node (1) or not (0)",
-            self.network.other_secret_at().is_none(),
+            self.network.transport().and_then(Transport::other_secret_at).is_none(),
         );
         out.gauge(
             "tidegate_store_shared",
@@ -89,27 +92,25 @@ impl LimiterControl {
     /// By how much each global limit in force was exceeded, and the region's rights.
     fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
         let policies = self.limiter.policies();
-        let mut limits: Vec<([LabelPair<'_>; 2], &Limit)> = Vec::new();
+        // In a canary, a limit has two versions. The first one counts.
+        let mut limits = BTreeMap::new();
         for policy in policies.with_domains() {
-            let global = policy.limits.iter().filter(|limit| limit.scope == Scope::Global);
-            limits.extend(
-                global.map(|limit| ([("policy", &*policy.name), ("limit", &*limit.name)], limit)),
-            );
+            for limit in policy.limits.iter().filter(|limit| limit.scope == Scope::Global) {
+                limits.entry([("policy", &*policy.name), ("limit", &*limit.name)]).or_insert(limit);
+            }
         }
-        // In a canary, a limit has two versions.
-        limits.sort_by_key(|(labels, _)| *labels);
-        limits.dedup_by_key(|(labels, _)| *labels);
         let over = |limit: &Limit| stats.over_admitted.get(&limit.id).copied().unwrap_or_default();
         out.counters(
             "tidegate_over_admitted",
             "Units admitted in all regions above a global limit, measured by this node after each window",
             limits.iter().map(|(labels, limit)| (*labels, over(limit).admitted)),
         );
-        let with_rights = limits.iter().filter(|(_, limit)| limit.has_rights());
+        limits.retain(|_, limit| limit.has_rights());
+        let engine = self.limiter.engine();
         out.gauges(
             "tidegate_rights_overdraft",
             "The most units that all regions together may admit above the limit for one caller; 0 if it is strict",
-            with_rights.map(|(labels, limit)| (*labels, self.limiter.engine().max_over_admission(limit, 0))),
+            limits.iter().map(|(labels, limit)| (*labels, engine.max_over_admission(limit, 0))),
         );
         out.gauge(
             "tidegate_rights_accounts",
@@ -117,13 +118,10 @@ impl LimiterControl {
             stats.accounts,
         );
 
-        let uses = self.limiter.engine().rights().in_use(&policies, self.limiter.clock().now());
-        let rights = |units: fn(&RightsUse) -> u64| {
-            let with_rights = limits.iter().filter(|(_, limit)| limit.has_rights());
-            let uses = &uses;
-            with_rights.map(move |(labels, limit)| {
-                (*labels, units(&uses.get(&limit.id).copied().unwrap_or_default()))
-            })
+        let uses = engine.rights().in_use(&policies, self.limiter.clock().now());
+        let use_of = &|limit: &Limit| uses.get(&limit.id).copied().unwrap_or_default();
+        let rights = |units: fn(RightsUse) -> u64| {
+            limits.iter().map(move |(labels, limit)| (*labels, units(use_of(limit))))
         };
         out.gauges(
             "tidegate_rights_held",
@@ -136,7 +134,7 @@ impl LimiterControl {
             rights(|r| r.left),
         );
         out.gauges(
-            "tidegate_rights_granted",
+            "tidegate_rights_transferred",
             "Units of those rights that this region has transferred to other regions",
             rights(|r| r.transferred),
         );
@@ -159,11 +157,6 @@ impl LimiterControl {
             "tidegate_store_epochs",
             "New epochs of the store that this node has detected",
             status.heal.epochs,
-        );
-        out.counter(
-            "tidegate_store_old_epoch_answers",
-            "Answers of the store with an epoch older than the newest",
-            status.heal.old_answers,
         );
         out.counter(
             "tidegate_healed_records",
@@ -205,13 +198,6 @@ impl LimiterControl {
             "Queued reports and settlements that were never written",
             status.updates.dropped,
         );
-        let snapshots = self.snapshots.as_ref();
-        let [written, failed] = snapshots.map_or([0; 2], |snapshots| snapshots.counted());
-        out.counters(
-            "tidegate_store_snapshots",
-            "Snapshots of the memory store",
-            [([("result", "written")], written), ([("result", "failed")], failed)],
-        );
     }
 
     fn add_memory(&self, out: &mut MetricsSample, stats: &EngineStats, transport: &TransportStats) {
@@ -223,7 +209,7 @@ impl LimiterControl {
             ("peers", peers as u64),
             ("queues", transport.queued_bytes),
             ("received", transport.received_bytes),
-            ("gossip", self.network.gossip_bytes()),
+            ("gossip", self.network.membership().map_or(0, Membership::memory_bytes)),
             ("recent", self.limiter.recent_checks_bytes() as u64),
         ];
         if let Some(faults) = &self.faults {
@@ -232,8 +218,6 @@ impl LimiterControl {
         if let Store::Memory(memory) = &**self.limiter.store() {
             tables.push(("records", memory.memory_bytes() as u64));
         }
-        let sum: u64 = tables.iter().map(|(_, bytes)| bytes).sum();
-        out.gauge("tidegate_memory_bytes", "Memory of all tables", sum);
         out.gauges(
             "tidegate_table_bytes",
             "Memory of each table",
@@ -269,21 +253,6 @@ fn add_peers(out: &mut MetricsSample, peers: &[PeerStatus]) {
     };
     out.counters("tidegate_peer_frames", "Frames exchanged", traffic(|t| t.frames));
     out.counters("tidegate_peer_bytes", "Bytes of frames exchanged", traffic(|t| t.bytes));
-    out.counters(
-        "tidegate_peer_changes",
-        "Changes of counts in the frames exchanged",
-        traffic(|t| t.changes),
-    );
-    // A region's nodes have nearly the same clock, so the last node stands for all.
-    let clocks: BTreeMap<&str, i64> = peers
-        .iter()
-        .filter_map(|peer| Some((peer.session.id.region.as_str(), peer.clock_offset?)))
-        .collect();
-    out.gauges(
-        "tidegate_clock_offset_seconds",
-        "How far the region's clock is ahead of this node's",
-        clocks.into_iter().map(|(region, micros)| ([("region", region)], seconds(micros))),
-    );
 }
 
 /// Frames and connections that were refused.
@@ -322,7 +291,7 @@ fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
         out.gauge(
             "tidegate_clock_error_seconds",
             "How far this region's store clock is ahead of the median of all regions'",
-            seconds(micros),
+            micros as f64 / 1e6,
         );
     }
     out.gauge(
@@ -359,7 +328,7 @@ fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
 
 fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatus) {
     out.counter(
-        "tidegate_checks_relabelled",
+        "tidegate_window_retries",
         "Checks sent to the store again because their windows did not match its clock",
         stats.window_retries,
     );
@@ -403,11 +372,6 @@ fn add_replication(
         "Changes that found no room in an outbox, and are left to the sweep",
         stats.replication.overflowed,
     );
-    out.counter(
-        "tidegate_outbox_resends",
-        "Times that unacknowledged changes were sent again",
-        stats.replication.resends,
-    );
     let merges = status.merges;
     out.gauge(
         "tidegate_merges_waiting",
@@ -418,11 +382,6 @@ fn add_replication(
         "tidegate_merges",
         "Changes that the store has merged, or refused for good",
         [([("result", "merged")], merges.merged), ([("result", "refused")], merges.refused)],
-    );
-    out.counter(
-        "tidegate_read_repairs",
-        "Records sent to another region because its change showed that it lacked counts",
-        merges.repairs,
     );
     out.gauge(
         "tidegate_sweep_needed",
@@ -470,8 +429,4 @@ fn with_zeros<'a, K: Ord + Copy>(
 ) -> impl Iterator<Item = (&'static str, u64)> + use<'a, K> {
     debug_assert!(counted.keys().all(|key| all.contains(key)), "`ALL` lacks something");
     all.iter().map(move |key| (name(*key), counted.get(key).copied().unwrap_or(0)))
-}
-
-fn seconds(micros: i64) -> f64 {
-    micros as f64 / 1e6
 }

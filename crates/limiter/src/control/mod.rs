@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidegate_cluster::faults::FaultInjector;
-use tidegate_core::policy::{Attributes, Limit, Policy, PolicySet};
+use tidegate_core::{
+    engine::CallerReset,
+    policy::{Attributes, Limit, Policy, PolicySet},
+};
+use tracing::info;
 
 use crate::{
     background::{
-        certificates::PeerCertificate,
-        mismatch::Mismatches,
-        resets::{self, AnnouncedResets},
-        rights,
-        snapshots::Snapshots,
-        start::StartProgress,
+        certificates::PeerCertificate, mismatch::Mismatches, resets::AnnouncedResets, rights,
+        snapshots::Snapshots, start::StartProgress,
     },
     config::LimiterConfig,
     network::ClusterNetwork,
@@ -98,7 +98,7 @@ impl LimiterControl {
         // Each node would admit the whole limit, so a rollout with a wrong address or password must not go on.
         limiter.store().has_worked() && limiter.has_started()
             // Such a node refuses what another node of its region would admit.
-            && !limiter.engine().status(limiter.clock().now()).roster.is_shut_out
+            && !limiter.status().roster.is_shut_out
     }
 
     /// Replaces the policies in force by what `change` makes of them, and returns their hash.
@@ -113,12 +113,29 @@ impl LimiterControl {
 
     /// Frees the caller of a request under these limits, in all regions. Returns false if there are too many resets.
     pub fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
-        resets::begin(&self.limiter, &self.network, &self.announced_resets, attributes, limits)
+        let limiter = &self.limiter;
+        let (secret, now) = (limiter.secret(), limiter.clock().now());
+        let at = limiter.engine().cluster_time(now);
+        let (mut names, mut resets) = (Vec::new(), Vec::new());
+        for (policy, limit) in limits {
+            let caller = policy.caller(&secret, attributes);
+            resets.push(CallerReset { id: rand::random(), at, caller, limit: limit.id });
+            names.push(format!("{}/{}", policy.name, limit.name));
+        }
+        let Some(announced) = self.announced_resets.add(now, &resets) else { return false };
+        if !resets.into_iter().all(|reset| limiter.engine().reset_caller(now, reset, true)) {
+            return false;
+        }
+        self.network.announce(|facts| facts.resets = announced);
+        // The task that calls the store carries them out.
+        limiter.wake_store_calls();
+        info!(limits = names.join(", "), "an operator has reset a caller");
+        true
     }
 
     /// Whether the store lets this node spend `strict` and `bounded` limits in all windows.
     pub fn rights_are_open(&self) -> bool {
-        rights::closed_parts(&self.limiter.engine().status(self.limiter.clock().now()).roster) == 0
+        rights::closed_parts(&self.limiter.status().roster) == 0
     }
 
     /// Reloads the certificates of `[cluster]` soon. Changed files are reloaded without this too.

@@ -1,10 +1,7 @@
 //! What is wrong with a limiter, its store or its cluster.
 
-use tidegate_core::{
-    breaker::BreakerState,
-    store_guard::{self, StoreFailure},
-    time::Micros,
-};
+use tidegate_cluster::transport::Transport;
+use tidegate_core::{breaker::BreakerState, store_guard::StoreFailure, time::Micros};
 
 use super::{ConnectionState, LimiterControl, NodeProblem, ProblemKind};
 use crate::background::{
@@ -19,30 +16,27 @@ const UNANSWERED_MAX: Micros = Micros::from_secs(3);
 impl LimiterControl {
     /// The state of the store, as `/readyz` names it.
     pub fn store_state(&self) -> &'static str {
-        let open = |guard: store_guard::CallAdmissionStatus| guard.state == BreakerState::Open;
-        match (self.limiter.store().is_reachable(), self.limiter.store().guard_state()) {
+        let store = self.limiter.store();
+        match (store.is_reachable(), store.guard_state().map(|guard| guard.state)) {
             (false, _) => "unreachable",
-            (true, _) if !self.limiter.store().unavailable().is_empty() => "partial",
-            (true, Some(guard)) if open(guard) => "open",
+            (true, _) if !store.unavailable().is_empty() => "partial",
+            (true, Some(BreakerState::Open)) => "open",
             (true, _) => "ok",
         }
     }
 
     /// What is wrong, as sentences for operators.
     pub fn problems(&self) -> Vec<NodeProblem> {
-        let (reachable, has_started) =
-            (self.limiter.store().is_reachable(), self.limiter.has_started());
+        let (store, transport) = (self.limiter.store(), self.network.transport());
+        let (reachable, has_started) = (store.is_reachable(), self.limiter.has_started());
         let refusal = self.limiter.recent_store_refusal();
         // Without traffic, a circuit breaker is half open most of the time.
-        let is_on_trial = self
-            .limiter
-            .store()
-            .guard_state()
-            .is_some_and(|guard| guard.state == BreakerState::HalfOpen);
+        let is_on_trial =
+            store.guard_state().is_some_and(|guard| guard.state == BreakerState::HalfOpen);
         let mut problems = Vec::new();
         let mut add = |kind, text| problems.push(NodeProblem { kind, text });
         if !reachable {
-            let why = match self.limiter.store().last_error() {
+            let why = match store.last_error() {
                 Some(refused) if refused.kind == StoreFailure::Refused => refused.to_string(),
                 Some(error) => format!("{error}: see `store.url` or `store.url_file`"),
                 None => {
@@ -53,20 +47,19 @@ impl LimiterControl {
         } else if self.store_state() == "open" || (is_on_trial && refusal.is_some()) {
             let cause =
                 refusal.map_or_else(|| "see the log".to_owned(), |refusal| refusal.to_string());
-            add(
-                ProblemKind::Store,
-                format!("the store fails or is slow, so its circuit breaker is open: {cause}"),
-            );
+            let why =
+                format!("the store fails or is slow, so its circuit breaker is open: {cause}");
+            add(ProblemKind::Store, why);
         } else if !self.progress.has_secret(&self.config) {
             add(ProblemKind::Starting, "the region's secret is not known yet".to_owned());
         } else if !has_started {
             add(ProblemKind::Starting, "the node is connecting to its seeds".to_owned());
         }
         // For operators, like the reasons below: it does not make the node unready, since most callers are served.
-        for why in self.limiter.store().unavailable().into_iter().filter(|_| reachable) {
+        for why in store.unavailable().into_iter().filter(|_| reachable) {
             add(ProblemKind::Store, why);
         }
-        let status = self.limiter.engine().status(self.limiter.clock().now());
+        let status = self.limiter.status();
         for (node, left) in &status.quarantined {
             let seconds = left.as_secs_ceil();
             let why = format!(
@@ -75,7 +68,7 @@ impl LimiterControl {
             add(ProblemKind::Quarantine, why);
         }
         // This neither: starting a copy of a node must not stop the original.
-        if let Some(peer) = self.network.refused_as_duplicate() {
+        if let Some(peer) = transport.and_then(Transport::refused_as_duplicate) {
             let name = &self.limiter.engine().session().id;
             let why = format!(
                 "{peer} refuses this node, because another process runs as {name} (the log has its address): give \
@@ -92,7 +85,7 @@ impl LimiterControl {
             );
             add(ProblemKind::PolicyDrift, why);
         }
-        if let Some(peer) = self.network.other_secret_at() {
+        if let Some(peer) = transport.and_then(Transport::other_secret_at) {
             let why = format!(
                 "the node at {peer} has a different secret, so the two do not connect: give both the same \
                  `cluster.secret_file`, or check `cluster.seeds` if it belongs to another installation"

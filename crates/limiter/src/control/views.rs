@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-/// The state of a connection, or of a region's best connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+/// The state of a connection, or of a region's best connection. Better states sort first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConnectionState {
     /// Frames go both ways.

@@ -29,7 +29,7 @@ pub struct BatchError {
 /// A check of a batch that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedCheck {
-    /// Its place in the batch, from 0 on.
+    /// Its index in the batch, from 0 on.
     pub index: usize,
     /// Why it failed.
     pub error: CheckError,

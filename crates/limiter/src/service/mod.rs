@@ -1,4 +1,4 @@
-//! The front door: a rate limiter without a protocol in it.
+//! A rate limiter without a protocol in it.
 //!
 //! [`RateLimiter`] checks requests, records use, settles, refunds and reads usage; [`Limiter`] implements it.
 //! HTTP, gRPC and clients in the same process call it alike. A protocol does three things: it reads a request within
@@ -140,7 +140,7 @@ pub struct ReportRequest<'a> {
     pub idempotency_key: Option<&'a str>,
 }
 
-/// Says how much a reservation has used.
+/// Reports how much a reservation has used.
 #[derive(Debug, Clone, Copy)]
 pub struct SettleRequest<'a> {
     /// The text from [`RateLimiter::reservation_token`].
@@ -211,7 +211,7 @@ pub trait RateLimiter: Send + Sync + 'static {
         request: SettleRequest<'_>,
     ) -> impl Future<Output = Result<UpdateAnswer, SettleError>> + Send;
 
-    /// Refunds a check, and returns how much of the requested `cost` stays charged: 0 if all of it was given back.
+    /// Refunds a check, and returns how much of the requested `cost` stays charged: 0 if all of it was refunded.
     fn refund(
         &self,
         request: RefundRequest<'_>,

@@ -7,11 +7,11 @@ use tidegate_core::{
     breaker,
     ids::{ConfigEpoch, NodeId, RegionName, RegionNumber, Secret},
     rights::{RegionWeights, Regions},
-    time::{ClusterTime, Micros},
+    time::ClusterTime,
 };
 use tidegate_limiter::config::{
     ClusterConfig, ConfigProblem, DefaultTimeouts, FILE_BYTES_MAX, MemoryStoreConfig, NodeAddress,
-    RedisConfig, RedisTls, SnapshotConfig, StoreBackend, StoreTrust,
+    RedisConfig, RedisTls, SnapshotConfig, StoreBackend,
 };
 use tidegate_listener::UNIX_PEER;
 use tidegate_store::RedisUrl;
@@ -88,7 +88,7 @@ fn the_example_states_what_it_shows() {
                 calls_max: 8_192,
                 fence: Duration::from_secs(10),
                 breaker: breaker::BreakerSettings::default(),
-                trust: StoreTrust::Verified,
+                is_trust_assumed: false,
             })),
             remember: Duration::from_secs(3_600),
             cluster: Some(ClusterConfig {
@@ -151,8 +151,7 @@ fn the_example_names_the_defaults() {
     });
     let full = parse(&example).expect("right");
     let mut tried = 0;
-    let breaker =
-        ["failures", "p95", "calls_min", "in_a_row", "window", "backoff", "backoff_max", "probes"];
+    let breaker = ["p95", "in_a_row"];
     let others = [
         "http",
         "admin",
@@ -185,7 +184,7 @@ fn the_example_names_the_defaults() {
             "{field}"
         );
     }
-    assert_eq!(tried, 22);
+    assert_eq!(tried, 16);
 }
 
 #[test]
@@ -518,7 +517,10 @@ fn each_store_has_bounds_of_its_own() {
             "[store]\nrecords_max = 63",
             "2: field \"store.records_max\": 63 is not within 64 to 100000000",
         ),
-        ("[store.breaker]\nprobes = 5", "1: field \"store.breaker\": the memory store has no such"),
+        (
+            "[store.breaker]\nin_a_row = 5",
+            "1: field \"store.breaker\": the memory store has no such",
+        ),
         (&format!("{redis}records_max = 64"), "4: field \"store.records_max\": Redis has no such"),
         (
             &format!("{redis}calls_max = 0"),
@@ -533,32 +535,24 @@ fn each_store_has_bounds_of_its_own() {
 }
 
 #[test]
-fn a_breaker_is_set_within_ranges_that_fit_together() {
+fn a_breaker_is_set_within_ranges() {
     let with = |line: &str| {
         format!("[store]\nkind = \"redis\"\nurl = \"redis://x\"\n[store.breaker]\n{line}")
     };
     for (line, wanted) in [
-        ("failures = 0", "store.breaker.failures\": 0 is not within 1 to 100"),
-        ("failures = 101", "store.breaker.failures\": 101 is not within 1 to 100"),
-        ("failures = 4294967297", "store.breaker.failures\": 4294967297 is not within"),
+        ("in_a_row = 0", "store.breaker.in_a_row\": 0 is not within 1 to 1000000"),
+        ("in_a_row = 4294967297", "store.breaker.in_a_row\": 4294967297 is not within"),
         ("p95 = \"0ms\"", "store.breaker.p95\": \"0ms\" is not within 1ms to 5s"),
         ("p95 = \"never\"", "store.breaker.p95\": not a duration"),
-        ("window = \"900ms\"", "store.breaker.window\": \"900ms\" is not within 1s to 10m"),
-        (
-            "backoff = \"6s\"",
-            "store.breaker.backoff_max\": 5s is shorter than `backoff`, which is 6s",
-        ),
-        ("backoff_max = \"200ms\"", "store.breaker.backoff_max\": 200ms is shorter than"),
-        ("probes = 0", "store.breaker.probes\": 0 is not within 1 to 1000"),
     ] {
         let problem = problem(&with(line));
         assert!(problem.starts_with("5: field \"") && problem.contains(wanted), "{problem}");
     }
-    let config = parse(&with("p95 = \"off\"\nbackoff = \"10s\"\nbackoff_max = \"10s\""));
+    let config = parse(&with("p95 = \"off\"\nin_a_row = 9"));
     let StoreBackend::Redis(redis) = config.expect("right").limiter.store else {
         panic!("a Redis store")
     };
-    assert_eq!((redis.breaker.p95, redis.breaker.backoff), (None, Micros::from_secs(10)));
+    assert_eq!((redis.breaker.p95, redis.breaker.in_a_row), (None, 9));
 }
 
 #[test]

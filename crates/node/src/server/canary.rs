@@ -134,11 +134,6 @@ pub(super) fn add_metrics(policies: Option<&NodePolicies>, out: &mut MetricsSamp
         [([("source", &*policies.config.source.to_string())], state.outage.is_none())],
     );
     out.gauge(
-        "tidegate_policy_loaded_timestamp_seconds",
-        "When the policies outside a canary were read from their source, in seconds since 1970",
-        state.rollout.current().loaded_at_ms / 1_000,
-    );
-    out.gauge(
         "tidegate_policy_rows_ignored",
         "Wrong rows in the table of clients, which are ignored",
         state.rollout.ignored_rows().map_or(0, |rows| rows.count),

@@ -3,33 +3,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    ops::{Range, RangeInclusive},
+    ops::RangeInclusive,
 };
 
 use tidegate_core::{
     ids::{ConfigEpoch, RegionName, RegionNumber, Secret},
     rights::{RegionWeights, Regions},
     store::COUNT_MAX,
-    time::{ClusterTime, Micros},
+    time::ClusterTime,
 };
 use tidegate_system::secret;
 use toml::Spanned;
 
-use super::Resolver;
+use super::{Resolver, millis, secs};
 use crate::config::{
     ClusterConfig, NodeAddress,
     raw::{self, SpannedText},
 };
 
-const GOSSIP: Micros = Micros::from_millis(50);
-const GOSSIP_RANGE: RangeInclusive<Micros> = Micros::from_millis(10)..=Micros::from_secs(10);
-/// The default of `cluster.clock_error`: how far a store's clock may be off.
-const CLOCK_ERROR: Micros = Micros::from_millis(500);
-/// The default of `cluster.reclaim_after`: how long an unreachable region or node keeps its share of a limit.
-const RECLAIM_AFTER: Micros = Micros::from_secs(30);
-const RECLAIM_AFTER_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(3_600);
-const CLOCK_ERROR_RANGE: RangeInclusive<Micros> =
-    Micros::from_millis(10)..=Micros::from_secs(3_600);
 /// In milliseconds, from 2001 to 2255: a value in seconds or microseconds is a mistake.
 const EFFECTIVE_RANGE: RangeInclusive<u64> = 1_000_000_000_000..=9_000_000_000_000;
 /// The error if there are settings of a change of regions without a change.
@@ -44,12 +35,13 @@ impl Resolver<'_> {
     ) -> Option<ClusterConfig> {
         let raw = table.get_ref();
         let listen = self.required("cluster.listen", &raw.listen, table, Self::cluster_listen);
-        let advertise = match &raw.advertise {
-            Some(text) => self.node_address("cluster.advertise", text),
-            None => {
-                let listen = listen.and_then(|listen| self.advertised(listen, table.span()));
-                listen.map(NodeAddress::Address)
+        let advertise = match (&raw.advertise, listen) {
+            (Some(text), _) => self.node_address("cluster.advertise", text),
+            (None, Some(listen)) if listen.ip().is_unspecified() => {
+                let message = format_args!("{listen} is no address that a peer can dial");
+                self.missing("cluster.advertise", table.span(), message)
             }
+            (None, listen) => listen.map(NodeAddress::Address),
         };
         let seeds = raw.seeds.iter().map(|text| self.node_address("cluster.seeds", text));
         let seeds: Vec<_> = seeds.collect();
@@ -57,13 +49,15 @@ impl Resolver<'_> {
         let cert = self.required("cluster.cert", &raw.cert, table, Self::path);
         let key = self.required("cluster.key", &raw.key, table, Self::path);
         let secret = self.required("cluster.secret_file", &raw.secret_file, table, Self::secret);
-        let gossip = self.span("cluster.gossip", raw.gossip.as_ref(), GOSSIP, GOSSIP_RANGE);
-        let clock_error = raw.clock_error.as_ref();
+        let mut span = |field, text: &Option<_>, default, range| {
+            self.span(field, text.as_ref(), default, range)
+        };
+        let hour = secs(3_600);
+        let gossip = span("cluster.gossip", &raw.gossip, millis(50), millis(10)..=secs(10));
         let clock_error =
-            self.span("cluster.clock_error", clock_error, CLOCK_ERROR, CLOCK_ERROR_RANGE);
-        let reclaim_after = raw.reclaim_after.as_ref();
+            span("cluster.clock_error", &raw.clock_error, millis(500), millis(10)..=hour);
         let reclaim_after =
-            self.span("cluster.reclaim_after", reclaim_after, RECLAIM_AFTER, RECLAIM_AFTER_RANGE);
+            span("cluster.reclaim_after", &raw.reclaim_after, secs(30), secs(1)..=hour);
         let regions = self.regions(raw, own);
         let written = raw.regions.iter().chain(&raw.regions_before);
         let written = written.flat_map(|regions| regions.get_ref().keys());
@@ -72,11 +66,6 @@ impl Resolver<'_> {
         };
         let names: BTreeSet<_> = written.filter(|name| !gone(name)).collect();
         let region_names = names.into_iter().filter_map(|name| RegionName::new(name).ok());
-        if let Some(founded) = &raw.founded {
-            let wrong =
-                "is no longer a setting, because regions detect this themselves: remove the line";
-            self.refuse::<()>("cluster.founded", founded, wrong)?;
-        }
         let opens_unproven = match &raw.unproven {
             Some(text) => self.word("cluster.unproven", text, &[("closed", false), ("open", true)]),
             // A rented server fails over without notice, and would close a monthly limit for weeks.
@@ -113,7 +102,7 @@ impl Resolver<'_> {
             }
             return Some(None);
         };
-        let now = self.split("cluster.regions", written);
+        let now = self.weights("cluster.regions", written);
         let Some(number) = number else {
             if let Some(before) = &raw.regions_before {
                 return self.refuse("cluster.regions_before", before, UNCHANGED);
@@ -133,7 +122,7 @@ impl Resolver<'_> {
                 "needs the regions that this configuration replaces: write cluster.regions_before";
             return self.refuse("cluster.config_epoch", number, wrong);
         };
-        let before = self.split("cluster.regions_before", before);
+        let before = self.weights("cluster.regions_before", before);
         let gone = match &raw.regions_gone {
             Some(gone) => self.gone(gone, now.as_ref(), before.as_ref(), own),
             None => Some(Vec::new()),
@@ -163,31 +152,27 @@ impl Resolver<'_> {
     }
 
     /// Regions and their weights.
-    fn split(
+    fn weights(
         &mut self,
         field: &str,
         written: &Spanned<BTreeMap<String, u32>>,
     ) -> Option<RegionWeights> {
-        let split = || {
-            let weight = |(name, weight): (&String, &u32)| {
-                let name = RegionName::new(name).map_err(|bad| bad.to_string())?;
-                Ok((RegionNumber::of(&name), *weight))
-            };
-            let weights =
-                written.get_ref().iter().map(weight).collect::<Result<Vec<_>, String>>()?;
-            RegionWeights::new(&weights).map_err(|error| error.to_string())
-        };
-        split().map_or_else(|wrong| self.refuse(field, written, wrong), Some)
+        let mut weights = Vec::new();
+        for (name, weight) in written.get_ref() {
+            let name = self.taken(field, written, RegionName::new(name))?;
+            weights.push((RegionNumber::of(&name), *weight));
+        }
+        self.taken(field, written, RegionWeights::new(&weights))
     }
 
     /// Refuses regions without this node's own.
     fn must_have(
         &mut self,
-        splits: &[&RegionWeights],
+        all: &[&RegionWeights],
         written: &Spanned<BTreeMap<String, u32>>,
         own: Option<&RegionName>,
     ) -> Option<()> {
-        let has = |own: &RegionName| splits.iter().any(|split| split.has(RegionNumber::of(own)));
+        let has = |own: &RegionName| all.iter().any(|weights| weights.has(RegionNumber::of(own)));
         match own {
             Some(own) if !has(own) => {
                 let wrong =
@@ -224,7 +209,7 @@ impl Resolver<'_> {
             Ok(number)
         };
         let gone = written.get_ref().iter().map(read).collect::<Result<Vec<_>, String>>();
-        gone.map_or_else(|wrong| self.refuse("cluster.regions_gone", written, wrong), Some)
+        self.taken("cluster.regions_gone", written, gone)
     }
 
     /// Reads a required field by `read`.
@@ -250,22 +235,17 @@ impl Resolver<'_> {
         Some(address)
     }
 
-    /// The default address that peers dial: where the node listens, unless that is every address.
-    fn advertised(&mut self, listen: SocketAddr, table: Range<usize>) -> Option<SocketAddr> {
-        if listen.ip().is_unspecified() {
-            let message = format_args!("{listen} is no address that a peer can dial");
-            return self.missing("cluster.advertise", table, message);
-        }
-        Some(listen)
-    }
-
     /// An address or name that peers can dial, with a port.
     fn node_address(&mut self, field: &str, text: &SpannedText) -> Option<NodeAddress> {
         const WANTED: &str = "must be an IP address or a host name, and a port, such as \
                               \"127.0.0.1:7946\" or \"eu.example.com:7946\"";
         let address = text.get_ref();
-        if address.parse::<SocketAddr>().is_ok() {
-            return self.dialled(field, text).map(NodeAddress::Address);
+        if let Ok(address) = address.parse::<SocketAddr>() {
+            if address.ip().is_unspecified() || address.port() == 0 {
+                let message = format!("{address} cannot be dialled: write one address and a port");
+                return self.refuse(field, text, message);
+            }
+            return Some(NodeAddress::Address(address));
         }
         let is_name = |host: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -282,6 +262,6 @@ impl Resolver<'_> {
 
     fn secret(&mut self, field: &str, text: &SpannedText) -> Option<Secret> {
         let file = self.path(field, text)?;
-        secret::read(&file).map_or_else(|wrong| self.refuse(field, text, wrong), Some)
+        self.taken(field, text, secret::read(&file))
     }
 }

@@ -18,19 +18,14 @@ use super::{
     StoreBackend, raw::LimiterTables,
 };
 
-mod breaker;
 mod cluster;
 mod store;
 mod values;
 
 const REGION: &str = "local";
-const REMEMBER: Micros = Micros::from_secs(3_600);
-const REMEMBER_RANGE: RangeInclusive<Micros> = Micros::from_secs(1)..=Micros::from_secs(86_400);
 const COUNTS: usize = 4_000_000;
 /// A shard finds accounts by 32 bits of a hash. With more accounts, too many have the same.
 const COUNTS_RANGE: RangeInclusive<usize> = 1_000..=100_000_000;
-const DEADLINE: Micros = Micros::from_millis(100);
-const DEADLINE_RANGE: RangeInclusive<Micros> = Micros::from_millis(1)..=Micros::from_secs(10);
 
 /// Collects problems: a method that finds one returns `None`, and the others go on.
 pub struct Resolver<'a> {
@@ -83,18 +78,14 @@ impl Resolver<'_> {
     pub fn limiter(&mut self, raw: &LimiterTables<'_>) -> Option<LimiterConfig> {
         let id = self.id(raw);
         let counts_max = self.number("counts_max", raw.counts_max.as_ref(), COUNTS, COUNTS_RANGE);
-        let deadline =
-            self.span("listen.deadline", raw.deadline.as_ref(), DEADLINE, DEADLINE_RANGE);
+        let written = raw.deadline.as_ref();
+        let deadline = self.span("listen.deadline", written, millis(100), millis(1)..=secs(10));
         let store = self.store(raw.store);
         let written = raw.store.remember.as_ref();
-        let remember = self.span("store.remember", written, REMEMBER, REMEMBER_RANGE);
-        let cluster = match raw.cluster {
-            Some(cluster) => {
-                let is_trust_assumed = store.as_ref().is_some_and(StoreBackend::is_trust_assumed);
-                self.cluster(cluster, id.as_ref().map(|id| &id.region), is_trust_assumed).map(Some)
-            }
-            None => Some(None),
-        };
+        let remember = self.span("store.remember", written, secs(3_600), secs(1)..=secs(86_400));
+        let is_trust_assumed = store.as_ref().is_some_and(StoreBackend::is_trust_assumed);
+        let region = id.as_ref().map(|id| &id.region);
+        let cluster = optional(raw.cluster, |table| self.cluster(table, region, is_trust_assumed));
         if let (Some(StoreBackend::Redis(redis)), Some(Some(cluster))) = (&store, &cluster) {
             self.fence(raw, redis, cluster);
         }
@@ -123,13 +114,9 @@ impl Resolver<'_> {
         redis: &RedisConfig,
         deadline: Duration,
     ) {
-        if redis.timeout <= deadline {
-            return;
-        }
         // The defaults fit, so the file has one of the two.
-        let Some(written) = raw.store.timeout.as_ref().or(raw.deadline.as_ref()) else {
-            return;
-        };
+        let written = raw.store.timeout.as_ref().or(raw.deadline.as_ref());
+        let Some(written) = written.filter(|_| redis.timeout > deadline) else { return };
         let message = format_args!(
             "{:?} is longer than listen.deadline, which is {:?}: lower store.timeout, or raise listen.deadline, best \
              to twice store.timeout",
@@ -147,15 +134,13 @@ impl Resolver<'_> {
         }
         let clock_error = raw.cluster.as_ref().and_then(|c| c.get_ref().clock_error.as_ref());
         // By default the fence is twenty times as long, so the file has one of the two.
-        let written = raw.store.fence.as_ref().or(clock_error);
+        let Some(written) = raw.store.fence.as_ref().or(clock_error) else { return };
         let message = format_args!(
             "{:?} is less than twice cluster.clock_error, which is {:?}, so `bounded` and `strict` limits could be \
              exceeded: raise store.fence, or lower cluster.clock_error",
             redis.fence, cluster.clock_error,
         );
-        if let Some(written) = written {
-            self.refuse::<()>("store.fence", written, message);
-        }
+        self.refuse::<()>("store.fence", written, message);
     }
 
     /// The node's region and name. A node without peers needs no names.
@@ -174,9 +159,9 @@ impl Resolver<'_> {
         };
         let node = match (raw.node, raw.region) {
             (Some(text), _) => self.taken("node", text, NodeName::new(text.get_ref())),
-            (None, None) => NodeName::new(&first_of(REGION)).ok(),
+            (None, None) => NodeName::new(&format!("{REGION}-0")).ok(),
             (None, Some(text)) => {
-                let name = first_of(region.as_ref()?.as_str());
+                let name = format!("{}-0", region.as_ref()?);
                 let message = format_args!("and \"{name}\" is too long: write node = \"…\"");
                 NodeName::new(&name).ok().or_else(|| self.missing("node", text.span(), message))
             }
@@ -185,7 +170,15 @@ impl Resolver<'_> {
     }
 }
 
-/// The default name of a region's only node.
-fn first_of(region: &str) -> String {
-    format!("{region}-0")
+/// Reads a setting that may be absent. `None`: it has a mistake.
+fn optional<W, T>(written: &Option<W>, read: impl FnOnce(&W) -> Option<T>) -> Option<Option<T>> {
+    written.as_ref().map_or(Some(None), |written| read(written).map(Some))
+}
+
+const fn millis(millis: u64) -> Micros {
+    Micros::from_millis(millis)
+}
+
+const fn secs(secs: u64) -> Micros {
+    Micros::from_secs(secs)
 }

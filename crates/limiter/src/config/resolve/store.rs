@@ -1,29 +1,22 @@
 //! Settings of the regional store.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use rustls::pki_types::ServerName;
-use tidegate_core::{breaker, time::Micros};
+use tidegate_core::{breaker::BreakerSettings, time::Micros};
 use tidegate_store::RedisUrl;
+use tidegate_system::clock;
+use toml::Spanned;
 
-use super::Resolver;
+use super::{Resolver, millis, optional, secs};
 use crate::config::{
-    MemoryStoreConfig, RedisConfig, RedisTls, SnapshotConfig, StoreBackend, StoreTrust,
+    ConfigProblem, MemoryStoreConfig, RedisConfig, RedisTls, SnapshotConfig, StoreBackend,
     raw::{self, SpannedText},
 };
 
 /// A primary that cannot reach its replicas stops writing after `min-replicas-max-lag`, 10 s by default.
 const FENCE: Micros = Micros::from_secs(10);
-const FENCE_RANGE: RangeInclusive<Micros> = Micros::ZERO..=Micros::from_secs(3_600);
-const TIMEOUT: Micros = Micros::from_millis(30);
-const TIMEOUT_RANGE: RangeInclusive<Micros> = Micros::from_millis(1)..=Micros::from_secs(5);
-const CALLS_MAX: u32 = 8_192;
-const CALLS_MAX_RANGE: RangeInclusive<u32> = 1..=65_536;
 const RECORDS_MAX: usize = 4_000_000;
-const RECORDS_MAX_RANGE: RangeInclusive<usize> = 64..=100_000_000;
-const SNAPSHOT_EVERY: Micros = Micros::from_secs(10);
-const SNAPSHOT_EVERY_RANGE: RangeInclusive<Micros> =
-    Micros::from_secs(1)..=Micros::from_secs(3_600);
 const NAMESPACE: &str = "tidegate";
 const NAMESPACE_CHARS_MAX: usize = 32;
 
@@ -44,53 +37,37 @@ impl Resolver<'_> {
 
     /// The memory store, which refuses the settings of Redis.
     fn memory(&mut self, raw: &raw::StoreTable) -> Option<StoreBackend> {
-        const REMEDY: &str = "leave it out, or write kind = \"redis\"";
-        for (field, text) in [
-            ("store.url", &raw.url),
-            ("store.url_file", &raw.url_file),
-            ("store.password_file", &raw.password_file),
-            ("store.sentinel_password_file", &raw.sentinel_password_file),
-            ("store.tls_name", &raw.tls_name),
-            ("store.ca", &raw.ca),
-            ("store.cert", &raw.cert),
-            ("store.key", &raw.key),
-            ("store.timeout", &raw.timeout),
-            ("store.namespace", &raw.namespace),
-            ("store.fence", &raw.fence),
-            ("store.trust", &raw.trust),
-        ] {
-            if let Some(text) = text {
-                let message = format_args!("the memory store has no such setting: {REMEDY}");
-                self.refuse::<()>(field, text, message);
-            }
+        let of_redis = [
+            ("store.url", location(&raw.url)),
+            ("store.url_file", location(&raw.url_file)),
+            ("store.password_file", location(&raw.password_file)),
+            ("store.sentinel_password_file", location(&raw.sentinel_password_file)),
+            ("store.tls_name", location(&raw.tls_name)),
+            ("store.ca", location(&raw.ca)),
+            ("store.cert", location(&raw.cert)),
+            ("store.key", location(&raw.key)),
+            ("store.timeout", location(&raw.timeout)),
+            ("store.namespace", location(&raw.namespace)),
+            ("store.fence", location(&raw.fence)),
+            ("store.trust", location(&raw.trust)),
+            ("store.calls_max", location(&raw.calls_max)),
+            ("store.breaker", location(&raw.breaker)),
+        ];
+        let wrong = "the memory store has no such setting: leave it out, or write kind = \"redis\"";
+        for (field, location) in of_redis.into_iter().filter(|(_, location)| location.is_some()) {
+            self.problems.push(ConfigProblem::at(self.text, location, field, wrong));
         }
-        let message = format_args!("the memory store has no such setting: {REMEDY}");
-        if let Some(number) = &raw.calls_max {
-            self.refuse::<()>("store.calls_max", number, message);
+        let (records, every) = (raw.records_max.as_ref(), raw.snapshot_every.as_ref());
+        let records = self.number("store.records_max", records, RECORDS_MAX, 64..=100_000_000);
+        let every = self.span("store.snapshot_every", every, secs(10), secs(1)..=secs(3_600));
+        if let (None, Some(every)) = (&raw.snapshot, &raw.snapshot_every) {
+            let message = "there is no snapshot: write snapshot = \"counts.snapshot\" too";
+            return self.refuse("store.snapshot_every", every, message);
         }
-        if let Some(table) = &raw.breaker {
-            self.refuse::<()>("store.breaker", table, message);
-        }
-        let records = raw.records_max.as_ref();
-        let records = self.number("store.records_max", records, RECORDS_MAX, RECORDS_MAX_RANGE);
-        let every = self.span(
-            "store.snapshot_every",
-            raw.snapshot_every.as_ref(),
-            SNAPSHOT_EVERY,
-            SNAPSHOT_EVERY_RANGE,
-        );
-        let snapshot = match (&raw.snapshot, &raw.snapshot_every) {
-            (Some(path), _) => {
-                let path = self.path("store.snapshot", path);
-                Some(SnapshotConfig { path: path?, every: every? })
-            }
-            (None, Some(every)) => {
-                let message = "there is no snapshot: write snapshot = \"counts.snapshot\" too";
-                return self.refuse("store.snapshot_every", every, message);
-            }
-            (None, None) => None,
-        };
-        Some(StoreBackend::Memory(MemoryStoreConfig { records_max: records?, snapshot }))
+        let snapshot = optional(&raw.snapshot, |path| {
+            Some(SnapshotConfig { path: self.path("store.snapshot", path)?, every: every? })
+        });
+        Some(StoreBackend::Memory(MemoryStoreConfig { records_max: records?, snapshot: snapshot? }))
     }
 
     fn redis(&mut self, raw: &raw::StoreTable, kind: Range<usize>) -> Option<RedisConfig> {
@@ -105,7 +82,10 @@ impl Resolver<'_> {
         }
         let url = match (&raw.url, &raw.url_file) {
             (Some(text), None) => self.redis_url(text),
-            (None, Some(file)) => self.redis_url_in(file),
+            (None, Some(text)) => {
+                let file = self.path("store.url_file", text);
+                file.and_then(|file| self.taken("store.url_file", text, RedisUrl::read(&file)))
+            }
             (Some(_), Some(file)) => {
                 self.refuse("store.url_file", file, "comes in place of store.url: write only one")
             }
@@ -116,27 +96,21 @@ impl Resolver<'_> {
         };
         let url = url.and_then(|url| self.with_password_files(raw, url));
         let tls = self.redis_tls(raw, url.as_ref());
-        let timeout = self.span("store.timeout", raw.timeout.as_ref(), TIMEOUT, TIMEOUT_RANGE);
+        let timeout = raw.timeout.as_ref();
+        let timeout = self.span("store.timeout", timeout, millis(30), millis(1)..=secs(5));
         let namespace = match &raw.namespace {
             Some(text) => self.namespace(text),
             None => Some(NAMESPACE.into()),
         };
-        let calls = raw.calls_max.as_ref();
-        let calls_max = self.number("store.calls_max", calls, CALLS_MAX, CALLS_MAX_RANGE);
+        let calls_max = self.number("store.calls_max", raw.calls_max.as_ref(), 8_192, 1..=65_536);
         if let Some(number) = &raw.records_max {
             let message = "Redis has no such setting: leave it out, or write kind = \"memory\"";
             self.refuse::<()>("store.records_max", number, message);
         }
-        let fence = self.span("store.fence", raw.fence.as_ref(), FENCE, FENCE_RANGE);
-        let breaker = match &raw.breaker {
-            Some(table) => self.breaker(table.get_ref()),
-            None => Some(breaker::BreakerSettings::default()),
-        };
-        let choices = [("verified", StoreTrust::Verified), ("assumed", StoreTrust::Assumed)];
-        let trust = match &raw.trust {
-            Some(text) => self.word("store.trust", text, &choices),
-            None => Some(StoreTrust::Verified),
-        };
+        let fence = self.span("store.fence", raw.fence.as_ref(), FENCE, secs(0)..=secs(3_600));
+        let breaker = optional(&raw.breaker, |table| self.breaker(table.get_ref()));
+        let choices = [("verified", false), ("assumed", true)];
+        let is_assumed = optional(&raw.trust, |text| self.word("store.trust", text, &choices));
         Some(RedisConfig {
             url: url?,
             tls: tls?,
@@ -144,9 +118,24 @@ impl Resolver<'_> {
             namespace: namespace?,
             calls_max: calls_max?,
             fence: fence?,
-            breaker: breaker?,
-            trust: trust?,
+            breaker: breaker?.unwrap_or_default(),
+            is_trust_assumed: is_assumed?.unwrap_or(false),
         })
+    }
+
+    fn breaker(&mut self, raw: &raw::BreakerTable) -> Option<BreakerSettings> {
+        let usual = BreakerSettings::default();
+        let p95 = match raw.p95.as_ref() {
+            None => Some(usual.p95),
+            Some(text) if text.get_ref() == "off" => Some(None),
+            written => self
+                .span("store.breaker.p95", written, Micros::ZERO, millis(1)..=secs(5))
+                .map(|bound| Some(clock::span(bound))),
+        };
+        let written = raw.in_a_row.as_ref();
+        let in_a_row =
+            self.number("store.breaker.in_a_row", written, usual.in_a_row, 1..=1_000_000);
+        Some(BreakerSettings { p95: p95?, in_a_row: in_a_row?, ..usual })
     }
 
     /// The TLS settings, if the URL has TLS. Beside a wrong URL, they are read as if it had.
@@ -168,11 +157,8 @@ impl Resolver<'_> {
                 ),
             };
         }
-        let [ca, cert, key] = files.map(|(field, text)| {
-            text.as_ref()
-                .map(|text| self.path(field, text))
-                .map_or(Some(None), |path| path.map(Some))
-        });
+        let [ca, cert, key] =
+            files.map(|(field, text)| optional(text, |text| self.path(field, text)));
         let client = match (cert?, key?) {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
@@ -185,17 +171,12 @@ impl Resolver<'_> {
                 return self.refuse(field, text.as_ref()?, message);
             }
         };
-        let name = match &raw.tls_name {
-            Some(text) => {
-                let name = ServerName::try_from(text.get_ref().clone());
-                let name = name.map_err(
-                    |_| "is no DNS name or IP address: write one such as \"redis.example.com\"",
-                );
-                Some(self.taken("store.tls_name", text, name)?)
-            }
-            None => None,
-        };
-        Some(Some(RedisTls { ca: ca?, client, name }))
+        let name = optional(&raw.tls_name, |text| {
+            let wrong = "is no DNS name or IP address: write one such as \"redis.example.com\"";
+            let name = ServerName::try_from(text.get_ref().clone()).map_err(|_| wrong);
+            self.taken("store.tls_name", text, name)
+        });
+        Some(Some(RedisTls { ca: ca?, client, name: name? }))
     }
 
     /// Adds the passwords in files to a URL.
@@ -226,13 +207,6 @@ impl Resolver<'_> {
         }
     }
 
-    /// The URL in a file.
-    fn redis_url_in(&mut self, text: &SpannedText) -> Option<RedisUrl> {
-        const FIELD: &str = "store.url_file";
-        let file = self.path(FIELD, text)?;
-        self.taken(FIELD, text, RedisUrl::read(&file))
-    }
-
     fn namespace(&mut self, text: &SpannedText) -> Option<String> {
         let name = text.get_ref();
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -242,4 +216,9 @@ impl Resolver<'_> {
         let wanted = format_args!("1 to {NAMESPACE_CHARS_MAX} letters, digits, \"-\" or \"_\"");
         self.refuse("store.namespace", text, format_args!("{name:?} is not {wanted}"))
     }
+}
+
+/// Where a setting is in the file, if it is written.
+fn location<T>(written: &Option<Spanned<T>>) -> Option<Range<usize>> {
+    written.as_ref().map(Spanned::span)
 }

@@ -3,6 +3,7 @@
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use tidegate_core::time::Micros;
+use tidegate_system::clock::duration;
 use toml::Spanned;
 
 use super::Resolver;
@@ -13,7 +14,7 @@ impl Resolver<'_> {
     pub fn taken<T, E: fmt::Display>(
         &mut self,
         field: &str,
-        text: &SpannedText,
+        text: &Spanned<impl Sized>,
         read: Result<T, E>,
     ) -> Option<T> {
         read.map_or_else(|error| self.refuse(field, text, error), Some)
@@ -26,16 +27,6 @@ impl Resolver<'_> {
         self.taken(field, text, text.get_ref().parse().map_err(|_| WANTED))
     }
 
-    /// An address that a peer can dial.
-    pub fn dialled(&mut self, field: &str, text: &SpannedText) -> Option<SocketAddr> {
-        let address = self.address(field, text)?;
-        if address.ip().is_unspecified() || address.port() == 0 {
-            let message = format_args!("{address} cannot be dialled: write one address and a port");
-            return self.refuse(field, text, message);
-        }
-        Some(address)
-    }
-
     /// A duration within a range.
     pub fn span(
         &mut self,
@@ -44,7 +35,6 @@ impl Resolver<'_> {
         default: Micros,
         range: RangeInclusive<Micros>,
     ) -> Option<Duration> {
-        let duration = |span: Micros| Duration::from_micros(span.0);
         let Some(text) = text else { return Some(duration(default)) };
         let span = self.taken(field, text, text.get_ref().parse())?;
         if !range.contains(&span) {
@@ -80,12 +70,11 @@ impl Resolver<'_> {
         text: &SpannedText,
         choices: &[(&str, T)],
     ) -> Option<T> {
-        let found =
-            choices.iter().find(|(word, _)| word == text.get_ref()).map(|(_, meaning)| *meaning);
-        found.or_else(|| {
-            let words: Vec<_> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
-            self.refuse(field, text, format_args!("must be {}", words.join(" or ")))
-        })
+        if let Some((_, meaning)) = choices.iter().find(|(word, _)| word == text.get_ref()) {
+            return Some(*meaning);
+        }
+        let words: Vec<_> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
+        self.refuse(field, text, format_args!("must be {}", words.join(" or ")))
     }
 
     /// The path of a file.

@@ -16,13 +16,13 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject, Decision, LimitVerdict, MatchedLimit, Purpose},
+    check::{CheckSubject, Decision, LimitVerdict, MatchedLimit},
     ids::Caller,
     policy::{Algorithm, Limit, Policy, PolicySet},
 };
 use tokio::sync::Semaphore;
 
-use super::{Limiter, decide::PendingCheck};
+use super::Limiter;
 
 /// The most second checks that wait for the store. Further requests are not compared.
 const COMPARISONS_MAX: usize = 256;
@@ -158,7 +158,7 @@ impl Limiter {
             is_changed = true;
             for policy in replaced {
                 let caller = policy.caller(&secret, attributes);
-                for limit in policy.limits_for(attributes).map(|permit| policy.limit(permit)) {
+                for limit in policy.limits_for(attributes).map(|index| policy.limit(index)) {
                     match known_refusal(limit, caller, decision) {
                         Some(refuses) => is_refused_old |= refuses,
                         None => add(&mut baseline, policy.baseline_of(limit), caller, *cost),
@@ -169,7 +169,7 @@ impl Limiter {
         if !is_changed || decision.degraded {
             return;
         }
-        // Each request needs a place, so that those which are left out are not of one kind.
+        // Each request needs a permit, so that those which are left out are not of one kind.
         let Ok(permit) = Arc::clone(&self.0.canary.permits).try_acquire_owned() else { return };
         let is_refused_new = !decision.allowed;
         let mut callers = HashMap::<Caller, bool>::new();
@@ -181,16 +181,8 @@ impl Limiter {
         }
         let limiter = self.clone();
         tokio::spawn(async move {
-            let (inner, _place) = (&limiter.0, permit);
-            let options = CheckOptions { matched: &baseline, ..CheckOptions::default() };
-            let check = PendingCheck {
-                now: inner.clock.now(),
-                subjects: &[],
-                purpose: Purpose::Charge,
-                options: &options,
-                span: None,
-            };
-            if let Ok((old, None)) = limiter.decide(&check, Ok(None), inner.deadline).await {
+            let (inner, _permit) = (&limiter.0, permit);
+            if let (old, None) = limiter.check_matched(&baseline, inner.deadline, None).await {
                 inner.canary.tally.lock().count(&callers, is_refused_new, !old.allowed);
             }
         });

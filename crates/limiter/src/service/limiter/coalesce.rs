@@ -219,7 +219,7 @@ impl CallSlot {
     /// Sends calls until all checks of a batch are answered, or wait again.
     async fn run_batch(&mut self, CheckBatch { mut commands, policies, priority }: CheckBatch) {
         if commands.len() > 1 {
-            self.inner.metrics.count_coalesced(commands.len());
+            self.inner.metrics.events.coalesced.inc_by(commands.len() as u64);
         }
         while !commands.is_empty() {
             // Checks that were answered without the store are counted already, and must not be charged there.

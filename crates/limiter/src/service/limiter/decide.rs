@@ -84,7 +84,7 @@ impl Limiter {
             }
             CheckPlan::Unmatched => {
                 if purpose == Purpose::Charge {
-                    inner.metrics.count_unmatched();
+                    inner.metrics.events.unmatched.inc();
                 }
                 (without_limits(), None)
             }

@@ -13,7 +13,7 @@ use tidegate_core::{
 use tidegate_system::clock;
 use tokio::time::timeout;
 
-use super::{Limiter, decide::PendingCheck, span, without_limits};
+use super::{Limiter, LimiterDecision, decide::PendingCheck, span, without_limits};
 use crate::{service::DescriptorRequest, telemetry::TraceSpan};
 
 impl Limiter {
@@ -27,14 +27,14 @@ impl Limiter {
             if !policies.policies.is_empty() {
                 return Ok(None);
             }
-            inner.metrics.count_unmatched();
+            inner.metrics.events.unmatched.inc();
             let statuses = vec![DescriptorStatus::NoLimit; request.descriptors.len()];
             return Ok(Some(DescriptorAnswer { is_over: false, statuses }));
         };
         let (settings, secret) = (policies.descriptors.settings(), self.secret());
         let call = DescriptorCall::new(domain, &secret, request.descriptors)?;
         if call.charges().is_empty() {
-            inner.metrics.count_unmatched();
+            inner.metrics.events.unmatched.inc();
             return Ok(Some(call.answer(&without_limits(), false)));
         }
         let (started, deadline) = (inner.clock.now(), request.deadline.min(inner.deadline));
@@ -63,7 +63,7 @@ impl Limiter {
         let mut answer = call.answer(&decision, count_refused);
         if answer.is_over && settings.shadow {
             answer.is_over = false;
-            inner.metrics.envoy.count_shadowed_call();
+            inner.metrics.envoy.shadowed_calls.inc();
         }
         inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
         inner.metrics.envoy.observe(domain.name(), &call, &answer);
@@ -74,16 +74,17 @@ impl Limiter {
         let inner = &self.0;
         let (command, ticket) = inner.engine.plan_matched_refund(inner.clock.now(), refunds);
         if matches!(self.run_refund(command, ticket).await, CallerRefundResult::NoReply) {
-            inner.metrics.envoy.count_lost_refund();
+            inner.metrics.envoy.lost_refunds.inc();
         }
     }
 
+    /// Checks and charges limits that are matched already.
     pub(super) async fn check_matched(
         &self,
         charges: &[MatchedLimit],
         deadline: Duration,
         span: Option<&TraceSpan>,
-    ) -> Decision {
+    ) -> LimiterDecision {
         let now = self.0.clock.now();
         let options = CheckOptions { matched: charges, ..CheckOptions::default() };
         let check =
@@ -92,7 +93,7 @@ impl Limiter {
         if let Some(span) = span {
             span::describe(span, &self.secret(), &[], &result);
         }
-        result.expect("matched limits need no policy, and have no idempotency key").0
+        result.expect("matched limits need no policy, and have no idempotency key")
     }
 
     /// Checks, and reports the costs that the check has not charged. The report goes on after the deadline.
@@ -104,7 +105,7 @@ impl Limiter {
         span: Option<TraceSpan>,
     ) -> Decision {
         let started = self.0.clock.now();
-        let decision = self.check_matched(charges, deadline, span.as_ref()).await;
+        let (decision, _) = self.check_matched(charges, deadline, span.as_ref()).await;
         let uncharged = uncharged_limits(charges, &decision, count_refused);
         if !uncharged.is_empty() {
             let limiter = self.clone();
@@ -121,13 +122,11 @@ impl Limiter {
         let inner = &self.0;
         limits.sort_by_key(|limit| limit.cost);
         let reports = limits.chunk_by(|one, next| one.cost == next.cost).map(|same| {
-            self.run_update(
-                "report",
-                inner.engine.report_matched(inner.clock.now(), same, same[0].cost),
-            )
+            let first = inner.engine.report_matched(inner.clock.now(), same, same[0].cost);
+            self.run_update("report", first)
         });
         let lost = join_all(reports).await.into_iter().filter(Result::is_err).count();
-        inner.metrics.envoy.count_lost_reports(lost as u64);
+        inner.metrics.envoy.lost_reports.inc_by(lost as u64);
 
         // The report may have used up this region's rights. Only a check requests more, and Envoy does not retry one
         // that is refused meanwhile.

@@ -15,7 +15,7 @@ use tidegate_core::{
         CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorAnswer, OverrideError,
         Purpose, Reservation, ReservationTerms, WaitingRoom,
     },
-    engine::{Engine, UpdateAnswer},
+    engine::{Engine, EngineStatus, UpdateAnswer},
     ids::{Caller, Secret},
     policy::{Attributes, CheckBudget, PolicySet},
     store::{StoreCommand, StoreReply},
@@ -148,6 +148,11 @@ impl Limiter {
     /// Its clock.
     pub fn clock(&self) -> SystemClock {
         self.0.clock
+    }
+
+    /// The status of its engine now.
+    pub(crate) fn status(&self) -> EngineStatus {
+        self.0.engine.status(self.0.clock.now())
     }
 
     /// Sends checks to the store from now on.
@@ -349,10 +354,7 @@ impl LimiterInner {
             Ok(mut permit) => self.call_with(op, command, &mut permit).await.0,
             Err(why) => Err(why),
         };
-        if let Err(failure) = &answer {
-            self.note_failure(failure);
-        }
-        answer
+        answer.inspect_err(|failure| self.note_failure(failure))
     }
 
     /// Runs a command at the store, and also returns when it was answered.
@@ -452,16 +454,9 @@ impl RateLimiter for Limiter {
             };
             batch::run_in_order(requests.len(), callers, check).await
         };
-        let mut decisions = Vec::with_capacity(requests.len());
-        for (index, result) in results.into_iter().enumerate() {
-            match result {
-                Ok(decision) => decisions.push(decision),
-                Err(error) => {
-                    return Err(BatchError { failed: vec![FailedCheck { index, error }] });
-                }
-            }
-        }
-        Ok(decisions)
+        let in_batch = |index, error| BatchError { failed: vec![FailedCheck { index, error }] };
+        let results = results.into_iter().enumerate();
+        results.map(|(index, result)| result.map_err(|error| in_batch(index, error))).collect()
     }
 
     async fn check_descriptors(
@@ -493,14 +488,9 @@ impl RateLimiter for Limiter {
 
     async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
         let options = CheckOptions::default();
-        let (now, subjects) = (self.0.clock.now(), [CheckSubject { attributes, cost: 1 }]);
-        let check = PendingCheck {
-            now,
-            subjects: &subjects,
-            purpose: Purpose::Usage,
-            options: &options,
-            span: None,
-        };
+        let subjects = &[CheckSubject { attributes, cost: 1 }];
+        let (now, purpose) = (self.0.clock.now(), Purpose::Usage);
+        let check = PendingCheck { now, subjects, purpose, options: &options, span: None };
         let reading = self.decide(&check, Ok(None), self.0.deadline);
         let (decision, failure) = reading.await.map_err(|error| match error {
             CheckError::Plan(error) => error,

@@ -6,7 +6,6 @@ use tidegate_core::{
     store::StoreCommand,
     store_guard::{CallPriority, StoreFailure},
 };
-use tidegate_store::StoreError;
 
 use super::Limiter;
 use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest, bounds::COST_MAX};
@@ -17,18 +16,13 @@ impl Limiter {
         &self,
         request: ReportRequest<'_>,
     ) -> Result<UpdateAnswer, SettleError> {
-        let (inner, ReportRequest { attributes, cost, limits, idempotency_key }) =
-            (&self.0, request);
+        let ReportRequest { attributes, cost, limits, idempotency_key } = request;
+        let (inner, policies, secret) = (&self.0, self.policies(), self.secret());
         let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
         let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
         let subject = CheckSubject { attributes, cost };
-        let first = inner.engine.report(
-            &self.policies(),
-            &self.secret(),
-            inner.clock.now(),
-            subject,
-            &options,
-        )?;
+        let first =
+            inner.engine.report(&policies, &secret, inner.clock.now(), subject, &options)?;
         self.run_update("report", first).await
     }
 
@@ -84,15 +78,26 @@ impl Limiter {
 
     /// Runs a command, and sends it once more if it has an idempotency key and its result is unknown.
     async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> StoreResult {
+        let send = || self.call_if_started(op, CallPriority::FailsClosed, command);
+        match send().await {
+            Err(failure) if command.idempotency.is_some() && !failure.was_not_applied() => {
+                send().await
+            }
+            result => result,
+        }
+    }
+
+    /// Runs a command at the store, unless the node is still starting.
+    async fn call_if_started(
+        &self,
+        op: &'static str,
+        priority: CallPriority,
+        command: &StoreCommand,
+    ) -> StoreResult {
         if !self.has_started() {
             return Err(StoreFailure::Unreachable);
         }
-        let mut answer = self.0.call(op, CallPriority::FailsClosed, command).await;
-        let may_be_done = |failure: &StoreError| !failure.kind.was_not_applied();
-        if command.idempotency.is_some() && answer.as_ref().is_err_and(may_be_done) {
-            answer = self.0.call(op, CallPriority::FailsClosed, command).await;
-        }
-        answer.map_err(|failure| failure.kind)
+        self.0.call(op, priority, command).await.map_err(|failure| failure.kind)
     }
 
     /// Runs a refund. A task owns its ticket.
@@ -127,15 +132,8 @@ impl Limiter {
                     UpdateStep::Send(command, ticket) => (command, ticket),
                     UpdateStep::Done(answer) => return Ok(*answer?),
                 };
-                let result = if limiter.has_started() {
-                    // An update that is shed is queued.
-                    inner
-                        .call(op, CallPriority::FailsOpen, &command)
-                        .await
-                        .map_err(|failure| failure.kind)
-                } else {
-                    Err(StoreFailure::Unreachable)
-                };
+                // An update that is shed is queued.
+                let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
                 step = inner.engine.handle_update(inner.clock.now(), ticket, &result);
                 inner.wake_tasks();
             }

@@ -13,7 +13,7 @@ use crate::service::CheckError;
 /// With less time for its last decision, a check might end as if the store had failed.
 const FOR_STORE_MIN: Duration = Duration::from_millis(10);
 
-/// A place in the waiting room. A request that is cancelled frees it too.
+/// A permit of the waiting room. A request that is cancelled frees it too.
 struct WaitPermit<'a> {
     room: &'a Mutex<WaitingRoom>,
     waiter: Option<Waiter>,
@@ -55,7 +55,7 @@ impl Limiter {
             let now = inner.clock.now();
             let Some(next) = permit.waiter.as_ref().and_then(|waiter| waiter.pause(&answer.0, now))
             else {
-                inner.metrics.count_waited(answer.0.allowed);
+                inner.metrics.events.waited[usize::from(answer.0.allowed)].inc();
                 return Ok(answer);
             };
             pause = next;

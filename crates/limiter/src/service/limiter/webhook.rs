@@ -19,10 +19,7 @@ impl Limiter {
         let (policies, secret, attributes) =
             (self.policies(), self.secret(), [(ATTRIBUTE, sender)]);
         let is_for_webhooks = |policy: &&Arc<Policy>| {
-            policy
-                .matches
-                .iter()
-                .any(|condition| &*condition.attribute == ATTRIBUTE && !condition.negated)
+            policy.matches.iter().any(|one| &*one.attribute == ATTRIBUTE && !one.negated)
         };
         let mut limits = Vec::new();
         for policy in policies.matching(&attributes).filter(is_for_webhooks) {
@@ -36,6 +33,6 @@ impl Limiter {
         if limits.is_empty() {
             return without_limits();
         }
-        self.check_matched(&limits, self.0.deadline, None).await
+        self.check_matched(&limits, self.0.deadline, None).await.0
     }
 }

@@ -1,6 +1,6 @@
 //! The metrics of Envoy's rate-limit service, under the names of envoyproxy/ratelimit.
 //!
-//! Those names of counters lack `_total`, which our library would append. So this file writes the text itself.
+//! Those names of counters lack `_total`.
 
 use std::{
     collections::HashMap,
@@ -12,7 +12,7 @@ use std::{
 use parking_lot::RwLock;
 use prometheus_client::{
     encoding::text::encode_registry,
-    metrics::{family::Family, histogram::Histogram},
+    metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
 use tidegate_core::{
@@ -21,6 +21,7 @@ use tidegate_core::{
 };
 
 use super::{ReloadResult, histogram};
+use crate::telemetry::MetricsSample;
 
 /// The most combinations of domain and keys. Further ones count together, since a client may choose their values.
 const SERIES_MAX: usize = 10_000;
@@ -30,7 +31,7 @@ const TEXT_BYTES_MAX: usize = 256;
 const SEPARATOR: u8 = 0;
 /// The labels of all series beyond [`SERIES_MAX`].
 const OTHER: &[u8] = b"other\0\0";
-const METHOD: &str = "ShouldRateLimit";
+const METHOD: (&str, &str) = ("grpc_method", "ShouldRateLimit");
 /// The counters of each series, in the order of [`hits_of`].
 const KINDS: [(&str, &str); 5] = [
     ("total_hits", "Costs of descriptors"),
@@ -43,48 +44,40 @@ const KINDS: [(&str, &str); 5] = [
 type HitCounts = [AtomicU64; KINDS.len()];
 
 /// What a node counts about calls of Envoy's rate-limit service. Nothing is exported until that service is on.
+#[derive(Default)]
 pub struct EnvoyMetrics {
     is_on: AtomicBool,
     near_limit_per_million: AtomicU64,
     /// By domain, first key and second key, with [`SEPARATOR`] between them.
     series: RwLock<HashMap<Box<[u8]>, HitCounts>>,
-    calls: AtomicU64,
-    errors: AtomicU64,
-    shadowed_calls: AtomicU64,
-    lost_reports: AtomicU64,
-    lost_refunds: AtomicU64,
-    loads: AtomicU64,
-    rejected_loads: AtomicU64,
-    seconds: Histogram,
-    registry: Registry,
+    calls: Counter,
+    errors: Counter,
+    /// Calls that passed only because of `envoy.shadow`.
+    pub(crate) shadowed_calls: Counter,
+    /// Reports of refused costs that the node had no room for.
+    pub(crate) lost_reports: Counter,
+    /// Calls with negative hits that the store did not answer.
+    pub(crate) lost_refunds: Counter,
+    loads: Counter,
+    rejected_loads: Counter,
+    response_time: ResponseTime,
+}
+
+/// The histogram of calls, and the registry that exports it.
+struct ResponseTime(Histogram, Registry);
+
+impl Default for ResponseTime {
+    fn default() -> Self {
+        let family = Family::new_with_constructor(histogram as fn() -> Histogram);
+        let seconds = family.get_or_create_owned(&[METHOD]);
+        let mut registry = Registry::default();
+        let name = "ratelimit_service_response_time_seconds";
+        registry.register(name, "Time to answer a call", family);
+        Self(seconds, registry)
+    }
 }
 
 impl EnvoyMetrics {
-    pub(super) fn new() -> Self {
-        let family = Family::new_with_constructor(histogram as fn() -> Histogram);
-        let seconds = family.get_or_create_owned(&[("grpc_method", METHOD)]);
-        let mut registry = Registry::default();
-        registry.register(
-            "ratelimit_service_response_time_seconds",
-            "Time to answer a call",
-            family,
-        );
-        Self {
-            is_on: AtomicBool::new(false),
-            near_limit_per_million: AtomicU64::default(),
-            series: RwLock::default(),
-            calls: AtomicU64::default(),
-            errors: AtomicU64::default(),
-            shadowed_calls: AtomicU64::default(),
-            lost_reports: AtomicU64::default(),
-            lost_refunds: AtomicU64::default(),
-            loads: AtomicU64::default(),
-            rejected_loads: AtomicU64::default(),
-            seconds,
-            registry,
-        }
-    }
-
     /// Exports the metrics from now on. Use above this part of a limit, in millionths, is near it.
     pub fn turn_on(&self, near_limit_per_million: u32) {
         self.near_limit_per_million.store(near_limit_per_million.into(), Relaxed);
@@ -93,33 +86,19 @@ impl EnvoyMetrics {
 
     /// Counts a call, and the time until its answer or its error.
     pub fn count_call(&self, elapsed: Duration, has_failed: bool) {
-        self.calls.fetch_add(1, Relaxed);
+        self.calls.inc();
         if has_failed {
-            self.errors.fetch_add(1, Relaxed);
+            self.errors.inc();
         }
-        self.seconds.observe(elapsed.as_secs_f64());
-    }
-
-    /// Counts a call that passes only because of `envoy.shadow`.
-    pub fn count_shadowed_call(&self) {
-        self.shadowed_calls.fetch_add(1, Relaxed);
-    }
-
-    /// Counts reports of refused costs that the node had no room for.
-    pub fn count_lost_reports(&self, reports: u64) {
-        self.lost_reports.fetch_add(reports, Relaxed);
-    }
-
-    /// Counts a call with negative hits that the store did not answer.
-    pub fn count_lost_refund(&self) {
-        self.lost_refunds.fetch_add(1, Relaxed);
+        self.response_time.0.observe(elapsed.as_secs_f64());
     }
 
     /// Counts an attempt to load descriptors.
     pub fn count_load(&self, result: ReloadResult) {
-        let counter =
-            if result == ReloadResult::Loaded { &self.loads } else { &self.rejected_loads };
-        counter.fetch_add(1, Relaxed);
+        match result {
+            ReloadResult::Loaded => self.loads.inc(),
+            ReloadResult::Rejected => self.rejected_loads.inc(),
+        };
     }
 
     /// Counts the costs of a call's descriptors.
@@ -167,71 +146,42 @@ impl EnvoyMetrics {
         rows
     }
 
-    /// Appends all metrics in Prometheus' text format.
-    pub(super) fn render(&self, text: &mut String) {
+    /// Adds all metrics to a scrape.
+    pub(super) fn add_to(&self, out: &mut MetricsSample) {
         if !self.is_on.load(Relaxed) {
             return;
         }
-        let declare = |text: &mut String, name: &str, help: &str| {
-            let _ = writeln!(text, "# HELP {name} {help}.\n# TYPE {name} counter");
-        };
         let rows = self.rows();
         for (at, (kind, help)) in KINDS.iter().enumerate() {
-            let name = format!("ratelimit_service_rate_limit_{kind}");
-            declare(text, &name, help);
-            for (labels, counts) in &rows {
-                let [domain, key1, key2] = &labels[..] else { continue };
-                let _ = writeln!(
-                    text,
-                    "{name}{{domain=\"{domain}\",key1=\"{key1}\",key2=\"{key2}\"}} {}",
-                    counts[at]
-                );
-            }
+            let series = rows.iter().filter_map(|(labels, counts)| {
+                let [domain, key1, key2] = &labels[..] else { return None };
+                Some(([("domain", &**domain), ("key1", key1), ("key2", key2)], counts[at]))
+            });
+            out.add(&format!("ratelimit_service_rate_limit_{kind}"), help, "counter", series);
         }
-        let method = format!("{{grpc_method=\"{METHOD}\"}}");
-        for (name, labels, help, counter) in [
-            ("ratelimit_service_total_requests", &*method, "Calls", &self.calls),
-            (
-                "ratelimit_service_should_rate_limit_error",
-                "{err_type=\"service_error\"}",
-                "Calls that failed",
-                &self.errors,
-            ),
-            (
-                "ratelimit_service_config_load_success",
-                "",
-                "Descriptors that were put in force",
-                &self.loads,
-            ),
-            (
-                "ratelimit_service_config_load_error",
-                "",
-                "Descriptors that were rejected",
-                &self.rejected_loads,
-            ),
-            (
-                "ratelimit_service_global_shadow_mode",
-                "",
-                "Calls that passed only because of envoy.shadow",
-                &self.shadowed_calls,
-            ),
-            (
-                "tidegate_envoy_lost_reports_total",
-                "",
-                "Costs of refused calls that could not be counted",
-                &self.lost_reports,
-            ),
-            (
-                "tidegate_envoy_lost_refunds_total",
-                "",
-                "Calls with negative hits that the store did not answer",
-                &self.lost_refunds,
-            ),
-        ] {
-            declare(text, name, help);
-            let _ = writeln!(text, "{name}{labels} {}", counter.load(Relaxed));
-        }
-        encode_registry(text, &self.registry).expect("a string takes every text");
+        let mut add = |name, help, labels: &[_], counter: &Counter| {
+            out.add(name, help, "counter", [(labels, counter.get())]);
+        };
+        add("ratelimit_service_total_requests", "Calls", &[METHOD], &self.calls);
+        let (help, labels) = ("Calls that failed", [("err_type", "service_error")]);
+        add("ratelimit_service_should_rate_limit_error", help, &labels, &self.errors);
+        let help = "Descriptors that were put in force";
+        add("ratelimit_service_config_load_success", help, &[], &self.loads);
+        let help = "Descriptors that were rejected";
+        add("ratelimit_service_config_load_error", help, &[], &self.rejected_loads);
+        let help = "Calls that passed only because of envoy.shadow";
+        add("ratelimit_service_global_shadow_mode", help, &[], &self.shadowed_calls);
+        out.counter(
+            "tidegate_envoy_lost_reports",
+            "Costs of refused calls that could not be counted",
+            self.lost_reports.get(),
+        );
+        out.counter(
+            "tidegate_envoy_lost_refunds",
+            "Calls with negative hits that the store did not answer",
+            self.lost_refunds.get(),
+        );
+        encode_registry(&mut out.0, &self.response_time.1).expect("a string takes every text");
     }
 
     /// The counters by their names for StatsD, one a line, as `/stats` of envoyproxy/ratelimit has them.
@@ -244,16 +194,13 @@ impl EnvoyMetrics {
             ("ratelimit.service.global_shadow_mode", &self.shadowed_calls),
             ("ratelimit_server.ShouldRateLimit.total_requests", &self.calls),
         ] {
-            let _ = writeln!(text, "{name}: {}", counter.load(Relaxed));
+            let _ = writeln!(text, "{name}: {}", counter.get());
         }
         for (labels, counts) in self.rows() {
             let path = labels.join(".");
+            let path = path.trim_end_matches('.');
             for ((kind, _), count) in KINDS.iter().zip(counts) {
-                let _ = writeln!(
-                    text,
-                    "ratelimit.service.rate_limit.{}.{kind}: {count}",
-                    path.trim_end_matches('.')
-                );
+                let _ = writeln!(text, "ratelimit.service.rate_limit.{path}.{kind}: {count}");
             }
         }
         text
@@ -333,26 +280,28 @@ mod tests {
 
     #[test]
     fn labels_are_spelled_as_by_envoyproxy_ratelimit() {
-        let (metrics, mut name) = (EnvoyMetrics::new(), Vec::new());
+        let (metrics, mut name) = (EnvoyMetrics::default(), Vec::new());
         metrics.turn_on(0);
         write_name(&mut name, "a.b", [("ip", b"10.1.2.3"), ("via", b"x|y:1")]);
         metrics.add(&name, [1, 0, 0, 0, 0]);
-        let mut text = String::new();
-        metrics.render(&mut text);
+        let mut sample = MetricsSample::default();
+        metrics.add_to(&mut sample);
+        let text = sample.0;
         assert!(text.contains(r#"{domain="a.b",key1="ip_10_1_2_3",key2="via_x_y_1"} 1"#), "{text}");
     }
 
     #[test]
     fn values_of_clients_neither_forge_lines_nor_fill_the_memory() {
-        let (metrics, mut name) = (EnvoyMetrics::new(), Vec::new());
+        let (metrics, mut name) = (EnvoyMetrics::default(), Vec::new());
         metrics.turn_on(0);
         for client in 0..SERIES_MAX + 5 {
             let value = format!("{client}\"}} 1\n\0");
             write_name(&mut name, "shop", [("user", value.as_bytes()), ("", b"")]);
             metrics.add(&name, [1, 0, 0, 0, 0]);
         }
-        let mut text = String::new();
-        metrics.render(&mut text);
+        let mut sample = MetricsSample::default();
+        metrics.add_to(&mut sample);
+        let text = sample.0;
         assert!(text.contains("total_hits{domain=\"shop\",key1=\"user_7_} 1__\",key2=\"\"} 1\n"));
         assert!(text.contains("total_hits{domain=\"other\",key1=\"\",key2=\"\"} 5\n"));
         assert!(metrics.stats().contains("ratelimit.service.rate_limit.other.total_hits: 5\n"));

@@ -2,14 +2,13 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    fmt,
     sync::Arc,
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use prometheus_client::{
-    encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder, text::encode_registry},
+    encoding::{EncodeLabelSet, text::encode_registry},
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::{Metric, Registry},
 };
@@ -17,16 +16,18 @@ use tidegate_core::{
     check::{Decision, LimitVerdict, Reason},
     ids::LimitId,
     policy::{OnStoreFailure, Policy, PolicySet},
-    store_guard::StoreFailure,
 };
 
 use super::sample::MetricsSample;
+use events::EventCounters;
 use traffic::RequestCounters;
 
 pub use envoy::EnvoyMetrics;
+pub use events::{HeaderMeaning, ReloadResult, SpanResult, TokenResult};
 pub use traffic::{LimitTraffic, RequestCounts};
 
 mod envoy;
+mod events;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -39,8 +40,8 @@ const BUCKETS: [f64; 15] = [
 
 /// The operations of the store, by which its response times are labelled.
 const STORE_OPS: [&str; 11] = [
-    "check", "report", "usage", "heal", "grant", "settle", "refund", "hold", "merge", "refresh",
-    "sweep",
+    "check", "report", "usage", "heal", "transfer", "settle", "refund", "places", "merge",
+    "refresh", "sweep",
 ];
 
 /// The results of a limit's verdict on a check.
@@ -50,6 +51,7 @@ const RESULTS: [&str; 4] = ["allowed", "refused", "shadow_refused", "error"];
 pub struct Metrics {
     /// The metrics of Envoy's rate-limit service.
     pub envoy: EnvoyMetrics,
+    pub(crate) events: EventCounters,
     registry: Registry,
     requests: Family<VerdictLabels, Counter>,
     exceeded: Family<LimitLabels, Counter>,
@@ -57,136 +59,13 @@ pub struct Metrics {
     check_seconds: Histogram,
     /// For each operation, how long the store took.
     store_seconds: [(&'static str, Histogram); STORE_OPS.len()],
-    unmatched: Counter,
     anonymous: Family<PolicyLabels, Counter>,
-    ambiguous: Family<HeaderLabels, Counter>,
-    untrusted_forwarded: Counter,
-    tokens: Family<TokenLabels, Counter>,
-    spans: Family<SpanLabels, Counter>,
-    coalesced: Counter,
-    waited: Family<WaitLabels, Counter>,
-    store_errors: Family<KindLabels, Counter>,
-    reloads: Family<ReloadLabels, Counter>,
-    certificate_reloads: Family<ReloadLabels, Counter>,
-    policy_info: Family<HashLabels, Gauge>,
+    policy_info: Family<[(&'static str, String); 1], Gauge>,
     /// Requests in all, and by policy. They are not exported.
     all_requests: RequestCounters,
     by_policy: Family<PolicyLabels, RequestCounters>,
     /// The counters of each limit in force, so that a check looks up a number, not labels.
     limits: ArcSwap<BTreeMap<LimitId, LimitCounters>>,
-}
-
-/// The result of a reload of the policies or the certificates.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ReloadResult {
-    /// The new ones are in force.
-    Loaded,
-    /// They are wrong; the old ones stay in force.
-    Rejected,
-}
-
-impl EncodeLabelValue for ReloadResult {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
-        let word = match self {
-            Self::Loaded => "loaded",
-            Self::Rejected => "rejected",
-        };
-        EncodeLabelValue::encode(&word, encoder)
-    }
-}
-
-/// What an ambiguous header says about a request that a gateway passes on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum HeaderMeaning {
-    /// Its path.
-    Route,
-    /// Its method.
-    Method,
-    /// Who sent it.
-    Identity,
-}
-
-impl HeaderMeaning {
-    const ALL: [Self; 3] = [Self::Route, Self::Method, Self::Identity];
-}
-
-impl EncodeLabelValue for HeaderMeaning {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
-        let word = match self {
-            Self::Route => "route",
-            Self::Method => "method",
-            Self::Identity => "identity",
-        };
-        EncodeLabelValue::encode(&word, encoder)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct WaitLabels {
-    result: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct HeaderLabels {
-    header: HeaderMeaning,
-}
-
-/// What the token of a client is worth.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum TokenResult {
-    /// It proves who the client is.
-    Valid,
-    /// There is none.
-    Missing,
-    /// It proves nothing.
-    Invalid,
-    /// It was valid once.
-    Expired,
-}
-
-impl TokenResult {
-    const ALL: [Self; 4] = [Self::Valid, Self::Missing, Self::Invalid, Self::Expired];
-}
-
-impl EncodeLabelValue for TokenResult {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
-        let word = match self {
-            Self::Valid => "valid",
-            Self::Missing => "missing",
-            Self::Invalid => "invalid",
-            Self::Expired => "expired",
-        };
-        EncodeLabelValue::encode(&word, encoder)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct TokenLabels {
-    result: TokenResult,
-}
-
-/// What became of a finished span.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum SpanResult {
-    /// The collector has taken it.
-    Exported,
-    /// The queue was full, or the collector has not taken it.
-    Dropped,
-}
-
-impl EncodeLabelValue for SpanResult {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
-        let word = match self {
-            Self::Exported => "exported",
-            Self::Dropped => "dropped",
-        };
-        EncodeLabelValue::encode(&word, encoder)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct SpanLabels {
-    result: SpanResult,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -209,26 +88,6 @@ struct PolicyLabels {
     policy: Arc<str>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OpLabels {
-    op: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct KindLabels {
-    kind: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReloadLabels {
-    result: ReloadResult,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct HashLabels {
-    hash: String,
-}
-
 /// The counters of one limit.
 struct LimitCounters {
     labels: LimitLabels,
@@ -242,13 +101,8 @@ struct LimitCounters {
     of_policy: RequestCounters,
 }
 
-/// A limit's verdicts on requests of one tier.
-struct VerdictCounters {
-    allowed: Counter,
-    refused: Counter,
-    shadow_refused: Counter,
-    error: Counter,
-}
+/// A limit's verdicts on requests of one tier, in the order of [`RESULTS`].
+type VerdictCounters = [Counter; RESULTS.len()];
 
 impl Default for Metrics {
     fn default() -> Self {
@@ -261,142 +115,40 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::default();
         let all = &mut registry;
+        let check_seconds = histogram();
+        let help = "Time to decide a check, including the store's time";
+        all.register("rate_limit_check_seconds", help, check_seconds.clone());
+        let by_op = Family::new_with_constructor(histogram as fn() -> Histogram);
+        let store_seconds = STORE_OPS.map(|op| (op, by_op.get_or_create_owned(&[("op", op)])));
+        let help = "Time that the regional store took to answer a call";
+        all.register("rate_limit_store_seconds", help, by_op);
         // The library appends `_total` to the names of counters.
-        let metrics = Self {
-            envoy: EnvoyMetrics::new(),
-            requests: declare(
-                all,
-                "rate_limit_requests",
-                "Checks by limit and result",
-                Family::default(),
-            ),
+        Self {
+            envoy: EnvoyMetrics::default(),
+            events: EventCounters::default(),
+            requests: declare(all, "rate_limit_requests", "Checks by limit and result"),
             exceeded: declare(
                 all,
                 "rate_limit_exceeded",
                 "Checks that exceeded a limit, shadow limits included",
-                Family::default(),
             ),
             near_limit: declare(
                 all,
                 "rate_limit_near_limit",
                 "Admitted checks after which at least 80 % of the limit was used",
-                Family::default(),
-            ),
-            check_seconds: declare(
-                all,
-                "rate_limit_check_seconds",
-                "Time to decide a check, including the store's time",
-                histogram(),
-            ),
-            store_seconds: {
-                let family = Family::new_with_constructor(histogram as fn() -> Histogram);
-                let family = declare(
-                    all,
-                    "rate_limit_store_seconds",
-                    "Time that the regional store took to answer a call",
-                    family,
-                );
-                STORE_OPS.map(|op| (op, family.get_or_create_owned(&OpLabels { op })))
-            },
-            unmatched: declare(
-                all,
-                "tidegate_unmatched",
-                "Checks to which no policy applied",
-                Counter::default(),
             ),
             anonymous: declare(
                 all,
                 "tidegate_anonymous_requests",
                 "Checks without any of the attributes that a policy counts callers by",
-                Family::default(),
             ),
-            ambiguous: declare(
-                all,
-                "tidegate_ambiguous_requests",
-                "Requests from gateways refused because a header was given twice, or two headers differed",
-                Family::default(),
-            ),
-            untrusted_forwarded: declare(
-                all,
-                "tidegate_untrusted_forwarded",
-                "Requests whose X-Forwarded-For was ignored because the peer is not in identity.trusted_proxies",
-                Counter::default(),
-            ),
-            tokens: declare(
-                all,
-                "tidegate_tokens",
-                "Requests from gateways by what the token of their client is worth",
-                Family::default(),
-            ),
-            spans: declare(
-                all,
-                "tidegate_spans",
-                "Spans of sampled requests by what became of them",
-                Family::default(),
-            ),
-            coalesced: declare(
-                all,
-                "tidegate_joint_checks",
-                "Checks that shared one store call with other checks of the same records",
-                Counter::default(),
-            ),
-            waited: declare(
-                all,
-                "tidegate_waited_checks",
-                "Checks that waited for units from another region, by their answer",
-                Family::default(),
-            ),
-            store_errors: declare(
-                all,
-                "tidegate_store_errors",
-                "Calls to the regional store without a usable answer",
-                Family::default(),
-            ),
-            reloads: declare(
-                all,
-                "tidegate_policy_reload",
-                "Attempts to reload the policies",
-                Family::default(),
-            ),
-            certificate_reloads: declare(
-                all,
-                "tidegate_certificate_reload",
-                "Attempts to reload the certificates",
-                Family::default(),
-            ),
-            policy_info: declare(
-                all,
-                "tidegate_policy_info",
-                "The policies in force",
-                Family::default(),
-            ),
+            policy_info: declare(all, "tidegate_policy_info", "The policies in force"),
+            check_seconds,
+            store_seconds,
             all_requests: RequestCounters::default(),
             by_policy: Family::default(),
             limits: ArcSwap::default(),
             registry,
-        };
-        metrics.begin_at_zero();
-        metrics
-    }
-
-    /// Creates every series whose labels are known: an alert on an increase misses the first event of a series that
-    /// begins with it.
-    fn begin_at_zero(&self) {
-        for failure in StoreFailure::ALL {
-            drop(self.store_errors.get_or_create(&KindLabels { kind: failure.name() }));
-        }
-        for header in HeaderMeaning::ALL {
-            drop(self.ambiguous.get_or_create(&HeaderLabels { header }));
-        }
-        for result in TokenResult::ALL {
-            drop(self.tokens.get_or_create(&TokenLabels { result }));
-        }
-        for result in [SpanResult::Exported, SpanResult::Dropped] {
-            drop(self.spans.get_or_create(&SpanLabels { result }));
-        }
-        for result in [ReloadResult::Loaded, ReloadResult::Rejected] {
-            drop(self.reloads.get_or_create(&ReloadLabels { result }));
-            drop(self.certificate_reloads.get_or_create(&ReloadLabels { result }));
         }
     }
 
@@ -434,44 +186,8 @@ impl Metrics {
         }
     }
 
-    /// Counts a check that no policy applied to.
-    pub fn count_unmatched(&self) {
-        self.unmatched.inc();
-    }
-
-    /// Counts a request that was refused because of an ambiguous header.
-    pub fn ambiguous_request(&self, header: HeaderMeaning) {
-        self.ambiguous.get_or_create(&HeaderLabels { header }).inc();
-    }
-
-    /// Counts a request whose `X-Forwarded-For` was ignored, since it came from no trusted proxy.
-    pub fn untrusted_forwarded(&self) {
-        self.untrusted_forwarded.inc();
-    }
-
-    /// Counts a request by what the token of its client is worth.
-    pub fn count_token(&self, result: TokenResult) {
-        self.tokens.get_or_create(&TokenLabels { result }).inc();
-    }
-
-    /// Counts the spans of which this became.
-    pub fn spans(&self, result: SpanResult) -> Counter {
-        self.spans.get_or_create(&SpanLabels { result }).clone()
-    }
-
-    /// Counts checks that shared one call to the store (request coalescing).
-    pub fn count_coalesced(&self, checks: usize) {
-        self.coalesced.inc_by(checks as u64);
-    }
-
-    /// Counts a check that has waited for units from another region.
-    pub fn count_waited(&self, is_allowed: bool) {
-        let result = if is_allowed { "allowed" } else { "refused" };
-        self.waited.get_or_create(&WaitLabels { result }).inc();
-    }
-
     /// Records how long the store took for `op`.
-    pub fn store_answered(&self, op: &'static str, elapsed: Duration) {
+    pub(crate) fn store_answered(&self, op: &'static str, elapsed: Duration) {
         let known = self.store_seconds.iter().find(|(known, _)| *known == op);
         debug_assert!(known.is_some(), "{op} is not among STORE_OPS");
         if let Some((_, seconds)) = known {
@@ -479,31 +195,11 @@ impl Metrics {
         }
     }
 
-    /// Counts a call to the store without a usable answer.
-    pub fn store_failed(&self, failure: StoreFailure) {
-        self.store_errors.get_or_create(&KindLabels { kind: failure.name() }).inc();
-    }
-
-    /// Counts a reload of the policies.
-    pub fn policies_reloaded(&self, result: ReloadResult) {
-        self.reloads.get_or_create(&ReloadLabels { result }).inc();
-    }
-
-    /// Counts a reload of the certificates.
-    pub fn certificates_reloaded(&self, reload: &Result<bool, String>) {
-        let result = match reload {
-            Ok(false) => return,
-            Ok(true) => ReloadResult::Loaded,
-            Err(_) => ReloadResult::Rejected,
-        };
-        self.certificate_reloads.get_or_create(&ReloadLabels { result }).inc();
-    }
-
     /// Exports which policies are in force, from the start and after each reload. Series of removed limits end, so that
     /// reloads do not pile them up.
-    pub fn policies_in_force(&self, policies: &PolicySet) {
+    pub(crate) fn policies_in_force(&self, policies: &PolicySet) {
         self.policy_info.clear();
-        self.policy_info.get_or_create(&HashLabels { hash: policies.hash.to_string() }).set(1);
+        self.policy_info.get_or_create(&[("hash", policies.hash.to_string())]).set(1);
 
         let mut counters = BTreeMap::new();
         for policy in policies.with_domains() {
@@ -531,16 +227,12 @@ impl Metrics {
     }
 
     /// Renders all metrics, and those in `sample`, in Prometheus' text format (version 0.0.4).
-    pub fn render(&self, sample: MetricsSample) -> String {
-        let mut others = Registry::default();
-        others.register_collector(Box::new(sample));
+    pub fn render(&self, mut sample: MetricsSample) -> String {
         let mut text = String::new();
-        encode_registry(&mut text, &self.registry)
-            .and_then(|()| encode_registry(&mut text, &others))
-            .expect("a string takes every text");
-        let mut text = plain_text(&text);
-        self.envoy.render(&mut text);
-        text
+        encode_registry(&mut text, &self.registry).expect("a string takes every text");
+        self.events.add_to(&mut sample);
+        self.envoy.add_to(&mut sample);
+        plain_text(&text) + &sample.0
     }
 
     /// The counters of a limit, created if need be.
@@ -548,9 +240,9 @@ impl Metrics {
         let labels = LimitLabels { policy: (*policy.name).into(), limit: limit.into() };
         let of_tier = |tier: &str| {
             let tier: Arc<str> = tier.into();
-            let [allowed, refused, shadow_refused, error] = RESULTS
-                .map(|result| self.requests.get_or_create_owned(&labels.with(&tier, result)));
-            (tier, VerdictCounters { allowed, refused, shadow_refused, error })
+            let counter = |result| self.requests.get_or_create_owned(&labels.with(&tier, result));
+            let counters = RESULTS.map(counter);
+            (tier, counters)
         };
         let tiers = policy.tiers.iter().map(|tier| &*tier.name);
         let by_tier = std::iter::once("").chain(tiers).map(of_tier).collect();
@@ -578,12 +270,12 @@ impl LimitCounters {
         let tier = verdict.policy.tier_of(verdict.index);
         let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);
         // A tier that new policies have removed counts with the rest.
-        let counters = of_tier.map_or(&self.by_tier[0].1, |(_, counters)| counters);
+        let (_, [allowed, refused, shadow_refused, error]) = of_tier.unwrap_or(&self.by_tier[0]);
         let result = match (unweighed, verdict.allowed, verdict.policy.shadow) {
-            (true, ..) => &counters.error,
-            (false, true, _) => &counters.allowed,
-            (false, false, true) => &counters.shadow_refused,
-            (false, false, false) => &counters.refused,
+            (true, ..) => error,
+            (false, true, _) => allowed,
+            (false, false, true) => shadow_refused,
+            (false, false, false) => refused,
         };
         result.inc();
         if !unweighed && !verdict.allowed {
@@ -618,8 +310,9 @@ fn plain_text(open_metrics: &str) -> String {
     text
 }
 
-/// Registers a metric under its name and help text, and returns it.
-fn declare<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
+/// Registers a new metric under its name and help text, and returns it.
+fn declare<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
     registry.register(name, help, metric.clone());
     metric
 }

@@ -3,6 +3,7 @@
 use tidegate_core::{
     ids::Caller,
     policy::{Algorithm, Consistency, Limit, Policy, Scope},
+    store_guard::StoreFailure,
     time::{Micros, Window, WindowId},
 };
 
@@ -92,7 +93,7 @@ fn verdicts_are_counted_by_policy_and_limit() {
     metrics.observe(&decision(&set, &[], Some(Reason::StoreUnavailable)), took);
     metrics.observe(&decision(&set, &["api"], Some(Reason::Overload)), took);
     metrics.observe(&decision(&policies(&[]), &[], None), took);
-    metrics.count_unmatched();
+    metrics.events.unmatched.inc();
 
     let lines = lines(&metrics, MetricsSample::default());
     for (policy, result, count) in [
@@ -189,15 +190,17 @@ fn what_others_count_is_written_as_declared() {
     let mut sample = MetricsSample::default();
     sample.gauge("tidegate_cached_records", "Records in the cache", 9_usize);
     sample.gauge("tidegate_clock_error_seconds", "How far the clock is ahead", -0.75);
-    sample.counter("tidegate_read_repairs", "Counts that were repaired", 16);
+    sample.counter("tidegate_healed_records", "Records that were restored", 16);
     sample.gauges("tidegate_table_bytes", "Memory", [([("table", "peers")], 24_u64)]);
     let labels = [("region", "us"), ("node", "us-0")];
     sample.counters("tidegate_peer_frames", "Frames", [(labels, 4)]);
+    sample.gauges("tidegate_policy_source_up", "Up", [([("source", "a\\b\"\n")], true)]);
     let lines = lines(&Metrics::new(), sample);
+    assert_has(&lines, r#"tidegate_policy_source_up{source="a\\b\"\n"} 1"#);
     assert_has(&lines, "# HELP tidegate_cached_records Records in the cache.");
     assert_has(&lines, "tidegate_cached_records 9");
     assert_has(&lines, "tidegate_clock_error_seconds -0.75");
-    assert_has(&lines, "tidegate_read_repairs_total 16");
+    assert_has(&lines, "tidegate_healed_records_total 16");
     assert_has(&lines, r#"tidegate_table_bytes{table="peers"} 24"#);
     assert_has(&lines, r#"tidegate_peer_frames_total{region="us",node="us-0"} 4"#);
 }

@@ -61,9 +61,7 @@ impl Metrics {
         let limits = self.limits.load();
         let traffic = policy.limits.iter().filter_map(|limit| {
             let counters = limits.get(&limit.id)?;
-            let verdicts = counters.by_tier.iter().flat_map(|(_, tier)| {
-                [&tier.allowed, &tier.refused, &tier.shadow_refused, &tier.error]
-            });
+            let verdicts = counters.by_tier.iter().flat_map(|(_, verdicts)| verdicts);
             Some(LimitTraffic {
                 name: limit.name.to_string(),
                 checks: verdicts.map(Counter::get).sum(),
