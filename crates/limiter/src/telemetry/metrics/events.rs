@@ -103,8 +103,13 @@ impl Metrics {
         self.events.policy_reloads[result as usize].inc();
     }
 
-    /// Counts a reload of the certificates.
-    pub fn certificates_reloaded(&self, result: ReloadResult) {
+    /// Counts a reload of the certificates, unless it has changed nothing.
+    pub fn certificates_reloaded(&self, reload: &Result<bool, String>) {
+        let result = match reload {
+            Ok(false) => return,
+            Ok(true) => ReloadResult::Loaded,
+            Err(_) => ReloadResult::Rejected,
+        };
         self.events.certificate_reloads[result as usize].inc();
     }
 }

@@ -25,6 +25,7 @@ use crate::telemetry::{TraceHeaders, Tracer};
 
 pub use authorize::{Gateway, path::route_of};
 
+#[cfg(feature = "envoy")]
 pub(crate) use authorize::readings::{AmbiguousRoute, choose_route};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};

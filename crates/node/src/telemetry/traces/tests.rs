@@ -1,7 +1,7 @@
 //! A whole node, and a collector in the same process.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     fs,
     future::pending,
     net::SocketAddr,
