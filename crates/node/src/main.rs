@@ -103,21 +103,21 @@ fn ignored_arguments(command_line: &[OsString]) -> Option<usize> {
 
 fn run(command: Command) -> Result<Exit, CliError> {
     match command {
-        Command::Serve(serve) => self::serve(serve, false),
-        Command::Webhook(serve) => self::serve(serve, true),
-        Command::Dev(asked) => {
+        Command::Serve(serve) => commands::serve(serve, false),
+        Command::Webhook(serve) => commands::serve(serve, true),
+        Command::Dev(arguments) => {
             commands::start_logs(commands::LogFormat::Text)?;
-            dev::run(&asked)
+            dev::run(&arguments)
         }
-        Command::Check(asked) => runtime()?.block_on(commands::check(&asked)),
-        Command::Ready(asked) => runtime()?.block_on(cli::ready::ready(&asked)),
-        Command::Usage(asked) => runtime()?.block_on(caller::usage(&asked)),
-        Command::Reset(asked) => runtime()?.block_on(caller::reset(&asked)),
-        Command::Bench(asked) => {
+        Command::Check(arguments) => runtime()?.block_on(commands::check(&arguments)),
+        Command::Ready(arguments) => runtime()?.block_on(cli::ready::ready(&arguments)),
+        Command::Usage(arguments) => runtime()?.block_on(caller::usage(&arguments)),
+        Command::Reset(arguments) => runtime()?.block_on(caller::reset(&arguments)),
+        Command::Bench(arguments) => {
             commands::start_logs(commands::LogFormat::Text)?;
-            bench::run(&asked)
+            bench::run(&arguments)
         }
-        Command::Certs(asked) => certs(&asked),
+        Command::Certs(arguments) => certs(&arguments),
         Command::Policy(PolicyCommand::Check { file, merge_domains }) => {
             policy::check(&file, merge_domains)
         }
@@ -130,29 +130,19 @@ fn run(command: Command) -> Result<Exit, CliError> {
         Command::Policy(PolicyCommand::Explain { file, attributes }) => {
             policy::explain(&file, &attributes)
         }
-        Command::Policy(PolicyCommand::Plan(asked)) => cli::plan::run(&asked),
-        Command::Policy(PolicyCommand::Canary(asked)) => {
-            runtime()?.block_on(cli::canary::run(&asked))
+        Command::Policy(PolicyCommand::Plan(arguments)) => cli::plan::run(&arguments),
+        Command::Policy(PolicyCommand::Canary(arguments)) => {
+            runtime()?.block_on(cli::canary::run(&arguments))
         }
-        Command::Store(StoreCommand::Check(asked)) => {
-            runtime()?.block_on(cli::store::check(&asked))
+        Command::Store(StoreCommand::Check(arguments)) => {
+            runtime()?.block_on(cli::store::check(&arguments))
         }
-        Command::ExecChild(asked) => dev::exec_child::run(&asked),
+        Command::ExecChild(arguments) => dev::exec_child::run(&arguments),
     }
 }
 
-fn serve(asked: Serve, takes_webhooks: bool) -> Result<Exit, CliError> {
-    let Serve { config, check, enable_faults, log_format, wan } = asked;
-    commands::start_logs(log_format)?;
-    if check {
-        return commands::check_config(config.as_deref());
-    }
-    commands::serve(&commands::ServeOptions { config, enable_faults, wan, takes_webhooks })?;
-    Ok(Exit::Done)
-}
-
-fn certs(asked: &Certs) -> Result<Exit, CliError> {
-    match asked {
+fn certs(arguments: &Certs) -> Result<Exit, CliError> {
+    match arguments {
         Certs::Ca { out, valid } => cli::certs::write_ca(out, *valid)?,
         Certs::Node { ca, region, node, out, valid } => {
             let id = NodeId::new(region, node).map_err(CliError::usage)?;

@@ -5,11 +5,14 @@
 pub enum TraceSpan {}
 
 impl TraceSpan {
-    pub(crate) fn begin(&self, _name: &'static str) -> Option<Self> {
+    /// Begins a part of this span.
+    pub fn begin(&self, _name: &'static str) -> Option<Self> {
         match *self {}
     }
 
-    pub(crate) fn set(&self, _key: &'static str, _value: impl Into<String>) {}
+    /// Adds an attribute.
+    pub fn set(&self, _key: &'static str, _value: impl Into<String>) {}
 
-    pub(crate) fn fail(&self) {}
+    /// Marks the span as failed.
+    pub fn fail(&self) {}
 }

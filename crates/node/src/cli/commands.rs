@@ -1,9 +1,6 @@
 //! The commands `serve`, `check` and `cluster open`.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::Path, time::Duration};
 
 use hyper::Method;
 use tidegate_client::Error as ClientError;
@@ -16,7 +13,7 @@ use tidegate_node::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    arguments::{AdminAccess, Check},
+    arguments::{AdminAccess, Check, Serve},
     connect,
     exit::{CliError, Exit},
     open_files, output,
@@ -27,19 +24,6 @@ use super::{
 const LAST_READS_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
-
-/// The options of `serve`.
-#[derive(Debug)]
-pub(crate) struct ServeOptions {
-    /// The configuration file; `None` means the defaults: one region, memory store.
-    pub(crate) config: Option<PathBuf>,
-    /// Whether `PUT /v1/faults` is served.
-    pub(crate) enable_faults: bool,
-    /// The file with the distances to other regions; see `dev::wan`.
-    pub(crate) wan: Option<PathBuf>,
-    /// Whether the command is `tidegate webhook`.
-    pub(crate) takes_webhooks: bool,
-}
 
 /// Starts logging to standard error.
 pub(crate) fn start_logs(format: LogFormat) -> Result<(), CliError> {
@@ -52,7 +36,7 @@ pub(crate) fn validate_config(file: &Path) -> Result<(), CliError> {
 }
 
 /// Prints each mistake in a node's configuration file, and in the files that it names.
-pub(crate) fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
+fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
     let mut mistakes = match NodeConfig::load(file) {
         Ok(config) => check_files(&config),
         Err(error) => vec![error.to_string()],
@@ -64,28 +48,29 @@ pub(crate) fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
     Ok(if mistakes.is_empty() { Exit::Done } else { Exit::Usage })
 }
 
-/// Runs a node until it has stopped.
-pub(crate) fn serve(asked: &ServeOptions) -> Result<(), CliError> {
-    let config = NodeConfig::load(asked.config.as_deref()).map_err(CliError::usage)?;
-    if config.webhook.is_some() != asked.takes_webhooks {
-        return Err(CliError::usage(if asked.takes_webhooks {
+/// Runs a node until it has stopped, or only checks its files. `takes_webhooks`: the command is `tidegate webhook`.
+pub(crate) fn serve(arguments: Serve, takes_webhooks: bool) -> Result<Exit, CliError> {
+    let Serve { config, check, enable_faults, log_format, wan } = arguments;
+    start_logs(log_format)?;
+    if check {
+        return check_config(config.as_deref());
+    }
+    let config = NodeConfig::load(config.as_deref()).map_err(CliError::usage)?;
+    if config.webhook.is_some() != takes_webhooks {
+        return Err(CliError::usage(if takes_webhooks {
             "the configuration has no [webhook]: see config/webhook.example.toml"
         } else {
             "the configuration has [webhook]: run `tidegate webhook` with it, or remove that table"
         }));
     }
-    let wan = asked.wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?;
-    let traces = TraceSettings::from_environment().map_err(CliError::usage)?;
-    run_node(
-        config,
-        Options {
-            enable_faults: asked.enable_faults,
-            wan,
-            traces,
-            #[cfg(feature = "envoy")]
-            ratelimit: None,
-        },
-    )
+    let options = Options {
+        enable_faults,
+        wan: wan.as_deref().map(WanLinks::load).transpose().map_err(CliError::usage)?,
+        traces: TraceSettings::from_environment().map_err(CliError::usage)?,
+        #[cfg(feature = "envoy")]
+        ratelimit: None,
+    };
+    run_node(config, options).map(|()| Exit::Done)
 }
 
 /// Runs a node with these settings until it has stopped.

@@ -20,15 +20,15 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     let mut check = |read: Result<(), ServerError>| {
         mistakes.extend(read.err().map(|error| error.to_string()));
     };
-    check(policies::check(config).map_err(ServerError::Policies));
-    check(descriptors::read_configured(config).map(drop).map_err(ServerError::Descriptors));
+    check(policies::check(config).map_err(ServerError::Input));
+    check(descriptors::read_configured(config).map(drop).map_err(ServerError::Input));
     #[cfg(feature = "webhooks")]
     check(
         config
             .webhook
             .iter()
             .try_for_each(tidegate_webhook::check_files)
-            .map_err(ServerError::Webhooks),
+            .map_err(ServerError::Input),
     );
     check(token_verifier(config).map(drop));
     check(listener_tls(config).map(drop));

@@ -2,27 +2,18 @@
 
 use std::io;
 
-use tidegate_limiter::{LimiterError, config::ConfigError};
+use tidegate_limiter::LimiterError;
 use tidegate_listener::ListenAddress;
 
 /// Why a node cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The configuration is wrong.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
     /// The limiter cannot start, or had to stop.
     #[error(transparent)]
     Limiter(#[from] LimiterError),
-    /// The policies are wrong, or their source does not answer.
+    /// Policies, descriptors, secrets or certificates cannot be read, or are wrong.
     #[error("{0}")]
-    Policies(String),
-    /// The files of Envoy's descriptors are wrong.
-    #[error("{0}")]
-    Descriptors(String),
-    /// A file with the secrets of a sender of webhooks is wrong.
-    #[error("{0}")]
-    Webhooks(String),
+    Input(String),
     /// An address cannot be listened on.
     #[error("cannot listen on {address} (`{field}`): {source}; is another process using it?")]
     Listen {
@@ -33,15 +24,6 @@ pub enum ServerError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The certificate of the listeners is wrong.
-    #[error("{0}")]
-    ListenerTls(String),
-    /// A certificate for connections to a gRPC server is wrong.
-    #[error("{0}")]
-    ClientTls(String),
-    /// The file with the keys for tokens cannot be used.
-    #[error("`identity.jwt.keys` is wrong: {0}")]
-    TokenKeys(String),
     /// A listener broke while running.
     #[error("the server stopped: {0}")]
     Broken(#[from] io::Error),

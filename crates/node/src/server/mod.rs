@@ -94,13 +94,12 @@ impl Server {
     pub async fn bind(config: NodeConfig, options: Options) -> Result<Self, ServerError> {
         let mut source = None;
         if let Some(own) = config.policies.clone() {
-            let state = PolicyState::load(&own, &config).await.map_err(ServerError::Policies)?;
+            let state = PolicyState::load(&own, &config).await.map_err(ServerError::Input)?;
             source = Some((own, state));
         }
         let policies =
             source.as_ref().map(|(own, state)| state.rollout.in_force(own.canary.as_ref()));
-        let descriptors =
-            descriptors::read_configured(&config).map_err(ServerError::Descriptors)?;
+        let descriptors = descriptors::read_configured(&config).map_err(ServerError::Input)?;
         let token_keys = TokenKeys::new(token_verifier(&config)?);
         let tls = listener_tls(&config)?.map(Arc::new);
         let metrics = Arc::new(Metrics::new());
@@ -140,7 +139,7 @@ impl Server {
             .webhook
             .iter()
             .try_for_each(tidegate_webhook::check_files)
-            .map_err(ServerError::Webhooks)?;
+            .map_err(ServerError::Input)?;
         let tasks = limiter.spawn()?;
         let control = || Arc::clone(tasks.control());
         let (limiter, own) = (tasks.control().limiter(), tasks.control().config());
@@ -156,7 +155,7 @@ impl Server {
             certificate: ListenerCertificate::new(tls, Arc::clone(&metrics)),
             token_keys,
             #[cfg(feature = "webhooks")]
-            webhooks: webhooks.transpose().map_err(ServerError::Webhooks)?.map(Arc::new),
+            webhooks: webhooks.transpose().map_err(ServerError::Input)?.map(Arc::new),
             admin_token: config.listen.admin_token.clone(),
         });
         let tracer = options

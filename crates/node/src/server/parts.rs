@@ -11,12 +11,12 @@ use crate::{config::NodeConfig, jwt::TokenVerifier};
 
 pub(super) fn token_verifier(config: &NodeConfig) -> Result<Option<TokenVerifier>, ServerError> {
     let tokens = config.identity.jwt.clone().map(TokenVerifier::new).transpose();
-    tokens.map_err(ServerError::TokenKeys)
+    tokens.map_err(|why| ServerError::Input(format!("`identity.jwt.keys` is wrong: {why}")))
 }
 
 pub(super) fn listener_tls(config: &NodeConfig) -> Result<Option<ServerTls>, ServerError> {
     let tls = config.listen.tls.as_ref().map(ServerTls::read).transpose();
-    tls.map_err(ServerError::ListenerTls)
+    tls.map_err(ServerError::Input)
 }
 
 /// The certificate of `listen.http` and `listen.admin`.

@@ -50,7 +50,7 @@ pub async fn run_front(
     front: &FrontConfig,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    front.tls.as_ref().map(client::connector).transpose().map_err(ServerError::ClientTls)?;
+    front.tls.as_ref().map(client::connector).transpose().map_err(ServerError::Input)?;
     let tls = listener_tls(config)?.map(Arc::new);
     let ports = RatelimitPorts::bind(process).await?;
     let address = config.listen.grpc.expect("GRPC_PORT has a default");

@@ -90,7 +90,7 @@ impl RatelimitParts {
         config: &NodeConfig,
     ) -> Result<Self, ServerError> {
         let tls = process.xds.as_ref().and_then(|xds| xds.tls.as_ref());
-        tls.map(client::connector).transpose().map_err(ServerError::ClientTls)?;
+        tls.map(client::connector).transpose().map_err(ServerError::Input)?;
         Ok(Self { ports: RatelimitPorts::bind(&process).await?, process, config: config.clone() })
     }
 

@@ -1,12 +1,6 @@
 //! A whole node, and a collector in the same process.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    future::pending,
-    net::SocketAddr,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, future::pending, net::SocketAddr, time::Duration};
 
 use axum::{Router, body::Bytes};
 use http_body_util::{BodyExt as _, Full};
@@ -211,7 +205,7 @@ fn tracer_with(spans: usize, variables: &[(&str, &str)], metrics: &Metrics) -> T
     let (node, clock) = (NodeId::new("eu", "eu-0").unwrap(), SystemClock::start());
     let tracer = Tracer::new(settings(variables), &node, metrics, clock);
     for _ in 0..spans {
-        let span = tracer.caller(&axum::http::HeaderMap::new()).and_then(|caller| caller.begin("a span"));
+        let span = tracer.caller(&HeaderMap::new()).and_then(|caller| caller.begin("a span"));
         drop(span.expect("all are sampled"));
     }
     tracer
