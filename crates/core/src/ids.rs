@@ -3,6 +3,7 @@
 use alloc::{string::String, sync::Arc};
 use core::{fmt, hash::Hasher};
 
+use bincode::{Decode, Encode};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
 use crate::time::StoreTime;
@@ -109,7 +110,7 @@ impl fmt::Display for Session {
 }
 
 /// The number of a configuration of regions and weights; 0 is the first of a cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
 pub struct ConfigEpoch(pub u64);
 
 impl ConfigEpoch {

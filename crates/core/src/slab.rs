@@ -42,7 +42,7 @@ impl<T> Slab<T> {
         self.chunks.get(at as usize / CHUNK)?.get(at as usize % CHUNK)
     }
 
-    fn place_mut(&mut self, at: u32) -> Option<&mut SlabEntry<T>> {
+    fn slot_mut(&mut self, at: u32) -> Option<&mut SlabEntry<T>> {
         self.chunks.get_mut(at as usize / CHUNK)?.get_mut(at as usize % CHUNK)
     }
 
@@ -59,7 +59,7 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn get_mut(&mut self, at: u32) -> Option<&mut T> {
-        match self.place_mut(at)? {
+        match self.slot_mut(at)? {
             SlabEntry::Full(value) => Some(value),
             SlabEntry::Free(_) => None,
         }
@@ -77,10 +77,10 @@ impl<T> Slab<T> {
         if self.free.is_none() {
             self.grow();
         }
-        let at = self.free.expect("grow leaves a free place");
-        let slot = self.place_mut(at).expect("the free list names places that exist");
+        let at = self.free.expect("grow leaves a free slot");
+        let slot = self.slot_mut(at).expect("the free list names slots that exist");
         let SlabEntry::Free(next) = mem::replace(slot, SlabEntry::Full(value)) else {
-            unreachable!("the free list names free places only")
+            unreachable!("the free list names free slots only")
         };
         self.free = next;
         self.len += 1;
@@ -89,7 +89,7 @@ impl<T> Slab<T> {
 
     pub(crate) fn remove(&mut self, at: u32) -> Option<T> {
         let free = self.free;
-        let slot = self.place_mut(at)?;
+        let slot = self.slot_mut(at)?;
         match mem::replace(slot, SlabEntry::Free(free)) {
             SlabEntry::Full(value) => {
                 self.free = Some(at);

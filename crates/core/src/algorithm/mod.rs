@@ -119,12 +119,12 @@ impl Meter {
     pub(crate) fn move_to(&mut self, rule: &Rule, now: StoreTime) {
         let (earlier, later) = (self.at.min(now), self.at.max(now));
         match (rule, &mut self.held) {
-            (Rule::SlidingLog(window_id), MeterState::Log(log)) => {
+            (Rule::SlidingLog(window), MeterState::Log(log)) => {
                 if now < self.at {
                     // Once to keep the entries' ages, and once more to age them by the step.
                     log.move_back(self.at.since(now).times(2));
                 }
-                log.forget(now, window_id.length);
+                log.forget(now, window.length);
             }
             (Rule::Bucket(_, bucket), MeterState::Level(level)) => {
                 level.drain(bucket, earlier, later);
@@ -169,9 +169,9 @@ impl<'a> MeterReading<'a> {
     ) {
         let now = self.now;
         match (self.rule, self.held.as_deref_mut(), sent) {
-            (Rule::SlidingLog(window_id), Some(MeterState::Log(log)), _) if growth > 0 => {
+            (Rule::SlidingLog(window), Some(MeterState::Log(log)), _) if growth > 0 => {
                 log.report(used_by, growth);
-                log.forget(now, window_id.length);
+                log.forget(now, window.length);
             }
             (Rule::Bucket(_, bucket), Some(MeterState::Level(level)), Some(sent)) => {
                 if is_recent {
@@ -198,8 +198,8 @@ impl<'a> MeterReading<'a> {
     pub(crate) fn used(&self) -> u64 {
         let [current, previous] = self.totals;
         match (self.rule, self.held.as_deref()) {
-            (Rule::SlidingWindow(window_id), _) => {
-                let weight = sliding_window::weight(previous, *window_id, self.now);
+            (Rule::SlidingWindow(window), _) => {
+                let weight = sliding_window::weight(previous, *window, self.now);
                 current.saturating_add(weight)
             }
             (Rule::SlidingLog(_), Some(MeterState::Log(log))) => log.sum(),
@@ -271,17 +271,16 @@ impl<'a> MeterReading<'a> {
     pub(crate) fn wait(&self, cost: u64, ceiling: u64) -> Micros {
         let counts = self.totals;
         match (self.rule, self.held.as_deref()) {
-            (Rule::SlidingWindow(window_id), _) => {
-                sliding_window::wait(counts, *window_id, self.now, cost, ceiling)
+            (Rule::SlidingWindow(window), _) => {
+                sliding_window::wait(counts, *window, self.now, cost, ceiling)
             }
-            (Rule::SlidingLog(window_id), Some(MeterState::Log(log))) => {
-                log.wait(self.now, window_id.length, cost, ceiling)
+            (Rule::SlidingLog(window), Some(MeterState::Log(log))) => {
+                log.wait(self.now, window.length, cost, ceiling)
             }
-            (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => level.wait(
-                bucket,
-                self.now,
-                cost.saturating_add(bucket.capacity.saturating_sub(ceiling)),
-            ),
+            (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => {
+                let kept = bucket.capacity.saturating_sub(ceiling);
+                level.wait(bucket, self.now, cost.saturating_add(kept))
+            }
             _ => Micros::ZERO,
         }
     }
@@ -290,11 +289,9 @@ impl<'a> MeterReading<'a> {
     pub(crate) fn reset(&self) -> Micros {
         let counts = self.totals;
         match (self.rule, self.held.as_deref()) {
-            (Rule::SlidingWindow(window_id), _) => {
-                sliding_window::reset(counts, *window_id, self.now)
-            }
-            (Rule::SlidingLog(window_id), Some(MeterState::Log(log))) => {
-                log.reset(self.now, window_id.length)
+            (Rule::SlidingWindow(window), _) => sliding_window::reset(counts, *window, self.now),
+            (Rule::SlidingLog(window), Some(MeterState::Log(log))) => {
+                log.reset(self.now, window.length)
             }
             (Rule::Bucket(_, bucket), Some(MeterState::Level(level))) => {
                 level.reset(bucket, self.now)

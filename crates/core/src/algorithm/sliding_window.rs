@@ -22,8 +22,8 @@ fn tick(length: Micros) -> u64 {
 }
 
 /// Time that is left of the window at `at`.
-fn left(window_id: WindowBounds, at: StoreTime) -> Micros {
-    Micros(window_id.ends().since(at).0.min(window_id.length.0))
+fn left(window: WindowBounds, at: StoreTime) -> Micros {
+    Micros(window.ends().since(at).0.min(window.length.0))
 }
 
 /// The part of `previous` that counts while `left` µs of a window are left.
@@ -34,19 +34,19 @@ fn part(previous: u64, left: u64, length: Micros) -> u64 {
 }
 
 /// The usage of the previous window that still counts at `at`.
-pub(crate) fn weight(previous: u64, window_id: WindowBounds, at: StoreTime) -> u64 {
-    part(previous, left(window_id, at).0, window_id.length)
+pub(crate) fn weight(previous: u64, window: WindowBounds, at: StoreTime) -> u64 {
+    part(previous, left(window, at).0, window.length)
 }
 
 /// Time until `cost` has room under `ceiling`.
 pub(crate) fn wait(
     [current, previous]: [u64; 2],
-    window_id: WindowBounds,
+    window: WindowBounds,
     at: StoreTime,
     cost: u64,
     ceiling: u64,
 ) -> Micros {
-    let (rest, length) = (left(window_id, at).0, window_id.length);
+    let (rest, length) = (left(window, at).0, window.length);
     if current.saturating_add(cost) <= ceiling {
         let room = ceiling - current - cost;
         return Micros(rest - until(previous, room, rest, length));
@@ -72,16 +72,12 @@ fn until(previous: u64, room: u64, most: u64, length: Micros) -> u64 {
 }
 
 /// Time until nothing counts any more.
-pub(crate) fn reset(
-    [current, previous]: [u64; 2],
-    window_id: WindowBounds,
-    at: StoreTime,
-) -> Micros {
-    let rest = left(window_id, at);
+pub(crate) fn reset([current, previous]: [u64; 2], window: WindowBounds, at: StoreTime) -> Micros {
+    let rest = left(window, at);
     match (current, previous) {
         (0, 0) => Micros::ZERO,
         (0, _) => rest,
-        _ => rest + window_id.length,
+        _ => rest + window.length,
     }
 }
 
@@ -91,17 +87,16 @@ mod tests {
 
     use super::*;
 
-    fn window_id(length: u64) -> WindowBounds {
+    fn window(length: u64) -> WindowBounds {
         WindowBounds { starts: StoreTime(1_000_000_000), length: Micros(length) }
     }
 
     #[test]
     fn the_window_before_fades_evenly_and_is_rounded_up() {
-        let of =
-            |elapsed: u64| weight(10, window_id(1_000_000), StoreTime(1_000_000_000 + elapsed));
+        let of = |elapsed: u64| weight(10, window(1_000_000), StoreTime(1_000_000_000 + elapsed));
         assert_eq!([0, 1, 100_000, 500_000, 900_001, 999_999].map(of), [10, 10, 9, 5, 1, 1]);
         assert_eq!(of(1_000_000), 0);
-        assert_eq!(weight(10, window_id(1_000_000), StoreTime(5)), 10, "before its label");
+        assert_eq!(weight(10, window(1_000_000), StoreTime(5)), 10, "before its label");
     }
 
     proptest! {
@@ -114,7 +109,7 @@ mod tests {
         ) {
             let elapsed = (length as f64 * elapsed) as u64;
             let at = StoreTime(1_000_000_000 + elapsed);
-            let found = weight(previous, window_id(length), at);
+            let found = weight(previous, window(length), at);
             let exact = u128::from(previous) * u128::from(length - elapsed.min(length));
             let least = exact.div_ceil(u128::from(length)) as u64;
             prop_assert!(found >= least);
@@ -130,12 +125,12 @@ mod tests {
             (cost, ceiling) in (1..50_u64, 50..2_000_u64),
         ) {
             let at = StoreTime(1_000_000_000 + (length as f64 * elapsed) as u64);
-            let wait = wait([current, previous], window_id(length), at, cost, ceiling);
+            let wait = wait([current, previous], window(length), at, cost, ceiling);
             let used = |at: StoreTime| {
-                let over = at >= window_id(length).ends();
+                let over = at >= window(length).ends();
                 let (now, before) = if over { (0, current) } else { (current, previous) };
-                let starts = if over { window_id(length).ends() } else { window_id(length).starts };
-                now + weight(before, WindowBounds { starts, ..window_id(length) }, at)
+                let starts = if over { window(length).ends() } else { window(length).starts };
+                now + weight(before, WindowBounds { starts, ..window(length) }, at)
             };
             prop_assert!(used(at + wait) + cost <= ceiling);
             if wait > Micros::ZERO {

@@ -228,9 +228,9 @@ impl Breaker {
             CallOutcome::Failed | CallOutcome::NotSent => false,
         };
         let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
-        let asked = outcome != CallOutcome::NotSent;
+        let was_sent = outcome != CallOutcome::NotSent;
         match &mut self.phase {
-            Phase::Closed { window, row, row_since, .. } if asked => {
+            Phase::Closed { window, row, row_since, .. } if was_sent => {
                 if !failed {
                     *row = 0;
                 } else if *row == 0 {
@@ -247,10 +247,10 @@ impl Breaker {
             }
             Phase::HalfOpen { under_way, answered } => {
                 *under_way -= 1;
-                if asked && (failed || slow) {
+                if was_sent && (failed || slow) {
                     return Some(self.open(now, TripReason::Probe));
                 }
-                *answered += u32::from(asked);
+                *answered += u32::from(was_sent);
                 (*answered >= self.settings.probes).then(|| self.close(now))
             }
             // An open breaker has no calls of its own, and outcomes from earlier states are ignored.
@@ -287,11 +287,6 @@ impl Breaker {
     /// How often it has opened, by cause.
     pub fn opened(&self) -> [(TripReason, u64); TripReason::ALL.len()] {
         core::array::from_fn(|at| (TripReason::ALL[at], self.opened[at]))
-    }
-
-    /// When and how it opens and closes.
-    pub const fn settings(&self) -> &BreakerSettings {
-        &self.settings
     }
 
     fn open(&mut self, now: MonoTime, cause: TripReason) -> BreakerTransition {

@@ -81,7 +81,7 @@ pub struct LimitVerdict {
     pub policy: Arc<Policy>,
     /// Which of the policy's limits, for [`Policy::limit`].
     pub index: usize,
-    /// The places of the subjects that it applies to, from 0 on. Empty if the check has only one.
+    /// The indices of the subjects that it applies to, from 0 on. Empty if the check has only one.
     pub subjects: Vec<usize>,
     /// Whom the request is counted for.
     pub caller: Caller,

@@ -32,7 +32,7 @@ pub struct CallDescriptor<'a> {
     "descriptors[{index}].limit: its window must be within 1 s to 400 days. In a strict or bounded domain, a limit of the files must have that window too"
 )]
 pub struct OverrideError {
-    /// The descriptor's place in the call, from 0 on.
+    /// The descriptor's index in the call, from 0 on.
     pub index: usize,
 }
 
@@ -54,7 +54,7 @@ enum DescriptorTarget<'a> {
 
 #[derive(Debug)]
 struct LimitTarget<'a> {
-    /// Its place among the charges.
+    /// Its index among the charges.
     charge: usize,
     rate: Rate,
     /// `None` if the descriptor has brought the limit.
@@ -136,14 +136,8 @@ impl<'a> DescriptorCall<'a> {
                     DescriptorTarget::Nothing
                 }
                 Some(rate) => {
-                    let key_at = |at| {
-                        (
-                            descriptor
-                                .entries
-                                .get(at)
-                                .map_or("", |entry: &DescriptorEntry<'a>| entry.0),
-                            &[][..],
-                        )
+                    let key_at = |at: usize| {
+                        (descriptor.entries.get(at).map_or("", |entry| entry.0), &[][..])
                     };
                     let (caller, metric_labels) = match found {
                         Some(found) => (found.caller, found.metric_labels),
@@ -159,9 +153,8 @@ impl<'a> DescriptorCall<'a> {
                         is_refund,
                         metric_labels,
                     };
-                    DescriptorTarget::Limit(
-                        call.add(domain, caller, target).ok_or(OverrideError { index })?,
-                    )
+                    let target = call.add(domain, caller, target).ok_or(OverrideError { index })?;
+                    DescriptorTarget::Limit(target)
                 }
             };
             call.targets.push(target);
@@ -313,7 +306,7 @@ fn needs_report(decision: &Decision, verdict: &LimitVerdict, count_refused: bool
     !is_charged && verdict.cost > 0 && !is_left_out && (count_refused || exceeds)
 }
 
-/// Adds a limit, and returns its place. Costs for one key add up, and the strictest of their limits decides.
+/// Adds a limit, and returns its index. Costs for one key add up, and the strictest of their limits decides.
 fn merge(limits: &mut Vec<MatchedLimit>, new: MatchedLimit) -> usize {
     let Some(index) = limits.iter().position(|known| known.key() == new.key()) else {
         limits.push(new);

@@ -35,7 +35,7 @@ pub const CALL_LIMITS_MAX: usize = 256;
 const RIGHTS_KEPT: Micros = Micros::from_secs(600);
 
 /// How far a store's clock may be outside the planned window before the store requests another one.
-pub(crate) const WINDOW_TOLERANCE: Micros = Micros::from_millis(500);
+const WINDOW_TOLERANCE: Micros = Micros::from_millis(500);
 
 /// One subject of a check: a caller's attributes, and the cost.
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +49,7 @@ pub struct CheckSubject<'a> {
 /// When an operation's window is valid, and when its record expires, by the store's clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WindowValidity {
+    window_id: WindowId,
     pub(crate) starts: StoreTime,
     pub(crate) not_before: StoreTime,
     pub(crate) not_after: StoreTime,
@@ -60,6 +61,7 @@ impl WindowValidity {
         let (start, end) = (window.start(window_id), window.end(window_id));
         let starts = clock.store_time_of(start);
         Self {
+            window_id,
             starts,
             not_before: starts - WINDOW_TOLERANCE,
             not_after: clock.store_time_of(end) + WINDOW_TOLERANCE,
@@ -88,21 +90,10 @@ impl WindowValidity {
     }
 
     /// An operation in this window that refuses no command.
-    pub(crate) fn operation(
-        self,
-        key: Key,
-        window_id: WindowId,
-        basis: Basis,
-        work: Work,
-    ) -> Operation {
-        let Self { not_before, not_after, expires, .. } = self;
-        Operation {
-            not_before,
-            not_after,
-            expires,
-            enforce: false,
-            ..Operation::new(key, window_id, basis, work)
-        }
+    pub(crate) fn operation(self, key: Key, basis: Basis, work: Work) -> Operation {
+        let Self { window_id, not_before, not_after, expires, .. } = self;
+        let always_valid = Operation::new(key, window_id, basis, work);
+        Operation { not_before, not_after, expires, enforce: false, ..always_valid }
     }
 }
 
@@ -233,14 +224,105 @@ impl CheckLimits {
         options: &CheckOptions<'_>,
         budget: &mut CheckBudget,
     ) -> Result<Self, PlanError> {
-        let (planned, has_matched) =
-            PlannedLimit::all_within(policies, secret, subjects, options, budget)?;
+        if !options.matched.is_empty() {
+            let planned = options.matched.iter().map(MatchedLimit::plan).collect();
+            return Ok(Self { planned, has_matched: true });
+        }
+        let mut of_subject = |subject: &CheckSubject<'_>| {
+            let mut own = Self::of_subject(policies, secret, *subject, options.limits, budget)?;
+            drop_shadow_beyond(&mut own.planned, LIMITS_MAX);
+            match own.planned.len() {
+                ..=LIMITS_MAX => Ok(own),
+                found => Err(PlanError::TooManyLimits { found }),
+            }
+        };
+        if let [only] = subjects {
+            return of_subject(only);
+        }
+        let (mut planned, mut has_matched) = (Vec::new(), false);
+        for (position, subject) in subjects.iter().enumerate() {
+            let own = of_subject(subject)?;
+            has_matched |= own.has_matched;
+            own.planned.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
+            drop_shadow_beyond(&mut planned, CALL_LIMITS_MAX);
+            if planned.len() > CALL_LIMITS_MAX {
+                return Err(PlanError::TooManyInCall);
+            }
+        }
+        Ok(Self { planned, has_matched })
+    }
+
+    /// Finds the limits of one subject.
+    #[inline]
+    fn of_subject(
+        policies: &PolicySet,
+        secret: &Secret,
+        CheckSubject { attributes, cost }: CheckSubject<'_>,
+        of_request: &[RequestLimit],
+        budgets: &mut CheckBudget,
+    ) -> Result<Self, PlanError> {
+        let (mut planned, mut has_matched) = (Vec::new(), false);
+        let mut found = 0;
+        for policy in policies.candidates(attributes).map(|position| &policies.policies[position]) {
+            let budget = if policy.shadow { &mut budgets.shadow } else { &mut budgets.enforced };
+            if budget.is_spent() || !policy.applies_within(attributes, budget) {
+                continue;
+            }
+            let limits = policy.limits_within(attributes, budget);
+            // Matching has stopped early, so the policy or its override may be the wrong one.
+            if budget.is_spent() {
+                continue;
+            }
+            has_matched = true;
+            // No spare room, since a batch holds the limits of all its checks.
+            planned.reserve_exact(policy.limits.len());
+            // Hashing reads the whole of a long value. So it is done only for limits that the check may have.
+            let mut identity = None;
+            for index in limits {
+                found += usize::from(!policy.shadow);
+                let has_room =
+                    if policy.shadow { planned.len() < LIMITS_MAX } else { found <= LIMITS_MAX };
+                if has_room {
+                    let (caller, is_anonymous) =
+                        *identity.get_or_insert_with(|| policy.identify(secret, attributes));
+                    planned.push(PlannedLimit::new(policy, index, caller, is_anonymous, cost));
+                }
+            }
+        }
+        if budgets.enforced.is_spent() {
+            return Err(PlanError::TooLongToMatch);
+        }
+        if found > LIMITS_MAX {
+            return Err(PlanError::TooManyLimits { found });
+        }
+        if of_request.is_empty() {
+            return Ok(Self { planned, has_matched });
+        }
+        let resolved = policies.resolve_limits(attributes, of_request);
+        for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
+            let (caller, is_anonymous) = policy.identify(secret, attributes);
+            let plan = PlannedLimit::new(&policy, 0, caller, is_anonymous, cost);
+            match planned.iter_mut().find(|usual| usual.key == plan.key) {
+                Some(usual) => *usual = plan,
+                None => planned.push(plan),
+            }
+        }
         Ok(Self { planned, has_matched })
     }
 
     /// The key of each limit's record.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.planned.iter().map(|plan| &plan.key)
+    }
+}
+
+/// Drops the last limits in shadow mode while there are more than `max` limits. They must not get a check refused.
+#[inline]
+fn drop_shadow_beyond(planned: &mut Vec<PlannedLimit>, max: usize) {
+    while planned.len() > max
+        && let Some(last) = planned.iter().rposition(|plan| plan.policy.shadow)
+    {
+        planned.remove(last);
     }
 }
 
@@ -307,121 +389,6 @@ impl PlannedLimit {
             is_spent: false,
             hold: None,
         }
-    }
-
-    /// Every limit that applies to some subjects, and whether any policy does.
-    #[inline]
-    pub(crate) fn all(
-        policies: &PolicySet,
-        secret: &Secret,
-        subjects: &[CheckSubject<'_>],
-        options: &CheckOptions<'_>,
-    ) -> Result<(Vec<Self>, bool), PlanError> {
-        Self::all_within(policies, secret, subjects, options, &mut CheckBudget::default())
-    }
-
-    #[inline]
-    fn all_within(
-        policies: &PolicySet,
-        secret: &Secret,
-        subjects: &[CheckSubject<'_>],
-        options: &CheckOptions<'_>,
-        budget: &mut CheckBudget,
-    ) -> Result<(Vec<Self>, bool), PlanError> {
-        if !options.matched.is_empty() {
-            return Ok((options.matched.iter().map(MatchedLimit::plan).collect(), true));
-        }
-        let mut of_subject = |subject: &CheckSubject<'_>| {
-            let (mut planned, has_matched) =
-                Self::of_subject(policies, secret, *subject, options.limits, budget)?;
-            Self::drop_shadow_beyond(&mut planned, LIMITS_MAX);
-            match planned.len() {
-                ..=LIMITS_MAX => Ok((planned, has_matched)),
-                found => Err(PlanError::TooManyLimits { found }),
-            }
-        };
-        if let [only] = subjects {
-            return of_subject(only);
-        }
-        let (mut planned, mut has_matched) = (Vec::new(), false);
-        for (position, subject) in subjects.iter().enumerate() {
-            let (own, matches) = of_subject(subject)?;
-            has_matched |= matches;
-            own.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
-            Self::drop_shadow_beyond(&mut planned, CALL_LIMITS_MAX);
-            if planned.len() > CALL_LIMITS_MAX {
-                return Err(PlanError::TooManyInCall);
-            }
-        }
-        Ok((planned, has_matched))
-    }
-
-    /// Drops the last limits in shadow mode while there are more than `max` limits. They must not get a check refused.
-    #[inline]
-    fn drop_shadow_beyond(planned: &mut Vec<Self>, max: usize) {
-        while planned.len() > max
-            && let Some(last) = planned.iter().rposition(|plan| plan.policy.shadow)
-        {
-            planned.remove(last);
-        }
-    }
-
-    /// Every limit that applies to one subject, and whether any policy does.
-    #[inline]
-    fn of_subject(
-        policies: &PolicySet,
-        secret: &Secret,
-        CheckSubject { attributes, cost }: CheckSubject<'_>,
-        of_request: &[RequestLimit],
-        budgets: &mut CheckBudget,
-    ) -> Result<(Vec<Self>, bool), PlanError> {
-        let (mut planned, mut has_matched) = (Vec::new(), false);
-        let mut found = 0;
-        for policy in policies.candidates(attributes).map(|position| &policies.policies[position]) {
-            let budget = if policy.shadow { &mut budgets.shadow } else { &mut budgets.enforced };
-            if budget.is_spent() || !policy.applies_within(attributes, budget) {
-                continue;
-            }
-            let limits = policy.limits_within(attributes, budget);
-            // Matching has stopped early, so the policy or its override may be the wrong one.
-            if budget.is_spent() {
-                continue;
-            }
-            has_matched = true;
-            // No spare room, since a batch holds the limits of all its checks.
-            planned.reserve_exact(policy.limits.len());
-            // Hashing reads the whole of a long value. So it is done only for limits that the check may have.
-            let mut identity = None;
-            for index in limits {
-                found += usize::from(!policy.shadow);
-                let has_room =
-                    if policy.shadow { planned.len() < LIMITS_MAX } else { found <= LIMITS_MAX };
-                if has_room {
-                    let (caller, is_anonymous) =
-                        *identity.get_or_insert_with(|| policy.identify(secret, attributes));
-                    planned.push(Self::new(policy, index, caller, is_anonymous, cost));
-                }
-            }
-        }
-        if budgets.enforced.is_spent() {
-            return Err(PlanError::TooLongToMatch);
-        }
-        if found > LIMITS_MAX {
-            return Err(PlanError::TooManyLimits { found });
-        }
-        if of_request.is_empty() {
-            return Ok((planned, has_matched));
-        }
-        let resolved = policies.resolve_limits(attributes, of_request);
-        for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
-            let (caller, is_anonymous) = policy.identify(secret, attributes);
-            let plan = Self::new(&policy, 0, caller, is_anonymous, cost);
-            match planned.iter_mut().find(|usual| usual.key == plan.key) {
-                Some(usual) => *usual = plan,
-                None => planned.push(plan),
-            }
-        }
-        Ok((planned, has_matched))
     }
 
     /// Adds a subject's limit. Subjects describe one request, so a key that they share is charged once: the largest
@@ -508,7 +475,7 @@ impl PlannedLimit {
             max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
             // A settlement without further use needs no open store.
             enforce: !self.policy.shadow && work != Work::Report { cost: 0 },
-            ..bounds.until(until).operation(self.key, self.window_id, basis, work)
+            ..bounds.until(until).operation(self.key, basis, work)
         }
     }
 
@@ -518,15 +485,15 @@ impl PlannedLimit {
         &self,
         allowed: bool,
         total: u64,
-        weighed: Option<LimitStatus>,
+        status: Option<LimitStatus>,
         now: ClusterTime,
     ) -> LimitVerdict {
         let limit = self.limit();
-        let used = weighed.map_or(total, |weighed| weighed.used).min(COUNT_MAX);
+        let used = status.map_or(total, |status| status.used).min(COUNT_MAX);
         let window_ends = limit.term().end(self.window_id).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
-        let reset_after = weighed.filter(|_| !by_window).map_or(window_ends, |w| w.reset);
-        let retry_after = match weighed {
+        let reset_after = status.filter(|_| !by_window).map_or(window_ends, |status| status.reset);
+        let retry_after = match status {
             // It waits for a place to be held by; and for the window's end where that is full too.
             Some(LimitStatus { wait, .. }) if by_window => {
                 let is_full = used.saturating_add(self.needed()) > self.ceiling;
@@ -550,7 +517,7 @@ impl PlannedLimit {
             reset_after,
             retry_after: (!allowed && may_pass_later).then_some(retry_after),
             elsewhere: None,
-            delay: weighed.filter(|_| allowed && limit.shapes()).map(|weighed| weighed.wait),
+            delay: status.filter(|_| allowed && limit.shapes()).map(|status| status.wait),
             staleness: None,
             regions: Vec::new(),
             worst_over_admission: None,
@@ -642,11 +609,6 @@ impl CheckTicket {
         } else {
             CallPriority::FailsOpen
         }
-    }
-
-    /// Number of limits in the check.
-    pub fn limits(&self) -> usize {
-        self.planned.len()
     }
 }
 

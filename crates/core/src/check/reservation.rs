@@ -152,29 +152,16 @@ impl Reservation {
             _ => return None,
         };
         rest = rest.get(length..)?;
-        let mut number = || {
-            let (head, tail) = rest.split_first_chunk::<8>()?;
-            rest = tail;
-            Some(u64::from_le_bytes(*head))
-        };
-        let (id, ends) = (HoldId(number()?), StoreTime(number()?));
-        let (limits, left) = rest.as_chunks::<EACH>();
-        if !left.is_empty() {
-            return None;
+        let id = HoldId(u64::from_le_bytes(take(&mut rest)?));
+        let ends = StoreTime(u64::from_le_bytes(take(&mut rest)?));
+        let mut charged = Vec::new();
+        while !rest.is_empty() {
+            let caller = Caller::from_bytes(take(&mut rest)?);
+            let key = Key { caller, limit: LimitId(u32::from_le_bytes(take(&mut rest)?)) };
+            let mut number = || take(&mut rest).map(u64::from_le_bytes);
+            let (window_id, cost, quantity) = (WindowId(number()?), number()?, number()?);
+            charged.push(LimitCharge { key, window_id, cost, quantity });
         }
-        let charged = limits.iter().map(|of| {
-            let (caller, rest) = of.split_first_chunk::<16>()?;
-            let (limit, rest) = rest.split_first_chunk::<4>()?;
-            let (window_id, rest) = rest.split_first_chunk::<8>()?;
-            let (cost, rest) = rest.split_first_chunk::<8>()?;
-            let quantity = u64::from_le_bytes(*rest.first_chunk::<8>()?);
-            let (caller, limit) =
-                (Caller::from_bytes(*caller), LimitId(u32::from_le_bytes(*limit)));
-            let (window_id, cost) = (u64::from_le_bytes(*window_id), u64::from_le_bytes(*cost));
-            let key = Key { caller, limit };
-            Some(LimitCharge { key, window_id: WindowId(window_id), cost, quantity })
-        });
-        let mut charged: Vec<_> = charged.collect::<Option<_>>()?;
         let LimitCharge { cost, quantity, .. } = charged.first_mut()?;
         let terms = *cost >> AMOUNT_BITS | *quantity >> AMOUNT_BITS << (u64::BITS - AMOUNT_BITS);
         (*cost, *quantity) = (*cost & COUNT_MAX, *quantity & COUNT_MAX);
@@ -194,8 +181,7 @@ impl Reservation {
     /// The key under which the store keeps its progress for `ttl`.
     pub(crate) fn idempotency(&self, ttl: Micros) -> Idempotency {
         let caller = self.charged.first().map_or(Caller([0; 2]), |charged| charged.key.caller);
-        let id = RequestIdHasher::for_settlement(self.id.0, self.ends.0, caller);
-        Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+        Idempotency::new(RequestIdHasher::for_settlement(self.id.0, self.ends.0, caller), ttl)
     }
 
     /// When it was made, by the store's clock.
@@ -228,6 +214,11 @@ impl Reservation {
     pub fn cost(&self) -> u64 {
         self.charged.iter().map(|charged| charged.cost).max().unwrap_or(0).min(COUNT_MAX)
     }
+}
+
+/// Removes the first bytes of a slice, if it has enough.
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
 }
 
 fn proof(secret: &Secret, bytes: &[u8]) -> [u8; PROOF] {

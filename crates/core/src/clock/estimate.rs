@@ -21,19 +21,24 @@ pub(crate) struct Estimate {
     /// As of when; at most a few milliseconds before the newest reading.
     at: MonoTime,
     /// When the reading was requested: the clock showed this time at or after that instant.
-    asked: MonoTime,
+    sent_at: MonoTime,
 }
 
 impl Estimate {
-    /// An estimate from a reading made at `asked` or later, by which the clock shows between `earliest` and `latest` at
+    /// An estimate from a reading made at `sent_at` or later, by which the clock shows between `earliest` and `latest` at
     /// `now`. `None` if no clock can show that.
-    pub(crate) fn new(asked: MonoTime, now: MonoTime, earliest: u64, latest: u64) -> Option<Self> {
+    pub(crate) fn new(
+        sent_at: MonoTime,
+        now: MonoTime,
+        earliest: u64,
+        latest: u64,
+    ) -> Option<Self> {
         if latest >= TIME_MAX || now.0 >= TIME_MAX || earliest > latest {
             return None;
         }
         // All of them are below 2^53.
         let offset = |shows: u64| shows as i64 - now.0 as i64;
-        Some(Self { low: offset(earliest), high: offset(latest), at: now, asked })
+        Some(Self { low: offset(earliest), high: offset(latest), at: now, sent_at })
     }
 
     /// The best guess at `clock - monotonic`, in µs.
@@ -65,8 +70,8 @@ impl Estimate {
         if low <= high {
             // Parts of a microsecond add up when readings are frequent.
             let at = self.at + Micros(drift * DRIFT_PER);
-            *self = Self { low, high, at, asked: self.asked.max(new.asked) };
-        } else if new.asked >= self.asked {
+            *self = Self { low, high, at, sent_at: self.sent_at.max(new.sent_at) };
+        } else if new.sent_at >= self.sent_at {
             // The clock was set. A reading that overlapped with the last one may be from before that.
             *self = new;
         }
@@ -96,8 +101,8 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_set_is_believed_at_once_and_a_late_reading_of_before_is_not() {
-        let reading = |asked: u64, now: u64, shows: u64| {
-            Estimate::new(MonoTime(asked), MonoTime(now), shows, shows + now - asked)
+        let reading = |sent_at: u64, now: u64, shows: u64| {
+            Estimate::new(MonoTime(sent_at), MonoTime(now), shows, shows + now - sent_at)
                 .expect("a time")
         };
         let mut known = reading(0, 100, 50_000);
@@ -128,10 +133,10 @@ mod tests {
             let truth = |mono: u64| (start as i64 + mono as i64 + mono as i64 * ppm / 1_000_000) as u64;
             let (mut now, mut known): (u64, Option<Estimate>) = (0, None);
             for (pause, there, back) in readings {
-                let asked = now + pause;
-                now = asked + there + back;
-                let shows = truth(asked + there);
-                let new = Estimate::new(MonoTime(asked), MonoTime(now), shows, shows + (now - asked));
+                let sent_at = now + pause;
+                now = sent_at + there + back;
+                let shows = truth(sent_at + there);
+                let new = Estimate::new(MonoTime(sent_at), MonoTime(now), shows, shows + (now - sent_at));
                 let new = new.expect("a time");
                 match &mut known {
                     Some(known) => known.update(new),

@@ -5,6 +5,8 @@
 
 use alloc::vec::Vec;
 
+use bincode::{Decode, Encode};
+
 use crate::time::{ClusterTime, Micros, MonoTime, StoreTime};
 
 use slew::SlewedClock;
@@ -49,8 +51,8 @@ pub struct ClockStatus {
     pub regions: usize,
 }
 
-/// A node's clocks at some instant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A node's clocks at some instant. Frames carry it, so its fields are a part of the wire format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ClockSnapshot {
     pub(crate) cluster: ClusterTime,
     /// Whether the node is past the time in which it may still set its cluster time back.
@@ -183,13 +185,8 @@ impl HybridClock {
 
     /// The clock reading to send to peers.
     pub(crate) fn reading(&self, now: MonoTime) -> ClockSnapshot {
-        let own = self.own.filter(|own| !own.is_old(now));
-        ClockSnapshot {
-            cluster: self.cluster_time(now),
-            settled: self.settled,
-            store: own
-                .map(|own| (StoreTime(now.0.saturating_add_signed(own.offset())), own.error(now))),
-        }
+        let store = self.store_time(now).zip(self.fresh_own(now).map(|own| own.error(now)));
+        ClockSnapshot { cluster: self.cluster_time(now), settled: self.settled, store }
     }
 
     pub(crate) fn status(&self, now: MonoTime) -> ClockStatus {
@@ -201,9 +198,13 @@ impl HybridClock {
         }
     }
 
+    /// The own store's clock, unless its last reading is too old to count.
+    fn fresh_own(&self, now: MonoTime) -> Option<Estimate> {
+        self.own.filter(|own| !own.is_old(now))
+    }
+
     fn own_error(&self, now: MonoTime) -> Option<i64> {
-        let own = self.own.filter(|own| !own.is_old(now))?;
-        Some(own.offset() - self.shown.target())
+        Some(self.fresh_own(now)?.offset() - self.shown.target())
     }
 
     /// The own store's clock minus the machine's; `None` where the clocks of other regions are known, which are
@@ -221,10 +222,10 @@ impl HybridClock {
 
     // -- inputs
 
-    /// Takes a reading that the own store made between `asked` and `now`.
-    pub(crate) fn handle_store(&mut self, asked: MonoTime, now: MonoTime, reading: StoreTime) {
-        let latest = reading + now.since(asked);
-        let Some(new) = Estimate::new(asked, now, reading.0, latest.0) else { return };
+    /// Takes a reading that the own store made between `sent_at` and `now`.
+    pub(crate) fn handle_store(&mut self, sent_at: MonoTime, now: MonoTime, reading: StoreTime) {
+        let latest = reading + now.since(sent_at);
+        let Some(new) = Estimate::new(sent_at, now, reading.0, latest.0) else { return };
         match &mut self.own {
             Some(own) => {
                 own.update(new);
@@ -304,7 +305,7 @@ impl HybridClock {
 
     /// Slews the clock towards the median of the known store clocks.
     fn aim(&mut self, now: MonoTime) {
-        let own = self.own.filter(|own| !own.is_old(now)).map(|own| own.offset());
+        let own = self.fresh_own(now).map(|own| own.offset());
         self.aimed = own.unwrap_or(self.aimed);
         let mut all: Vec<i64> = self.others.iter().copied().chain(own).collect();
         let target = median(&mut all);

@@ -32,14 +32,9 @@ pub(crate) struct KnownAccount {
 }
 
 impl KnownAccount {
-    /// The transferred rights; `None` without any.
-    pub(crate) fn transferred(&self) -> Option<RightsAccount> {
-        self.account.as_deref().cloned()
-    }
-
     /// The transferred rights, all 0 without any.
     pub(crate) fn account(&self) -> RightsAccount {
-        self.transferred().unwrap_or_default()
+        self.account.as_deref().cloned().unwrap_or_default()
     }
 
     /// Units that the region holds, with its own part `base`.
@@ -81,11 +76,9 @@ impl Accounts {
 
     /// Bytes held.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let of_one = |at| {
-            let account = self.slab.get(at)?.account.as_ref()?;
-            Some(size_of::<RightsAccount>() + account.memory_bytes())
-        };
-        let beside: usize = (0..self.slab.slots()).filter_map(of_one).sum();
+        let accounts = self.iter().filter_map(|known| known.account.as_deref());
+        let beside: usize =
+            accounts.map(|account| size_of_val(account) + account.memory_bytes()).sum();
         self.slab.memory_bytes() + self.index.memory_bytes() + beside
     }
 
@@ -100,9 +93,14 @@ impl Accounts {
         self.slab.get(self.find(key, window_id)?)
     }
 
+    /// The counts of a key in a window, as the newest reply has shown them; zero without an account.
+    pub(crate) fn counts(&self, key: &Key, window_id: WindowId) -> Counts {
+        self.get(key, window_id).map(|known| known.counts).unwrap_or_default()
+    }
+
     /// The transfers of a key in a window; `None` without any.
     pub(crate) fn transfers(&self, key: &Key, window_id: WindowId) -> Option<RightsAccount> {
-        (self.with_transfers > 0).then(|| self.get(key, window_id)?.transferred())?
+        (self.with_transfers > 0).then(|| self.get(key, window_id)?.account.as_deref().cloned())?
     }
 
     /// All accounts.

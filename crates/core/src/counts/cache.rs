@@ -155,15 +155,12 @@ impl CachedRecord {
             _ => Some(self.quantity_max),
         };
         let windows = self.entries.all().chunk_by(|a, b| a.window_id == b.window_id);
-        for ended in windows
-            .map(|entries| entries[0].window_id)
-            .filter(|id| (self.measured_before..window_id).contains(id))
-        {
+        let ids = windows.map(|entries| entries[0].window_id);
+        for ended in ids.filter(|id| (self.measured_before..window_id).contains(id)) {
             let admitted = self.entries.net(ended).saturating_sub(most.unwrap_or(u64::MAX));
             if admitted > 0 {
-                over.entry(self.shape.limit)
-                    .or_default()
-                    .add(OverAdmission { admitted, windows: 1 });
+                let excess = OverAdmission { admitted, windows: 1 };
+                over.entry(self.shape.limit).or_default().add(excess);
             }
         }
         self.measured_before = self.measured_before.max(window_id);
@@ -298,13 +295,11 @@ impl RecordCache {
                 Extent::Region => entry.is_own(),
                 Extent::All => true,
             };
+            let windows = Change::weighed(&record.shape, window_id);
             out.push(Change {
                 kind: ChangeKind::Fresh,
                 entries: record.entries.of(window_id).filter(is_sent).copied().collect(),
-                weight: Change::weigh(
-                    Change::weighed(&record.shape, window_id),
-                    record.entries.all(),
-                ),
+                weight: Change::weigh(windows, record.entries.all()),
                 empty_at: record.empty_at,
                 ..Change::copy(key.caller, record.shape, window_id, &Entries::new())
             });

@@ -2,6 +2,7 @@
 
 use core::ops::RangeInclusive;
 
+use super::RecordWindow;
 use crate::{
     ids::{Caller, Key},
     policy::LimitShape,
@@ -74,6 +75,10 @@ impl Change {
         let entries = entries.into_iter().filter(|entry| windows.contains(&entry.window_id));
         entries
             .fold(0, |sum, entry| (sum + entry.counts.used + entry.counts.refunded).min(COUNT_MAX))
+    }
+
+    pub(crate) const fn record(&self) -> RecordWindow {
+        RecordWindow { key: self.key(), shape: self.shape, window_id: self.window_id }
     }
 
     pub(crate) const fn key(&self) -> Key {

@@ -10,7 +10,7 @@ pub(crate) use cache::{Extent, entries_of, own_entries};
 pub(crate) use change::{Change, ChangeKind};
 pub(crate) use fallback::FallbackRequest;
 pub(crate) use levels::RegionLevel;
-pub(crate) use shard::{Observation, ReplySource, Shard};
+pub(crate) use shard::{CallTime, Observation, RecordWindow, ReplySource, Shard};
 pub(crate) use unwritten::UnwrittenSum;
 
 mod accounts;

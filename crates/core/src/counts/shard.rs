@@ -38,16 +38,29 @@ pub(crate) enum ReplySource {
     Change(Extent),
 }
 
-/// A store's reply about one record.
+/// One window of a key's record, with the shape of its limit.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Observation<'a> {
+pub(crate) struct RecordWindow {
     pub(crate) key: Key,
     pub(crate) shape: LimitShape,
     pub(crate) window_id: WindowId,
+}
+
+/// When a call to the store began, and when its reply arrived by both of the node's clocks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CallTime {
+    pub(crate) sent_at: MonoTime,
+    pub(crate) now: MonoTime,
+    pub(crate) cluster: ClusterTime,
+}
+
+/// A store's reply about one record.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observation<'a> {
+    pub(crate) record: RecordWindow,
     pub(crate) reply: &'a OperationReply,
     pub(crate) source: ReplySource,
-    /// When the call began.
-    pub(crate) sent_at: MonoTime,
+    pub(crate) time: CallTime,
 }
 
 /// What follows from an observation.
@@ -98,17 +111,9 @@ impl Shard {
     }
 
     /// The entry of a region under rights, which has one for all epochs. It is empty if none is cached.
-    pub(crate) fn rights_entry(
-        &self,
-        key: &Key,
-        region: RegionNumber,
-        window_id: WindowId,
-    ) -> Entry {
-        self.cache
-            .entries(key, window_id)
-            .find(|entry| entry.region == region)
-            .copied()
-            .unwrap_or_default()
+    pub(crate) fn rights_entry(&self, key: &Key, region: RegionNumber, id: WindowId) -> Entry {
+        let mut entries = self.cache.entries(key, id);
+        entries.find(|entry| entry.region == region).copied().unwrap_or_default()
     }
 
     /// Takes a reply into the cache. `epoch` is the newest of the record's store, and `has_peers` whether changes are
@@ -116,12 +121,12 @@ impl Shard {
     pub(crate) fn observe(
         &mut self,
         seen: &Observation<'_>,
-        now: MonoTime,
-        cluster: ClusterTime,
         epoch: Option<EpochTag>,
         has_peers: bool,
     ) -> FollowUp {
-        let Observation { key, shape, window_id, reply, source, sent_at } = *seen;
+        let Observation { record: RecordWindow { key, shape, window_id }, reply, source, .. } =
+            *seen;
+        let CallTime { sent_at, now, cluster } = seen.time;
         let [mut own, previous] = own_entries(&shape, window_id, reply);
         let is_hot = self.hot_keys.get(&key).is_some();
         let is_unused =
@@ -194,11 +199,8 @@ impl Shard {
     fn note_levels(&mut self, key: &Key, shape: &LimitShape, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| !entry.is_own()) {
             let Entry { region, window_id, counts, at, rest, given, received, .. } = *entry;
-            let mark = RenewalMark::new(
-                at.clamp(shape.window.start(window_id), shape.window.end(window_id)),
-                rest,
-            );
-            let level = RenewingUse { used: counts.net(), mark };
+            let at = at.clamp(shape.window.start(window_id), shape.window.end(window_id));
+            let level = RenewingUse { used: counts.net(), mark: RenewalMark::new(at, rest) };
             let balance = received as i64 - given as i64;
             self.note_level(key, shape.window, RegionLevel { region, window_id, balance, level });
         }
@@ -206,10 +208,9 @@ impl Shard {
 
     /// Sends the own region's entry under rights again, as this node's account has it.
     pub(crate) fn report_account(&mut self, key: &Key, shape: LimitShape, window_id: WindowId) {
-        let (counts, account) = self
-            .accounts
-            .get(key, window_id)
-            .map_or_else(Default::default, |known| (known.counts, known.account()));
+        let known = self.accounts.get(key, window_id);
+        let (counts, account) =
+            known.map(|known| (known.counts, known.account())).unwrap_or_default();
         let own = Entry::new(RegionNumber::OWN, EpochTag::ALL, window_id, counts);
         let own = Entry { given: account.given.sum(), received: account.received.sum(), ..own };
         if let Some(record) = self.cache.entry(key, shape, window_id) {
@@ -220,7 +221,7 @@ impl Shard {
 
     /// The own region's counts under rights, by the newest reply.
     pub(crate) fn own_counts(&self, key: &Key, window_id: WindowId) -> Counts {
-        let known = self.accounts.get(key, window_id).map(|known| known.counts).unwrap_or_default();
+        let known = self.accounts.counts(key, window_id);
         known.max(self.rights_entry(key, RegionNumber::OWN, window_id).counts)
     }
 

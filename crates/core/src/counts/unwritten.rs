@@ -4,6 +4,7 @@ use alloc::{collections::VecDeque, vec::Vec};
 
 use hashbrown::HashMap;
 
+use super::RecordWindow;
 use crate::{
     ids::Key,
     memory,
@@ -30,14 +31,11 @@ impl UnwrittenSum {
     pub(crate) fn still_counting(&self, now: ClusterTime) -> (WindowId, u64) {
         let current = self.shape.window.id_at(now);
         if !matches!(self.shape.counting, Counting::Bucket { .. }) {
-            return (
-                self.window_id,
-                if self.window_id >= self.shape.oldest(current) { self.units } else { 0 },
-            );
+            let counts = self.window_id >= self.shape.oldest(current);
+            return (self.window_id, if counts { self.units } else { 0 });
         }
-        let left = libm::ceil(
-            self.empty_at.since(now).0 as f64 / self.drain_time(1.0).max(f64::MIN_POSITIVE),
-        );
+        let per_unit = self.drain_time(1.0).max(f64::MIN_POSITIVE);
+        let left = libm::ceil(self.empty_at.since(now).0 as f64 / per_unit);
         (current, self.units.min(left as u64))
     }
 
@@ -47,13 +45,17 @@ impl UnwrittenSum {
         units * self.shape.window.usual_length().0 as f64 / rate
     }
 
-    /// A bucket has one sum for all windows.
-    const fn record(&self) -> (Key, WindowId) {
-        record(self.key, &self.shape, self.window_id)
+    pub(crate) const fn record(&self) -> RecordWindow {
+        RecordWindow { key: self.key, shape: self.shape, window_id: self.window_id }
+    }
+
+    /// Its key in the table. A bucket has one sum for all windows.
+    const fn slot(&self) -> (Key, WindowId) {
+        slot(self.key, &self.shape, self.window_id)
     }
 }
 
-const fn record(key: Key, shape: &LimitShape, window_id: WindowId) -> (Key, WindowId) {
+const fn slot(key: Key, shape: &LimitShape, window_id: WindowId) -> (Key, WindowId) {
     (key, if matches!(shape.counting, Counting::Bucket { .. }) { WindowId(0) } else { window_id })
 }
 
@@ -95,9 +97,8 @@ impl UnwrittenSums {
         window_id: WindowId,
         now: ClusterTime,
     ) -> u64 {
-        let open = (!self.sums.is_empty())
-            .then(|| self.sums.get(&record(key, shape, window_id)))
-            .flatten();
+        let open =
+            (!self.sums.is_empty()).then(|| self.sums.get(&slot(key, shape, window_id))).flatten();
         open.map_or(0, |open| open.waiting.still_counting(now).1.saturating_add(open.sending))
     }
 
@@ -109,7 +110,7 @@ impl UnwrittenSums {
         now: ClusterTime,
     ) -> bool {
         if self.sums.len() >= self.sums_max
-            && !self.sums.contains_key(&sum.record())
+            && !self.sums.contains_key(&sum.slot())
             && !self.make_room(now)
         {
             return false;
@@ -117,13 +118,13 @@ impl UnwrittenSums {
         let lasts = Micros(libm::ceil(sum.drain_time(sum.units as f64)) as u64);
         sum.empty_at = now + lasts;
         let empty = UnwrittenSum { units: 0, empty_at: now, ..*sum };
-        let open = self.sums.entry(sum.record()).or_insert(OpenSum { waiting: empty, sending: 0 });
+        let open = self.sums.entry(sum.slot()).or_insert(OpenSum { waiting: empty, sending: 0 });
         if is_sending {
             open.sending = open.sending.saturating_add(sum.units);
             return true;
         }
         if open.waiting.units == 0 {
-            self.order.push_back(sum.record());
+            self.order.push_back(sum.slot());
             open.waiting = empty;
         }
         let units = open.waiting.units.saturating_add(sum.units);
@@ -162,10 +163,10 @@ impl UnwrittenSums {
 
     /// Forgets units that the store has now, or never will.
     pub(crate) fn finish(&mut self, sum: &UnwrittenSum) {
-        let Some(open) = self.sums.get_mut(&sum.record()) else { return };
+        let Some(open) = self.sums.get_mut(&sum.slot()) else { return };
         open.sending = open.sending.saturating_sub(sum.units);
         if open.sending == 0 && open.waiting.units == 0 {
-            self.sums.remove(&sum.record());
+            self.sums.remove(&sum.slot());
         }
     }
 }

@@ -155,13 +155,6 @@ impl StoreAnswer {
             Self::Roster(_) | Self::Page(_) => Err(StoreFailure::Broken),
         }
     }
-
-    fn into_roster_reply(self) -> Option<RosterReply> {
-        match self {
-            Self::Command(_) | Self::Page(_) => None,
-            Self::Roster(reply) => Some(reply),
-        }
-    }
 }
 
 impl<G: GuardFamily> Engine<G> {
@@ -207,10 +200,8 @@ impl<G: GuardFamily> Engine<G> {
         let (pass, cursor) =
             self.peers.replication.with(|replication| replication.poll_sweep(now))?;
         let sent = SentCall { sent_at: now, bucket: CallerBucket::ALL };
-        Some(StoreCall {
-            request: StoreRequest::Page(cursor),
-            ticket: TaskTicket { sent, state: TaskState::Sweep(pass) },
-        })
+        let ticket = TaskTicket { sent, state: TaskState::Sweep(pass) };
+        Some(StoreCall { request: StoreRequest::Page(cursor), ticket })
     }
 
     /// Handles the result of a background call.
@@ -225,37 +216,33 @@ impl<G: GuardFamily> Engine<G> {
         if let Ok(answer) = &result {
             self.note_reply(now, sent, answer.epoch(), answer.clock());
         }
-        let sent_at = sent.sent_at;
+        let time = || self.node.call_time(sent.sent_at, now);
         let reply = |result: Result<StoreAnswer, _>| result.and_then(StoreAnswer::into_reply);
         match state {
             TaskState::Heal(ticket) => self.healing.handle(now, &ticket, &reply(result)),
             TaskState::Roster(ticket) => {
-                let reply = result.ok().and_then(StoreAnswer::into_roster_reply);
+                let reply =
+                    if let Ok(StoreAnswer::Roster(reply)) = result { Some(reply) } else { None };
                 self.membership.handle(policies, now, &ticket, reply);
             }
             TaskState::Places(ticket) => {
-                self.reservations.end_call(now);
                 self.reservations.handle_places(now, ticket, &reply(result));
             }
-            TaskState::Merge(ticket) => {
-                self.records.handle_merged(sent_at, now, ticket, &reply(result));
-            }
+            TaskState::Merge(ticket) => self.records.handle_merged(time(), ticket, &reply(result)),
             TaskState::Refresh(ticket) => {
-                self.records.handle_refreshed(sent_at, now, ticket, &reply(result));
+                self.records.handle_refreshed(time(), ticket, &reply(result));
             }
-            TaskState::Sums(batch) => self.sums.handle(sent_at, now, batch, &reply(result)),
+            TaskState::Sums(batch) => self.sums.handle(time(), batch, &reply(result)),
             TaskState::Sweep(pass) => {
                 let page = if let Ok(StoreAnswer::Page(page)) = result { Some(page) } else { None };
                 self.records.handle_page(policies, now, pass, page);
             }
             TaskState::Update(ticket) => self.handle_queued(now, ticket, &reply(result)),
             TaskState::Transfer(ticket) => {
-                let observe = |seen: &Observation<'_>, cluster| {
-                    self.records.observe_if_current(seen, now, cluster)
-                };
-                self.transfers.handle(sent_at, now, &ticket, &reply(result), observe);
+                let observe = |seen: &Observation<'_>| self.records.observe_if_current(seen);
+                self.transfers.handle(time(), &ticket, &reply(result), observe);
             }
-            TaskState::Reset(ticket) => self.resets.handle(sent_at, now, &ticket, &reply(result)),
+            TaskState::Reset(ticket) => self.resets.handle(time(), &ticket, &reply(result)),
         }
     }
 
@@ -299,12 +286,7 @@ impl<G: GuardFamily> Engine<G> {
         };
         // Refreshes that are still to come are left to a sweep.
         if self.records.refreshes.with(|queue| queue.has_counts())
-            || self
-                .reservations
-                .open
-                .with(|reserved| reserved.refunding_keys())
-                .into_iter()
-                .any(is_global)
+            || self.reservations.refunding_keys().into_iter().any(is_global)
         {
             self.peers.replication.with(|replication| replication.handle_lost_changes());
         }

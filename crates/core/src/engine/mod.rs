@@ -20,8 +20,8 @@ use self::{
 };
 use crate::{
     guard::{Guard, GuardFamily},
-    ids::Session,
-    store::{HoldId, StoreReply},
+    ids::{Session, StoreEpoch},
+    store::{HoldId, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::{ClusterTime, MonoTime, StoreTime},
 };
@@ -64,6 +64,16 @@ mod update;
 
 /// The store's reply to a command, or why there is none.
 pub type StoreResult = Result<StoreReply, StoreFailure>;
+
+/// The next command of a background task and the ticket for its result; `None` if none is due.
+type DueCommand<T> = Option<(StoreCommand, T)>;
+
+/// When the store has carried out a step, and in which epoch.
+#[derive(Clone, Copy)]
+struct StepTime {
+    at: StoreTime,
+    epoch: StoreEpoch,
+}
 
 /// Decides and replicates for one node.
 ///
@@ -131,35 +141,19 @@ impl<G: GuardFamily> Engine<G> {
         let peers = Arc::new(Peers::new(node.clone(), random));
         let membership = Arc::new(Membership::new(node.clone(), peers.clone()));
         let rights = Arc::new(Rights::new(node.clone(), peers.clone(), membership.clone()));
-        let transfers = Arc::new(Transfers::new(
-            node.clone(),
-            peers.clone(),
-            membership.clone(),
-            rights.clone(),
-        ));
+        let transfers = Arc::new(Transfers::new(rights.clone()));
         let records =
             Arc::new(Records::new(node.clone(), peers.clone(), rights.clone(), transfers.clone()));
-        let healing = Arc::new(Healing::new(
-            node.clone(),
-            membership.clone(),
-            rights.clone(),
-            records.clone(),
-        ));
+        let healing = Arc::new(Healing::new(node.clone(), rights.clone(), records.clone()));
         let reservations =
             Arc::new(Reservations::new(node.clone(), records.clone(), healing.clone()));
         let refusals = Arc::new(Refusals::new(node.clone(), peers.clone(), records.clone()));
-        let refunds = Arc::new(Refunds::new(
-            node.clone(),
-            membership.clone(),
-            rights.clone(),
-            records.clone(),
-            refusals.clone(),
-        ));
+        let refunds =
+            Arc::new(Refunds::new(node.clone(), rights.clone(), records.clone(), refusals.clone()));
         Ok(Self {
             resets: Resets::new(
                 node.clone(),
                 records.clone(),
-                refusals.clone(),
                 refunds.clone(),
                 reservations.clone(),
             ),
@@ -220,9 +214,9 @@ impl<G: GuardFamily> Engine<G> {
         self.node.clock.with(|clock| clock.handle_machine(now, shows));
     }
 
-    /// Handles a reading of the region's store clock, made between `asked` and `now`. Every reply to a check has one.
+    /// Handles a reading of the region's store clock, made between `sent_at` and `now`. Every reply to a check has one.
     /// If checks are rare, query the store once a second, since readings become outdated.
-    pub fn handle_store_clock(&self, asked: MonoTime, now: MonoTime, reading: StoreTime) {
-        self.node.clock.with(|clock| clock.handle_store(asked, now, reading));
+    pub fn handle_store_clock(&self, sent_at: MonoTime, now: MonoTime, reading: StoreTime) {
+        self.node.clock.with(|clock| clock.handle_store(sent_at, now, reading));
     }
 }

@@ -5,9 +5,9 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::EngineSettings;
 use crate::{
-    check::plan::WindowValidity,
-    clock::HybridClock,
-    counts::Shard,
+    check::plan::{PlannedLimit, WindowValidity},
+    clock::{HybridClock, StoreClockOffset},
+    counts::{CallTime, RecordWindow, Shard},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, RegionNumber, StoreEpoch},
     invariants::Invariant,
@@ -15,7 +15,7 @@ use crate::{
     policy::{Limit, LimitShape},
     rights::Regions,
     store::{Basis, CallerBucket, HoldId, Idempotency, Operation, RequestId, Work},
-    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 /// The newest epoch of a bucket, 0 before the first: read by every check without a guard, written under that of
@@ -75,6 +75,16 @@ impl<G: GuardFamily> NodeState<G> {
         self.clock.with(|clock| clock.cluster_time(now))
     }
 
+    /// The times of a call that began at `sent_at`, and whose reply arrives `now`.
+    pub(crate) fn call_time(&self, sent_at: MonoTime, now: MonoTime) -> CallTime {
+        CallTime { sent_at, now, cluster: self.cluster_time(now) }
+    }
+
+    /// The store's clock relative to cluster time, and what it shows if that is known.
+    pub(crate) fn store_clock(&self, now: MonoTime) -> (StoreClockOffset, Option<StoreTime>) {
+        self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)))
+    }
+
     pub(crate) fn with_shard<R>(&self, key: Key, f: impl FnOnce(&mut Shard) -> R) -> R {
         self.shards[partition::shard_of(key.caller, self.shards.len())].with(f)
     }
@@ -106,21 +116,26 @@ impl<G: GuardFamily> NodeState<G> {
         LimitShape::of(limit, self.regions.share_limits())
     }
 
+    /// The record of a planned limit in its window; `None` for a concurrency limit.
+    pub(crate) fn record_of(&self, plan: &PlannedLimit) -> Option<RecordWindow> {
+        let shape = self.shape_of(plan.limit())?;
+        Some(RecordWindow { key: plan.key, shape, window_id: plan.window_id })
+    }
+
     /// An operation on a record that needs no decision, and so no more of its limit than its shape.
     pub(crate) fn operation_on(
         &self,
-        key: Key,
-        shape: &LimitShape,
-        window_id: WindowId,
+        record: RecordWindow,
         work: Work,
         now: MonoTime,
     ) -> Operation {
+        let RecordWindow { key, shape, window_id } = record;
         let clock = self.clock.with(|clock| clock.store_offset(now));
         let bounds =
             WindowValidity::of(shape.window, window_id, clock).with_rights(shape.has_rights());
         let basis = shape.meter_rule(bounds.starts).map_or(Basis::Count, Basis::Meter);
         let quantity = if shape.is_global() { shape.quantity } else { 0 };
-        Operation { quantity, ..bounds.operation(key, window_id, basis, work) }
+        Operation { quantity, ..bounds.operation(key, basis, work) }
     }
 
     /// The deadline of a command that is built now, by the store's clock. There is none if that clock is unknown.
@@ -145,8 +160,7 @@ impl<G: GuardFamily> NodeState<G> {
 
     /// The ID of a report without an idempotency key, which the store remembers for `ttl`.
     pub(crate) fn random_idempotency(&self, ttl: Micros) -> Idempotency {
-        let id = RequestId([self.next_random(), self.next_random()]);
-        Idempotency { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+        Idempotency::new(RequestId([self.next_random(), self.next_random()]), ttl)
     }
 
     /// Returns `condition`, and counts the invariant as broken if it is false.

@@ -43,17 +43,6 @@ pub(crate) struct PeerSnapshot {
     pub(crate) links: Arc<[RegionLink]>,
 }
 
-impl PeerSnapshot {
-    /// The link to a region that can transfer rights in a window that begins at `start`.
-    pub(crate) fn open_link(
-        &self,
-        region: RegionNumber,
-        start: ClusterTime,
-    ) -> Option<&RegionLink> {
-        self.links.iter().find(|link| link.region == region && start >= link.closed_before)
-    }
-}
-
 /// As of when the counts of all other regions are known. Checks read it without a lock.
 pub(crate) struct StalestRegion(AtomicU64);
 
@@ -137,11 +126,8 @@ impl<G: GuardFamily> Peers<G> {
 
     /// The state of the other regions now.
     pub(crate) fn snapshot(&self, now: MonoTime) -> PeerSnapshot {
-        PeerSnapshot {
-            now,
-            cluster: self.node.cluster_time(now),
-            links: self.links.with(|links| Arc::clone(links)),
-        }
+        let cluster = self.node.cluster_time(now);
+        PeerSnapshot { now, cluster, links: self.links.with(|links| Arc::clone(links)) }
     }
 
     /// How long a limit's shares by demand last after their first refusal; zero if it has none.
@@ -150,6 +136,19 @@ impl<G: GuardFamily> Peers<G> {
             && self.has_any()
             && self.stalest.has_regions();
         if has_shares { CROSSING + self.node.settings.gossip.times(2) } else { Micros::ZERO }
+    }
+
+    /// Records a change that is sent at the usual pace.
+    pub(crate) fn note_change(&self, now: MonoTime) {
+        self.pacing.note_change(now, self.node.settings.gossip);
+    }
+
+    /// Makes the next frames to these regions due soon, and wakes the task that sends them.
+    pub(crate) fn send_soon_to(&self, now: MonoTime, regions: &[RegionNumber]) {
+        if !regions.is_empty() {
+            self.replication.with(|replication| replication.send_soon_to(now, regions));
+            self.pacing.want_frames();
+        }
     }
 
     pub(crate) fn refresh_view(&self, now: MonoTime, replication: &Replication) {

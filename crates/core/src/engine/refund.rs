@@ -8,18 +8,18 @@
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    Engine, Membership, Rights, StoreResult, background::SentCall, check::refusals::Refusals,
-    node::NodeState, records::Records,
+    Engine, Rights, StoreResult, background::SentCall, check::refusals::Refusals, node::NodeState,
+    records::Records,
 };
 use crate::{
     check::{
-        CheckSubject, LimitCharge, MatchedLimit,
+        CheckSubject, MatchedLimit,
         plan::{self, WindowValidity},
     },
-    counts::{Extent, Observation, ReplySource},
-    guard::{Guard, GuardFamily},
-    ids::{CallerHasher, Key, RequestIdHasher, Secret, StoreEpoch},
-    policy::{Algorithm, Limit, LimitShape, PolicySet, Scope},
+    counts::{CallTime, Extent, Observation, RecordWindow, ReplySource},
+    guard::GuardFamily,
+    ids::{CallerHasher, Key, RequestIdHasher, Secret},
+    policy::{Algorithm, Limit, PolicySet, Scope},
     store::{
         Basis, Counts, Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work,
     },
@@ -33,9 +33,7 @@ pub struct CallerRefundTicket {
     sent: SentCall,
     /// How much is to be refunded, under each limit.
     cost: u64,
-    charged: Vec<LimitCharge>,
-    /// Their limits.
-    shapes: Vec<LimitShape>,
+    records: Vec<RecordWindow>,
 }
 
 impl CallerRefundTicket {
@@ -68,7 +66,7 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Option<(StoreCommand, CallerRefundTicket)> {
         let cluster = self.node.cluster_time(now);
         let cost = subject.cost;
-        let (mut charged, mut shapes, mut operations) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut records, mut operations) = (Vec::new(), Vec::new());
         // Shadow limits come last, so that they take no enforced limit's place.
         let mut matching: Vec<_> = policies.matching(subject.attributes).collect();
         matching.sort_by_key(|policy| policy.shadow);
@@ -77,28 +75,25 @@ impl<G: GuardFamily> Engine<G> {
             for limit in policy.limits_for(subject.attributes).map(|index| policy.limit(index)) {
                 let current = limit.term().id_at(cluster);
                 let is_known = current == window_id || current == window_id.next();
-                if !is_known || limit.algorithm == Algorithm::Concurrency {
-                    continue;
-                }
+                // A concurrency limit has no shape, and no counts to refund.
+                let Some(shape) = self.node.shape_of(limit).filter(|_| is_known) else { continue };
                 let key = Key { caller, limit: limit.id };
                 operations.push(self.refunds.operation(now, limit, key, window_id, cost));
-                charged.push(LimitCharge { key, window_id, cost, quantity: limit.quantity });
-                shapes.extend(self.node.shape_of(limit));
+                records.push(RecordWindow { key, shape, window_id });
             }
         }
-        let first = charged.first()?.key.caller;
+        let first = records.first()?.key.caller;
         operations.truncate(plan::LIMITS_MAX);
-        charged.truncate(plan::LIMITS_MAX);
-        shapes.truncate(plan::LIMITS_MAX);
+        records.truncate(plan::LIMITS_MAX);
         let idempotency = name.map(|(name, kept)| {
             let hasher = CallerHasher::new(secret).part("what is given back");
             let of = hasher.numbers(&[cost, window_id.0]).finish();
             let id = RequestIdHasher::for_key(secret, name, first);
-            Idempotency { id, fingerprint: of.0[0] >> 11, nonce: 0, ttl: kept, refusals: false }
+            Idempotency { fingerprint: of.0[0] >> 11, ..Idempotency::new(id, kept) }
         });
         let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         let sent = self.sent_call(now, &command);
-        Some((command, CallerRefundTicket { sent, cost, charged, shapes }))
+        Some((command, CallerRefundTicket { sent, cost, records }))
     }
 
     /// Plans a refund of each limit's cost in its current window.
@@ -108,18 +103,18 @@ impl<G: GuardFamily> Engine<G> {
         limits: &[MatchedLimit],
     ) -> (StoreCommand, CallerRefundTicket) {
         let cluster = self.node.cluster_time(now);
-        let (mut charged, mut shapes, mut operations) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut records, mut operations) = (Vec::new(), Vec::new());
         for matched @ MatchedLimit { policy, cost, .. } in limits {
             let (key, limit) = (matched.key(), policy.limit(0));
             let window_id = limit.term().id_at(cluster);
             operations.push(self.refunds.operation(now, limit, key, window_id, *cost));
-            charged.push(LimitCharge { key, window_id, cost: *cost, quantity: limit.quantity });
-            shapes.extend(self.node.shape_of(limit));
+            let shape = self.node.shape_of(limit);
+            records.extend(shape.map(|shape| RecordWindow { key, shape, window_id }));
         }
         let (command, cost) =
             (StoreCommand::new(operations), limits.iter().map(|limit| limit.cost).max());
         let sent = self.sent_call(now, &command);
-        (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), charged, shapes })
+        (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), records })
     }
 
     /// Handles the result of a client's refund.
@@ -130,28 +125,17 @@ impl<G: GuardFamily> Engine<G> {
         ticket: CallerRefundTicket,
         result: &StoreResult,
     ) -> CallerRefundResult {
-        let each = || ticket.charged.iter().zip(&ticket.shapes);
         if !matches!(result, Ok(StoreReply::Done { .. })) {
             // The store may have refunded it without a reply to any node.
-            each().for_each(|(charge, shape)| {
-                self.records.refresh_at(now, charge.key, *shape, charge.window_id);
-            });
+            ticket.records.iter().for_each(|record| self.records.refresh_at(now, *record));
         }
-        let Ok(reply) = result else {
-            return CallerRefundResult::NoReply;
-        };
+        let Ok(reply) = result else { return CallerRefundResult::NoReply };
         self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
         match reply {
             StoreReply::Done { operations, .. } => {
-                for ((charge, shape), reply) in each().zip(operations) {
-                    self.refunds.observe(
-                        ticket.sent.sent_at,
-                        now,
-                        charge.key,
-                        charge.window_id,
-                        *shape,
-                        reply,
-                    );
+                let time = self.node.call_time(ticket.sent.sent_at, now);
+                for (record, reply) in ticket.records.iter().zip(operations) {
+                    self.refunds.observe(time, *record, reply);
                 }
                 ticket.stays_charged(operations.iter())
             }
@@ -168,7 +152,6 @@ impl<G: GuardFamily> Engine<G> {
 /// Builds refunds for the store, and takes their replies.
 pub(crate) struct Refunds<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    membership: Arc<Membership<G>>,
     rights: Arc<Rights<G>>,
     records: Arc<Records<G>>,
     refusals: Arc<Refusals<G>>,
@@ -177,12 +160,11 @@ pub(crate) struct Refunds<G: GuardFamily> {
 impl<G: GuardFamily> Refunds<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        membership: Arc<Membership<G>>,
         rights: Arc<Rights<G>>,
         records: Arc<Records<G>>,
         refusals: Arc<Refusals<G>>,
     ) -> Self {
-        Self { node, membership, rights, records, refusals }
+        Self { node, rights, records, refusals }
     }
 
     /// The store's operation for a refund.
@@ -194,8 +176,7 @@ impl<G: GuardFamily> Refunds<G> {
         window_id: WindowId,
         amount: u64,
     ) -> Operation {
-        let (clock, shows) =
-            self.node.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
+        let (clock, shows) = self.node.store_clock(now);
         let mut bounds =
             WindowValidity::of(limit.term(), window_id, clock).with_rights(limit.has_rights());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
@@ -205,49 +186,25 @@ impl<G: GuardFamily> Refunds<G> {
         }
         let (mut floor, mut basis) = (Counts::default(), bounds.basis(limit));
         if limit.has_rights() && self.node.regions.share_limits() {
-            let (shares, cluster) = (self.membership.shares(), self.node.cluster_time(now));
-            let bucket = self.node.bucket_of(key.caller);
-            let epoch = self.node.epoch_of(bucket).unwrap_or(StoreEpoch(0));
-            let is_first_epoch = self.membership.is_first_epoch(bucket, epoch);
-            self.node.with_shard(key, |shard| {
-                let mut request =
-                    self.rights.request(shard, &key, limit, window_id, cluster, &shares);
-                request.is_first_epoch = is_first_epoch && request.epoch == epoch;
-                let known = shard.accounts.get(&key, window_id);
-                floor = known.map_or(Counts::default(), |known| known.counts);
-                basis = Basis::Rights(request.into());
-            });
+            let (request, known) = self.rights.refund_request(now, key, limit, window_id);
+            (floor, basis) = (known, Basis::Rights(request.into()));
         }
         let bounds = bounds.until(self.node.command_deadline(shows));
         let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
-        Operation {
-            floor,
-            quantity,
-            ..bounds.operation(key, window_id, basis, Work::Refund { amount })
-        }
+        Operation { floor, quantity, ..bounds.operation(key, basis, Work::Refund { amount }) }
+    }
+
+    /// Ends the remembered refusals of a key that is being refunded.
+    pub(crate) fn end_refusals(&self, now: MonoTime, key: &Key) {
+        self.refusals.note_refund(now, key);
     }
 
     /// Takes the reply to an operation that may have refunded something.
-    pub(crate) fn observe(
-        &self,
-        sent_at: MonoTime,
-        now: MonoTime,
-        key: Key,
-        window_id: WindowId,
-        shape: LimitShape,
-        reply: &OperationReply,
-    ) {
-        self.refusals.validity.note_refund(now, &key);
-        if self.rights.note_answer([(key, shape.window, window_id, reply)].into_iter())
-            && reply.passes
-        {
+    pub(crate) fn observe(&self, time: CallTime, record: RecordWindow, reply: &OperationReply) {
+        self.end_refusals(time.now, &record.key);
+        if self.rights.note_reply(record, reply) && reply.passes {
             let source = ReplySource::Change(Extent::Region);
-            self.records.observe(
-                &Observation { key, shape, window_id, reply, source, sent_at },
-                now,
-                self.node.cluster_time(now),
-                None,
-            );
+            self.records.observe(&Observation { record, reply, source, time }, None);
         }
     }
 }

@@ -127,11 +127,8 @@ impl<G: GuardFamily> Engine<G> {
             if replication.is_route_due(now) {
                 self.peers.queue_changes(replication);
             }
-            replication.poll_frame(
-                now,
-                clock,
-                self.peers.pacing.interval(now, self.node.settings.gossip),
-            )
+            let period = self.peers.pacing.interval(now, self.node.settings.gossip);
+            replication.poll_frame(now, clock, period)
         })
     }
 

@@ -1,4 +1,4 @@
-//! KnownResets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
+//! Resets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
 //! Its reservations and places then hold nothing.
 //!
 //! Every node of every region receives a reset, and carries it out once. In a region, the first call to the store
@@ -8,16 +8,12 @@
 use alloc::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    StoreResult,
-    check::refusals::Refusals,
-    node::NodeState,
-    records::{Records, merge::MergeReason},
-    refund::Refunds,
+    DueCommand, StoreResult, node::NodeState, records::Records, refund::Refunds,
     reservations::Reservations,
 };
 use crate::{
     check::plan::WindowValidity,
-    counts::Change,
+    counts::{CallTime, Change, RecordWindow},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, LimitId, RequestIdHasher},
     policy::{Algorithm, Limit, LimitShape, PolicySet},
@@ -98,10 +94,6 @@ struct KnownReset {
     until: MonoTime,
 }
 
-/// The resets that this node knows, by their number.
-#[derive(Debug, Default)]
-pub(crate) struct KnownResets(BTreeMap<u64, KnownReset>);
-
 /// The step that a command carries out, and the record that it refunds.
 #[derive(Debug)]
 pub(crate) struct ResetTicket {
@@ -118,33 +110,25 @@ pub(crate) struct ResetTicket {
 pub(crate) struct Resets<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<Records<G>>,
-    refusals: Arc<Refusals<G>>,
     refunds: Arc<Refunds<G>>,
     reservations: Arc<Reservations<G>>,
-    known: G::GuardOf<KnownResets>,
+    /// The resets that this node knows, by their number.
+    known: G::GuardOf<BTreeMap<u64, KnownReset>>,
 }
 
 impl<G: GuardFamily> Resets<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         records: Arc<Records<G>>,
-        refusals: Arc<Refusals<G>>,
         refunds: Arc<Refunds<G>>,
         reservations: Arc<Reservations<G>>,
     ) -> Self {
-        Self {
-            known: Guard::new(KnownResets::default()),
-            node,
-            records,
-            refusals,
-            refunds,
-            reservations,
-        }
+        Self { known: Guard::new(BTreeMap::new()), node, records, refunds, reservations }
     }
 
     /// Queues a reset, as [`Engine::reset_caller`](super::Engine::reset_caller) describes.
     pub(crate) fn begin(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
-        self.refusals.validity.note_refund(now, &Key { caller: reset.caller, limit: reset.limit });
+        self.refunds.end_refusals(now, &Key { caller: reset.caller, limit: reset.limit });
         let cluster = self.node.cluster_time(now);
         let age = cluster.since(reset.at);
         let is_from_before = age > now.since(self.node.began);
@@ -152,11 +136,11 @@ impl<G: GuardFamily> Resets<G> {
             return true;
         }
         self.known.with(|resets| {
-            resets.0.retain(|_, known| now < known.until);
-            if resets.0.contains_key(&reset.id) {
+            resets.retain(|_, known| now < known.until);
+            if resets.contains_key(&reset.id) {
                 return true;
             }
-            if resets.0.len() >= RESETS_MAX {
+            if resets.len() >= RESETS_MAX {
                 return false;
             }
             let known = KnownReset {
@@ -167,21 +151,17 @@ impl<G: GuardFamily> Resets<G> {
                 not_before: now,
                 until: now + RESET_KEPT + AHEAD_MAX,
             };
-            resets.0.insert(reset.id, known);
+            resets.insert(reset.id, known);
             true
         })
     }
 
     /// The next command of a reset, if one is due.
-    pub(crate) fn poll(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-    ) -> Option<(StoreCommand, ResetTicket)> {
+    pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<ResetTicket> {
         loop {
             let (reset, step, is_origin) = self.known.with(|resets| {
                 let due = |known: &&mut KnownReset| !known.is_under_way && known.not_before <= now;
-                let mut waiting = resets.0.values_mut().filter(|known| known.next.is_some());
+                let mut waiting = resets.values_mut().filter(|known| known.next.is_some());
                 let known = waiting.find(due)?;
                 known.is_under_way = true;
                 Some((known.reset, known.next?, known.is_origin))
@@ -209,56 +189,35 @@ impl<G: GuardFamily> Resets<G> {
         let window_id = if step.is_previous { current.previous() } else { current };
         let key = Key { caller: reset.caller, limit: limit.id };
         let refund = self.refunds.operation(now, limit, key, window_id, COUNT_MAX);
-        let (clock, shows) = self.node.clock.with(|c| (c.store_offset(now), c.store_time(now)));
+        let (clock, shows) = self.node.store_clock(now);
         // The previous window takes no more requests, but still counts.
         let validity = WindowValidity::of(limit.term(), current, clock);
         let not_after = validity.until(self.node.command_deadline(shows)).not_after;
         let step_number = 2 * step.limit as u64 + u64::from(step.is_previous);
-        let idempotency = Idempotency {
-            id: RequestIdHasher::for_reset(reset.id, step_number, reset.caller),
-            fingerprint: 0,
-            nonce: 0,
-            ttl: STORE_REMEMBERS,
-            refusals: false,
-        };
+        let request = RequestIdHasher::for_reset(reset.id, step_number, reset.caller);
         // The caller's own quantity is unknown here.
         let refund = Operation { not_after, quantity: 0, ..refund };
         let command = if step.only_reads {
             StoreCommand::new([Operation { work: Work::Refresh, ..refund }].into())
         } else {
-            StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new([refund].into()) }
+            StoreCommand::once(Idempotency::new(request, STORE_REMEMBERS), [refund].into())
         };
-        (
-            command,
-            ResetTicket {
-                id: reset.id,
-                step,
-                key,
-                shape: self.node.shape_of(limit),
-                is_origin,
-                window_id,
-            },
-        )
+        let shape = self.node.shape_of(limit);
+        (command, ResetTicket { id: reset.id, step, key, shape, is_origin, window_id })
     }
 
     /// Handles the result of a reset's command. One that refunded nothing although something is used is sent again: the
     /// store was not reached in time, or cannot refund rights yet.
-    pub(crate) fn handle(
-        &self,
-        sent_at: MonoTime,
-        now: MonoTime,
-        ticket: &ResetTicket,
-        result: &StoreResult,
-    ) {
+    pub(crate) fn handle(&self, time: CallTime, ticket: &ResetTicket, result: &StoreResult) {
+        let (&ResetTicket { key, window_id, shape, .. }, now) = (ticket, time.now);
         let is_done = match result {
             Ok(StoreReply::Done { operations, .. }) => {
-                for (shape, reply) in ticket.shape.iter().zip(operations) {
-                    let (key, window_id) = (ticket.key, ticket.window_id);
+                for (shape, reply) in shape.iter().zip(operations) {
                     // A reset does not know the caller's quantity, which the cache may have.
                     let shape = self.node.with_shard(key, |shard| {
                         shard.cache.get(&key).map_or(*shape, |record| record.shape)
                     });
-                    self.refunds.observe(sent_at, now, key, window_id, shape, reply);
+                    self.refunds.observe(time, RecordWindow { key, shape, window_id }, reply);
                     if ticket.is_origin && !shape.has_rights() {
                         self.reset_other_regions(ticket, shape, &reply.entries);
                     }
@@ -268,27 +227,23 @@ impl<G: GuardFamily> Resets<G> {
             }
             Ok(StoreReply::Repeated { .. })
                 if ticket.is_origin
-                    && ticket
-                        .shape
-                        .is_some_and(|shape| shape.is_global() && !shape.has_rights()) =>
+                    && shape.is_some_and(|shape| shape.is_global() && !shape.has_rights()) =>
             {
                 let read = ResetStep { only_reads: true, ..ticket.step };
                 return self.end_step(ticket.id, Some(read), now);
             }
             Ok(StoreReply::Repeated { .. }) => {
                 // If it was this node's own call, no node has sent its result.
-                ticket.shape.inspect(|shape| {
-                    self.records.refresh_at(now, ticket.key, *shape, ticket.window_id);
-                });
+                if let Some(shape) = shape {
+                    self.records.refresh_at(now, RecordWindow { key, shape, window_id });
+                }
                 true
             }
             Ok(StoreReply::IdempotencyMismatch { .. }) => true,
             Ok(StoreReply::WrongWindow { .. }) | Err(_) => false,
         };
         if is_done {
-            self.reservations
-                .open
-                .with(|reserved| reserved.empty_through(ticket.key, ticket.window_id));
+            self.reservations.empty_through(key, window_id);
         }
         let (next, not_before) =
             if is_done { (ticket.step.next(), now) } else { (ticket.step, now + RETRY_AFTER) };
@@ -305,15 +260,13 @@ impl<G: GuardFamily> Resets<G> {
             entries.of(ticket.window_id).filter(|entry| entry.counts.net() > 0).map(free).collect();
         if !freed.is_empty() {
             let change = Change::copy(ticket.key.caller, shape, ticket.window_id, &freed);
-            self.records.merges.with(|queue| {
-                queue.push(self.node.bucket_of(change.caller), change, MergeReason::Reset);
-            });
+            self.records.queue_reset(change);
         }
     }
 
     fn end_step(&self, id: u64, next: Option<ResetStep>, not_before: MonoTime) {
         self.known.with(|resets| {
-            if let Some(known) = resets.0.get_mut(&id) {
+            if let Some(known) = resets.get_mut(&id) {
                 (known.is_under_way, known.next, known.not_before) = (false, next, not_before);
             }
         });
@@ -322,7 +275,7 @@ impl<G: GuardFamily> Resets<G> {
     /// When the next command of a reset is due.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
         self.known.with(|resets| {
-            let waiting = resets.0.values().filter(|known| known.next.is_some());
+            let waiting = resets.values().filter(|known| known.next.is_some());
             waiting.filter(|known| !known.is_under_way).map(|known| known.not_before).min()
         })
     }

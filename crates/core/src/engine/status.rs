@@ -90,8 +90,8 @@ impl<G: GuardFamily> Engine<G> {
             merges: self.records.merges.with(|queue| queue.stats()),
             unacknowledged: self.peers.replication.with(|replication| replication.unacknowledged()),
             needs_sweep: self.peers.replication.with(|replication| replication.needs_sweep()),
-            has_unwritten: self.sums.queue.with(|writer| writer.has_work()),
-            lost_units: self.sums.queue.with(|writer| writer.lost()),
+            has_unwritten: self.sums.queue.with(|queue| queue.has_work()),
+            lost_units: self.sums.queue.with(|queue| queue.lost()),
             rights_suspended: self.rights.are_suspended(now),
             quarantined: self.peers.replication.with(|replication| replication.quarantined(now)),
             broken: self.node.broken.with(|broken| broken.clone()),
@@ -101,18 +101,17 @@ impl<G: GuardFamily> Engine<G> {
     /// Sizes and counters of the engine's tables. This locks every shard of the counts for a moment, so read it for
     /// metrics only.
     pub fn stats(&self) -> EngineStats {
-        let (mut cached, mut accounts, mut unwritten, mut unforecast) = (0, 0, 0, 0);
-        let mut memory = MemoryUsage::default();
-        let mut over_admitted: BTreeMap<LimitId, OverAdmission> = BTreeMap::new();
+        let mut stats = EngineStats::default();
+        let memory = &mut stats.memory;
         for shard in &self.node.shards {
             shard.with(|shard| {
-                cached += shard.cache.len();
-                accounts += shard.accounts.len();
-                unwritten += shard.unwritten.len();
+                stats.cached += shard.cache.len();
+                stats.accounts += shard.accounts.len();
+                stats.unwritten += shard.unwritten.len();
                 memory.counts += size_of::<Shard>() + shard.memory_bytes();
-                unforecast += shard.hot_keys.refused();
+                stats.unforecast += shard.hot_keys.refused();
                 for (limit, over) in shard.cache.over_admitted() {
-                    over_admitted.entry(*limit).or_default().add(*over);
+                    stats.over_admitted.entry(*limit).or_default().add(*over);
                 }
             });
         }
@@ -123,20 +122,12 @@ impl<G: GuardFamily> Engine<G> {
             + self.updates.with(|updates| updates.memory_bytes())
             + self.transfers.memory_bytes()
             + self.local_answers.memory_bytes();
-        let (replication, bytes) = self
-            .peers
-            .replication
-            .with(|replication| (replication.stats().clone(), replication.memory_bytes()));
-        memory.peers = bytes + self.records.merges.with(|queue| queue.memory_bytes());
-        EngineStats {
-            cached,
-            accounts,
-            unwritten,
-            memory,
-            replication,
-            window_retries: self.window_retries.load(Ordering::Relaxed),
-            unforecast,
-            over_admitted,
-        }
+        self.peers.replication.with(|replication| {
+            stats.replication = replication.stats().clone();
+            memory.peers = replication.memory_bytes();
+        });
+        memory.peers += self.records.merges.with(|queue| queue.memory_bytes());
+        stats.window_retries = self.window_retries.load(Ordering::Relaxed);
+        stats
     }
 }

@@ -4,13 +4,13 @@
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
-use super::{StoreResult, node::NodeState, peers::Peers, records::Records};
+use super::{DueCommand, StoreResult, node::NodeState, peers::Peers, records::Records};
 use crate::{
     check::CheckTicket,
-    counts::{Extent, Observation, ReplySource, UnwrittenSum},
+    counts::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
     guard::{Guard, GuardFamily},
     memory,
-    store::{Idempotency, Operation, StoreCommand, StoreReply, Work},
+    store::{CallerBucket, Idempotency, Operation, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime},
 };
@@ -99,51 +99,42 @@ impl<G: GuardFamily> SumWriter<G> {
             let shape =
                 self.node.shape_of(plan.limit()).filter(|shape| *passes && !shape.has_rights())?;
             let (key, window_id, units) = (plan.key, plan.window_id, plan.cost);
-            (units > 0).then_some(UnwrittenSum {
-                key,
-                shape,
-                window_id,
-                units,
-                empty_at: cluster,
-                nodes,
-            })
+            let sum = UnwrittenSum { key, shape, window_id, units, empty_at: cluster, nodes };
+            (units > 0).then_some(sum)
         });
         let mut sums: Vec<_> = sums.collect();
         let is_one_step = sums.len() == ticket.planned.len()
-            && sums.windows(2).all(|pair| {
-                self.node.bucket_of(pair[0].key.caller) == self.node.bucket_of(pair[1].key.caller)
-            });
+            && sums.windows(2).all(|pair| self.bucket_of(&pair[0]) == self.bucket_of(&pair[1]));
         // A reservation that the store has made expires, and is refunded. So its sum is the only charge.
-        let idempotency = ticket
-            .idempotency
-            .filter(|_| may_be_charged && is_one_step && ticket.reserve.is_none());
-        self.queue.with(|writer| {
-            let idempotency = idempotency.filter(|_| writer.batches.len() < NAMED_MAX);
+        let is_repeated = may_be_charged && is_one_step && ticket.reserve.is_none();
+        self.queue.with(|queue| {
+            let idempotency =
+                ticket.idempotency.filter(|_| is_repeated && queue.batches.len() < NAMED_MAX);
             sums.retain_mut(|sum| {
                 let has_room = self.node.with_shard(sum.key, |shard| {
                     shard.unwritten.add(sum, idempotency.is_some(), cluster)
                 });
-                writer.lost += if has_room { 0 } else { sum.units };
+                queue.lost += if has_room { 0 } else { sum.units };
                 has_room
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
-                    writer.batches.push_back(SumBatch { idempotency, sums });
+                    queue.batches.push_back(SumBatch { idempotency, sums });
                 }
-                _ => writer.has_sums |= !sums.is_empty(),
+                _ => queue.has_sums |= !sums.is_empty(),
             }
         });
     }
 
     /// The next command that writes sums, if one is due.
-    pub(crate) fn poll(&self, now: MonoTime) -> Option<(StoreCommand, SumBatch)> {
-        let mut batch = self.queue.with(|writer| {
-            writer.next_call().filter(|due| *due <= now)?;
-            if writer.batches.is_empty() {
-                self.begin_batches(writer, now);
+    pub(crate) fn poll(&self, now: MonoTime) -> DueCommand<SumBatch> {
+        let mut batch = self.queue.with(|queue| {
+            queue.next_call().filter(|due| *due <= now)?;
+            if queue.batches.is_empty() {
+                self.begin_batches(queue, now);
             }
-            let batch = writer.batches.pop_front()?;
-            writer.calls += 1;
+            let batch = queue.batches.pop_front()?;
+            queue.calls += 1;
             Some(batch)
         })?;
         let cluster = self.node.cluster_time(now);
@@ -154,44 +145,39 @@ impl<G: GuardFamily> SumWriter<G> {
             let work = if cost > 0 { Work::Report { cost } } else { Work::Refresh };
             // The window before the present one takes no more requests, but may still count.
             let (not_before, not_after) = (StoreTime(0), StoreTime(u64::MAX));
-            Operation {
-                not_before,
-                not_after,
-                ..self.node.operation_on(sum.key, &sum.shape, window_id, work, now)
-            }
+            Operation { not_before, not_after, ..self.node.operation_on(sum.record(), work, now) }
         };
         let operations = batch.sums.iter_mut().map(operation).collect();
-        Some((
-            StoreCommand { idempotency: Some(batch.idempotency), ..StoreCommand::new(operations) },
-            batch,
-        ))
+        Some((StoreCommand::once(batch.idempotency, operations), batch))
     }
 
     /// Makes batches of the oldest sums of the next shards.
-    fn begin_batches(&self, writer: &mut SumQueue, now: MonoTime) {
+    fn begin_batches(&self, queue: &mut SumQueue, now: MonoTime) {
         let mut sums = Vec::new();
         for _ in 0..self.node.shards.len() {
-            self.node.shards[writer.turn]
+            self.node.shards[queue.turn]
                 .with(|shard| shard.unwritten.take(OPERATIONS_MAX, &mut sums));
-            writer.turn = (writer.turn + 1) % self.node.shards.len();
+            queue.turn = (queue.turn + 1) % self.node.shards.len();
             if sums.len() == OPERATIONS_MAX {
                 break;
             }
         }
         if sums.len() < OPERATIONS_MAX {
-            writer.has_sums = false;
+            queue.has_sums = false;
         }
         let cluster = self.node.cluster_time(now);
         for over in sums.extract_if(.., |sum| sum.still_counting(cluster).1 == 0) {
             self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
         }
         // A record takes its windows in order.
-        sums.sort_by_key(|sum| (self.node.bucket_of(sum.key.caller), sum.window_id));
-        for of_bucket in sums
-            .chunk_by(|a, b| self.node.bucket_of(a.key.caller) == self.node.bucket_of(b.key.caller))
-        {
-            writer.batches.push_back(self.batch_of(of_bucket));
+        sums.sort_by_key(|sum| (self.bucket_of(sum), sum.window_id));
+        for of_bucket in sums.chunk_by(|a, b| self.bucket_of(a) == self.bucket_of(b)) {
+            queue.batches.push_back(self.batch_of(of_bucket));
         }
+    }
+
+    fn bucket_of(&self, sum: &UnwrittenSum) -> CallerBucket {
+        self.node.bucket_of(sum.key.caller)
     }
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
@@ -199,14 +185,8 @@ impl<G: GuardFamily> SumWriter<G> {
     }
 
     /// Handles the result of a command that writes sums.
-    pub(crate) fn handle(
-        &self,
-        sent_at: MonoTime,
-        now: MonoTime,
-        batch: SumBatch,
-        result: &StoreResult,
-    ) {
-        let cluster = self.node.cluster_time(now);
+    pub(crate) fn handle(&self, time: CallTime, batch: SumBatch, result: &StoreResult) {
+        let CallTime { now, cluster, .. } = time;
         let is_refused = matches!(
             result,
             Err(StoreFailure::Record | StoreFailure::Full)
@@ -214,33 +194,28 @@ impl<G: GuardFamily> SumWriter<G> {
         );
         let is_over = if is_refused { batch.sums.len() == 1 } else { result.is_ok() };
         for (at, sum) in batch.sums.iter().enumerate().filter(|_| is_over) {
-            let UnwrittenSum { key, shape, window_id, .. } = *sum;
+            let record = sum.record();
             match result {
                 Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
                     let (reply, source) = (&operations[at], ReplySource::Change(Extent::Present));
-                    self.records.observe(
-                        &Observation { key, shape, window_id, reply, source, sent_at },
-                        now,
-                        cluster,
-                        None,
-                    );
+                    self.records.observe(&Observation { record, reply, source, time }, None);
                 }
-                _ => self.records.refresh_at(now, key, shape, window_id),
+                _ => self.records.refresh_at(now, record),
             }
-            self.node.with_shard(key, |shard| shard.unwritten.finish(sum));
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }
-        self.queue.with(|writer| {
-            writer.calls -= 1;
+        self.queue.with(|queue| {
+            queue.calls -= 1;
             match (is_refused, is_over) {
                 (false, true) => {}
-                (true, true) => writer.lost += batch.sums[0].still_counting(cluster).1,
+                (true, true) => queue.lost += batch.sums[0].still_counting(cluster).1,
                 // Nothing was written, and one record must not keep the others out.
                 (true, false) => {
-                    writer.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
+                    queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
                 }
                 (false, false) => {
-                    writer.not_before = now + PAUSE;
-                    writer.batches.push_back(batch);
+                    queue.not_before = now + PAUSE;
+                    queue.batches.push_back(batch);
                 }
             }
         });

@@ -362,10 +362,7 @@ impl Forecast {
         let (quantity, all) =
             (self.shape.quantity as f64, self.total_demand().max(f64::MIN_POSITIVE));
         let window_id = self.shape.window.id_at(query.cluster);
-        let known = |window_id| {
-            let entries = query.entries.of(window_id).filter(|entry| entry.region == sample.region);
-            entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
-        };
+        let known = |window_id| query.entries.net_of(sample.region, window_id);
         let counted = match self.shape.counting {
             Counting::Bucket { burst } => {
                 // A level that is kept free does not slow a bucket down. So the region keeps to its share of the rate.

@@ -1,4 +1,4 @@
-//! Mistakes in a policy file, with line and place.
+//! Mistakes in a policy file, with line and location.
 
 use alloc::{
     format,
@@ -58,20 +58,20 @@ impl fmt::Display for PolicyError {
 #[derive(Default)]
 pub(super) struct ErrorCollector {
     found: RefCell<Vec<(TextPosition, PolicyError)>>,
-    untold: Cell<usize>,
+    unreported: Cell<usize>,
 }
 
 impl ErrorCollector {
     /// How many mistakes were found so far.
     pub(super) fn count(&self) -> usize {
-        self.found.borrow().len() + self.untold.get()
+        self.found.borrow().len() + self.unreported.get()
     }
 
     /// Notes a mistake.
     pub(super) fn add(&self, at: TextPosition, location: &str, message: impl fmt::Display) {
         let mut found = self.found.borrow_mut();
         if found.len() == MISTAKES_MAX {
-            self.untold.set(self.untold.get() + 1);
+            self.unreported.set(self.unreported.get() + 1);
             return;
         }
         let mistake =
@@ -84,9 +84,9 @@ impl ErrorCollector {
         let mut found = self.found.into_inner();
         found.sort_by_key(|(at, _)| *at);
         let mut mistakes: Vec<_> = found.into_iter().map(|(_, mistake)| mistake).collect();
-        let untold = self.untold.into_inner();
-        if let (Some(last), 1..) = (mistakes.last(), untold) {
-            let message = format!("and {untold} more mistakes");
+        let unreported = self.unreported.into_inner();
+        if let (Some(last), 1..) = (mistakes.last(), unreported) {
+            let message = format!("and {unreported} more mistakes");
             mistakes.push(PolicyError { line: last.line, location: String::new(), message });
         }
         mistakes

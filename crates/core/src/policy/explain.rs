@@ -36,7 +36,7 @@ pub enum QuantitySource<'a> {
     Limit,
     /// A tier, by its name.
     Tier(&'a str),
-    /// An override, by its place in the policy, from 1 on.
+    /// An override, by its position in the policy, from 1 on.
     Override(usize),
 }
 

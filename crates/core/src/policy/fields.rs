@@ -29,13 +29,7 @@ impl<'a> Fields<'a> {
         if draft.value == DraftValue::Null {
             return None;
         }
-        Some(Field {
-            notes: self.notes,
-            location: self.field_location(name),
-            key_at: *key_at,
-            at: draft.at,
-            value: &draft.value,
-        })
+        Some(Field { key_at: *key_at, ..Field::new(self.notes, self.field_location(name), draft) })
     }
 
     /// The names of all fields, sorted.
@@ -50,26 +44,25 @@ impl<'a> Fields<'a> {
 
     /// The field of this name; noted if it is missing. `example` shows how to write it.
     pub(super) fn require(&self, name: &str, example: &str) -> Option<Field<'a>> {
-        self.get(name).or_else(|| self.missing(name, format_args!("is missing: write {example}")))
-    }
-
-    /// Notes that a field is not there.
-    pub(super) fn missing<T>(&self, name: &str, message: impl fmt::Display) -> Option<T> {
-        self.notes.add(self.at, &self.field_location(name), message);
-        None
+        let field = self.get(name);
+        if field.is_none() {
+            let message = format_args!("is missing: write {example}");
+            self.notes.add(self.at, &self.field_location(name), message);
+        }
+        field
     }
 
     /// Notes every field that is not known, and says which are.
     pub(super) fn allow(&self, known: &[&str]) {
-        for (name, (at, _)) in self.table {
-            if !known.contains(&&**name) {
-                self.notes.add(
-                    *at,
-                    &self.field_location(name),
-                    format_args!("unknown; {}", choices(name, known)),
-                );
-            }
+        for (name, (at, _)) in self.table.iter().filter(|(name, _)| !known.contains(&&***name)) {
+            self.refuse_unknown(name, *at, known);
         }
+    }
+
+    /// Notes a field that is not known, and says which are.
+    pub(super) fn refuse_unknown(&self, name: &str, at: TextPosition, known: &[&str]) {
+        let message = format_args!("unknown; {}", choices(name, known));
+        self.notes.add(at, &self.field_location(name), message);
     }
 
     pub(super) fn field_location(&self, name: &str) -> String {
@@ -100,6 +93,11 @@ impl<'a> Field<'a> {
     pub(super) fn refuse<T>(&self, message: impl fmt::Display) -> Option<T> {
         self.notes.add(self.at, &self.location, message);
         None
+    }
+
+    /// The value of a result, whose error is noted.
+    pub(super) fn accept<T>(&self, result: Result<T, impl fmt::Display>) -> Option<T> {
+        result.map_or_else(|wrong| self.refuse(wrong), Some)
     }
 
     /// Notes what is wrong with the field standing here at all.
@@ -174,8 +172,12 @@ impl<'a> Field<'a> {
         if let Some((_, value)) = known.iter().find(|(name, _)| *name == text) {
             return Some(*value);
         }
-        let names: Vec<_> = known.iter().map(|(name, _)| *name).collect();
-        self.refuse(format_args!("unknown value {}; {}", QuotedText(text), choices(text, &names)))
+        self.refuse_value(text, &known.iter().map(|(name, _)| *name).collect::<Vec<_>>())
+    }
+
+    /// Notes that the value is none of the known words.
+    pub(super) fn refuse_value<T>(&self, text: &str, known: &[&str]) -> Option<T> {
+        self.refuse(format_args!("unknown value {}; {}", QuotedText(text), choices(text, known)))
     }
 
     /// The elements of a list, the first `max` of them; more are noted. `wanted` says of what.

@@ -1,7 +1,7 @@
 //! Globs over attribute values: `*` any run without `/`, `**` any run, `?` one character, `\`
 //! takes the next character as it is. The whole value must fit, and case counts.
 //!
-//! A value is matched in one pass over its characters, with the set of all places in the pattern
+//! A value is matched in one pass over its characters, with the set of all positions in the pattern
 //! that the characters so far can lead to. So a match takes at most (length of the value) times
 //! (length of the pattern) steps, whatever a hostile value looks like, and allocates nothing.
 //! A [`MatchBudget`] bounds the steps of all patterns together.
@@ -111,7 +111,7 @@ impl Glob {
             let Some(rest) = value.strip_suffix(&*self.suffix) else { return false };
             value = rest;
         }
-        // The places of nearly all patterns fit into one word. That keeps long values cheap.
+        // The positions of nearly all patterns fit into one word. That keeps long values cheap.
         if self.middle.len() < 64 {
             self.matches_middle::<1>(value, budget)
         } else {
@@ -119,7 +119,7 @@ impl Glob {
         }
     }
 
-    /// Whether the whole of `value` fits the middle, whose places fit into `N` words.
+    /// Whether the whole of `value` fits the middle, whose positions fit into `N` words.
     fn matches_middle<const N: usize>(&self, mut value: &str, budget: &mut MatchBudget) -> bool {
         let mut indices = TokenSet([0; N]);
         self.enter(&mut indices, 0);
@@ -158,11 +158,11 @@ impl Glob {
         indices.iter().any(|index| matches!(self.middle.get(index), None | Some(Token::Below)))
     }
 
-    /// The run and the character that may end it, if the places are only that run and the one behind it. Other
-    /// characters of the run change no place, so a search can pass them.
+    /// The run and the character that may end it, if the positions are only that run and the one behind it. Other
+    /// characters of the run change no position, so a search can pass them.
     fn waiting_run<const N: usize>(&self, indices: &TokenSet<N>) -> Option<(Token, char)> {
         let index = indices.iter().next().filter(|_| indices.count() == 2)?;
-        // A run is always entered together with the place behind it, so that is the second one.
+        // A run is always entered together with the position behind it, so that is the second one.
         let run = *self.middle.get(index)?;
         match (run, self.middle.get(index + 1)) {
             // The search for a longer character stops at each byte that looks like its last one.
@@ -172,7 +172,7 @@ impl Glob {
         }
     }
 
-    /// Adds a place, and the one behind it if a run there may be empty.
+    /// Adds a position, and the one behind it if a run there may be empty.
     fn enter<const N: usize>(&self, indices: &mut TokenSet<N>, index: usize) {
         indices.add(index);
         if let Some(Token::Run | Token::Any) = self.middle.get(index) {
@@ -222,10 +222,10 @@ fn tokens(source: &str) -> Result<Vec<Token>, GlobError> {
     Ok(tokens)
 }
 
-/// A pattern of the longest kind has one place before each of its tokens, and one at its end.
+/// A pattern of the longest kind has one position before each of its tokens, and one at its end.
 const WORDS: usize = GLOB_BYTES_MAX / 64 + 1;
 
-/// A set of places in a pattern, as bits of `N` words.
+/// A set of positions in a pattern, as bits of `N` words.
 struct TokenSet<const N: usize>([u64; N]);
 
 impl<const N: usize> TokenSet<N> {

@@ -107,12 +107,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
 }
 
 /// Numbers as parts.
-trait Numbers {
-    fn number(self, n: u64) -> Self;
-    fn count(self, n: usize) -> Self;
-}
-
-impl Numbers for CallerHasher {
+impl CallerHasher {
     fn number(self, n: u64) -> Self {
         self.part(&format!("{n}"))
     }

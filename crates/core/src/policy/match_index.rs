@@ -9,22 +9,22 @@ use hashbrown::HashMap;
 
 use super::{Attributes, Condition, ValuePattern};
 
-/// Places of `match` tables in their list, in ascending order.
-type Places = Vec<u32>;
+/// Positions of `match` tables in their list, in ascending order.
+type Positions = Vec<u32>;
 
 /// The index of a list of `match` tables.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct MatchIndex {
     by_attribute: HashMap<Box<str>, ValueIndex>,
     /// The tables that are listed under no value.
-    others: Places,
+    others: Positions,
 }
 
 /// The tables that are listed under the values of one attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ValueIndex {
-    by_whole: HashMap<Box<str>, Places>,
-    by_prefix: HashMap<Box<str>, Places>,
+    by_whole: HashMap<Box<str>, Positions>,
+    by_prefix: HashMap<Box<str>, Positions>,
     /// The lengths of all prefixes in bytes, in ascending order. A request costs one look-up for each.
     prefix_lengths: Vec<usize>,
 }
@@ -77,8 +77,8 @@ impl MatchIndex {
     }
 
     /// The tables that may apply to a request, each once and in ascending order.
-    pub(super) fn candidates(&self, attributes: &Attributes<'_>) -> Places {
-        let mut candidates = Places::new();
+    pub(super) fn candidates(&self, attributes: &Attributes<'_>) -> Positions {
+        let mut candidates = Positions::new();
         self.visit(attributes, |positions| candidates.extend_from_slice(positions));
         candidates.sort();
         candidates.dedup();

@@ -382,7 +382,7 @@ impl Policy {
         self.cohort.as_ref().is_none_or(|cohort| cohort.contains(attributes))
     }
 
-    /// The places of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](Self::limits),
+    /// The indices of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](Self::limits),
     /// or the same one with the quantity of an override or a tier, unless that is unlimited.
     pub fn limits_for<'p>(
         &'p self,
@@ -410,7 +410,7 @@ impl Policy {
         })
     }
 
-    /// The limit at a place that [`limits_for`](Self::limits_for) has returned.
+    /// The limit at an index that [`limits_for`](Self::limits_for) has returned.
     pub fn limit(&self, index: usize) -> &Limit {
         match self.limits.get(index) {
             Some(limit) => limit,
@@ -418,7 +418,7 @@ impl Policy {
         }
     }
 
-    /// The tier whose quantity the limit at a place has; empty if it has that of no tier.
+    /// The tier whose quantity the limit at an index has; empty if it has that of no tier.
     pub fn tier_of(&self, index: usize) -> &str {
         let adjusted = index.checked_sub(self.limits.len()).and_then(|at| self.adjusted.get(at));
         adjusted.map_or("", |adjusted| &adjusted.tier)
@@ -473,7 +473,7 @@ pub struct PolicySet {
     /// Fingerprint of everything that decides, equal on nodes that decide alike: 16 hex digits.
     pub hash: Box<str>,
     /// Where each limit is, sorted by its number and quantity.
-    indices: Box<[LimitPosition]>,
+    positions: Box<[LimitPosition]>,
     /// The index of the policies' conditions.
     index: MatchIndex,
 }
@@ -515,19 +515,15 @@ impl PolicySet {
 
     fn with_parts(policies: Vec<Arc<Policy>>, descriptors: Arc<Descriptors>) -> Self {
         let hash = hash::of(&policies, &descriptors);
-        let mut indices = Vec::new();
+        let mut positions = Vec::new();
         for (at, policy) in policies.iter().chain(descriptors.policies()).enumerate() {
-            let limits = policy.all_limits().enumerate();
-            indices.extend(limits.map(|(limit, of)| LimitPosition {
-                id: of.id,
-                quantity: of.quantity,
-                policy: at,
-                limit,
-            }));
+            for (limit, &Limit { id, quantity, .. }) in policy.all_limits().enumerate() {
+                positions.push(LimitPosition { id, quantity, policy: at, limit });
+            }
         }
-        indices.sort_unstable();
+        positions.sort_unstable();
         let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
-        Self { policies, descriptors, hash, indices: indices.into(), index }
+        Self { policies, descriptors, hash, positions: positions.into(), index }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -553,38 +549,35 @@ impl PolicySet {
 
     /// The limit with this number and the largest quantity that any request may have.
     pub fn largest_limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
-        let after = self.indices.partition_point(|index| index.id <= id);
-        let index = self.indices[..after].last().filter(|index| index.id == id)?;
-        self.at(index)
+        let after = self.positions.partition_point(|at| at.id <= id);
+        self.at(self.positions[..after].last().filter(|at| at.id == id)?)
     }
 
     /// The limit with this number and quantity, if requests may have it.
     pub fn limit_with_quantity(&self, id: LimitId, quantity: u64) -> Option<(&Policy, &Limit)> {
-        let found =
-            self.indices.binary_search_by_key(&(id, quantity), |index| (index.id, index.quantity));
-        self.at(&self.indices[found.ok()?])
+        self.at(self.position_of(id, quantity)?)
     }
 
-    /// The policy and the place of the limit with this number: with this quantity, or else with its usual one.
+    /// The policy and the index of the limit with this number: with this quantity, or else with its usual one.
     pub(crate) fn find(&self, id: LimitId, quantity: u64) -> Option<(&Arc<Policy>, usize)> {
-        let place_of = |quantity| {
-            self.indices
-                .binary_search_by_key(&(id, quantity), |index| (index.id, index.quantity))
-                .ok()
-        };
-        let index =
-            self.indices[place_of(quantity).or_else(|| place_of(self.limit(id)?.1.quantity))?];
-        Some((self.policy_at(&index)?, index.limit))
+        let usual = || self.position_of(id, self.limit(id)?.1.quantity);
+        let position = self.position_of(id, quantity).or_else(usual)?;
+        Some((self.policy_at(position)?, position.limit))
     }
 
-    fn at(&self, index: &LimitPosition) -> Option<(&Policy, &Limit)> {
-        let policy = self.policy_at(index)?;
-        Some((policy, policy.limit(index.limit)))
+    fn position_of(&self, id: LimitId, quantity: u64) -> Option<&LimitPosition> {
+        let found = self.positions.binary_search_by_key(&(id, quantity), |at| (at.id, at.quantity));
+        self.positions.get(found.ok()?)
     }
 
-    fn policy_at(&self, index: &LimitPosition) -> Option<&Arc<Policy>> {
-        let of_domain = || self.descriptors.policy(index.policy - self.policies.len());
-        self.policies.get(index.policy).or_else(of_domain)
+    fn at(&self, position: &LimitPosition) -> Option<(&Policy, &Limit)> {
+        let policy = self.policy_at(position)?;
+        Some((policy, policy.limit(position.limit)))
+    }
+
+    fn policy_at(&self, position: &LimitPosition) -> Option<&Arc<Policy>> {
+        let of_domain = || self.descriptors.policy(position.policy - self.policies.len());
+        self.policies.get(position.policy).or_else(of_domain)
     }
 
     /// The policies that apply to a request, in file order. Those in shadow mode have a budget, as in a check.
@@ -608,7 +601,7 @@ impl PolicySet {
         })
     }
 
-    /// The places of the [policies](Self::policies) that may apply to a request, in ascending order.
+    /// The indices of the [policies](Self::policies) that may apply to a request, in ascending order.
     #[inline]
     pub fn candidates(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = usize> + use<> {
         let (few, indexed) = match self.policies.len() {

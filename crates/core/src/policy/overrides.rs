@@ -35,7 +35,7 @@ impl Overrides {
         Self { all, index }
     }
 
-    /// The first override that applies to a request, with its place from 0 on.
+    /// The first override that applies to a request, with its position from 0 on.
     pub fn find(&self, attributes: &Attributes<'_>) -> Option<(usize, &Override)> {
         self.find_within(attributes, &mut MatchBudget::unlimited())
     }

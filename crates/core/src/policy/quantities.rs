@@ -11,13 +11,13 @@ use crate::{
 /// How a tier or an override changes one of its policy's limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Adjustment {
-    /// The limit has another quantity: the one at this place among all limits of the policy.
+    /// The limit has another quantity: the one at this position among all limits of the policy.
     Quantity(u32),
     /// The limit does not apply.
     Unlimited,
 }
 
-/// The limits that a tier or an override changes: their places in the policy, and how.
+/// The limits that a tier or an override changes: their positions in the policy, and how.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Adjustments(Box<[(u8, Adjustment)]>);
 

@@ -78,7 +78,7 @@ impl PolicySet {
             }
             let own = policy.with_only(limit).map_err(error)?;
             let is_overridden = policy
-                .place_of(&limit.name)
+                .index_of(&limit.name)
                 .zip(policy.overrides.find(attributes))
                 .is_some_and(|(position, (_, found))| found.quantities.of(position).is_some());
             resolved.extend((!is_overridden).then_some(own));
@@ -101,24 +101,20 @@ impl PolicySet {
                 && limit.policy.as_deref().is_none_or(|name| *name == *policy.name)
         };
         let mut policies: Vec<_> = applying.iter().copied().filter(is_meant).collect();
-        let has_limit = |policy: &&Arc<Policy>| policy.place_of(&limit.name).is_some();
+        let has_limit = |policy: &&Arc<Policy>| policy.index_of(&limit.name).is_some();
         if policies.iter().any(has_limit) {
             policies.retain(has_limit);
         }
         let message = match (&*policies, &limit.policy) {
             ([policy], _) => return Ok(policy),
             ([], None) => "no policy that applies to this request has request_limits = true".into(),
-            ([], Some(name)) => {
-                format!(
-                    "no policy {} applies to this request and has request_limits = true",
-                    QuotedText(name)
-                )
-            }
+            ([], Some(name)) => format!(
+                "no policy {} applies to this request and has request_limits = true",
+                QuotedText(name)
+            ),
             ([one, other, ..], _) => {
-                format!(
-                    "missing; policies \"{}\" and \"{}\" could both be meant",
-                    one.name, other.name
-                )
+                let (one, other) = (&one.name, &other.name);
+                format!("missing; policies \"{one}\" and \"{other}\" could both be meant")
             }
         };
         Err(("policy", message))
@@ -126,7 +122,7 @@ impl PolicySet {
 }
 
 impl Policy {
-    fn place_of(&self, name: &str) -> Option<usize> {
+    fn index_of(&self, name: &str) -> Option<usize> {
         self.limits.iter().position(|limit| *limit.name == *name)
     }
 
@@ -135,7 +131,7 @@ impl Policy {
         if wanted.quantity > QUANTITY_MAX {
             return Err(("quantity", format!("must be a whole number from 0 to {QUANTITY_MAX}")));
         }
-        let shape = match self.place_of(&wanted.name) {
+        let shape = match self.index_of(&wanted.name) {
             Some(position) => wanted.same_shape(&self.limits[position])?,
             None => wanted.new_shape(&self.name)?,
         };
@@ -148,7 +144,7 @@ impl Policy {
             reserve_max: self.reserve_max,
             ipv6_prefix: self.ipv6_prefix,
             of_request: Some(source.into()),
-            is_ad_hoc: self.place_of(&wanted.name).is_none(),
+            is_ad_hoc: self.index_of(&wanted.name).is_none(),
             ..Self::new(&self.name, [wanted.with_burst(limit)?].into())
         }))
     }
@@ -175,23 +171,14 @@ impl RequestLimit {
     fn new_shape(&self, policy: &str) -> Result<Limit, FieldMistake> {
         check_name(&self.name).map_err(|wrong| ("name", wrong))?;
         let window = self.window()?;
-        let known: Vec<_> = match Bucket::new(1, window, 1) {
-            // Calendar windows have no rate.
-            None => Vec::from([Algorithm::FixedWindow]),
-            bucket => {
-                Algorithm::NAMES.iter().filter_map(|word| Algorithm::named(word, bucket)).collect()
-            }
-        };
+        let bucket = Bucket::new(1, window, 1);
+        // Calendar windows have no rate.
+        let known = if bucket.is_some() { &Algorithm::NAMES[..] } else { &["fixed-window"] };
         let word = self.algorithm.as_deref().unwrap_or(Algorithm::FixedWindow.as_str());
-        let Some(algorithm) = known.iter().copied().find(|algorithm| algorithm.as_str() == word)
+        let Some(algorithm) = Algorithm::named(word, bucket).filter(|_| known.contains(&word))
         else {
-            let words: Vec<_> = known.iter().map(|algorithm| algorithm.as_str()).collect();
-            let message = format!(
-                "{} is no algorithm for this window; {}",
-                QuotedText(word),
-                choices(word, &words)
-            );
-            return Err(("algorithm", message));
+            let (word, known) = (QuotedText(word), choices(word, known));
+            return Err(("algorithm", format!("{word} is no algorithm for this window; {known}")));
         };
         Ok(Limit {
             name: self.name.as_str().into(),
@@ -207,13 +194,8 @@ impl RequestLimit {
     }
 
     fn window(&self) -> Result<Window, FieldMistake> {
-        let Some(text) = self.window.as_deref() else {
-            return Err((
-                "window",
-                "missing; the policy has no limit of this name, and a new one needs a window"
-                    .into(),
-            ));
-        };
+        let missing = "missing; the policy has no limit of this name, and a new one needs a window";
+        let text = self.window.as_deref().ok_or_else(|| ("window", missing.to_owned()))?;
         let window = match CalendarUnit::of(text) {
             Some(unit) => Zone::named("UTC").map(|zone| Window::calendar(unit, zone)),
             None => text.parse::<Micros>().ok().and_then(Window::new),
@@ -247,10 +229,9 @@ impl RequestLimit {
 impl Limit {
     /// This limit with about the largest quantity that a request may give it. Peers are believed up to that.
     pub(super) fn largest(&self) -> Self {
-        let doubled = (1..u64::BITS)
-            .rev()
-            .map(|times| self.quantity.saturating_mul(1 << times).min(QUANTITY_MAX));
-        let largest = doubled.filter_map(|quantity| self.with_quantity(quantity).ok()).next();
+        let doubled = |times: u32| self.quantity.saturating_mul(1 << times).min(QUANTITY_MAX);
+        let largest =
+            (1..u64::BITS).rev().find_map(|times| self.with_quantity(doubled(times)).ok());
         largest.unwrap_or_else(|| self.clone())
     }
 }

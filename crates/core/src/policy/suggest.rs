@@ -45,12 +45,12 @@ pub(super) fn similar<'n>(given: &str, known: &[&'n str]) -> Vec<&'n str> {
     let last = given.rsplit('/').next().unwrap_or_default();
     let distance = |name: &str| {
         let name = plain(name);
-        let index = name.rsplit('/').next().unwrap_or_default();
+        let last_part = name.rsplit('/').next().unwrap_or_default();
         let whole = edits(&given, &name);
-        // The place alone, or in another part of the world.
-        let of_place = if name.contains('/') { 1 + edits(last, index) } else { whole };
+        // The city alone, or in another part of the world.
+        let of_city = if name.contains('/') { 1 + edits(last, last_part) } else { whole };
         let near = |distance: usize, length: usize| (distance * 3 <= length).then_some(distance);
-        near(whole, given.len().max(name.len())).into_iter().chain(near(of_place, last.len())).min()
+        near(whole, given.len().max(name.len())).into_iter().chain(near(of_city, last.len())).min()
     };
     let mut near: Vec<_> = known.iter().filter_map(|name| Some((distance(name)?, *name))).collect();
     near.sort_unstable();

@@ -39,8 +39,9 @@ impl PolicySet {
         let mut warnings = Vec::new();
         for policy in &self.policies {
             let location = format!("policy \"{}\"", policy.name);
-            warnings
-                .extend(attribute_warnings(policy).map(|warning| format!("{location}, {warning}")));
+            warnings.extend(
+                attribute_warnings(policy).iter().map(|text| format!("{location}, {text}")),
+            );
             for limit in policy.limits.iter().filter(|_| has_regions) {
                 let location = format!("{location}, limit \"{}\"", limit.name);
                 warnings.extend(global_warning(limit).map(|text| format!("{location}: {text}")));
@@ -68,21 +69,19 @@ fn global_warning(limit: &Limit) -> Option<String> {
 }
 
 /// Warnings about names of attributes and their patterns.
-fn attribute_warnings(policy: &Policy) -> impl Iterator<Item = String> {
+fn attribute_warnings(policy: &Policy) -> Vec<String> {
     let names = policy.key.iter().flatten();
     let in_key = names.filter_map(|name| Some(format!("field \"key\": {}", unusual(name)?)));
-    let in_match = policy.matches.iter().filter_map(|condition| {
-        let warning = unusual(&condition.attribute).or_else(|| never_fits(condition))?;
-        Some(format!("field \"match\": {warning}"))
-    });
-    let overrides = policy.overrides.iter().enumerate().flat_map(|(location, one)| {
-        one.matches.iter().filter_map(move |condition| {
-            let warning = unusual(&condition.attribute).or_else(|| never_fits(condition))?;
-            Some(format!("override {}, field \"match\": {warning}", location + 1))
-        })
-    });
-    let all: Vec<_> = in_key.chain(in_match).chain(overrides).collect();
-    all.into_iter()
+    let odd =
+        |condition: &Condition| unusual(&condition.attribute).or_else(|| never_fits(condition));
+    let in_match =
+        policy.matches.iter().filter_map(odd).map(|text| format!("field \"match\": {text}"));
+    let mut warnings: Vec<_> = in_key.chain(in_match).collect();
+    for (number, one) in (1..).zip(policy.overrides.iter()) {
+        let found = one.matches.iter().filter_map(odd);
+        warnings.extend(found.map(|text| format!("override {number}, field \"match\": {text}")));
+    }
+    warnings
 }
 
 /// What is odd about an attribute's name, if it looks like another one.

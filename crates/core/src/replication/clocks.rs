@@ -7,7 +7,6 @@ use crate::{
     ids::RegionNumber,
     memory,
     time::{ClusterTime, Micros, MonoTime},
-    wire::{ClockReading, StoreClock},
 };
 
 /// Stamps and hold times are rounded to 100 µs, so a round trip may be this much longer.
@@ -45,32 +44,31 @@ impl RegionClocks {
         &mut self,
         now: MonoTime,
         region: Option<RegionNumber>,
-        reading: &ClockReading,
+        reading: &ClockSnapshot,
         trip: Option<Micros>,
     ) {
         let Some(region) = region else {
             // The time since the reading is unknown. A node that assumed one would drive its siblings ahead, and they
             // it.
             if reading.settled {
-                self.sibling = self.sibling.max(Some(ClusterTime(reading.cluster)));
+                self.sibling = self.sibling.max(Some(reading.cluster));
                 self.due = now;
             }
             return;
         };
-        if reading.settled && reading.cluster < TIME_MAX {
+        if reading.settled && reading.cluster.0 < TIME_MAX {
             // The peer's clock has advanced since this reading, so this offset is a lower bound.
-            let offset = reading.cluster as i64 - now.0 as i64;
+            let offset = reading.cluster.0 as i64 - now.0 as i64;
             if self.furthest.is_none_or(|furthest| furthest < offset) {
                 self.furthest = Some(offset);
                 self.due = now;
             }
         }
-        let (Some(trip), Some(store)) = (trip, reading.store) else { return };
+        let (Some(trip), Some((shows, error))) = (trip, reading.store) else { return };
         // The one-way delay is at least zero, and at most the whole round trip.
         let way = trip + ROUNDING;
-        let earliest = store.shows.saturating_sub(store.error);
-        let latest = store.shows.saturating_add(store.error).saturating_add(way.0);
-        let Some(new) = Estimate::new(now - way, now, earliest, latest) else { return };
+        let (earliest, latest) = (shows - error, shows + error + way);
+        let Some(new) = Estimate::new(now - way, now, earliest.0, latest.0) else { return };
         self.regions.entry(region).and_modify(|known| known.update(new)).or_insert(new);
         self.due = now;
     }
@@ -91,25 +89,17 @@ impl RegionClocks {
     }
 }
 
-/// A reading as it is sent.
-pub(super) fn clock_report(reading: ClockSnapshot) -> ClockReading {
-    ClockReading {
-        cluster: reading.cluster.0,
-        settled: reading.settled,
-        store: reading.store.map(|(shows, error)| StoreClock { shows: shows.0, error: error.0 }),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::time::StoreTime;
     use alloc::vec;
 
     const US: Option<RegionNumber> = Some(RegionNumber(1));
 
-    fn reading(shows: u64) -> ClockReading {
-        let store = Some(StoreClock { shows, error: 100 });
-        ClockReading { cluster: 7, settled: true, store }
+    fn reading(shows: u64) -> ClockSnapshot {
+        let store = Some((StoreTime(shows), Micros(100)));
+        ClockSnapshot { cluster: ClusterTime(7), settled: true, store }
     }
 
     #[test]
@@ -135,7 +125,7 @@ mod tests {
         clocks.handle_reading(
             now,
             US,
-            &ClockReading { store: None, ..reading(0) },
+            &ClockSnapshot { store: None, ..reading(0) },
             Some(Micros::ZERO),
         );
         let news = clocks.poll(now).expect("due at the start");
@@ -145,7 +135,11 @@ mod tests {
     #[test]
     fn the_furthest_windows_that_others_use_are_remembered() {
         let mut clocks = RegionClocks::default();
-        let at = |cluster: u64, settled| ClockReading { cluster, settled, store: None };
+        let at = |cluster: u64, settled| ClockSnapshot {
+            cluster: ClusterTime(cluster),
+            settled,
+            store: None,
+        };
         let furthest =
             |clocks: &mut RegionClocks, now| clocks.poll(now).and_then(|news| news.furthest);
         clocks.handle_reading(MonoTime(100), US, &at(5_000, true), None);
@@ -161,7 +155,7 @@ mod tests {
     #[test]
     fn a_sibling_is_followed_once_its_windows_are_in_use() {
         let mut clocks = RegionClocks::default();
-        let guess = ClockReading { settled: false, cluster: 9, ..reading(5) };
+        let guess = ClockSnapshot { settled: false, cluster: ClusterTime(9), ..reading(5) };
         clocks.handle_reading(MonoTime(0), None, &guess, None);
         clocks.handle_reading(MonoTime(0), None, &reading(5), None);
         let news = clocks.poll(MonoTime(0)).expect("something new");

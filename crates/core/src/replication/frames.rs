@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 use core::mem;
 
-use super::{Replication, clocks, peer::ReplicationPeer, routes::round_of};
+use super::{Replication, peer::ReplicationPeer, routes::round_of};
 use crate::{
     clock::{ClockSnapshot, UNSETTLED_MAX},
     counts::Change,
@@ -60,16 +60,12 @@ impl Replication {
             }
         }
         // Siblings share a store. So changes are for this region, or come from it (INV-6).
-        if changes
-            .as_ref()
-            .is_some_and(|(to, _)| (*to == self.own_number) == (region == self.own_number))
-        {
+        let is_of_sibling = region == self.own_number;
+        if changes.as_ref().is_some_and(|(to, _)| (*to == self.own_number) == is_of_sibling) {
             return Err(FrameError::Misdirected);
         }
         self.receive_requests(requests);
-        let Some(peer) = self.peers.get_mut(&from.id) else {
-            return Err(FrameError::UnknownSender);
-        };
+        let peer = self.peers.get_mut(&from.id).ok_or(FrameError::UnknownSender)?;
         let trip = peer.handle_frame(now, &header, bytes.len());
         peer.received.changes += changes.as_ref().map_or(0, |(_, changes)| changes.len() as u64);
         let is_backlog = peer.catches_up(now);
@@ -89,7 +85,7 @@ impl Replication {
                 Section::Node(report) => self.handle_report(now, &from.id, report),
                 Section::Clock(reading) => {
                     if let Some(peer) = self.peers.get_mut(&from.id) {
-                        peer.distance.handle_clock(reading.cluster, clock.cluster.0);
+                        peer.distance.handle_clock(reading.cluster.0, clock.cluster.0);
                     }
                     let other = (region != self.own_number).then_some(region);
                     self.clocks.handle_reading(now, other, &reading, trip);
@@ -227,20 +223,28 @@ impl Replication {
         {
             return Vec::new();
         }
-        let announcement = self.regions.share_limits().then(|| {
-            let known = self.epochs.get(&peer.region).copied().unwrap_or(0);
-            Section::Region(self.own_region.reading(
-                &self.regions,
-                self.own_number,
-                peer.region,
-                known,
-            ))
-        });
-        let report = Section::Node(self.node_report(now, peer.region == self.own_number));
-        [Section::Clock(clocks::clock_report(clock)), report]
-            .into_iter()
-            .chain(announcement)
-            .collect()
+        let report = self.node_report(now, peer.region == self.own_number);
+        let mut sections = Vec::from([Section::Clock(clock), Section::Node(report)]);
+        if self.regions.share_limits() {
+            sections.push(Section::Region(self.announcement_for(peer.region)));
+        }
+        sections
+    }
+
+    /// The report about the own region for a node of the region `theirs`.
+    fn announcement_for(&self, theirs: RegionNumber) -> RegionAnnouncement {
+        let own = &self.own_region;
+        let founded = |region| own.founded.get(&region).map_or(0, |epoch| epoch.0);
+        RegionAnnouncement {
+            configured: self.regions.fingerprints(),
+            member: own.member,
+            adopted: own.adopted.map(|a| (a.epoch.0, a.from.0, a.agreed.map(|at| at.0))),
+            epoch: own.epoch.min(COUNT_MAX),
+            your_epoch: self.epochs.get(&theirs).copied().unwrap_or(0),
+            closed_before: own.closed_before.0,
+            founded: founded(self.own_number),
+            yours: founded(theirs),
+        }
     }
 
     /// Adds a section with changes that go by a node. Returns how many it has, and whether more may follow at once.
@@ -251,10 +255,8 @@ impl Replication {
         clock: ClockSnapshot,
         sections: &mut Vec<Section>,
     ) -> (usize, bool) {
-        let mut ready = self
-            .destinations
-            .iter_mut()
-            .filter(|(_, of)| of.route.as_ref() == Some(to) && of.outbox.is_ready());
+        let all = self.destinations.iter_mut();
+        let mut ready = all.filter(|(_, of)| of.route.as_ref() == Some(to) && of.outbox.is_ready());
         let Some((region, destination)) = ready.next() else { return (0, false) };
         let mut writer = ChangeWriter::new(self.own_number, *region, clock.cluster);
         self.last_number += 1;

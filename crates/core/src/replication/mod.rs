@@ -12,7 +12,6 @@ use alloc::{boxed::Box, collections::BTreeMap, vec::Vec};
 use rand::Rng;
 
 use crate::{
-    amount::COUNT_MAX,
     clock::ClockSnapshot,
     ids::{NodeId, RegionNumber, Session, SessionNumber, StoreEpoch},
     memory,
@@ -53,7 +52,7 @@ const LOST_TOGETHER: Micros = Micros::from_secs(60);
 /// How long after its last frame a region still has a link.
 const MISSED_MAX: Micros = Micros::from_secs(3_600);
 /// Peers that are remembered, dead ones included.
-pub(crate) const PEERS_MAX: usize = if cfg!(test) { 64 } else { 4_096 };
+const PEERS_MAX: usize = if cfg!(test) { 64 } else { 4_096 };
 
 /// The status of one peer, for operators and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -288,11 +287,9 @@ impl Replication {
     /// Connected nodes of this region, as its store's roster names them.
     pub(crate) fn siblings(&self) -> impl Iterator<Item = SessionNumber> {
         let own = &self.own.id.region;
-        let has_asked = |reading: &RegionAnnouncement| reading.member > 0;
-        let siblings = self
-            .readings()
-            .filter(move |(session, reading)| session.id.region == *own && has_asked(reading));
-        siblings.map(|(_, reading)| SessionNumber(reading.member))
+        let siblings = self.readings().filter(move |(session, _)| session.id.region == *own);
+        // A node has the number 0 until it has looked at its roster.
+        siblings.map(|(_, reading)| SessionNumber(reading.member)).filter(|member| member.0 > 0)
     }
 
     /// Connected nodes with a different configuration of regions under the same number, or of a region that is named as
@@ -301,8 +298,7 @@ impl Replication {
         let ours = self.regions.fingerprints();
         let shares = self.regions.share_limits();
         let differs = move |peer: &&ReplicationPeer| {
-            let contradicts =
-                peer.reading.is_some_and(|of| ours.contradicts(&of.configured.into()));
+            let contradicts = peer.reading.is_some_and(|of| ours.contradicts(&of.configured));
             peer.connected && shares && (contradicts || self.regions.is_gone(peer.region))
         };
         self.peers.values().filter(differs).map(|peer| &peer.session)
@@ -310,26 +306,20 @@ impl Replication {
 
     /// Whether every other configured region has a connected node that has sent a frame.
     pub(crate) fn has_met_all_regions(&self) -> bool {
-        let is_met = |region| {
-            self.peers
-                .values()
-                .any(|peer| peer.region == region && peer.connected && peer.newest_at().is_some())
-        };
+        let has_sent = |peer: &ReplicationPeer| peer.connected && peer.newest_at().is_some();
+        let is_met = |region| self.peers_in(region).any(has_sent);
         self.regions.iter().filter(|region| *region != self.own_number).all(is_met)
     }
 
     /// Nodes of this region that are connected, this one included.
     pub(crate) fn live_nodes(&self) -> usize {
-        let ours = |peer: &&ReplicationPeer| peer.connected && peer.region == self.own_number;
-        1 + self.peers.values().filter(ours).count()
+        1 + self.peers_in(self.own_number).filter(|peer| peer.connected).count()
     }
 
     pub(crate) fn next_deadline(&self, now: MonoTime) -> Option<MonoTime> {
         let frames = self.peers.values().filter(|peer| peer.connected).map(|peer| peer.next_at);
-        let resends = self
-            .destinations
-            .values()
-            .filter_map(|to| to.outbox.resend_at(round_of(to, &self.peers, self.gossip)));
+        let round = |to| round_of(to, &self.peers, self.gossip);
+        let resends = self.destinations.values().filter_map(|to| to.outbox.resend_at(round(to)));
         frames.chain(resends).min().map(|first| if self.is_report_due { now } else { first })
     }
 
@@ -363,10 +353,8 @@ impl Replication {
             self.handle_departed(now, |peer| peer.session == *earlier);
             self.peers.remove(&session.id);
         }
-        let peer = self
-            .peers
-            .entry(session.id.clone())
-            .or_insert_with(|| ReplicationPeer::new(session.clone()));
+        let new = || ReplicationPeer::new(session.clone());
+        let peer = self.peers.entry(session.id.clone()).or_insert_with(new);
         (peer.connected, peer.gone_since, peer.last_sent, peer.last_clock) =
             (true, None, None, None);
         (peer.met_at, peer.busy_at, peer.next_at) = (now, now, now);
@@ -403,10 +391,10 @@ impl Replication {
 
     /// Whether peers were sent the report that this node has left.
     pub(crate) fn has_sent_goodbye(&self) -> bool {
-        let is_told = |peer: &ReplicationPeer| {
+        let was_sent = |peer: &ReplicationPeer| {
             !peer.connected || peer.last_clock.is_some() || peer.newest_at().is_none()
         };
-        self.has_sent_goodbye && !self.is_report_due && self.peers.values().all(is_told)
+        self.has_sent_goodbye && !self.is_report_due && self.peers.values().all(was_sent)
     }
 
     /// Removes the disconnected peer that has been silent longest.
@@ -426,11 +414,8 @@ impl Replication {
     }
 
     pub(crate) fn handle_disconnected(&mut self, now: MonoTime, session: &Session) {
-        let peer = self
-            .peers
-            .get_mut(&session.id)
-            .filter(|peer| peer.session == *session && peer.connected);
-        let Some(peer) = peer else { return };
+        let peer = self.peers.get_mut(&session.id).filter(|peer| peer.session == *session);
+        let Some(peer) = peer.filter(|peer| peer.connected) else { return };
         (peer.connected, peer.gone_since) = (false, Some(now));
         self.destinations.values_mut().for_each(|to| to.outbox.handle_disconnected(&session.id));
         self.review_at = now;
@@ -500,10 +485,8 @@ impl Replication {
 
     /// Makes the next frame with changes for some regions due soon.
     pub(crate) fn send_soon_to(&mut self, now: MonoTime, regions: &[RegionNumber]) {
-        let routes: Vec<_> = regions
-            .iter()
-            .filter_map(|region| self.destinations.get(region)?.route.clone())
-            .collect();
+        let route = |region| self.destinations.get(region)?.route.clone();
+        let routes: Vec<_> = regions.iter().filter_map(route).collect();
         self.send_soon_where(now, |peer| routes.contains(&peer.session.id));
     }
 
@@ -512,33 +495,6 @@ impl Replication {
             let soonest = peer.last_sent.map_or(now, |at| now.max(at + URGENT_INTERVAL));
             peer.next_at = peer.next_at.min(soonest);
             peer.is_urgent = true;
-        }
-    }
-}
-
-impl OwnRegion {
-    /// The report for a node of the region `theirs`, whose store is known to be in `your_epoch`.
-    fn reading(
-        &self,
-        regions: &Regions,
-        own: RegionNumber,
-        theirs: RegionNumber,
-        your_epoch: u64,
-    ) -> RegionAnnouncement {
-        let founded = |of| self.founded.get(&of).map_or(0, |epoch: &StoreEpoch| epoch.0);
-        let adopted = self.adopted.map(|a| (a.epoch.0, a.from.0, a.agreed.map(|at| at.0)));
-        let (configured, member) = (regions.fingerprints().into(), self.member);
-        let (founded, yours) = (founded(own), founded(theirs));
-        let (epoch, closed_before) = (self.epoch.min(COUNT_MAX), self.closed_before.0);
-        RegionAnnouncement {
-            configured,
-            member,
-            adopted,
-            epoch,
-            your_epoch,
-            closed_before,
-            founded,
-            yours,
         }
     }
 }

@@ -107,9 +107,9 @@ impl Outbox {
 
     /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
     pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
-        let (index, is_full) =
+        let (record, is_full) =
             ((change.key(), change.window_id), self.waiting.len() >= self.changes_max);
-        match self.waiting.entry(index) {
+        match self.waiting.entry(record) {
             hash_map::Entry::Occupied(mut known) if is_older => {
                 Arc::make_mut(known.get_mut()).absorb(&change);
             }
@@ -123,13 +123,13 @@ impl Outbox {
             }
             hash_map::Entry::Vacant(free) => {
                 free.insert(change);
-                self.order.push_back(index);
+                self.order.push_back(record);
             }
         }
         true
     }
 
-    /// Adds a change of the sweep, even beyond the bound. A page that overflowed would ask for sweeps without end.
+    /// Adds a change of the sweep, even beyond the bound. A page that overflowed would request sweeps without end.
     pub(super) fn push_swept(&mut self, change: Arc<Change>) {
         let changes_max = core::mem::replace(&mut self.changes_max, usize::MAX);
         self.push(change, true);
@@ -147,10 +147,10 @@ impl Outbox {
     ) -> usize {
         let mut changes = Vec::new();
         while writer.has_room()
-            && let Some(index) = self.order.pop_front()
+            && let Some(record) = self.order.pop_front()
         {
             if let Some(change) =
-                self.waiting.remove(&index).filter(|change| change.is_of_use(cluster))
+                self.waiting.remove(&record).filter(|change| change.is_of_use(cluster))
             {
                 writer.push(&change);
                 changes.push(change);
@@ -187,11 +187,8 @@ impl Outbox {
         let (took, count) = (now.since(frame.sent), frame.changes.len());
         self.in_flight -= count;
         self.answer_time = took.max(Micros(self.answer_time.0 * 7 / 8));
-        let window = if took > round + BACKLOG {
-            self.window.saturating_sub(count)
-        } else {
-            self.window + count
-        };
+        let is_late = took > round + BACKLOG;
+        let window = if is_late { self.window.saturating_sub(count) } else { self.window + count };
         self.window = window.clamp(CHANGES_MAX, 2 * self.changes_max.max(CHANGES_MAX));
         self.timeouts = 0;
         self.unanswered = self.frames.back().map(|newest| newest.sent);

@@ -46,7 +46,7 @@ impl PeerTiming {
         self.offsets.iter().min_by_key(|(trip, _)| *trip).map(|(_, offset)| *offset)
     }
 
-    pub(super) fn handle_echo(&mut self, trip: Micros) {
+    fn handle_echo(&mut self, trip: Micros) {
         self.round_trip =
             Some(self.round_trip.map_or(trip, |old| Micros((old.0 * 7 + trip.0) / 8)));
     }

@@ -76,22 +76,15 @@ impl Replication {
         region: RegionNumber,
         request: &TransferRequest,
     ) {
-        let route =
-            self.destinations.get(&region).and_then(|to| self.peers.get_mut(to.route.as_ref()?));
-        let Some(peer) =
-            route.filter(|peer| peer.region == region && peer.requests.len() < UNSENT_MAX)
-        else {
+        let route = self.destinations.get(&region).and_then(|to| to.route.as_ref());
+        let Some(peer) = route.and_then(|node| self.peers.get_mut(node)) else { return };
+        if peer.region != region || peer.requests.len() >= UNSENT_MAX {
             return;
-        };
+        }
         let TransferRequest { key, shape, window_id, total, unit, refused, .. } = *request;
         let (caller, limit) = (key.caller.to_bytes(), WireLimit::of(&shape, window_id));
-        peer.requests.push(Section::TransferRequest(WireRequest {
-            caller,
-            limit,
-            total,
-            unit,
-            refused,
-        }));
+        let request = WireRequest { caller, limit, total, unit, refused };
+        peer.requests.push(Section::TransferRequest(request));
         peer.next_at = peer.next_at.min(now);
     }
 }

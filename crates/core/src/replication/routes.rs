@@ -30,7 +30,7 @@ pub(super) struct Destination {
     attempt: u64,
     /// The newest epoch of its store.
     epoch: u64,
-    /// How often this node has asked for a sweep for it, mostly after it dropped changes.
+    /// How often this node has requested a sweep for it, mostly after it dropped changes.
     losses: u32,
     /// When its store last began a new epoch.
     pub(super) lost_at: Option<MonoTime>,
@@ -132,7 +132,10 @@ impl Replication {
         self.destinations.values().map(|to| to.outbox.len()).sum()
     }
 
-    fn peers_in(&self, region: RegionNumber) -> impl Iterator<Item = &ReplicationPeer> + Clone {
+    pub(super) fn peers_in(
+        &self,
+        region: RegionNumber,
+    ) -> impl Iterator<Item = &ReplicationPeer> + Clone {
         self.peers.values().filter(move |peer| peer.region == region)
     }
 
@@ -180,20 +183,16 @@ impl Replication {
                 direct.iter().copied().filter(|peer| !peer.is_silent(now)).collect();
             let is_linked = !nodes.is_empty();
             if !is_linked {
-                nodes.extend(
-                    self.relays_to(region)
-                        .map(|(peer, _)| peer)
-                        .filter(|peer| !peer.is_silent(now)),
-                );
+                let relays = self.relays_to(region).map(|(peer, _)| peer);
+                nodes.extend(relays.filter(|peer| !peer.is_silent(now)));
             }
             if nodes.is_empty() {
                 nodes.extend(direct);
             }
             // The nodes of a region begin at different nodes, so that these share the merges.
             let turn = SessionNumber::of(&self.own).0 + self.destinations[&region].attempt;
-            let route = nodes
-                .get((turn % nodes.len().max(1) as u64) as usize)
-                .map(|peer| peer.session.id.clone());
+            let index = (turn % nodes.len().max(1) as u64) as usize;
+            let route = nodes.get(index).map(|peer| peer.session.id.clone());
             if route.is_none() && self.peers_in(region).next().is_none() {
                 // All its nodes have left the cluster. If it returns, it gets a sweep.
                 self.destinations.remove(&region);
@@ -277,21 +276,20 @@ impl Replication {
             {
                 self.meet_region(now, &name);
             }
-            if !self.destinations.contains_key(&RegionNumber(link.region)) {
+            let linked = RegionNumber(link.region);
+            if !self.destinations.contains_key(&linked) {
                 continue;
             }
-            let known = before
-                .iter()
-                .flat_map(|report| &report.links)
-                .find(|known| known.region == link.region);
+            let mut earlier = before.iter().flat_map(|report| &report.links);
+            let known = earlier.find(|known| known.region == link.region);
             if link.losses != known.map_or(0, |known| known.losses) {
                 match before {
-                    Some(_) => self.sweeps.want(RegionNumber(link.region), now),
-                    None => self.sweeps.presume(RegionNumber(link.region), now),
+                    Some(_) => self.sweeps.want(linked, now),
+                    None => self.sweeps.presume(linked, now),
                 }
             }
             if is_of_sweeper {
-                self.sweeps.follow(RegionNumber(link.region), link.needs_sweep, now);
+                self.sweeps.follow(linked, link.needs_sweep, now);
             }
         }
         if let Some(peer) = self.peers.get_mut(from) {
@@ -398,16 +396,8 @@ impl Replication {
             let (peer, link) = self.relays_to(region).next()?;
             let (as_of, delay) = (peer.as_of()?, Micros(link.delay?).min(MISSED_MAX) + gossip);
             // Requests for rights are not relayed.
-            let closed_before = ClusterTime(u64::MAX);
-            Some(RegionLink {
-                region,
-                as_of,
-                delay,
-                gossip,
-                echoed: peer.echoed,
-                unanswered,
-                closed_before,
-            })
+            let (closed_before, echoed) = (ClusterTime(u64::MAX), peer.echoed);
+            Some(RegionLink { region, as_of, delay, gossip, echoed, unanswered, closed_before })
         };
         newest.filter(|link| link.is_reachable(now)).or_else(relayed).or(newest)
     }

@@ -132,13 +132,10 @@ impl Sweeps {
     /// Takes the sweeper's report about a region.
     pub(super) fn follow(&mut self, region: RegionNumber, is_needed: bool, now: MonoTime) {
         // A loss that this node has just seen may be news to the sweeper. So its "no" counts only after `NOTICE`.
+        let is_noticed = |since: &Option<MonoTime>| since.is_none_or(|at| now.since(at) >= NOTICE);
         if is_needed {
             self.wanted.entry(region).or_default();
-        } else if self
-            .wanted
-            .get(&region)
-            .is_some_and(|since| since.is_none_or(|at| now.since(at) >= NOTICE))
-        {
+        } else if self.wanted.get(&region).is_some_and(is_noticed) {
             self.wanted.remove(&region);
         }
     }
@@ -178,13 +175,8 @@ impl Sweeps {
             self.fast_since.get_or_insert(now);
             self.pass = Some(SweepPass { regions, is_fast: true, is_presumed, cursor: 0 });
         } else if self.pass.is_none() && self.slow_from <= now {
-            let regions = regions.keys().copied().collect();
-            self.pass = Some(SweepPass {
-                regions,
-                is_fast: false,
-                is_presumed: false,
-                cursor: self.slow_cursor,
-            });
+            let (regions, cursor) = (regions.keys().copied().collect(), self.slow_cursor);
+            self.pass = Some(SweepPass { regions, is_fast: false, is_presumed: false, cursor });
         }
         let pass = self.pass.as_mut()?;
         // A region that is cut off holds up no other. It gets a pass of its own afterwards.

@@ -4,6 +4,8 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
+use bincode::{Decode, Encode};
+
 use super::{RegionWeights, StoreConfig};
 use crate::{
     ids::{ConfigEpoch, RegionNumber},
@@ -199,8 +201,8 @@ fn fingerprint(parts: impl Iterator<Item = u64>) -> u64 {
     parts.fold(0, |sum: u64, part| mix(sum ^ part).rotate_left(29))
 }
 
-/// Fingerprints of a configuration, for comparing nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Fingerprints of a configuration, for comparing nodes. Frames carry them, so the fields are a part of the wire format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct ConfigFingerprints {
     /// Its number.
     pub epoch: ConfigEpoch,

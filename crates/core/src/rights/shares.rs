@@ -140,12 +140,8 @@ impl RegionShares {
                 return 0;
             }
             let known = [regions.split(regions.epoch()), regions.split(regions.epoch().previous())];
-            return known
-                .into_iter()
-                .flatten()
-                .map(|split| part(ShareWeights::Split(split)))
-                .min()
-                .unwrap_or(0);
+            let parts = known.into_iter().flatten().map(|split| part(ShareWeights::Split(split)));
+            return parts.min().unwrap_or(0);
         };
         let share = &self.0[at];
         if share.agreed {
@@ -233,11 +229,6 @@ impl RegionConfigs {
     /// What is known of a region.
     pub fn of(&self, region: RegionNumber) -> Option<StoreConfig> {
         self.0.get(&region).copied()
-    }
-
-    /// The newest configuration that any region is known to have adopted.
-    pub fn newest(&self) -> ConfigEpoch {
-        self.0.values().map(|adopted| adopted.epoch).max().unwrap_or_default()
     }
 
     /// The start of the first windows that all regions split by this configuration. `None` until all regions, except

@@ -105,10 +105,10 @@ impl<T> CoalescedCommands<T> {
         let mut coalesced = all().take(self.size).next_back()?.clone();
         for (at, operation) in coalesced.operations.iter_mut().enumerate() {
             let each = || all().filter_map(|command| command.operations.get(at));
-            let asked = || each().take(self.size);
-            let cost = asked().map(cost_of).sum();
+            let sent = || each().take(self.size);
+            let cost = sent().map(cost_of).sum();
             operation.work = Work::Charge { cost, hold: None };
-            operation.max_used = asked().map(|o| o.max_used).min().unwrap_or(operation.max_used);
+            operation.max_used = sent().map(|o| o.max_used).min().unwrap_or(operation.max_used);
             // A floor is a fact, also from commands that are not sent now.
             operation.floor = each().fold(Counts::default(), |floor, o| floor.max(o.floor));
             // Further calls must not add the same refusals again.
@@ -136,31 +136,24 @@ impl<T> CoalescedCommands<T> {
         self.has_met_share |= is_over_share;
         let mut answers = Vec::new();
         if *admitted {
-            let asked = self.size.min(self.waiting.len());
-            let (commands, tags): (Vec<_>, Vec<_>) = self.waiting.drain(..asked).unzip();
+            let count = self.size.min(self.waiting.len());
+            let (commands, tags): (Vec<_>, Vec<_>) = self.waiting.drain(..count).unzip();
             answers.extend(tags.into_iter().zip(split_reply(&commands, reply)));
         }
-        let refusal: &dyn Fn(&StoreCommand) -> Option<StoreReply>;
-        let (by_share, by_counts, as_first);
-        if is_over_share && self.size == 1 {
-            let first = self.waiting.front().map(|(command, _)| command.operations.clone());
-            by_share = move |command: &StoreCommand| {
-                let mut pairs = first.as_ref()?.iter().zip(&command.operations);
+        // A refusal of the first command alone also holds for others like it.
+        let first = self.waiting.front().filter(|_| self.size == 1).map(|(first, _)| first.clone());
+        let by_share = is_over_share && self.size == 1;
+        let by_counts = self.waiting.iter().all(|(command, _)| is_by_counts(command));
+        let refusal = |command: &StoreCommand| {
+            if by_share {
+                let mut pairs = first.as_ref()?.operations.iter().zip(&command.operations);
                 pairs.all(|(a, b)| cost_of(a) == cost_of(b)).then(|| reply.clone())
-            };
-            refusal = &by_share;
-        } else if self.waiting.iter().all(|(command, _)| is_by_counts(command)) {
-            by_counts = |command: &StoreCommand| refused_by_counts(command, reply);
-            refusal = &by_counts;
-        } else if !admitted && self.size == 1 {
-            let first = self.waiting.front().map(|(command, _)| command.clone());
-            as_first = move |command: &StoreCommand| {
-                first.as_ref().filter(|first| asks_as_much(first, command)).map(|_| reply.clone())
-            };
-            refusal = &as_first;
-        } else {
-            refusal = &|_| None;
-        }
+            } else if by_counts {
+                refused_by_counts(command, reply)
+            } else {
+                (!admitted && needs_as_much(first.as_ref()?, command)).then(|| reply.clone())
+            }
+        };
         let mut left = VecDeque::with_capacity(self.waiting.len());
         for (command, tag) in self.waiting.drain(..) {
             match refusal(&command) {
@@ -288,7 +281,7 @@ fn cost_of(operation: &Operation) -> u64 {
 /// What counts as used, by a limit's reply.
 fn used(reply: &OperationReply) -> u64 {
     let counted = if reply.rights.is_some() { reply.counts.net() } else { reply.total() };
-    reply.status.map_or(counted, |weighed| weighed.used)
+    reply.status.map_or(counted, |status| status.used)
 }
 
 /// The most that may be used.
@@ -321,7 +314,7 @@ fn refused_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<Stor
 }
 
 /// Whether a command is refused for the same reason as another, and for as long.
-fn asks_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
+fn needs_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
     let mut pairs = first.operations.iter().zip(&other.operations);
     pairs.all(|(a, b)| {
         let has_same_room = match (a.basis.rights(), b.basis.rights()) {
@@ -344,8 +337,8 @@ fn split_reply(answered: &[StoreCommand], all: &StoreReply) -> Vec<StoreReply> {
         for ((operation, reply), later) in command.operations.iter().zip(operations).zip(&mut later)
         {
             reply.counts.used = reply.counts.used.saturating_sub(*later);
-            if let Some(weighed) = &mut reply.status {
-                weighed.used = weighed.used.saturating_sub(*later);
+            if let Some(status) = &mut reply.status {
+                status.used = status.used.saturating_sub(*later);
             }
             *later += cost_of(operation);
         }

@@ -244,4 +244,9 @@ impl StoreCommand {
     pub fn new(operations: Vec<Operation>) -> Self {
         Self { operations, ..Self::default() }
     }
+
+    /// A command that is carried out once, however often it arrives.
+    pub(crate) fn once(idempotency: Idempotency, operations: Vec<Operation>) -> Self {
+        Self { idempotency: Some(idempotency), ..Self::new(operations) }
+    }
 }

@@ -130,6 +130,12 @@ impl Entries {
         self.of(window_id).fold(0, |sum, entry| (sum + entry.counts.net()).min(COUNT_MAX))
     }
 
+    /// The net use of one region in a window, over all epochs of its store.
+    pub(crate) fn net_of(&self, region: RegionNumber, window_id: WindowId) -> u64 {
+        let entries = self.of(window_id).filter(|entry| entry.region == region);
+        entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
+    }
+
     /// Merges an entry, unless it is empty. In a window with [`ENTRIES_MAX`] entries, a new one replaces the first with
     /// the least net use, if it has more.
     pub fn merge(&mut self, new: Entry) {

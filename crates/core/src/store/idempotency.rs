@@ -30,6 +30,11 @@ pub struct Idempotency {
 }
 
 impl Idempotency {
+    /// The key of a request that has neither a fingerprint nor a nonce, and whose refusal is not stored.
+    pub(crate) const fn new(id: RequestId, ttl: Micros) -> Self {
+        Self { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+    }
+
     /// The ID of the hold of operation `at`, derived from the command's nonce, so that a repeated command can find it.
     pub(crate) const fn hold_id(nonce: u64, at: usize) -> HoldId {
         let mixed = mix(nonce.wrapping_add(1 + at as u64)) >> 11;

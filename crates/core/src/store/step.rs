@@ -134,7 +134,7 @@ impl Record {
         let total = self.total(operation.window_id);
         let passes = match operation.work {
             Work::Charge { cost, .. } => {
-                // A cost of 0 asks whether there is room for one unit.
+                // A cost of 0 checks whether there is room for one unit.
                 let fits = total.saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
                     if let Some(wait) = self.share_wait(operation, cost, total, now) {
@@ -150,10 +150,8 @@ impl Record {
                 true
             }
             Work::Refund { amount } => {
-                return Outcome {
-                    refund: self.refund(operation.window_id, amount),
-                    ..Outcome::new(true)
-                };
+                let refund = self.refund(operation.window_id, amount);
+                return Outcome { refund, ..Outcome::new(true) };
             }
             Work::Peek | Work::Lift => true,
             _ => false,
@@ -227,7 +225,7 @@ impl Record {
     }
 
     /// Carries out an operation on a concurrency limit.
-    fn indices(&self, operation: &Operation, now: StoreTime) -> Outcome {
+    fn places(&self, operation: &Operation, now: StoreTime) -> Outcome {
         let none = Holds::default();
         let holds = self.holds.as_deref().unwrap_or(&none);
         match operation.work {
@@ -275,10 +273,8 @@ impl Record {
         };
         let (used, _) = self.weigh(&operation.basis, now);
         let over_limit = used.saturating_add(cost.max(1)).saturating_sub(ceiling);
-        let over_cap = operation
-            .work
-            .hold()
-            .map_or(0, |_| held.saturating_add(cost).saturating_sub(operation.max_held));
+        let over_cap = held.saturating_add(cost).saturating_sub(operation.max_held);
+        let over_cap = if operation.work.hold().is_some() { over_cap } else { 0 };
         self.holds.as_ref()?.status(now, over_limit.max(over_cap).max(1))
     }
 }
@@ -325,13 +321,10 @@ impl RecordDraft {
     /// After a reset has refunded all, empties the holds: their end must not refund later use. Returns whether there
     /// were any.
     fn empty_holds_if_reset(&mut self, operation: &Operation) -> bool {
+        let (record, window_id) = (&mut self.charged, operation.window_id);
         operation.work == Work::Refund { amount: COUNT_MAX }
-            && self.charged.counts_of(operation.window_id).net() == 0
-            && self
-                .charged
-                .holds
-                .as_mut()
-                .is_some_and(|holds| holds.empty_through(operation.window_id))
+            && record.counts_of(window_id).net() == 0
+            && record.holds.as_mut().is_some_and(|holds| holds.empty_through(window_id))
     }
 
     /// Fills a reply with the record as the decided command has left it.
@@ -352,8 +345,8 @@ impl RecordDraft {
             let state = reply.rights.get_or_insert_with(none);
             (state.account, state.mark) = (account.clone(), self.lifted.mark());
         }
-        let Some(weighed) = &mut reply.status else { return };
-        (weighed.used, weighed.reset) = self.lifted.weigh(&operation.basis, now);
+        let Some(status) = &mut reply.status else { return };
+        (status.used, status.reset) = self.lifted.weigh(&operation.basis, now);
     }
 
     /// Whether a write is needed. It is not for a refusal that changed nothing, nor for a new key without content.
@@ -523,7 +516,7 @@ fn carry_out<R: Records>(
         }
         (_, Basis::Count) => draft.charged.count(operation, now),
         (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
-        (_, Basis::Places) => draft.charged.indices(operation, now),
+        (_, Basis::Places) => draft.charged.places(operation, now),
         (_, Basis::Rights(request)) => {
             let access = request.access(epoch, records.roster());
             draft.bring_up(operation, request, access);
@@ -689,11 +682,8 @@ fn draft_for<'a, R: Records>(
         Some(at) => at,
         None => {
             let found = records.get(&operation.key, now);
-            let fresh = Record::fresh(
-                operation.window_id,
-                operation.expires,
-                EpochTag::of(records.epoch()),
-            );
+            let tag = EpochTag::of(records.epoch());
+            let fresh = Record::fresh(operation.window_id, operation.expires, tag);
             let mut start = found.clone().unwrap_or(fresh);
             start.follow_clock(rule, now);
             let (key, lifted) = (operation.key, start.clone());

@@ -1,14 +1,14 @@
-//! Two-phase commit, for a command whose records are in several places. It becomes one step for each place, in a fixed
+//! Two-phase commit, for a command whose records are on several servers. It becomes one step for each server, in a fixed
 //! order, each of which leaves a hold. Then all holds are confirmed, or rolled back.
 //!
 //! If the node that made a hold is gone or cannot reach its store, the hold expires, and is refunded.
 //!
 //! Until then, requests may be refused that would have had room, but none is admitted without room.
 //!
-//! The place of the first operation is the *home* of an idempotency key: it stores whether the charge was carried out
-//! before. When all places have replied, one step at the home decides the whole. It confirms the home's own holds and
-//! stores the whole answer. Other places store what they confirm. A repeated command that finds the key decided makes
-//! all places confirm. Where a hold has expired meanwhile, it is charged once more if there is room. If there is none,
+//! The server of the first operation is the *home* of an idempotency key: it stores whether the charge was carried out
+//! before. When all servers have replied, one step at the home decides the whole. It confirms the home's own holds and
+//! stores the whole answer. Other servers store what they confirm. A repeated command that finds the key decided makes
+//! all servers confirm. Where a hold has expired meanwhile, it is charged once more if there is room. If there is none,
 //! the request is refused for good, since no client has received its admission.
 
 use alloc::{boxed::Box, vec, vec::Vec};
@@ -25,11 +25,11 @@ use crate::{
 /// The next step of a two-phase commit.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TwoPhaseStep {
-    /// Send a command to the place of this key; then call [`TwoPhaseCommit::handle`].
+    /// Send a command to the server of this key; then call [`TwoPhaseCommit::handle`].
     Send(Key, StoreCommand),
-    /// Send each command to the place of its key, in parallel; then call [`TwoPhaseCommit::handle_all`].
+    /// Send each command to the server of its key, in parallel; then call [`TwoPhaseCommit::handle_all`].
     SendAll(Vec<(Key, StoreCommand)>),
-    /// The reply, and the rollbacks to send, to each place by itself. If a place does not reply, its holds expire.
+    /// The reply, and the rollbacks to send, to each server by itself. If a server does not reply, its holds expire.
     Done(StoreReply, Vec<(Key, StoreCommand)>),
     /// It is unknown whether the command was carried out. With the rollbacks to send.
     Unknown(Vec<(Key, StoreCommand)>),
@@ -38,19 +38,19 @@ pub enum TwoPhaseStep {
 /// The coordinator's state of a two-phase commit.
 #[derive(Debug)]
 pub struct TwoPhaseCommit {
-    /// The places in the order of the calls, each with its operations of the command.
+    /// The servers in the order of the calls, each with its operations of the command.
     parts: Vec<TwoPhasePart>,
     operations: Vec<Operation>,
     /// The ID of holds that have none of their own.
     id: HoldId,
-    /// How many places have replied.
-    asked: usize,
+    /// How many servers have replied.
+    replied: usize,
     refused: bool,
     replies: Vec<Option<OperationReply>>,
-    /// The clock and the epoch of the place of the first operation, which the whole answer has.
+    /// The clock and the epoch of the server of the first operation, which the whole answer has.
     first: Option<(StoreTime, StoreEpoch)>,
     idempotency: Option<Idempotency>,
-    /// For commands that charge nothing: the answer that a place has stored before.
+    /// For commands that charge nothing: the answer that a server has stored before.
     remembered: Option<Box<IdempotencyRecord>>,
     stage: TwoPhaseStage,
 }
@@ -63,24 +63,31 @@ struct TwoPhasePart {
     holds: bool,
 }
 
+impl TwoPhasePart {
+    /// Whether it has the command's first operation.
+    fn is_home(&self) -> bool {
+        self.operations[0] == 0
+    }
+}
+
 /// The stage of a two-phase commit.
 #[derive(Debug)]
 enum TwoPhaseStage {
-    /// One place after the other holds its part, or carries it out if it charges nothing.
+    /// One server after the other holds its part, or carries it out if it charges nothing.
     Preparing,
     /// The home of the idempotency key stores this answer.
     Deciding(StoreReply),
-    /// All places confirm their holds.
+    /// All servers confirm their holds.
     Committing(CommitState),
 }
 
-/// The state of a commit while all places confirm their holds.
+/// The state of a commit while all servers confirm their holds.
 #[derive(Debug)]
 struct CommitState {
     /// The reply, if all do.
     reply: StoreReply,
     /// The parts that are called, in order.
-    asked: Vec<usize>,
+    called: Vec<usize>,
     /// Whether they charge again what they no longer hold.
     charges: bool,
     /// The rollbacks to send in the end.
@@ -92,8 +99,8 @@ impl TwoPhaseCommit {
     /// no hold.
     pub const HOLDS_FOR: Micros = Micros::from_secs(10);
 
-    /// Splits a command by the places of its keys; `None` if that is one. `id` is an ID that no other hold has. A
-    /// command that charges nothing is carried out at each place by itself.
+    /// Splits a command by the servers of its keys; `None` if that is one. `id` is an ID that no other hold has. A
+    /// command that charges nothing is carried out at each server by itself.
     pub fn new(
         command: &StoreCommand,
         server_of: impl Fn(&Key) -> u64,
@@ -110,7 +117,7 @@ impl TwoPhaseCommit {
         if parts.len() < 2 {
             return None;
         }
-        // All commands use one order, so that two over the same places do not take each other's room away.
+        // All commands use one order, so that two over the same servers do not take each other's room away.
         parts.sort_by_key(|part| part.server);
         let operations = command.operations.clone();
         let replies = vec![None; operations.len()];
@@ -120,7 +127,7 @@ impl TwoPhaseCommit {
             parts,
             operations,
             id,
-            asked: 0,
+            replied: 0,
             refused: false,
             replies,
             first: None,
@@ -135,7 +142,7 @@ impl TwoPhaseCommit {
         self.next()
     }
 
-    /// Takes the reply of the place that was called.
+    /// Takes the reply of the server that was called.
     pub fn handle(&mut self, reply: StoreReply) -> TwoPhaseStep {
         match core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing) {
             TwoPhaseStage::Preparing => self.handle_prepared(reply),
@@ -151,10 +158,10 @@ impl TwoPhaseCommit {
     fn handle_prepared(&mut self, reply: StoreReply) -> TwoPhaseStep {
         let charges = self.charges();
         let before = self.rollback_first().len();
-        let part = &mut self.parts[self.asked];
+        let part = &mut self.parts[self.replied];
         match reply {
             StoreReply::Done { admitted, now, epoch, operations, .. } => {
-                if part.operations[0] == 0 {
+                if part.is_home() {
                     self.first = Some((now, epoch));
                 }
                 part.holds = admitted;
@@ -162,7 +169,7 @@ impl TwoPhaseCommit {
                 for (at, reply) in part.operations.iter().zip(operations.into_iter().skip(before)) {
                     self.replies[*at] = Some(reply);
                 }
-                self.asked += 1;
+                self.replied += 1;
                 self.next()
             }
             StoreReply::WrongWindow { now, epoch, newest } => {
@@ -171,14 +178,12 @@ impl TwoPhaseCommit {
                     all[*at] = window_id;
                 }
                 let epoch = self.epoch_beside(epoch);
-                TwoPhaseStep::Done(
-                    StoreReply::WrongWindow { now, epoch, newest: all },
-                    self.rollback(),
-                )
+                let reply = StoreReply::WrongWindow { now, epoch, newest: all };
+                TwoPhaseStep::Done(reply, self.rollback())
             }
             reply @ StoreReply::Repeated { .. } if charges => self.repeated(of_all(reply)),
             StoreReply::Repeated { now, epoch, first, .. } => {
-                if part.operations[0] == 0 {
+                if part.is_home() {
                     self.first = Some((now, epoch));
                 }
                 // The first settlement's amount holds everywhere.
@@ -188,7 +193,7 @@ impl TwoPhaseCommit {
                     }
                 }
                 self.remembered.get_or_insert(first);
-                self.asked += 1;
+                self.replied += 1;
                 self.next()
             }
             StoreReply::IdempotencyMismatch { now, epoch } => {
@@ -203,7 +208,7 @@ impl TwoPhaseCommit {
         match reply {
             // Its holds are confirmed, or rolled back.
             StoreReply::Done { admitted: true, .. } => {
-                for part in self.parts.iter_mut().filter(|part| part.operations[0] == 0) {
+                for part in self.parts.iter_mut().filter(|part| part.is_home()) {
                     part.holds = false;
                 }
                 if self.refused {
@@ -240,12 +245,12 @@ impl TwoPhaseCommit {
             self.replies[at] = Some(reply.clone());
         }
         for part in &mut self.parts {
-            part.holds = part.operations[0] != 0;
+            part.holds = !part.is_home();
         }
         self.commit(reply, undo)
     }
 
-    /// Makes all places confirm their holds.
+    /// Makes all servers confirm their holds.
     fn commit(&mut self, reply: StoreReply, undo: Vec<(Key, StoreCommand)>) -> TwoPhaseStep {
         let idempotency = self.elsewhere(false);
         let confirms = |(at, part): (usize, &TwoPhasePart)| {
@@ -254,12 +259,12 @@ impl TwoPhaseCommit {
             (!operations.is_empty()).then(|| (at, (self.key(part), command(operations))))
         };
         let holding = self.parts.iter().enumerate().filter(|(_, part)| part.holds);
-        let (asked, commands) = holding.filter_map(confirms).unzip();
-        self.stage = TwoPhaseStage::Committing(CommitState { reply, asked, charges: false, undo });
+        let (called, commands) = holding.filter_map(confirms).unzip();
+        self.stage = TwoPhaseStage::Committing(CommitState { reply, called, charges: false, undo });
         TwoPhaseStep::SendAll(commands)
     }
 
-    /// Takes the replies of all places that were called in parallel, in their order; `None` for a place that has not
+    /// Takes the replies of all servers that were called in parallel, in their order; `None` for a server that has not
     /// replied.
     pub fn handle_all(&mut self, answers: Vec<Option<StoreReply>>) -> TwoPhaseStep {
         let TwoPhaseStage::Committing(mut ending) =
@@ -267,8 +272,8 @@ impl TwoPhaseCommit {
         else {
             return TwoPhaseStep::Unknown(Vec::new());
         };
-        let (mut known, mut lost) = (answers.len() == ending.asked.len(), Vec::new());
-        for (part, answer) in ending.asked.iter().zip(answers) {
+        let (mut known, mut lost) = (answers.len() == ending.called.len(), Vec::new());
+        for (part, answer) in ending.called.iter().zip(answers) {
             let operations = match answer {
                 Some(StoreReply::Done { admitted: true, .. }) => continue,
                 Some(StoreReply::Done { .. }) if self.idempotency.is_some() && !ending.charges => {
@@ -311,20 +316,20 @@ impl TwoPhaseCommit {
         };
         let commands = lost.iter().map(charge).collect();
         self.stage =
-            TwoPhaseStage::Committing(CommitState { asked: lost, charges: true, ..ending });
+            TwoPhaseStage::Committing(CommitState { called: lost, charges: true, ..ending });
         TwoPhaseStep::SendAll(commands)
     }
 
-    /// The rollbacks before the operations of the next place. A command with an idempotency key may be sent again after
+    /// The rollbacks before the operations of the next server. A command with an idempotency key may be sent again after
     /// a lost reply, and its earlier holds would be in its way.
     fn rollback_first(&self) -> Vec<Operation> {
         let named = self.idempotency.is_some() && self.charges();
-        let part = self.parts.get(self.asked).filter(|_| named);
+        let part = self.parts.get(self.replied).filter(|_| named);
         let operations = part.into_iter().flat_map(|part| &part.operations);
         operations.map(|at| self.ended(*at, false)).collect()
     }
 
-    /// The key under which places other than the home store a decided command.
+    /// The key under which servers other than the home store a decided command.
     fn elsewhere(&self, refusals: bool) -> Option<Idempotency> {
         self.idempotency
             .map(|idempotency| Idempotency { refusals, ..idempotency.for_participants(self.id.0) })
@@ -335,20 +340,19 @@ impl TwoPhaseCommit {
         self.operations.iter().any(|o| matches!(o.work, Work::Charge { .. }))
     }
 
-    /// The epoch of the first operation's place, given the epoch of the place that was called. The whole reply must not
-    /// have the epoch of another place. 0 if it is not known.
+    /// The epoch of the first operation's server, given the epoch of the server that was called. The whole reply must not
+    /// have the epoch of another server. 0 if it is not known.
     fn epoch_beside(&self, epoch: StoreEpoch) -> StoreEpoch {
-        let is_first = self.parts[self.asked].operations[0] == 0;
         let known = self.first.map_or(StoreEpoch(0), |(_, epoch)| epoch);
-        if is_first { epoch } else { known }
+        if self.parts[self.replied].is_home() { epoch } else { known }
     }
 
-    /// Ends the command, since a place has not replied; `done`: it may have carried out its call. Returns whether
+    /// Ends the command, since a server has not replied; `done`: it may have carried out its call. Returns whether
     /// something was carried out, or may have been, that the rollbacks do not undo. Returns the rollbacks too, as with
-    /// [`TwoPhaseStep::Done`]. Holds at the place that has not replied expire.
+    /// [`TwoPhaseStep::Done`]. Holds at the server that has not replied expire.
     pub fn fail(self, done: bool) -> (bool, Vec<(Key, StoreCommand)>) {
         match self.stage {
-            TwoPhaseStage::Preparing => (self.asked > 0 && !self.charges(), self.rollback()),
+            TwoPhaseStage::Preparing => (self.replied > 0 && !self.charges(), self.rollback()),
             TwoPhaseStage::Deciding(_) if !done => (false, self.rollback()),
             // It may have been decided, and a repeated command finds the holds.
             TwoPhaseStage::Deciding(_) | TwoPhaseStage::Committing(_) => (true, Vec::new()),
@@ -356,15 +360,14 @@ impl TwoPhaseCommit {
     }
 
     fn next(&mut self) -> TwoPhaseStep {
-        if let Some(part) = self.parts.get(self.asked) {
+        if let Some(part) = self.parts.get(self.replied) {
             let mut operations = self.rollback_first();
             operations.extend(part.operations.iter().map(|at| self.prepare(&self.operations[*at])));
             let command = StoreCommand::new(operations);
-            let is_home = part.operations[0] == 0;
             // The home checks whether the charge was decided before, and later stores the decision.
             let idempotency = match self.idempotency {
                 Some(idempotency) if self.charges() => {
-                    is_home.then_some(Idempotency { ttl: Micros::ZERO, ..idempotency })
+                    part.is_home().then_some(Idempotency { ttl: Micros::ZERO, ..idempotency })
                 }
                 idempotency => idempotency,
             };
@@ -372,16 +375,13 @@ impl TwoPhaseCommit {
         }
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(first) = self.remembered.take() {
-            let current = Vec::new();
-            return TwoPhaseStep::Done(
-                StoreReply::Repeated { now, epoch, first, current },
-                Vec::new(),
-            );
+            let reply = StoreReply::Repeated { now, epoch, first, current: Vec::new() };
+            return TwoPhaseStep::Done(reply, Vec::new());
         }
         let admitted = !self.refused;
         let charged = self.parts.iter().any(|part| self.charged(part).next().is_some());
         let operations = self.answered();
-        let answer = CommandAnswer { admitted, operations: self.labelled(&operations) };
+        let answer = CommandAnswer { admitted, operations: self.with_windows(&operations) };
         let done = StoreReply::Done { admitted, now, epoch, operations };
         if !self.charges() {
             return TwoPhaseStep::Done(done, Vec::new());
@@ -406,7 +406,7 @@ impl TwoPhaseCommit {
         idempotency: Idempotency,
         answer: CommandAnswer,
     ) -> TwoPhaseStep {
-        let home = self.parts.iter().find(|part| part.operations[0] == 0);
+        let home = self.parts.iter().find(|part| part.is_home());
         let Some(home) = home else { return TwoPhaseStep::Unknown(self.rollback()) };
         let operations = self.ends(home, answer.admitted);
         // The loss of its holds is not stored as an answer.
@@ -418,7 +418,7 @@ impl TwoPhaseCommit {
         TwoPhaseStep::Send(key, command)
     }
 
-    /// The reply to each operation, when all places have replied.
+    /// The reply to each operation, when all servers have replied.
     fn answered(&self) -> Vec<OperationReply> {
         let holding = self.parts.iter().filter(|part| part.holds);
         let holding: Vec<usize> = holding.flat_map(|part| part.operations.clone()).collect();
@@ -434,12 +434,12 @@ impl TwoPhaseCommit {
     }
 
     /// The replies with their windows, as they are stored.
-    fn labelled(&self, replies: &[OperationReply]) -> Vec<(WindowId, OperationReply)> {
+    fn with_windows(&self, replies: &[OperationReply]) -> Vec<(WindowId, OperationReply)> {
         let each = self.operations.iter().zip(replies);
         each.map(|(o, reply)| (o.window_id, reply.to_stored())).collect()
     }
 
-    /// A command for one place. Its idempotency key is stored beside the part's first operation.
+    /// A command for one server. Its idempotency key is stored beside the part's first operation.
     fn command(
         &self,
         part: &TwoPhasePart,
@@ -502,7 +502,7 @@ impl TwoPhaseCommit {
         }
     }
 
-    /// The rollbacks for all places with holds.
+    /// The rollbacks for all servers with holds.
     fn rollback(&self) -> Vec<(Key, StoreCommand)> {
         let of = |part: &TwoPhasePart| {
             let operations = self.ends(part, false);
@@ -530,13 +530,13 @@ fn refuse(answer: &mut StoreReply, replies: impl Iterator<Item = (usize, Operati
 /// A limit's reply without a charge that is to be rolled back.
 fn without(mut reply: OperationReply, taken: u64) -> OperationReply {
     reply.counts.used = reply.counts.used.saturating_sub(taken).max(reply.counts.refunded);
-    if let Some(weighed) = &mut reply.status {
-        weighed.used = weighed.used.saturating_sub(taken);
+    if let Some(status) = &mut reply.status {
+        status.used = status.used.saturating_sub(taken);
     }
     reply
 }
 
-/// A repeated reply without the present records, which are those of one place only.
+/// A repeated reply without the present records, which are those of one server only.
 fn of_all(reply: StoreReply) -> StoreReply {
     let StoreReply::Repeated { now, epoch, first, .. } = reply else { return reply };
     StoreReply::Repeated { now, epoch, first, current: Vec::new() }

@@ -1,6 +1,6 @@
 //! Failures of store calls, and what they mean to the circuit breaker, the concurrency limit and the engine.
 
-use crate::{breaker, time::Micros};
+use crate::{breaker::CallOutcome, time::Micros};
 
 /// Why a call to the store failed. The guards before the store, the engine and metrics all use this one list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -81,18 +81,15 @@ impl StoreFailure {
 
     /// The outcome of a failure after `took`, for the breaker. With it the reply time, if that says anything about the
     /// store's speed.
-    pub(super) const fn breaker_outcome(
-        self,
-        took: Micros,
-    ) -> (breaker::CallOutcome, Option<Micros>) {
+    pub(super) const fn breaker_outcome(self, took: Micros) -> (CallOutcome, Option<Micros>) {
         match self {
             // The rejection of one record is a reply like any other.
-            Self::Record | Self::Full => (breaker::CallOutcome::Answered(took), Some(took)),
-            Self::Timeout => (breaker::CallOutcome::TimedOut, Some(took)),
+            Self::Record | Self::Full => (CallOutcome::Answered(took), Some(took)),
+            Self::Timeout => (CallOutcome::TimedOut, Some(took)),
             // A moved record says nothing about the server that was called.
-            Self::Open | Self::Overload | Self::Unserved => (breaker::CallOutcome::NotSent, None),
+            Self::Open | Self::Overload | Self::Unserved => (CallOutcome::NotSent, None),
             Self::Unreachable | Self::Refused | Self::Broken | Self::Unreadable => {
-                (breaker::CallOutcome::Failed, None)
+                (CallOutcome::Failed, None)
             }
         }
     }

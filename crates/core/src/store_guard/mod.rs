@@ -212,9 +212,9 @@ impl CallAdmission {
 impl fmt::Debug for CallAdmission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { breaker, concurrency, reachable, .. } = self;
-        f.debug_struct("Calls")
+        f.debug_struct("CallAdmission")
             .field("breaker", breaker)
-            .field("congestion", concurrency)
+            .field("concurrency", concurrency)
             .field("reachable", reachable)
             .finish_non_exhaustive()
     }

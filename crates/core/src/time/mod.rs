@@ -5,6 +5,8 @@
 
 use core::ops::{Add, AddAssign, Sub};
 
+use bincode::{Decode, Encode};
+
 pub use calendar::{CalendarUnit, day_of};
 pub use window::Window;
 pub use zone::{DATA_VERSION, Zone};
@@ -14,7 +16,7 @@ mod window;
 mod zone;
 
 /// A length of time, in microseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
 pub struct Micros(pub u64);
 
 impl Micros {
@@ -78,7 +80,7 @@ impl Add for Micros {
 macro_rules! instant_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
         pub struct $name(pub u64);
 
         impl $name {

@@ -12,7 +12,7 @@ use crate::{
     counts::{Change, ChangeKind},
     ids::{Caller, LimitId, RegionNumber},
     policy::{Counting, LimitShape, Scope},
-    rights::{REGIONS_MAX, RegionTotals},
+    rights::REGIONS_MAX,
     store::{COUNT_MAX, Counts, ENTRIES_MAX, Entry, EpochTag},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},
 };
@@ -60,14 +60,8 @@ impl WireLimit {
             Counting::Rights => (3, 0),
             Counting::RenewingRights => (4, 0),
         };
-        Self {
-            limit: shape.limit.0,
-            window,
-            window_id: window_id.0,
-            quantity: shape.quantity,
-            counting,
-            burst,
-        }
+        let (limit, quantity) = (shape.limit.0, shape.quantity);
+        Self { limit, window, window_id: window_id.0, quantity, counting, burst }
     }
 
     /// The limit and its window; `None` if this release does not know its time zone.
@@ -99,7 +93,7 @@ impl WireLimit {
     }
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Default, Encode, Decode)]
 struct WireEntry {
     region: u32,
     epoch: u32,
@@ -115,12 +109,24 @@ struct WireEntry {
 /// The numbers of a change that has nothing but the sender's own use.
 #[derive(Debug, Encode, Decode)]
 struct OwnUse {
-    /// Places in the section's lists of limits and epochs.
+    /// Indices in the section's lists of limits and epochs.
     limit: u16,
     epoch: u16,
     used: u64,
     /// The change's weight beyond `used`.
     others: u64,
+}
+
+/// The numbers of any change.
+#[derive(Debug, Encode, Decode)]
+struct WireChange {
+    limit: u16,
+    is_fresh: bool,
+    weight: u64,
+    /// Of a bucket: the ms from the section's time until it has drained.
+    drains: u64,
+    entries: Vec<WireEntry>,
+    given: Vec<(u32, u64)>,
 }
 
 #[derive(Debug, Encode, Decode)]
@@ -136,14 +142,7 @@ enum Item {
     /// The usual change of a bucket, with the ms from the section's time until it has drained.
     OwnLevel(OwnUse, u64),
     /// Any change.
-    Entries {
-        limit: u16,
-        is_fresh: bool,
-        weight: u64,
-        drains: u64,
-        entries: Vec<WireEntry>,
-        given: Vec<(u32, u64)>,
-    },
+    Entries(WireChange),
 }
 
 /// Writes a section of changes.
@@ -158,8 +157,8 @@ pub(crate) struct ChangeWriter {
     epochs: Vec<EpochTag>,
 }
 
-/// The place of an item in a list. A new one is added, and announced.
-fn place_in<T: PartialEq>(list: &mut Vec<T>, item: T, announce: impl FnOnce()) -> u16 {
+/// The index of an item in a list. A new one is added, and announced.
+fn index_in<T: PartialEq>(list: &mut Vec<T>, item: T, announce: impl FnOnce()) -> u16 {
     let index = list.iter().position(|known| *known == item).unwrap_or_else(|| {
         announce();
         list.push(item);
@@ -189,7 +188,7 @@ impl ChangeWriter {
             codec::encode(&Item::Caller(caller.to_bytes()), bytes);
         }
         let announce = || codec::encode(&Item::Limit(WireLimit::of(&shape, window_id)), bytes);
-        let limit = place_in(&mut self.limits, (shape, window_id), announce);
+        let limit = index_in(&mut self.limits, (shape, window_id), announce);
         let (drains, is_fresh) =
             (change.empty_at.since(self.at).0 / 1_000, kind == ChangeKind::Fresh);
         let has_only_use = |entry: &Entry| {
@@ -200,33 +199,21 @@ impl ChangeWriter {
             [only] if is_fresh && change.given.is_empty() && has_only_use(only) => {
                 let announce = || codec::encode(&Item::Epoch(only.epoch.0), bytes);
                 let (epoch, used) =
-                    (place_in(&mut self.epochs, only.epoch, announce), only.counts.used);
+                    (index_in(&mut self.epochs, only.epoch, announce), only.counts.used);
                 let own = OwnUse { limit, epoch, used, others: weight.saturating_sub(used) };
                 if drains == 0 { Item::Own(own) } else { Item::OwnLevel(own, drains) }
             }
             entries => {
                 let entry = |entry: &Entry| {
-                    let Entry {
-                        counts: Counts { used, refunded },
-                        refused,
-                        given,
-                        received,
-                        rest,
-                        ..
-                    } = *entry;
+                    let Entry { refused, given, received, rest, .. } = *entry;
+                    let Counts { used, refunded } = entry.counts;
                     let region = if entry.is_own() { self.own.0 } else { entry.region.0 };
                     let (epoch, at) = (entry.epoch.0, entry.at.0);
                     WireEntry { region, epoch, used, refunded, refused, at, given, received, rest }
                 };
                 let given = change.given.iter().map(|(to, units)| (to.0, units)).collect();
-                Item::Entries {
-                    limit,
-                    is_fresh,
-                    weight,
-                    drains,
-                    entries: entries.iter().map(entry).collect(),
-                    given,
-                }
+                let entries = entries.iter().map(entry).collect();
+                Item::Entries(WireChange { limit, is_fresh, weight, drains, entries, given })
             }
         };
         codec::encode(&item, bytes);
@@ -252,29 +239,13 @@ pub(crate) fn read_changes(
         let item;
         (item, rest) = codec::decode::<Item>(rest)?;
         let of_own = |OwnUse { limit, epoch, used, others }, drains| {
-            let epoch = *epochs.get(usize::from(epoch)).ok_or(FrameError::Malformed)?;
-            let (refunded, refused, at, given, received, rest) = Default::default();
-            let entry = WireEntry {
-                region: from.0,
-                epoch,
-                used,
-                refunded,
-                refused,
-                at,
-                given,
-                received,
-                rest,
-            };
-            Ok::<_, FrameError>((
-                limit,
-                true,
-                used.saturating_add(others),
-                drains,
-                Vec::from([entry]),
-                Vec::new(),
-            ))
+            let epoch = *epochs.get(usize::from(epoch))?;
+            let entry = WireEntry { region: from.0, epoch, used, ..WireEntry::default() };
+            let (weight, entries, given) =
+                (used.saturating_add(others), [entry].into(), Vec::new());
+            Some(WireChange { limit, is_fresh: true, weight, drains, entries, given })
         };
-        let (limit, is_fresh, weight, drains, entries, given) = match item {
+        let WireChange { limit, is_fresh, weight, drains, entries, given } = match item {
             Item::Caller(bytes) => {
                 caller = Some(Caller::from_bytes(bytes));
                 continue;
@@ -287,28 +258,23 @@ pub(crate) fn read_changes(
                 epochs.push(epoch);
                 continue;
             }
-            Item::Own(own) => of_own(own, 0)?,
-            Item::OwnLevel(own, drains) => of_own(own, drains)?,
-            Item::Entries { limit, is_fresh, weight, drains, entries, given } => {
-                (limit, is_fresh, weight, drains, entries, given)
-            }
+            Item::Own(own) => of_own(own, 0).ok_or(FrameError::Malformed)?,
+            Item::OwnLevel(own, drains) => of_own(own, drains).ok_or(FrameError::Malformed)?,
+            Item::Entries(change) => change,
         };
         let caller = caller.filter(|_| changes.len() < CHANGES_MAX).ok_or(FrameError::Malformed)?;
-        let Some((shape, window_id)) =
-            *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?
-        else {
-            continue;
-        };
+        let limit = *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?;
+        let Some((shape, window_id)) = limit else { continue };
         let entry = |entry: &WireEntry| {
             let WireEntry { used, refunded, refused, given, received, rest, .. } = *entry;
             let (region, epoch) = (local(RegionNumber(entry.region)), EpochTag(entry.epoch));
             let counted = Entry::new(region, epoch, window_id, Counts { used, refunded });
             Entry { refused, at: ClusterTime(entry.at), given, received, rest, ..counted }
         };
+        let can_be =
+            |wire: &WireEntry| wire.region != RegionNumber::OWN.0 && entry(wire).is_sound();
         let is_sound = entries.len() <= ENTRIES_MAX
-            && entries
-                .iter()
-                .all(|wire| wire.region != RegionNumber::OWN.0 && entry(wire).is_sound())
+            && entries.iter().all(can_be)
             && given.len() <= REGIONS_MAX
             && given.windows(2).all(|pair| pair[0].0 < pair[1].0)
             && given.iter().all(|(_, units)| *units <= COUNT_MAX);
@@ -316,6 +282,7 @@ pub(crate) fn read_changes(
             return Err(FrameError::Unsound); // INV-3
         }
         let is_bucket = matches!(shape.counting, Counting::Bucket { .. });
+        let empty_at = ClusterTime(at) + Micros::from_millis(drains);
         changes.push(Change {
             caller,
             shape,
@@ -323,15 +290,8 @@ pub(crate) fn read_changes(
             kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
             entries: entries.iter().map(entry).collect(),
             weight,
-            empty_at: if is_bucket {
-                ClusterTime(at) + Micros(drains.saturating_mul(1_000))
-            } else {
-                ClusterTime(0)
-            },
-            given: given
-                .into_iter()
-                .map(|(to, units)| (RegionNumber(to), units))
-                .collect::<RegionTotals>(),
+            empty_at: if is_bucket { empty_at } else { ClusterTime(0) },
+            given: given.into_iter().map(|(to, units)| (RegionNumber(to), units)).collect(),
         });
     }
     Ok((RegionNumber(to), changes))

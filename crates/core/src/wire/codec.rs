@@ -7,8 +7,11 @@ use alloc::vec::Vec;
 use bincode::{
     Decode, Encode,
     config::{Configuration, Limit, LittleEndian, Varint},
+    enc::write::Writer,
+    error::EncodeError,
 };
-use bincode::{enc::write::Writer, error::EncodeError};
+
+use super::FrameError;
 
 /// The most bytes that a frame may have.
 pub const FRAME_BYTES_MAX: usize = 65_536;
@@ -16,10 +19,6 @@ pub const FRAME_BYTES_MAX: usize = 65_536;
 /// Little-endian, varint; a reader never claims more memory than a frame has bytes.
 const CONFIG: Configuration<LittleEndian, Varint, Limit<FRAME_BYTES_MAX>> =
     bincode::config::standard().with_limit::<FRAME_BYTES_MAX>();
-
-/// Bytes that cannot be decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Malformed;
 
 /// Appends `value`.
 pub(super) fn encode<T: Encode>(value: &T, to: &mut Vec<u8>) {
@@ -35,15 +34,16 @@ pub(super) fn encode<T: Encode>(value: &T, to: &mut Vec<u8>) {
 }
 
 /// Reads one value and returns it with the bytes behind it.
-pub(super) fn decode<T: Decode<()>>(from: &[u8]) -> Result<(T, &[u8]), Malformed> {
-    let (value, used) = bincode::decode_from_slice(from, CONFIG).map_err(|_| Malformed)?;
-    Ok((value, from.get(used..).ok_or(Malformed)?))
+pub(super) fn decode<T: Decode<()>>(from: &[u8]) -> Result<(T, &[u8]), FrameError> {
+    let (value, used) =
+        bincode::decode_from_slice(from, CONFIG).map_err(|_| FrameError::Malformed)?;
+    Ok((value, from.get(used..).ok_or(FrameError::Malformed)?))
 }
 
 /// Reads one value that fills `from` exactly.
-pub(super) fn decode_all<T: Decode<()>>(from: &[u8]) -> Result<T, Malformed> {
+pub(super) fn decode_all<T: Decode<()>>(from: &[u8]) -> Result<T, FrameError> {
     match decode(from)? {
         (value, []) => Ok(value),
-        _ => Err(Malformed),
+        _ => Err(FrameError::Malformed),
     }
 }

@@ -6,10 +6,11 @@ use bincode::{Decode, Encode};
 
 use super::{
     changes::WireLimit,
-    codec::{self, FRAME_BYTES_MAX, Malformed},
+    codec::{self, FRAME_BYTES_MAX},
 };
 use crate::{
     amount::COUNT_MAX,
+    clock::ClockSnapshot,
     ids::ConfigEpoch,
     rights::{ConfigFingerprints, StoreConfig},
     time::{ClusterTime, Micros, MonoTime},
@@ -115,23 +116,12 @@ pub(crate) struct LinkReport {
     pub(crate) needs_sweep: bool,
 }
 
-/// The sender's clocks when the frame was built, in µs since 1970.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ClockReading {
-    /// Cluster time.
-    pub(crate) cluster: u64,
-    /// Whether its windows are in use; before, the sender may still set it back.
-    pub(crate) settled: bool,
-    /// The clock of the sender's store; `None` if it was not read lately.
-    pub(crate) store: Option<StoreClock>,
-}
-
 /// The configuration and store epochs of the sender's region, and what it knows of the receiver's. Sent by regions that
 /// share limits under rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct RegionAnnouncement {
     /// The sender's configuration of regions.
-    pub(crate) configured: ConfigSummary,
+    pub(crate) configured: ConfigFingerprints,
     /// The sender's number in its store's roster.
     pub(crate) member: u64,
     /// Number of the configuration that its store has adopted, for windows that begin at which time, and from when on
@@ -146,27 +136,6 @@ pub(crate) struct RegionAnnouncement {
     pub(crate) founded: u64,
     /// The first epoch of the receiver's region that the sender's store knows; 0: none.
     pub(crate) yours: u64,
-}
-
-/// A configuration of regions, for comparing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct ConfigSummary {
-    /// Its number.
-    pub(crate) epoch: u64,
-    /// Of its regions and weights, of those before, and of all else: equal on nodes with the same configuration.
-    pub(crate) fingerprints: [u64; 3],
-}
-
-impl From<ConfigFingerprints> for ConfigSummary {
-    fn from(of: ConfigFingerprints) -> Self {
-        Self { epoch: of.epoch.0, fingerprints: [of.now, of.before, of.rest] }
-    }
-}
-
-impl From<ConfigSummary> for ConfigFingerprints {
-    fn from(ConfigSummary { epoch, fingerprints: [now, before, rest] }: ConfigSummary) -> Self {
-        Self { epoch: ConfigEpoch(epoch), now, before, rest }
-    }
 }
 
 /// The furthest ahead that a region reports how windows are split: a fence of an hour at most, by a clock that is an
@@ -185,15 +154,6 @@ impl RegionAnnouncement {
     }
 }
 
-/// An estimate of a store's clock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct StoreClock {
-    /// µs since 1970.
-    pub(crate) shows: u64,
-    /// How wrong that may be, in µs.
-    pub(crate) error: u64,
-}
-
 /// A section of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Section {
@@ -201,7 +161,7 @@ pub(crate) enum Section {
     Changes(Vec<u8>),
     /// Numbers of the receiver's frames whose changes have arrived in the sender's store.
     Acknowledged(Vec<u64>),
-    Clock(ClockReading),
+    Clock(ClockSnapshot),
     Node(NodeReport),
     Region(RegionAnnouncement),
     TransferRequest(WireRequest),
@@ -264,14 +224,7 @@ impl FrameError {
 
     /// Whether no working node of this version sends such a frame, however late, full or far it is.
     pub(crate) const fn is_impossible(self) -> bool {
-        match self {
-            Self::TooLarge | Self::Malformed | Self::Misdirected | Self::Unsound => true,
-            Self::Version
-            | Self::UnknownSender
-            | Self::WindowAhead
-            | Self::Full
-            | Self::Quarantined => false,
-        }
+        matches!(self, Self::TooLarge | Self::Malformed | Self::Misdirected | Self::Unsound)
     }
 
     /// A short name, for metrics.
@@ -290,12 +243,6 @@ impl FrameError {
     }
 }
 
-impl From<Malformed> for FrameError {
-    fn from(_: Malformed) -> Self {
-        Self::Malformed
-    }
-}
-
 impl Section {
     /// Appends the payload, and returns its kind.
     fn encode(&self, to: &mut Vec<u8>) -> u8 {
@@ -311,7 +258,7 @@ impl Section {
     }
 
     /// Decodes a section; `None` if it is of a later version.
-    fn decode(kind: u8, payload: &[u8]) -> Result<Option<Self>, Malformed> {
+    fn decode(kind: u8, payload: &[u8]) -> Result<Option<Self>, FrameError> {
         Ok(Some(match kind {
             KIND_CHANGES => Self::Changes(payload.into()),
             KIND_ACKNOWLEDGED => Self::Acknowledged(codec::decode_all(payload)?),

@@ -4,7 +4,8 @@ use alloc::{vec, vec::Vec};
 
 use proptest::prelude::*;
 
-use super::{codec, frame::ConfigSummary, *};
+use super::{codec, *};
+use crate::{clock::ClockSnapshot, ids::ConfigEpoch, rights::ConfigFingerprints, time::StoreTime};
 use crate::{
     counts::{Change, ChangeKind},
     ids::{Caller, LimitId, RegionNumber},
@@ -133,11 +134,12 @@ fn section() -> impl Strategy<Value = Section> {
         ),
         any::<([u64; 3], [u64; 7], Option<(u64, u64, Option<u64>)>)>().prop_map(
             |(
-                fingerprints,
+                [now, before, rest],
                 [number, member, epoch, your_epoch, closed_before, founded, yours],
                 adopted,
             )| {
-                let configured = ConfigSummary { epoch: number, fingerprints };
+                let configured =
+                    ConfigFingerprints { epoch: ConfigEpoch(number), now, before, rest };
                 Section::Region(RegionAnnouncement {
                     configured,
                     member,
@@ -151,8 +153,8 @@ fn section() -> impl Strategy<Value = Section> {
             }
         ),
         any::<(u64, bool, Option<(u64, u64)>)>().prop_map(|(cluster, settled, store)| {
-            let store = store.map(|(shows, error)| StoreClock { shows, error });
-            Section::Clock(ClockReading { cluster, settled, store })
+            let store = store.map(|(shows, error)| (StoreTime(shows), Micros(error)));
+            Section::Clock(ClockSnapshot { cluster: ClusterTime(cluster), settled, store })
         }),
     ]
 }
@@ -322,4 +324,16 @@ fn an_echo_measures_the_round_trip_without_the_time_it_was_held() {
     assert_eq!(echo.round_trip(MonoTime(5_090_000)), Some(Micros::from_millis(83)));
     let foreign = Echo { stamp: stamp_of(MonoTime(9_000_000)), held: 0 };
     assert_eq!(foreign.round_trip(MonoTime(5_090_000)), None);
+}
+
+#[test]
+fn clocks_and_fingerprints_are_sent_as_plain_numbers() {
+    let store = Some((StoreTime(2), Micros(3)));
+    let mut bytes = Vec::new();
+    codec::encode(&ClockSnapshot { cluster: ClusterTime(9), settled: true, store }, &mut bytes);
+    codec::encode(
+        &ConfigFingerprints { epoch: ConfigEpoch(4), now: 5, before: 6, rest: 7 },
+        &mut bytes,
+    );
+    assert_eq!(bytes, [9, 1, 1, 2, 3, 4, 5, 6, 7]);
 }

@@ -10,15 +10,15 @@ use crate::{
         plan::{self, PlannedLimit},
         refusal,
     },
-    counts::{Extent, Observation, ReplySource, entries_of},
-    engine::{Engine, StoreResult, rights::answers_of},
+    counts::{CallTime, Extent, Observation, ReplySource, entries_of},
+    engine::{Engine, StepTime, StoreResult},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     invariants::Invariant,
     policy::{Algorithm, Scope},
     store::{HoldId, IdempotencyRecord, OperationReply, StoreCommand, StoreReply},
     store_guard::StoreFailure,
-    time::{ClusterTime, Micros, MonoTime, StoreTime, WindowId},
+    time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
 /// The shortest time until siblings have written what they admitted without the store; and in gossip periods.
@@ -75,7 +75,8 @@ impl<G: GuardFamily> Engine<G> {
                 if !self.accept_reply(&ticket, admitted, &operations) {
                     return fallback(&ticket, Reason::StoreUnavailable, true);
                 }
-                self.observe_check(now, cluster, &ticket, admitted, &operations);
+                let time = CallTime { sent_at: ticket.sent_at, now, cluster };
+                self.observe_check(time, &ticket, admitted, &operations);
                 if !self.confirm_spent(&ticket, &mut operations) && !ticket.is_answered() {
                     // The store has noted these refusals.
                     ticket.planned.iter_mut().for_each(|plan| plan.refused = 0);
@@ -85,16 +86,10 @@ impl<G: GuardFamily> Engine<G> {
                 let reservation =
                     self.reservations.of_ticket(&ticket, reading, passed()).filter(|_| admitted);
                 if admitted && ticket.purpose == Purpose::Charge {
-                    self.reservations.track(
-                        now,
-                        reading,
-                        epoch,
-                        &ticket,
-                        reservation.as_ref(),
-                        passed(),
-                    );
+                    let step = StepTime { at: reading, epoch };
+                    self.reservations.track(now, step, &ticket, reservation.as_ref(), passed());
                 }
-                let decision = self.decide(now, cluster, &ticket, admitted, &operations);
+                let decision = self.decide(time, &ticket, admitted, &operations);
                 Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
             }
             // The policies have changed since: another number of limits applies.
@@ -107,7 +102,7 @@ impl<G: GuardFamily> Engine<G> {
                 // A node that admits a request must first note what the region has used.
                 let is_known = ticket.planned.iter().all(|plan| plan.rights.is_none())
                     || (current.len() == ticket.planned.len()
-                        && self.rights.note_answer(answers_of(&ticket, &current)));
+                        && self.rights.note_replies(&ticket, &current));
                 if first.answer.admitted && !is_known {
                     return fallback(&ticket, Reason::StoreUnavailable, true);
                 }
@@ -178,18 +173,18 @@ impl<G: GuardFamily> Engine<G> {
                     && (ticket.purpose != Purpose::Charge || self.rights.is_within_rights(plan, op))
             })
             // Last, so that no account takes numbers from a reply that is wrong.
-            && self.rights.note_answer(answers_of(ticket, replies))
+            && self.rights.note_replies(ticket, replies)
     }
 
     /// The decision that the store's replies stand for.
     fn decide(
         &self,
-        now: MonoTime,
-        cluster: ClusterTime,
+        time: CallTime,
         ticket: &CheckTicket,
         admitted: bool,
         replies: &[OperationReply],
     ) -> Decision {
+        let CallTime { now, cluster, .. } = time;
         let each = || ticket.planned.iter().zip(replies);
         let verdicts =
             each().map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
@@ -213,7 +208,7 @@ impl<G: GuardFamily> Engine<G> {
             Some(_) => plan::decision(false, limits, failure),
             None => refusal::with_holds(ticket, replies, limits),
         };
-        self.refusals.remember(now, cluster, ticket, replies, &decision);
+        self.refusals.remember(time, ticket, replies, &decision);
         decision
     }
 
@@ -231,9 +226,8 @@ impl<G: GuardFamily> Engine<G> {
     /// if the store has to decide again: a refund has made room, or the wait depends on reservations.
     fn confirm_spent(&self, ticket: &CheckTicket, replies: &mut [OperationReply]) -> bool {
         ticket.planned.iter().zip(replies).filter(|(plan, _)| plan.is_spent).all(|(plan, reply)| {
-            let known = self
-                .node
-                .with_shard(plan.key, |shard| shard.cache.total(&plan.key, plan.window_id));
+            let PlannedLimit { key, window_id, .. } = *plan;
+            let known = self.node.with_shard(key, |shard| shard.cache.total(&key, window_id));
             reply.others += known.saturating_sub(reply.total());
             reply.total().saturating_add(plan.needed()) > plan.ceiling && reply.holds.is_none()
         })
@@ -259,8 +253,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Takes the store's replies to the operations of a check or a report.
     pub(crate) fn observe_check(
         &self,
-        now: MonoTime,
-        cluster: ClusterTime,
+        time: CallTime,
         ticket: &CheckTicket,
         admitted: bool,
         replies: &[OperationReply],
@@ -269,7 +262,7 @@ impl<G: GuardFamily> Engine<G> {
         if self.node.settings.cached_max == 0 && !has_fallen_back {
             return;
         }
-        let peeks = ticket.purpose == Purpose::Usage;
+        let (now, peeks) = (time.now, ticket.purpose == Purpose::Usage);
         for (plan, reply) in ticket.planned.iter().zip(replies) {
             let (limit, PlannedLimit { key, window_id, cost, .. }) = (plan.limit(), plan);
             if has_fallen_back && !peeks {
@@ -278,10 +271,10 @@ impl<G: GuardFamily> Engine<G> {
                     shard.degraded.handle_answer(now, *key, *window_id, has_bucket, settle);
                 });
             }
-            let Some(shape) = self.node.shape_of(limit) else {
+            let Some(record) = self.node.record_of(plan) else {
                 // Places are not replicated, but a node that hands them out is not idle.
                 debug_assert_eq!(limit.algorithm, Algorithm::Concurrency);
-                self.peers.pacing.note_change(now, self.node.settings.gossip);
+                self.peers.note_change(now);
                 continue;
             };
             let is_charged = admitted && reply.passes && *cost > 0;
@@ -290,22 +283,16 @@ impl<G: GuardFamily> Engine<G> {
                 true => ReplySource::Change(Extent::Present),
                 false => ReplySource::Refusal,
             };
-            let (key, window_id, sent_at) = (*key, *window_id, ticket.sent_at);
-            self.records.observe(
-                &Observation { key, shape, window_id, reply, source, sent_at },
-                now,
-                cluster,
-                Some(limit),
-            );
-            if peeks || is_charged || !shape.is_global() {
+            self.records.observe(&Observation { record, reply, source, time }, Some(limit));
+            if peeks || is_charged || !record.shape.is_global() {
                 continue;
             }
             if !reply.passes && !plan.suspended {
-                self.records.note_refused_demand(now, plan, window_id);
+                self.records.note_refused_demand(now, plan, *window_id);
             }
             // A sibling may have sent the charge that a two-phase commit now rolls back.
             if reply.passes && reply.total() > 0 && self.node.epochs.len() > 1 {
-                self.records.refresh_at(now + self.node.settings.gossip, key, shape, window_id);
+                self.records.refresh_at(now + self.node.settings.gossip, record);
             }
         }
     }
@@ -330,7 +317,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Answers a repeated request as the first time.
-    pub(super) fn replay_answer(
+    fn replay_answer(
         &self,
         now: MonoTime,
         mut ticket: CheckTicket,
@@ -354,28 +341,21 @@ impl<G: GuardFamily> Engine<G> {
                 self.records.refresh_limit(now, plan);
             }
             if first.answer.admitted {
-                let passed = replies().map(|op| op.passes);
-                self.reservations.track(
-                    now,
-                    first.at,
-                    epoch,
-                    &ticket,
-                    reservation.as_deref(),
-                    passed,
-                );
+                let (step, passed) =
+                    (StepTime { at: first.at, epoch }, replies().map(|op| op.passes));
+                self.reservations.track(now, step, &ticket, reservation.as_deref(), passed);
             }
         }
         let cluster = self.node.cluster_time(now);
-        let verdicts = ticket.planned.iter().zip(replies());
-        let verdicts = verdicts
-            .map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster))
-            .collect();
-        let limits = self.with_other_regions(now, &ticket, verdicts);
+        let each = ticket.planned.iter().zip(replies());
+        let verdicts =
+            each.map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
+        let limits = self.with_other_regions(now, &ticket, verdicts.collect());
         Decision { reservation, ..plan::decision(first.answer.admitted, limits, None) }
     }
 
     /// How long until the nodes of a region have written what they admitted without the store.
-    pub(crate) fn settling_time(&self) -> Micros {
+    fn settling_time(&self) -> Micros {
         SETTLE.max(self.node.settings.gossip.times(SETTLE_PERIODS))
     }
 }

@@ -28,11 +28,8 @@ impl<G: GuardFamily> Engine<G> {
         cluster: ClusterTime,
         is_new: bool,
     ) {
-        let Some((forecast, shape)) =
-            shard.hot_keys.touch(&plan.key, now).zip(self.node.shape_of(plan.limit()))
-        else {
-            return;
-        };
+        let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
+        let Some(shape) = self.node.shape_of(plan.limit()) else { return };
         let limit = plan.limit();
         let (capacity, consistency) = (limit.capacity(), limit.consistency);
         if is_new && plan.cost <= capacity {
@@ -89,18 +86,12 @@ impl<G: GuardFamily> Engine<G> {
         let Some(record) = shard.cache.get(&plan.key) else { return 0 };
         let limit = plan.limit();
         let kept = |region: RegionNumber| {
-            let used = |window_id| {
-                let entries = record.entries.of(window_id).filter(|entry| entry.region == region);
-                entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
-            };
+            let used = |window_id| record.entries.net_of(region, window_id);
             let slides = limit.algorithm == Algorithm::SlidingWindow;
             let before = if slides { used(plan.window_id.previous()) } else { 0 };
             let before = still_counts(before, limit.window.usual_length(), now);
-            self.node
-                .regions
-                .base(limit.quantity, region)
-                .saturating_sub(used(plan.window_id))
-                .saturating_sub(before)
+            let base = self.node.regions.base(limit.quantity, region);
+            base.saturating_sub(used(plan.window_id)).saturating_sub(before)
         };
         self.peers.links.with(|links| {
             let is_met = |region| {

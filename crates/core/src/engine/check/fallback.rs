@@ -41,13 +41,16 @@ impl<G: GuardFamily> Engine<G> {
         now: ClusterTime,
     ) -> u64 {
         // A bucket has one sum for all windows.
-        let shape = self
-            .node
-            .shape_of(plan.limit())
-            .filter(|_| window_id == plan.window_id || plan.limit().bucket().is_none());
+        let has_sum = window_id == plan.window_id || plan.limit().bucket().is_none();
+        let shape = self.node.shape_of(plan.limit()).filter(|_| has_sum);
         let unwritten =
             shape.map_or(0, |shape| shard.unwritten.units(plan.key, &shape, window_id, now));
         shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(COUNT_MAX)
+    }
+
+    /// Locks the key's shard, and returns its [known use](Self::known_use).
+    fn use_in(&self, plan: &PlannedLimit, window_id: WindowId, now: ClusterTime) -> u64 {
+        self.node.with_shard(plan.key, |shard| self.known_use(shard, plan, window_id, now))
     }
 
     fn decide_fallback(
@@ -60,10 +63,9 @@ impl<G: GuardFamily> Engine<G> {
         let charges = ticket.purpose == Purpose::Charge;
         let nodes = self.peers.live_nodes();
         let cluster = self.node.cluster_time(now);
-        let wanted = |plan: &PlannedLimit| self.fallback_request(now, plan, nodes);
         let mut taken = Vec::new();
         let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
-            let wanted = wanted(plan);
+            let wanted = self.fallback_request(now, plan, nodes);
             let took = self.node.with_shard(plan.key, |shard| {
                 let used = self.known_use(shard, plan, plan.window_id, cluster);
                 shard.degraded.take(now, cluster, &wanted, used)
@@ -93,20 +95,14 @@ impl<G: GuardFamily> Engine<G> {
             ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
         }
         let verdicts = ticket.planned.iter().zip(&passes).map(|(plan, passes)| {
-            let used = self
-                .node
-                .with_shard(plan.key, |shard| self.known_use(shard, plan, plan.window_id, cluster));
-            let level = self.fallback_level(now, plan, wanted, used);
+            let used = self.use_in(plan, plan.window_id, cluster);
+            let level = self.fallback_level(now, plan, nodes, used);
             let never_fits =
                 level.is_some() && plan.cost > plan.limit().capacity().div_ceil(nodes.max(1));
             // Without a wait, something else than the level refused.
             let level = level.filter(|level| *passes || never_fits || level.wait > Micros::ZERO);
-            let mut verdict = plan.verdict(
-                *passes,
-                used.saturating_add(plan.limit().capacity() - self.fallback_ceiling(plan, now)),
-                level,
-                cluster,
-            );
+            let carried = plan.limit().capacity() - self.fallback_ceiling(plan, now);
+            let mut verdict = plan.verdict(*passes, used.saturating_add(carried), level, cluster);
             if level.is_some() {
                 verdict.remaining /= nodes.max(1);
             }
@@ -121,12 +117,10 @@ impl<G: GuardFamily> Engine<G> {
             verdict
         });
         let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
-        for (plan, verdict) in
-            ticket.planned.iter().zip(&mut limits).filter(|_| ticket.purpose == Purpose::Usage)
-        {
-            let entries = self
-                .node
-                .with_shard(plan.key, |shard| Some(shard.cache.get(&plan.key)?.entries.clone()));
+        let with_regions = ticket.planned.iter().filter(|_| ticket.purpose == Purpose::Usage);
+        for (plan, verdict) in with_regions.zip(&mut limits) {
+            let cached = |shard: &mut Shard| Some(shard.cache.get(&plan.key)?.entries.clone());
+            let entries = self.node.with_shard(plan.key, cached);
             self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
         }
         plan::decision(admitted, limits, Some(reason))
@@ -160,10 +154,8 @@ impl<G: GuardFamily> Engine<G> {
             });
             let unwritten = self.known_use(shard, plan, window_id, cluster)
                 - shard.cache.total(&key, window_id);
-            (
-                self.known_use(shard, plan, window_id.previous(), cluster),
-                cached.saturating_add(unwritten),
-            )
+            let before = self.known_use(shard, plan, window_id.previous(), cluster);
+            (before, cached.saturating_add(unwritten))
         });
         FallbackRequest {
             key,
@@ -182,15 +174,12 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         now: MonoTime,
         plan: &PlannedLimit,
-        wanted: impl Fn(&PlannedLimit) -> FallbackRequest,
+        nodes: u64,
         used: u64,
     ) -> Option<LimitStatus> {
-        if plan.limit().bucket().is_none()
-            || plan.policy.on_store_failure != OnStoreFailure::Degrade
-        {
-            return None;
-        }
-        let wanted = wanted(plan);
+        let degrades = plan.policy.on_store_failure == OnStoreFailure::Degrade;
+        plan.limit().bucket().filter(|_| degrades)?;
+        let wanted = self.fallback_request(now, plan, nodes);
         self.node.with_shard(plan.key, |shard| shard.degraded.bucket_status(now, &wanted, used))
     }
 
@@ -198,11 +187,7 @@ impl<G: GuardFamily> Engine<G> {
     /// use that still counts is subtracted.
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
         let (limit, cluster) = (plan.limit(), self.node.cluster_time(now));
-        let before = || {
-            self.node.with_shard(plan.key, |shard| {
-                self.known_use(shard, plan, plan.window_id.previous(), cluster)
-            })
-        };
+        let before = || self.use_in(plan, plan.window_id.previous(), cluster);
         let counts = match limit.algorithm {
             Algorithm::SlidingWindow if !limit.renews => {
                 still_counts(before(), limit.window.usual_length(), cluster)

@@ -31,7 +31,7 @@ pub(super) struct AnswerTable {
 
 #[derive(Debug)]
 struct LocalAnswer {
-    of: u64,
+    fingerprint: u64,
     decision: Decision,
     until: MonoTime,
 }
@@ -106,29 +106,27 @@ impl<G: GuardFamily> LocalAnswers<G> {
         let idempotency = ticket.idempotency.filter(|_| ticket.purpose == Purpose::Charge);
         let Some(idempotency) = idempotency else { return answer() };
         // Under the lock, concurrent requests with one key get one answer.
-        self.part_of(&idempotency.id).with(|named| {
-            let known = named
-                .recall(now, &idempotency.id)
-                .filter(|known| known.of == idempotency.fingerprint);
-            if let Some(known) = known {
+        self.part_of(&idempotency.id).with(|table| {
+            let Idempotency { id, fingerprint, ttl, .. } = idempotency;
+            if let Some(known) =
+                table.recall(now, &id).filter(|known| known.fingerprint == fingerprint)
+            {
                 return known.decision.clone();
             }
             let decision = answer();
             if decision.allowed {
-                let (of, until) = (idempotency.fingerprint, now + idempotency.ttl);
-                named.remember(
-                    idempotency.id,
-                    LocalAnswer { of, decision: decision.clone(), until },
-                );
+                let answer =
+                    LocalAnswer { fingerprint, decision: decision.clone(), until: now + ttl };
+                table.remember(id, answer);
             }
             decision
         })
     }
 
     pub(super) fn find(&self, now: MonoTime, idempotency: &Idempotency) -> Option<LocalLookup> {
-        self.part_of(&idempotency.id).with(|named| {
-            let known = named.recall(now, &idempotency.id)?;
-            let same = known.of == idempotency.fingerprint;
+        self.part_of(&idempotency.id).with(|table| {
+            let known = table.recall(now, &idempotency.id)?;
+            let same = known.fingerprint == idempotency.fingerprint;
             Some(if same { LocalLookup::Same(known.decision.clone()) } else { LocalLookup::Other })
         })
     }
@@ -139,9 +137,9 @@ pub(crate) fn aged_to(first: &IdempotencyRecord, now: StoreTime) -> IdempotencyR
     let passed = now.since(first.at);
     let mut first = first.clone();
     for (_, reply) in &mut first.answer.operations {
-        if let Some(weighed) = &mut reply.status {
-            weighed.wait = Micros(weighed.wait.0.saturating_sub(passed.0));
-            weighed.reset = Micros(weighed.reset.0.saturating_sub(passed.0));
+        if let Some(status) = &mut reply.status {
+            status.wait = status.wait.saturating_sub(passed);
+            status.reset = status.reset.saturating_sub(passed);
         }
     }
     first

@@ -13,7 +13,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::Secret,
     policy::{Algorithm, PolicySet, Scope},
-    store::{Counts, HoldTerms, Idempotency, StoreCommand},
+    store::{HoldTerms, Idempotency, StoreCommand},
     time::{Micros, MonoTime, StoreTime},
 };
 
@@ -163,10 +163,7 @@ impl<G: GuardFamily> Engine<G> {
                         self.rights.request(shard, key, plan.limit(), window_id, cluster, shares);
                     plan.rights = Some(request.into());
                     // The store's record, as the newest answer showed it. It includes other sessions' use.
-                    plan.floor = shard
-                        .accounts
-                        .get(key, window_id)
-                        .map_or(Counts::default(), |known| known.counts);
+                    plan.floor = shard.accounts.counts(key, window_id);
                     plan.countable &= !charges || again || shard.accounts.has_room(key, window_id);
                 } else if let Some(shape) = self.node.shape_of(plan.limit()) {
                     // The store lacks what this node has admitted without it.

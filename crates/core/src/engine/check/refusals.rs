@@ -8,6 +8,7 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::{
     check::{CheckTicket, Decision, LIMITS_MAX, LimitVerdict, Purpose, Reason, plan::PlannedLimit},
+    counts::{CallTime, Shard},
     engine::{node::NodeState, peers::Peers, records::Records},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key},
@@ -15,7 +16,7 @@ use crate::{
     partition::{key_hash, shard_of},
     policy::Algorithm,
     store::OperationReply,
-    time::{ClusterTime, Micros, MonoTime},
+    time::{Micros, MonoTime},
 };
 
 /// The greatest age of a refusal from memory.
@@ -25,7 +26,7 @@ const AGE_MAX: Micros = Micros::from_secs(1);
 const REFUSALS_MIN: u8 = 3;
 /// A longer pause between two refusals of the store ends a flood.
 const PAUSE_MAX: Micros = Micros::from_secs(2);
-/// The places for the times of refunds. Keys that share one only cause each other a call to the store.
+/// The slots for the times of refunds. Keys that share one only cause each other a call to the store.
 const REFUND_SLOTS: usize = 4_096;
 
 /// The store's last refusal of a check.
@@ -38,48 +39,16 @@ pub(crate) struct RememberedRefusal {
     /// Until when the decision may be repeated.
     until: MonoTime,
     /// When the count is forgotten.
-    pub(super) ends: MonoTime,
+    ends: MonoTime,
     /// Absent while the count is low.
     decision: Option<Box<Decision>>,
 }
 
 impl RememberedRefusal {
     /// Its bytes on the heap.
-    pub(super) fn memory_bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let bytes = |decision: &Decision| size_of::<Decision>() + size_of_val(&*decision.limits);
         self.decision.as_deref().map_or(0, bytes)
-    }
-}
-
-/// When remembered refusals are valid. Checks read it without a lock.
-#[derive(Debug)]
-pub(crate) struct RefusalValidity {
-    /// When the last of them ends. From then on, checks need not look for one.
-    until: AtomicU64,
-    /// When this node last refunded a key, by its hash. Empty if the node remembers no refusals.
-    refunded_at: Box<[AtomicU64]>,
-}
-
-impl RefusalValidity {
-    pub(super) fn new(is_used: bool) -> Self {
-        let slots = if is_used { REFUND_SLOTS } else { 0 };
-        let refunded_at = (0..slots).map(|_| AtomicU64::new(0)).collect();
-        Self { until: AtomicU64::new(0), refunded_at }
-    }
-
-    /// Ends the refusals by a key's limit, also those whose reply is still on its way.
-    pub(crate) fn note_refund(&self, now: MonoTime, key: &Key) {
-        if let Some(at) = self.slot(key) {
-            at.fetch_max(now.0, Relaxed);
-        }
-    }
-
-    fn is_refunded_since(&self, since: MonoTime, key: &Key) -> bool {
-        self.slot(key).is_some_and(|at| at.load(Relaxed) >= since.0)
-    }
-
-    fn slot(&self, key: &Key) -> Option<&AtomicU64> {
-        self.refunded_at.get(key_hash(key) as usize % REFUND_SLOTS)
     }
 }
 
@@ -90,7 +59,10 @@ pub(crate) struct Refusals<G: GuardFamily> {
     records: Arc<Records<G>>,
     /// By a key that mixes the callers of a check.
     pub(crate) tables: Box<[G::GuardOf<KeyTable<RememberedRefusal>>]>,
-    pub(crate) validity: RefusalValidity,
+    /// When the last remembered refusal ends. From then on, checks need not lock a table to look for one.
+    until: AtomicU64,
+    /// When this node last refunded a key, by its hash. Empty if the node remembers no refusals.
+    refunded_at: Box<[AtomicU64]>,
 }
 
 impl<G: GuardFamily> Refusals<G> {
@@ -101,13 +73,30 @@ impl<G: GuardFamily> Refusals<G> {
     ) -> Self {
         let per_table = node.settings.refusals_max.div_ceil(node.shards.len());
         let tables = node.shards.iter().map(|_| Guard::new(KeyTable::new(per_table))).collect();
-        Self { tables, validity: RefusalValidity::new(per_table > 0), node, peers, records }
+        let slots = if per_table > 0 { REFUND_SLOTS } else { 0 };
+        let refunded_at = (0..slots).map(|_| AtomicU64::new(0)).collect();
+        Self { tables, until: AtomicU64::new(0), refunded_at, node, peers, records }
+    }
+
+    /// Ends the refusals by a key's limit, also those whose reply is still on its way.
+    pub(crate) fn note_refund(&self, now: MonoTime, key: &Key) {
+        if let Some(at) = self.refund_slot(key) {
+            at.fetch_max(now.0, Relaxed);
+        }
+    }
+
+    fn is_refunded_since(&self, since: MonoTime, key: &Key) -> bool {
+        self.refund_slot(key).is_some_and(|at| at.load(Relaxed) >= since.0)
+    }
+
+    fn refund_slot(&self, key: &Key) -> Option<&AtomicU64> {
+        self.refunded_at.get(key_hash(key) as usize % REFUND_SLOTS)
     }
 
     /// The remembered refusal of a check, if there is one. It counts as demand, like a refusal by the store.
     #[inline]
     pub(super) fn recall(&self, now: MonoTime, ticket: &CheckTicket) -> Option<Box<Decision>> {
-        if now.0 >= self.validity.until.load(Relaxed) {
+        if now.0 >= self.until.load(Relaxed) {
             return None;
         }
         let key = memory_key(ticket)?;
@@ -117,7 +106,7 @@ impl<G: GuardFamily> Refusals<G> {
         })?;
         let is_valid = |(plan, verdict): (&PlannedLimit, &LimitVerdict)| {
             is_verdict_of(plan, verdict)
-                && (verdict.allowed || !self.validity.is_refunded_since(sent_at, &plan.key))
+                && (verdict.allowed || !self.is_refunded_since(sent_at, &plan.key))
         };
         if ticket.planned.len() != decision.limits.len()
             || !ticket.planned.iter().zip(&decision.limits).all(is_valid)
@@ -143,21 +132,16 @@ impl<G: GuardFamily> Refusals<G> {
     /// Takes a refusal by the store, and remembers it if its caller floods this node.
     pub(super) fn remember(
         &self,
-        now: MonoTime,
-        cluster: ClusterTime,
+        time: CallTime,
         ticket: &CheckTicket,
         replies: &[OperationReply],
         decision: &Decision,
     ) {
         let is_wanted = self.node.settings.refusals_max > 0 && !ticket.is_derived;
-        let Some(key) = memory_key(ticket).filter(|_| is_wanted) else {
-            return;
-        };
-        let Some(lasts) = self.lasts(now, cluster, ticket, replies, decision) else {
-            return;
-        };
+        let Some(key) = memory_key(ticket).filter(|_| is_wanted) else { return };
+        let Some(lasts) = self.lasts(time, ticket, replies, decision) else { return };
         // The store has decided at some time after this.
-        let sent_at = ticket.sent_at;
+        let CallTime { sent_at, now, .. } = time;
         let (until, ends) = (sent_at + lasts, now + PAUSE_MAX);
         let new =
             RememberedRefusal { count: 0, sent_at, answered_at: now, until, ends, decision: None };
@@ -178,7 +162,7 @@ impl<G: GuardFamily> Refusals<G> {
             count >= REFUSALS_MIN
         });
         if is_remembered {
-            self.validity.until.fetch_max(until.0, Relaxed);
+            self.until.fetch_max(until.0, Relaxed);
         }
     }
 
@@ -201,8 +185,7 @@ impl<G: GuardFamily> Refusals<G> {
     /// How long a refusal stays true; `None` if units may return at any time.
     fn lasts(
         &self,
-        now: MonoTime,
-        cluster: ClusterTime,
+        time: CallTime,
         ticket: &CheckTicket,
         replies: &[OperationReply],
         decision: &Decision,
@@ -213,7 +196,7 @@ impl<G: GuardFamily> Refusals<G> {
         let mut lasts = AGE_MAX;
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(&decision.limits) {
             // A verdict names its window.
-            lasts = lasts.min(plan.limit().term().end(plan.window_id).since(cluster));
+            lasts = lasts.min(plan.limit().term().end(plan.window_id).since(time.cluster));
             if verdict.allowed {
                 continue;
             }
@@ -223,10 +206,8 @@ impl<G: GuardFamily> Refusals<G> {
             }
             let Some(wait) = verdict.retry_after else { continue };
             // Other regions learn the demand for a hot key through the store. They need it before units return.
-            let is_hot = self.peers.has_any()
-                && self
-                    .node
-                    .with_shard(plan.key, |shard| shard.hot_keys.touch(&plan.key, now).is_some());
+            let touch = |shard: &mut Shard| shard.hot_keys.touch(&plan.key, time.now).is_some();
+            let is_hot = self.peers.has_any() && self.node.with_shard(plan.key, touch);
             lasts = lasts.min(if is_hot { wait.divided_by(2) } else { wait });
         }
         Some(lasts)

@@ -10,7 +10,7 @@ use crate::{
     ids::{RegionName, RegionNumber},
     policy::{Algorithm, Limit, Scope},
     replication::RegionFreshness,
-    store::{Counts, Entries},
+    store::{Counts, Entries, Entry},
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
@@ -39,25 +39,20 @@ impl<G: GuardFamily> Engine<G> {
                 (known.unmet, known.knows_all_regions())
             });
             // The store has counts of regions that this node has not met yet, and it has no names.
-            for entry in
-                entries.all().iter().filter(|entry| entry.window_id >= window_id.previous())
-            {
+            let recent = |entry: &&Entry| entry.window_id >= window_id.previous();
+            for entry in entries.all().iter().filter(recent) {
                 if views.iter().all(|view| view.region != entry.region)
                     && let Ok(name) = RegionName::new(&format!("region-{:08x}", entry.region.0))
                 {
                     views.push(RegionFreshness { region: entry.region, name, as_of: None });
                 }
             }
-            let unnamed = views
-                .iter()
-                .filter(|view| view.name.as_str().starts_with("region-") && view.as_of.is_none())
-                .count();
-            let exposure =
-                views[1..].iter().map(|view| exposure(limit, entries, view, now, cluster));
-            let exposure = exposure.fold(
-                limit.max_per_term().saturating_mul(unmet.saturating_sub(unnamed) as u64),
-                u64::saturating_add,
-            );
+            let silent = views.iter().filter(|view| view.as_of.is_none());
+            let unnamed = silent.filter(|view| view.name.as_str().starts_with("region-")).count();
+            let of_unmet =
+                limit.max_per_term().saturating_mul(unmet.saturating_sub(unnamed) as u64);
+            let others = views[1..].iter().map(|view| exposure(limit, entries, view, now, cluster));
+            let exposure = others.fold(of_unmet, u64::saturating_add);
             verdict.worst_over_admission =
                 is_known.then(|| self.max_over_admission(limit, exposure));
         }
@@ -94,10 +89,8 @@ impl<G: GuardFamily> Engine<G> {
 
 /// A region's counts in a window, summed over the epochs of its store.
 fn counts_of(entries: &Entries, region: RegionNumber, window_id: WindowId) -> Counts {
-    entries
-        .of(window_id)
-        .filter(|entry| entry.region == region)
-        .fold(Counts::default(), |sum, entry| sum.plus(entry.counts))
+    let of_region = entries.of(window_id).filter(|entry| entry.region == region);
+    of_region.fold(Counts::default(), |sum, entry| sum.plus(entry.counts))
 }
 
 /// The most that a region may have admitted beyond its entries: its rate times the age of its counts, at most what is

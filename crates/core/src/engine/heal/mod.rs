@@ -13,11 +13,11 @@ use core::{ops::Bound, sync::atomic::Ordering};
 
 use self::scan::{HealFailure, HealPass, HealScan};
 use super::{
-    Membership, Rights, StoreResult, node::NodeState, records::Records, rights::renewal_request,
+    DueCommand, Rights, StoreResult, node::NodeState, records::Records, rights::renewal_request,
 };
 use crate::{
     check::plan::WindowValidity,
-    counts::{Change, KnownAccount},
+    counts::{Change, KnownAccount, RecordWindow},
     guard::{Guard, GuardFamily},
     ids::{Caller, ConfigEpoch, StoreEpoch},
     invariants::Invariant,
@@ -38,7 +38,7 @@ const RECORDS_MAX: usize = 128;
 const IN_FLIGHT_MAX: usize = 4;
 /// The least time between two healing commands: 64,000 records a second, so that checks have their share.
 const EVERY: Micros = Micros::from_millis(2);
-/// Table entries that one call of `Engine::poll_heal` examines.
+/// Table entries that one call of [`Healing::poll`] examines.
 const SLOTS_MAX: u32 = 4_096;
 
 /// The part of the tables that a healing command has, and what it writes.
@@ -83,7 +83,7 @@ enum HealWrite {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct HealProgress {
+struct HealProgress {
     status: HealStatus,
     scans: BTreeMap<CallerBucket, HealScan>,
     /// The bucket that was looked at last.
@@ -97,7 +97,6 @@ pub(crate) struct HealProgress {
 /// Writes this node's records back into a store that has begun a new epoch.
 pub(crate) struct Healing<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    membership: Arc<Membership<G>>,
     rights: Arc<Rights<G>>,
     records: Arc<Records<G>>,
     progress: G::GuardOf<HealProgress>,
@@ -106,11 +105,10 @@ pub(crate) struct Healing<G: GuardFamily> {
 impl<G: GuardFamily> Healing<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        membership: Arc<Membership<G>>,
         rights: Arc<Rights<G>>,
         records: Arc<Records<G>>,
     ) -> Self {
-        Self { progress: Guard::new(HealProgress::default()), node, membership, rights, records }
+        Self { progress: Guard::new(HealProgress::default()), node, rights, records }
     }
 
     /// The status of the store's epochs and their healing.
@@ -150,21 +148,12 @@ impl<G: GuardFamily> Healing<G> {
 
     /// Where a scan of a bucket begins.
     fn first_position(&self, bucket: CallerBucket) -> ScanPosition {
-        (
-            bucket
-                .shards(self.node.epochs.len(), self.node.shards.len())
-                .next()
-                .unwrap_or_default(),
-            0,
-        )
+        let mut shards = bucket.shards(self.node.epochs.len(), self.node.shards.len());
+        (shards.next().unwrap_or_default(), 0)
     }
 
     /// The next healing command, if one is due. Its callers are of one bucket.
-    pub(super) fn poll(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-    ) -> Option<(StoreCommand, HealTicket)> {
+    pub(super) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<HealTicket> {
         let cluster = self.node.cluster_time(now);
         let (writes, mut ticket) = self.progress.with(|heal| {
             if now < heal.not_before || heal.in_flight >= IN_FLIGHT_MAX {
@@ -187,13 +176,9 @@ impl<G: GuardFamily> Healing<G> {
         for write in writes {
             match write {
                 HealWrite::Account(known, account) => {
-                    operations.extend(self.restore_account(
-                        policies,
-                        now,
-                        &known,
-                        account,
-                        ticket.epoch,
-                    ));
+                    let restore =
+                        self.restore_account(policies, now, &known, account, ticket.epoch);
+                    operations.extend(restore);
                 }
                 HealWrite::Cached(copies) => operations.extend(
                     copies.iter().map(|copy| self.records.merge_operation(copy, false, now)),
@@ -218,10 +203,8 @@ impl<G: GuardFamily> Healing<G> {
         // A bucket drains at the rate of the caller's own quantity, if this node has decided about it.
         let (quantity, in_debt) = self.node.with_shard(key, |shard| {
             let quantity = shard.levels.get(&key).and_then(|levels| levels.quantity);
-            (
-                quantity.or_else(|| Some(shard.cache.get(&key)?.shape.quantity)),
-                shard.is_in_debt(&key, self.node.own_region),
-            )
+            let quantity = quantity.or_else(|| Some(shard.cache.get(&key)?.shape.quantity));
+            (quantity, shard.is_in_debt(&key, self.node.own_region))
         });
         let own = quantity.and_then(|own| policies.limit_with_quantity(key.limit, own));
         let (_, limit) = own.or_else(|| policies.limit(key.limit))?;
@@ -229,10 +212,11 @@ impl<G: GuardFamily> Healing<G> {
         let is_renewing = limit.renews && window_id == window.id_at(cluster);
         if let Some(shape) = self.node.shape_of(limit).filter(|_| is_renewing) {
             // The store may carry more use into this term than before. Siblings write back meanwhile.
-            self.records.refresh_at(now + Micros::from_secs(1), key, shape, window_id);
+            let record = RecordWindow { key, shape, window_id };
+            self.records.refresh_at(now + Micros::from_secs(1), record);
         }
         let basis = Basis::Rights(Box::new(RightsRequest {
-            session: self.membership.member(),
+            session: self.rights.member(),
             epoch,
             is_first_epoch: false,
             config: ConfigEpoch(0),
@@ -247,12 +231,8 @@ impl<G: GuardFamily> Healing<G> {
         let bounds = WindowValidity::of(window, window_id, clock).with_rights(true);
         // The previous window takes no more requests, but may still count.
         let not_after = WindowValidity::of(window, window_id.next(), clock).not_after;
-        Some(Operation {
-            floor: counts,
-            not_after,
-            quantity: limit.quantity,
-            ..bounds.operation(key, window_id, basis, Work::Lift)
-        })
+        let lift = bounds.operation(key, basis, Work::Lift);
+        Some(Operation { floor: counts, not_after, quantity: limit.quantity, ..lift })
     }
 
     /// Handles the result of a healing command. A failed one is retried record by record, which is idempotent. A record
@@ -322,13 +302,7 @@ impl<G: GuardFamily> Healing<G> {
                         let limit = policies.largest_limit(known.key.limit)?.1;
                         // Windows whose use no longer counts need no healing.
                         let carry = policies.limit(known.key.limit)?.1.carry_time();
-                        let account = self.rights.cap_received(
-                            shard,
-                            &known.key,
-                            known.window_id,
-                            known.account(),
-                            limit,
-                        );
+                        let account = self.rights.capped_account(shard, &known, limit);
                         (known.window_id >= limit.term().id_at(cluster - carry))
                             .then_some(HealWrite::Account(known, account))
                     };
@@ -391,11 +365,9 @@ impl<G: GuardFamily> Healing<G> {
         let lifted = |(operation, floor): (&OperationReply, &Counts)| {
             !operation.passes || operation.counts.max(*floor) == operation.counts
         };
+        let are_lifted = operations.iter().zip(&ticket.floors).all(lifted);
         operations.len() == ticket.floors.len()
-            && self.node.check_invariant(
-                Invariant::Healed,
-                operations.iter().zip(&ticket.floors).all(lifted),
-            )
+            && self.node.check_invariant(Invariant::Healed, are_lifted)
     }
 }
 

@@ -17,8 +17,10 @@ use core::mem;
 use super::Records;
 use crate::{
     algorithm::Level,
-    counts::{Change, ChangeKind, Extent, Observation, ReplySource, entries_of, own_entries},
-    engine::StoreResult,
+    counts::{
+        CallTime, Change, ChangeKind, Extent, Observation, ReplySource, entries_of, own_entries,
+    },
+    engine::{DueCommand, StoreResult},
     guard::{Guard, GuardFamily},
     ids::{Key, RegionNumber, Session},
     partition::key_hash,
@@ -55,7 +57,7 @@ const WEIGHTS: usize = 4_096;
 
 /// Why a change is merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MergeReason {
+pub(super) enum MergeReason {
     /// Another region has sent it, in the frame with this receipt.
     Received { receipt: u64, from: RegionNumber, is_backlog: bool },
     /// The store has lost it.
@@ -138,7 +140,7 @@ impl MergeQueue {
     }
 
     /// Adds a change of this node, if there is room.
-    pub(crate) fn push(&mut self, bucket: CallerBucket, change: Change, reason: MergeReason) {
+    pub(super) fn push(&mut self, bucket: CallerBucket, change: Change, reason: MergeReason) {
         if self.len < 2 * WAITING_MAX {
             self.len += 1;
             // A caller waits for it, and not for a sweep's backlog.
@@ -150,10 +152,10 @@ impl MergeQueue {
     pub(crate) fn drop_received(&mut self) {
         if !self.frames.is_empty() {
             self.frames.clear();
-            self.waiting
-                .values_mut()
-                .for_each(|queue| queue.retain(|(_, reason)| !is_received(*reason)));
-            self.waiting.retain(|_, queue| !queue.is_empty());
+            self.waiting.retain(|_, queue| {
+                queue.retain(|(_, reason)| !is_received(*reason));
+                !queue.is_empty()
+            });
             self.len = self.waiting.values().map(VecDeque::len).sum::<usize>()
                 + self.halves.iter().map(|half| half.merges.len()).sum::<usize>()
                 + self.deferred.iter().map(|(_, ticket)| ticket.merges.len()).sum::<usize>();
@@ -242,10 +244,8 @@ impl<G: GuardFamily> Records<G> {
     pub(crate) fn queue_merges(&self, received: ReceivedChanges) {
         let ReceivedChanges { from, number, is_backlog, changes } = received;
         if let (Some(number), true) = (number, changes.is_empty()) {
-            return self
-                .peers
-                .replication
-                .with(|replication| replication.acknowledge(&from, number));
+            self.peers.replication.with(|replication| replication.acknowledge(&from, number));
+            return;
         }
         let region = RegionNumber::of(&from.id.region);
         self.merges.with(|queue| {
@@ -258,14 +258,17 @@ impl<G: GuardFamily> Records<G> {
             let reason =
                 MergeReason::Received { receipt: queue.receipts, from: region, is_backlog };
             for change in changes {
-                queue
-                    .waiting
-                    .entry(self.node.bucket_of(change.caller))
-                    .or_default()
-                    .push_back((change, reason));
+                let bucket = self.node.bucket_of(change.caller);
+                queue.waiting.entry(bucket).or_default().push_back((change, reason));
             }
         });
         self.peers.pacing.want_store();
+    }
+
+    /// Queues the change by which a reset refunds the entries of other regions.
+    pub(crate) fn queue_reset(&self, change: Change) {
+        let bucket = self.node.bucket_of(change.caller);
+        self.merges.with(|queue| queue.push(bucket, change, MergeReason::Reset));
     }
 
     /// The operation that merges a change. `is_recent`: its new use has just happened.
@@ -290,9 +293,7 @@ impl<G: GuardFamily> Records<G> {
             entries.retain(|entry| !entry.is_own());
         }
         let merge = Merge { entries, level, is_recent };
-        self.node
-            .operation_on(change.key(), &change.shape, change.window_id, Work::Merge, now)
-            .merging(merge)
+        self.node.operation_on(change.record(), Work::Merge, now).merging(merge)
     }
 
     /// The next command of merges, if one is due.
@@ -300,7 +301,7 @@ impl<G: GuardFamily> Records<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> Option<(StoreCommand, MergeTicket)> {
+    ) -> DueCommand<MergeTicket> {
         let mut ticket = self.merges.with(|queue| queue.take(now))?;
         let operation = |(change, reason): &mut (Change, MergeReason)| {
             let known =
@@ -326,34 +327,21 @@ impl<G: GuardFamily> Records<G> {
     }
 
     /// Handles the result of a command of merges.
-    pub(crate) fn handle_merged(
-        &self,
-        sent_at: MonoTime,
-        now: MonoTime,
-        ticket: MergeTicket,
-        result: &StoreResult,
-    ) {
-        let MergeTicket { bucket, mut merges } = ticket;
+    pub(crate) fn handle_merged(&self, time: CallTime, ticket: MergeTicket, result: &StoreResult) {
+        let (MergeTicket { bucket, mut merges }, CallTime { now, cluster, .. }) = (ticket, time);
         let replies = match result {
             Ok(StoreReply::Done { operations, .. }) if operations.len() == merges.len() => {
                 &operations[..]
             }
             _ => &[],
         };
-        let (cluster, mut deliveries) = (self.node.cluster_time(now), Vec::new());
+        let mut deliveries = Vec::new();
         for ((change, reason), reply) in merges.iter().zip(replies) {
-            let source = if *reason == MergeReason::Reset {
-                ReplySource::Change(Extent::All)
-            } else {
-                ReplySource::Merge
+            let source = match reason {
+                MergeReason::Reset => ReplySource::Change(Extent::All),
+                MergeReason::Received { .. } | MergeReason::Lost => ReplySource::Merge,
             };
-            let Change { shape, window_id, .. } = *change;
-            self.observe(
-                &Observation { key: change.key(), shape, window_id, reply, source, sent_at },
-                now,
-                cluster,
-                None,
-            );
+            self.observe(&Observation { record: change.record(), reply, source, time }, None);
             if let MergeReason::Received { from, .. } = reason {
                 deliveries.extend(self.transfers.receive_rights(now, change, *from));
             }
@@ -383,9 +371,8 @@ impl<G: GuardFamily> Records<G> {
                     merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
                 if !own.is_empty() {
                     queue.len += own.len();
-                    queue
-                        .deferred
-                        .push_back((now + RETRY_AFTER, MergeTicket { bucket, merges: own }));
+                    let ticket = MergeTicket { bucket, merges: own };
+                    queue.deferred.push_back((now + RETRY_AFTER, ticket));
                 }
                 is_done = queue.note_outage(now) && !merges.is_empty();
                 needs_sweep = is_done;
@@ -424,7 +411,7 @@ impl<G: GuardFamily> Records<G> {
                 replication.handle_refused_merge(now);
             }
         });
-        self.peers.pacing.note_change(now, self.node.settings.gossip);
+        self.peers.note_change(now);
         if has_repairs {
             self.peers.pacing.want_frames();
         }

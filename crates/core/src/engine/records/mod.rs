@@ -12,11 +12,11 @@ use self::{
 use super::{Rights, node::NodeState, peers::Peers, rights::transfer::Transfers};
 use crate::{
     check::plan::PlannedLimit,
-    counts::{Observation, ReplySource},
+    counts::{Observation, RecordWindow, ReplySource},
     guard::{Guard, GuardFamily},
     policy::{Consistency, Counting, Limit},
     store::EpochTag,
-    time::{ClusterTime, Micros, MonoTime, WindowId},
+    time::{Micros, MonoTime, WindowId},
 };
 
 pub(crate) mod merge;
@@ -55,13 +55,8 @@ impl<G: GuardFamily> Records<G> {
         }
     }
 
-    /// Counts a refused request in the window `window_id` as demand, if other regions decide by that.
-    pub(super) fn note_refused_demand(
-        &self,
-        now: MonoTime,
-        plan: &PlannedLimit,
-        window_id: WindowId,
-    ) {
+    /// Counts a refused request in the window `id` as demand, if other regions decide by that.
+    pub(super) fn note_refused_demand(&self, now: MonoTime, plan: &PlannedLimit, id: WindowId) {
         // A request that can never pass is no demand: no region has to keep units free for it.
         if plan.cost == 0 || plan.cost > plan.limit().capacity() {
             return;
@@ -76,77 +71,53 @@ impl<G: GuardFamily> Records<G> {
             && self.peers.shares_last(plan.limit()) > Micros::ZERO
             && let Some(shape) = self.node.shape_of(plan.limit())
         {
-            let is_hot = is_steady.is_some();
-            self.report_refusals(
-                now,
-                plan.key,
-                window_id,
-                shape,
-                if is_hot { 0 } else { plan.cost },
-            );
+            let record = RecordWindow { key: plan.key, shape, window_id: id };
+            self.report_refusals(now, record, if is_steady.is_some() { 0 } else { plan.cost });
         }
     }
 
     /// Takes a reply about a record. `limit` is its limit, if the reply is to a client's request.
-    pub(super) fn observe(
-        &self,
-        seen: &Observation<'_>,
-        now: MonoTime,
-        cluster: ClusterTime,
-        limit: Option<&Limit>,
-    ) {
+    pub(super) fn observe(&self, seen: &Observation<'_>, limit: Option<&Limit>) {
         if self.node.settings.cached_max == 0 {
             return;
         }
-        let (bucket, has_peers) = (self.node.bucket_of(seen.key.caller), self.peers.has_any());
+        let (RecordWindow { key, shape, .. }, now) = (seen.record, seen.time.now);
+        let (bucket, has_peers) = (self.node.bucket_of(key.caller), self.peers.has_any());
         let epoch = self.node.epoch_of(bucket).map(EpochTag::of);
-        let hot_window = (has_peers && seen.source != ReplySource::Peek)
-            .then(|| self.hot_window(seen, cluster, limit))
-            .flatten();
-        let follow_up = self.node.with_shard(seen.key, |shard| {
+        let may_be_hot = has_peers && seen.source != ReplySource::Peek;
+        let hot_window = if may_be_hot { self.hot_window(seen, limit) } else { None };
+        let follow_up = self.node.with_shard(key, |shard| {
             if let Some(length) = hot_window {
-                shard.hot_keys.watch(&seen.key, seen.shape, length, now);
+                shard.hot_keys.watch(&key, shape, length, now);
             }
             // Changes before the first connection reach no outbox, but make this node request a sweep.
-            shard.observe(seen, now, cluster, epoch, has_peers || self.node.settings.expects_peers)
+            shard.observe(seen, epoch, has_peers || self.node.settings.expects_peers)
         });
         if follow_up.has_unsent {
-            self.peers.pacing.note_change(now, self.node.settings.gossip);
+            self.peers.note_change(now);
         }
         if !follow_up.restore.is_empty() {
             self.merges.with(|queue| {
-                follow_up
-                    .restore
-                    .into_iter()
-                    .for_each(|change| queue.push(bucket, change, MergeReason::Lost));
+                for change in follow_up.restore {
+                    queue.push(bucket, change, MergeReason::Lost);
+                }
             });
             self.peers.pacing.want_store();
         }
     }
 
     /// Takes the reply to a background call, unless it is under rights and of a replaced store. Returns whether it did.
-    pub(crate) fn observe_if_current(
-        &self,
-        seen: &Observation<'_>,
-        now: MonoTime,
-        cluster: ClusterTime,
-    ) -> bool {
-        let answer = (seen.key, seen.shape.window, seen.window_id, seen.reply);
-        let is_current = self.rights.note_answer([answer].into_iter());
+    pub(crate) fn observe_if_current(&self, seen: &Observation<'_>) -> bool {
+        let is_current = self.rights.note_reply(seen.record, seen.reply);
         if is_current {
-            self.observe(seen, now, cluster, None);
+            self.observe(seen, None);
         }
         is_current
     }
 
     /// If a reply shows that a key needs a forecast: the length of its limit's window. Most callers never do.
-    fn hot_window(
-        &self,
-        seen: &Observation<'_>,
-        now: ClusterTime,
-        limit: Option<&Limit>,
-    ) -> Option<Micros> {
-        let Observation { shape, window_id, reply, .. } = *seen;
+    fn hot_window(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> Option<Micros> {
+        let (RecordWindow { shape, window_id, .. }, reply) = (seen.record, seen.reply);
         let capacity = limit.map_or(shape.quantity, Limit::capacity);
         let length = limit.map_or(shape.window, |limit| limit.window).usual_length();
         let used = reply.status.map_or(reply.total(), |status| status.used);
@@ -154,7 +125,8 @@ impl<G: GuardFamily> Records<G> {
             let own = reply.rights.as_ref().is_some_and(|rights| !rights.account.is_empty());
             let has_transfers = own
                 || reply.entries.of(window_id).any(|entry| entry.given > 0 || entry.received > 0);
-            let is_busy = STALENESS_MAX.times(used) >= now.since(shape.window.start(window_id));
+            let elapsed = seen.time.cluster.since(shape.window.start(window_id));
+            let is_busy = STALENESS_MAX.times(used) >= elapsed;
             let may_run_out =
                 3 * self.node.regions.iter().count() as u64 * (reply.counts.net() + 1) >= capacity;
             has_transfers

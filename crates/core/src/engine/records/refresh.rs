@@ -10,8 +10,8 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::Records;
 use crate::{
     check::plan::PlannedLimit,
-    counts::{Extent, Observation, ReplySource},
-    engine::StoreResult,
+    counts::{CallTime, Extent, Observation, RecordWindow, ReplySource},
+    engine::{DueCommand, StoreResult},
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
@@ -34,11 +34,11 @@ const REFUSALS_TICK_MAX: Micros = Micros::from_secs(5);
 
 /// The records of a command.
 #[derive(Debug)]
-pub(crate) struct RefreshTicket(Vec<(Key, WindowId, Refresh)>);
+pub(crate) struct RefreshTicket(Vec<(RecordWindow, Refresh)>);
 
 /// The refresh of one record.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Refresh {
+struct Refresh {
     shape: LimitShape,
     /// Whether counts may have changed. Otherwise it has only refusals, whose loss needs no sweep.
     has_counts: bool,
@@ -70,33 +70,22 @@ impl RefreshQueue {
 
 impl<G: GuardFamily> Records<G> {
     /// Refreshes a record soon after a time, if other regions need its counts.
-    pub(crate) fn refresh_at(
-        &self,
-        at: MonoTime,
-        key: Key,
-        shape: LimitShape,
-        window_id: WindowId,
-    ) {
+    pub(crate) fn refresh_at(&self, at: MonoTime, record: RecordWindow) {
+        let RecordWindow { key, shape, window_id } = record;
         if shape.is_global() && self.peers.has_any() {
-            let record = (at.next_tick(TICK), self.node.bucket_of(key.caller), key, window_id);
+            let slot = (at.next_tick(TICK), self.node.bucket_of(key.caller), key, window_id);
             self.refreshes.with(|queue| {
                 if queue.due.len() < WAITING_MAX {
                     let new = Refresh { shape, has_counts: true, refused: 0 };
-                    queue.due.entry(record).or_insert(new).has_counts = true;
+                    queue.due.entry(slot).or_insert(new).has_counts = true;
                 }
             });
         }
     }
 
     /// Takes `refused` units to a record soon, together with the refusals that the key's forecast then has.
-    pub(crate) fn report_refusals(
-        &self,
-        now: MonoTime,
-        key: Key,
-        window_id: WindowId,
-        shape: LimitShape,
-        refused: u64,
-    ) {
+    pub(crate) fn report_refusals(&self, now: MonoTime, record: RecordWindow, refused: u64) {
+        let RecordWindow { key, shape, window_id } = record;
         let ticks = shape.window.usual_length().divided_by(REFUSALS_TICKS).0 / TICK.0;
         let due = now.next_tick(TICK.times(ticks).clamp(TICK, REFUSALS_TICK_MAX));
         let is_next = self.refreshes.with(|queue| {
@@ -104,10 +93,8 @@ impl<G: GuardFamily> Records<G> {
             // Callers decide how many refusals there are. They must leave room for expired holds.
             if queue.due.len() < WAITING_MAX / 2 {
                 let new = Refresh { shape, has_counts: false, refused: 0 };
-                let known = queue
-                    .due
-                    .entry((due, self.node.bucket_of(key.caller), key, window_id))
-                    .or_insert(new);
+                let slot = (due, self.node.bucket_of(key.caller), key, window_id);
+                let known = queue.due.entry(slot).or_insert(new);
                 known.refused = known.refused.saturating_add(refused);
             }
             is_next
@@ -119,36 +106,32 @@ impl<G: GuardFamily> Records<G> {
 
     /// Like [`refresh_at`](Self::refresh_at), for the record of a planned limit.
     pub(crate) fn refresh_limit(&self, at: MonoTime, plan: &PlannedLimit) {
-        if let Some(shape) = self.node.shape_of(plan.limit()) {
-            self.refresh_at(at, plan.key, shape, plan.window_id);
+        if let Some(record) = self.node.record_of(plan) {
+            self.refresh_at(at, record);
         }
     }
 
     /// The next command of refreshes, if one is due.
-    pub(crate) fn poll_refresh(&self, now: MonoTime) -> Option<(StoreCommand, RefreshTicket)> {
+    pub(crate) fn poll_refresh(&self, now: MonoTime) -> DueCommand<RefreshTicket> {
         let records = self.refreshes.with(|queue| {
             let due = queue.next_call().filter(|due| *due <= now)?;
             let bucket = queue.due.first_key_value()?.0.1;
             let mut records = Vec::new();
             while records.len() < OPERATIONS_MAX
-                && let Some(first) = queue
-                    .due
-                    .first_entry()
-                    .filter(|first| (first.key().0, first.key().1) == (due, bucket))
+                && let Some(first) = queue.due.first_entry()
+                && (first.key().0, first.key().1) == (due, bucket)
             {
                 let ((.., key, window_id), refresh) = first.remove_entry();
-                records.push((key, window_id, refresh));
+                records.push((RecordWindow { key, shape: refresh.shape, window_id }, refresh));
             }
             queue.calls += 1;
             Some(records)
         })?;
-        let operations = records.iter().map(|&(key, window_id, Refresh { shape, refused, .. })| {
+        let operations = records.iter().map(|&(record, Refresh { refused, .. })| {
+            let key = record.key;
             let of_forecast = self.node.with_shard(key, |shard| shard.hot_keys.take_refused(&key));
             let refused = refused.saturating_add(of_forecast).min(COUNT_MAX);
-            Operation {
-                refused,
-                ..self.node.operation_on(key, &shape, window_id, Work::Refresh, now)
-            }
+            Operation { refused, ..self.node.operation_on(record, Work::Refresh, now) }
         });
         Some((StoreCommand::new(operations.collect()), RefreshTicket(records)))
     }
@@ -156,30 +139,26 @@ impl<G: GuardFamily> Records<G> {
     /// Handles the result of a command of refreshes.
     pub(crate) fn handle_refreshed(
         &self,
-        sent_at: MonoTime,
-        now: MonoTime,
+        time: CallTime,
         ticket: RefreshTicket,
         result: &StoreResult,
     ) {
         self.refreshes.with(|queue| queue.calls -= 1);
-        let cluster = self.node.cluster_time(now);
-        for (at, (key, window_id, Refresh { shape, has_counts, .. })) in
-            ticket.0.into_iter().enumerate()
-        {
+        let is_over = |of: RecordWindow| of.window_id.next() < of.shape.window.id_at(time.cluster);
+        for (at, (record, Refresh { has_counts, .. })) in ticket.0.into_iter().enumerate() {
             match result {
                 Ok(StoreReply::Done { operations, .. }) => {
                     let Some(reply) = operations.get(at) else { continue };
                     if !reply.passes {
                         // More holds have expired than one operation ends.
-                        self.refresh_at(now, key, shape, window_id);
+                        self.refresh_at(time.now, record);
                     }
                     let source = ReplySource::Change(Extent::Region);
-                    let seen = Observation { key, shape, window_id, reply, source, sent_at };
-                    self.observe_if_current(&seen, now, cluster);
+                    self.observe_if_current(&Observation { record, reply, source, time });
                 }
                 Err(StoreFailure::Record | StoreFailure::Full) | Ok(_) => {}
-                Err(_) if !has_counts || window_id.next() < shape.window.id_at(cluster) => {}
-                Err(_) => self.refresh_at(now + TICK, key, shape, window_id),
+                Err(_) if !has_counts || is_over(record) => {}
+                Err(_) => self.refresh_at(time.now + TICK, record),
             }
         }
     }

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::Records;
 use crate::{
     algorithm::MeterReading,
-    counts::Change,
+    counts::{Change, RecordWindow},
     engine::reservations::LOOK_AFTER,
     guard::{Guard, GuardFamily},
     ids::Key,
@@ -32,15 +32,12 @@ impl<G: GuardFamily> Records<G> {
         let changes = page.map(|RecordPage { records, next }| {
             let mut changes = Vec::new();
             for (key, record) in records {
-                let limit = policies
-                    .limit(key.limit)
-                    .and_then(|(_, limit)| limit.with_quantity(record.quantity).ok());
-                let Some(limit) = limit.filter(|limit| {
-                    limit.refill_time().max(limit.term().usual_length()) >= LASTS_MIN
-                }) else {
-                    continue;
-                };
-                if let Some(shape) = self.node.shape_of(&limit).filter(LimitShape::is_global) {
+                let Some((_, usual)) = policies.limit(key.limit) else { continue };
+                let Ok(limit) = usual.with_quantity(record.quantity) else { continue };
+                let lasts = limit.refill_time().max(limit.term().usual_length());
+                if lasts >= LASTS_MIN
+                    && let Some(shape) = self.node.shape_of(&limit).filter(LimitShape::is_global)
+                {
                     let shows = clock.store_time_of(cluster);
                     changes.extend(self.sweep_record(key, &shape, record, now, cluster, shows));
                 }
@@ -50,7 +47,7 @@ impl<G: GuardFamily> Records<G> {
         let has_changes = changes.as_ref().is_some_and(|(changes, _)| !changes.is_empty());
         self.peers.replication.with(|replication| replication.handle_page(now, pass, changes));
         if has_changes {
-            self.peers.pacing.note_change(now, self.node.settings.gossip);
+            self.peers.note_change(now);
         }
     }
 
@@ -63,12 +60,13 @@ impl<G: GuardFamily> Records<G> {
         cluster: ClusterTime,
         shows: StoreTime,
     ) -> Vec<Change> {
+        let in_window = |window_id| RecordWindow { key, shape: *shape, window_id };
         // A caller that is quiet has no step that ends its holds, and the node that made them may be gone.
         let holds = record.holds.iter().flat_map(|holds| holds.all());
         for hold in holds.filter(|hold| hold.ends <= shows || hold.on_expiry == OnExpiry::Refund) {
             let at =
                 if hold.ends <= shows { now } else { now + hold.ends.since(shows) + LOOK_AFTER };
-            self.refresh_at(at, key, *shape, hold.window_id);
+            self.refresh_at(at, in_window(hold.window_id));
         }
         // Entries of all regions are sent, so that counts survive a region that is gone for good.
         let [mut current, mut previous] = record.own_entries();
@@ -80,18 +78,11 @@ impl<G: GuardFamily> Records<G> {
             let balance = |entry: &Entry| entry.received as i64 - entry.given as i64;
             let others = record.entries.of(record.window_id).map(balance);
             if given > 0 && others.fold(account.balance(), i64::saturating_add) < 0 {
-                self.transfers.queue_requests(
-                    [self.transfers.empty_request(key, *shape, record.window_id)].into(),
-                );
+                let request = self.transfers.empty_request(in_window(record.window_id));
+                self.transfers.queue_requests([request].into());
             }
-            current = Entry {
-                epoch: EpochTag::ALL,
-                given,
-                received,
-                at: mark.at,
-                rest: mark.rest,
-                ..current
-            };
+            let (epoch, at, rest) = (EpochTag::ALL, mark.at, mark.rest);
+            current = Entry { epoch, given, received, at, rest, ..current };
             // The record no longer has the transfers and the mark that go with these counts.
             previous = Entry::default();
         }
@@ -99,14 +90,8 @@ impl<G: GuardFamily> Records<G> {
             record.entries.all().iter().copied().chain([current, previous]).collect();
         let rule = shape.meter_rule(StoreTime(0)).filter(|_| record.meter.is_some());
         let empty_at = rule.map_or(ClusterTime(0), |rule| {
-            cluster
-                + MeterReading::new(
-                    &rule,
-                    shows.max(record.meter.as_ref().map_or(shows, |meter| meter.at)),
-                    record.meter.as_deref_mut(),
-                    [0; 2],
-                )
-                .reset()
+            let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
+            cluster + MeterReading::new(&rule, at, record.meter.as_deref_mut(), [0; 2]).reset()
         });
         Change::copies(key.caller, *shape, &entries, empty_at, cluster).collect()
     }

@@ -14,14 +14,14 @@ use alloc::{
 };
 
 use self::places::PlacesTicket;
-use super::{heal::Healing, node::NodeState, records::Records};
+use super::{DueCommand, StepTime, heal::Healing, node::NodeState, records::Records};
 use crate::{
     check::{CheckTicket, Reservation, ReservationTerms, plan::PlannedLimit},
     guard::{Guard, GuardFamily},
     ids::{Key, StoreEpoch},
     memory,
     policy::{Algorithm, PolicySet},
-    store::{HoldId, HoldTerms, OnExpiry, StoreCommand},
+    store::{HoldId, HoldTerms, OnExpiry},
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
@@ -37,7 +37,7 @@ pub(crate) const SETTLING_KEPT: Micros = Micros::from_secs(900);
 /// Clients with leases settle many, and their records would fill the store.
 pub(crate) const BRIEF: Micros = Micros::from_secs(60);
 /// Time between two tries.
-pub(super) const RETRY_AFTER: Micros = Micros::from_secs(1);
+const RETRY_AFTER: Micros = Micros::from_secs(1);
 /// How often expired reservations and lost places are looked for.
 const LOOK_EVERY: Micros = Micros::from_millis(100);
 
@@ -51,7 +51,7 @@ pub struct ReserveStats {
 /// Reservations (leases) and places of concurrency limits that a node tracks.
 #[derive(Debug, Default)]
 pub(crate) struct OpenReservations {
-    pub(super) by_id: BTreeMap<HoldId, OpenReservation>,
+    by_id: BTreeMap<HoldId, OpenReservation>,
     /// When each one's time is over.
     due: BTreeSet<(MonoTime, HoldId)>,
     /// How many of them have only places of concurrency limits.
@@ -61,17 +61,17 @@ pub(crate) struct OpenReservations {
     /// When the next call may be due.
     next_look: MonoTime,
     /// The number of new store epochs at the last scan for places to restore, and the position of that scan.
-    pub(super) looked: u64,
-    pub(super) looking_at: Option<HoldId>,
+    looked: u64,
+    looking_at: Option<HoldId>,
     /// When the next scan may begin, if one is due.
-    pub(super) another: Option<MonoTime>,
+    another: Option<MonoTime>,
 }
 
 #[derive(Debug)]
-pub(super) struct OpenReservation {
-    pub(super) reservation: Reservation,
+struct OpenReservation {
+    reservation: Reservation,
     /// The store's epoch for each charge when it was made. For a place, the epoch that it was last restored in.
-    pub(super) epochs: Vec<Option<StoreEpoch>>,
+    epochs: Vec<Option<StoreEpoch>>,
     /// When its time is over, as far as renewals are known.
     due: MonoTime,
     /// Whether it has only places of concurrency limits, which expire by themselves.
@@ -113,31 +113,12 @@ impl OpenReservations {
         while let Some((due, id)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
             self.due.pop_first();
             // Another reservation may have the id by now.
-            let open = self
-                .by_id
-                .get(&id)
-                .is_some_and(|open| open.due == due)
-                .then(|| self.by_id.remove(&id))
-                .flatten();
+            let is_same = self.by_id.get(&id).is_some_and(|open| open.due == due);
+            let open = if is_same { self.by_id.remove(&id) } else { None };
             self.places -= usize::from(open.as_ref().is_some_and(|open| open.places_only));
             expired.extend(open);
         }
         expired
-    }
-
-    /// The keys of the reservations that are refunded when they expire.
-    pub(super) fn refunding_keys(&self) -> Vec<Key> {
-        let refunding = self.by_id.values().filter(|open| open.is_refunded());
-        refunding.flat_map(|open| &open.reservation.charged).map(|charge| charge.key).collect()
-    }
-
-    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So no place
-    /// is restored.
-    pub(super) fn empty_through(&mut self, key: Key, window: WindowId) {
-        let charges = self.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
-        for charge in charges.filter(|charge| charge.key == key && charge.window_id <= window) {
-            charge.cost = 0;
-        }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -166,6 +147,25 @@ impl<G: GuardFamily> Reservations<G> {
     /// Metrics of reservations.
     pub(crate) fn stats(&self) -> ReserveStats {
         self.open.with(|reserved| ReserveStats { open: reserved.by_id.len() })
+    }
+
+    /// The keys of the reservations that are refunded when they expire.
+    pub(super) fn refunding_keys(&self) -> Vec<Key> {
+        self.open.with(|reserved| {
+            let refunding = reserved.by_id.values().filter(|open| open.is_refunded());
+            refunding.flat_map(|open| &open.reservation.charged).map(|charge| charge.key).collect()
+        })
+    }
+
+    /// Empties the charges of a key in a window and in earlier ones, as a reset has done in the store. So no place
+    /// is restored.
+    pub(super) fn empty_through(&self, key: Key, window: WindowId) {
+        self.open.with(|reserved| {
+            let all = reserved.by_id.values_mut().flat_map(|open| &mut open.reservation.charged);
+            for charge in all.filter(|charge| charge.key == key && charge.window_id <= window) {
+                charge.cost = 0;
+            }
+        });
     }
 
     /// The terms of the hold on a planned limit's charge, if it is held.
@@ -198,22 +198,14 @@ impl<G: GuardFamily> Reservations<G> {
     ) -> Option<Reservation> {
         let ReservationTerms { id, lasts, charge_on_expiry } = ticket.reserve?;
         let charged = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
-        let charged = charged.map(|(plan, _)| plan.charge());
-        let charged: Vec<_> = charged.collect();
-        let limits = ticket
-            .planned
-            .iter()
-            .filter_map(|plan| plan.policy.of_request.as_deref().cloned())
-            .collect();
-        (!charged.is_empty()).then(|| Reservation {
-            charge_on_expiry,
-            limits,
-            ..Reservation::new(id, at, lasts, charged)
-        })
+        let charged: Vec<_> = charged.map(|(plan, _)| plan.charge()).collect();
+        let limits = ticket.planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
+        let made = (!charged.is_empty()).then(|| Reservation::new(id, at, lasts, charged))?;
+        Some(Reservation { charge_on_expiry, limits: limits.cloned().collect(), ..made })
     }
 
     /// The store's current epoch for each charge of a reservation.
-    pub(super) fn epochs_of(&self, reservation: &Reservation) -> Vec<Option<StoreEpoch>> {
+    fn epochs_of(&self, reservation: &Reservation) -> Vec<Option<StoreEpoch>> {
         let charged = reservation.charged.iter();
         charged.map(|charged| self.node.epoch_of(self.node.bucket_of(charged.key.caller))).collect()
     }
@@ -222,8 +214,7 @@ impl<G: GuardFamily> Reservations<G> {
     pub(crate) fn track(
         &self,
         now: MonoTime,
-        at: StoreTime,
-        epoch: StoreEpoch,
+        step: StepTime,
         ticket: &CheckTicket,
         reservation: Option<&Reservation>,
         passes: impl Iterator<Item = bool>,
@@ -237,7 +228,7 @@ impl<G: GuardFamily> Reservations<G> {
             // The store may have begun a newer epoch since it answered.
             let in_force = reservation.charged.iter().map(|charged| {
                 let bucket = self.node.bucket_of(charged.key.caller);
-                if Some(bucket) == first { Some(epoch) } else { self.node.epoch_of(bucket) }
+                if Some(bucket) == first { Some(step.epoch) } else { self.node.epoch_of(bucket) }
             });
             let epochs = in_force.collect();
             OpenReservation { reservation, epochs, due, places_only }
@@ -252,8 +243,7 @@ impl<G: GuardFamily> Reservations<G> {
         let taken = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
         for (plan, _) in taken.filter(|_| ticket.reserve.is_none()) {
             let Some(HoldTerms { id, lasts, .. }) = plan.hold else { continue };
-            let charged = plan.charge();
-            let reservation = Reservation::new(id, at, lasts, [charged].into());
+            let reservation = Reservation::new(id, step.at, lasts, [plan.charge()].into());
             self.open.with(|reserved| reserved.add(open(reservation, true)));
         }
     }
@@ -277,11 +267,7 @@ impl<G: GuardFamily> Reservations<G> {
     }
 
     /// Refreshes the records of expired reservations, and returns the next command that restores places, if one is due.
-    pub(super) fn poll(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-    ) -> Option<(StoreCommand, PlacesTicket)> {
+    pub(super) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<PlacesTicket> {
         let (expired, is_restoring) = self.open.with(|reserved| {
             (!reserved.by_id.is_empty() && reserved.next_look <= now)
                 .then(|| (reserved.take_expired(now), reserved.is_restoring))
@@ -300,14 +286,6 @@ impl<G: GuardFamily> Reservations<G> {
             None => reserved.next_look = now + LOOK_EVERY,
         });
         next
-    }
-
-    /// Makes room for another call about reservations.
-    pub(super) fn end_call(&self, now: MonoTime) {
-        self.open.with(|reserved| {
-            reserved.is_restoring = false;
-            reserved.next_look = now;
-        });
     }
 
     /// When the next call about reservations may be due; `None` while there are no reservations.

@@ -7,7 +7,7 @@ use super::{OpenReservation, RETRY_AFTER, Reservations};
 use crate::{
     check::plan::WindowValidity,
     clock::StoreClockOffset,
-    engine::StoreResult,
+    engine::{DueCommand, StoreResult},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     policy::{Algorithm, PolicySet},
@@ -32,10 +32,9 @@ impl<G: GuardFamily> Reservations<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> Option<(StoreCommand, PlacesTicket)> {
+    ) -> DueCommand<PlacesTicket> {
         let begun = self.healing.status().epochs;
-        let (clock, shows) =
-            self.node.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)));
+        let (clock, shows) = self.node.store_clock(now);
         let (shows, cluster) = (shows?, self.node.cluster_time(now));
         self.open.with(|reserved| {
             if reserved.looked != begun {
@@ -54,23 +53,20 @@ impl<G: GuardFamily> Reservations<G> {
                 reserved.looking_at = Some(*id);
                 let (id, in_force) = (*id, self.epochs_of(&open.reservation));
                 let (before, mut operations) = (open.epochs.clone(), Vec::new());
-                for (at, now) in in_force.into_iter().enumerate() {
+                for (at, epoch) in in_force.into_iter().enumerate() {
                     // Only places are restored here. Counts return as entries, and can no longer be settled.
-                    if open.epochs[at] < now
+                    if open.epochs[at] < epoch
                         && let Some(operation) =
                             restore_operation(policies, open, at, clock, shows, cluster)
                     {
                         operations.push(operation);
-                        open.epochs[at] = now;
+                        open.epochs[at] = epoch;
                     }
                 }
                 if !operations.is_empty() {
                     // A place that another node has released is not held again.
                     let idempotency = open.reservation.idempotency(Micros::ZERO);
-                    let command = StoreCommand {
-                        idempotency: Some(idempotency),
-                        ..StoreCommand::new(operations)
-                    };
+                    let command = StoreCommand::once(idempotency, operations);
                     return Some((command, PlacesTicket { id, before }));
                 }
             }
@@ -80,10 +76,9 @@ impl<G: GuardFamily> Reservations<G> {
 
     /// Handles the result of a command that restores places. A failed one is retried.
     pub(crate) fn handle_places(&self, now: MonoTime, ticket: PlacesTicket, result: &StoreResult) {
+        self.open.with(|reserved| (reserved.is_restoring, reserved.next_look) = (false, now));
         let is_restored = match result {
-            Ok(StoreReply::Done { operations, .. }) => {
-                operations.iter().all(|operation| operation.passes)
-            }
+            Ok(StoreReply::Done { operations, .. }) => operations.iter().all(|op| op.passes),
             // Another node has released it.
             Ok(StoreReply::Repeated { .. }) => true,
             _ => false,
@@ -123,5 +118,5 @@ fn restore_operation(
     let bounds = WindowValidity::of(limit.window, window_id, clock);
     let hold = HoldTerms { id, lasts: ends.since(shows), on_expiry: OnExpiry::Refund };
     let work = Work::Restore { hold, amount: charged.cost };
-    Some(bounds.operation(charged.key, window_id, Basis::Places, work))
+    Some(bounds.operation(charged.key, Basis::Places, work))
 }

@@ -14,13 +14,14 @@ use super::{
 use crate::{
     algorithm::{RenewalMark, renewal::RenewingUse},
     check::{CheckTicket, LimitVerdict, RightsUse, plan::PlannedLimit},
-    counts::{RegionLevel, Shard},
+    counts::{KnownAccount, RecordWindow, RegionLevel, Shard},
+    forecast::{Forecast, RegionDemand, RegionLink},
     guard::{Guard, GuardFamily},
-    ids::{Key, LimitId, RegionNumber, StoreEpoch},
+    ids::{Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
     invariants::Invariant,
     policy::{Limit, PolicySet},
     rights::{RegionShares, RightsAccount, ShareWeights},
-    store::{Access, CallerBucket, Counts, OperationReply, RenewalRequest, RightsRequest},
+    store::{Access, CallerBucket, Counts, Entry, OperationReply, RenewalRequest, RightsRequest},
     time::{ClusterTime, Micros, MonoTime, Window, WindowId},
 };
 
@@ -30,6 +31,53 @@ pub(crate) mod transfer;
 
 /// How long until a session is admitted, or a store that waits for running sessions opens.
 const SOON: Micros = Micros::from_secs(1);
+
+/// What this node knows of one caller's limit in one window: its shard, and the state of the other regions.
+#[derive(Clone, Copy)]
+struct RightsContext<'a> {
+    shard: &'a Shard,
+    key: Key,
+    limit: &'a Limit,
+    window_id: WindowId,
+    peers: &'a PeerSnapshot,
+}
+
+impl<'a> RightsContext<'a> {
+    fn new(shard: &'a Shard, plan: &'a PlannedLimit, peers: &'a PeerSnapshot) -> Self {
+        Self { shard, key: plan.key, limit: plan.limit(), window_id: plan.window_id, peers }
+    }
+
+    /// When the window begins.
+    fn start(self) -> ClusterTime {
+        self.limit.term().start(self.window_id)
+    }
+
+    /// How long the window still lasts.
+    fn time_left(self) -> Micros {
+        self.limit.term().end(self.window_id).since(self.peers.cluster)
+    }
+
+    /// The cached entry of a region.
+    fn entry(self, region: RegionNumber) -> Entry {
+        self.shard.rights_entry(&self.key, region, self.window_id)
+    }
+
+    /// The link to a region that can transfer rights in the window.
+    fn open_link(self, region: RegionNumber) -> Option<&'a RegionLink> {
+        let start = self.start();
+        self.peers.links.iter().find(|link| link.region == region && start >= link.closed_before)
+    }
+
+    /// The key's forecast, if its demand is tracked.
+    fn forecast(self) -> Option<&'a Forecast> {
+        self.shard.hot_keys.get(&self.key)
+    }
+
+    /// The own region's demand, if that is tracked.
+    fn own_demand(self) -> Option<RegionDemand> {
+        Some(self.forecast()?.demand_in(RegionNumber::OWN, self.peers.cluster))
+    }
+}
 
 /// The region's rights, as this node knows them.
 pub struct Rights<G: GuardFamily> {
@@ -49,8 +97,13 @@ impl<G: GuardFamily> Rights<G> {
         Self { suspended: AtomicBool::new(false), node, peers, membership }
     }
 
+    /// This session's number in rosters.
+    pub(super) fn member(&self) -> SessionNumber {
+        self.membership.member()
+    }
+
     /// The own region's part of a limit in a window.
-    pub(super) fn base(&self, shares: &RegionShares, limit: &Limit, window_id: WindowId) -> u64 {
+    fn base(&self, shares: &RegionShares, limit: &Limit, window_id: WindowId) -> u64 {
         let base =
             |weighting: ShareWeights<'_>| weighting.base(limit.capacity(), self.node.own_region);
         self.part(shares, limit, window_id, base)
@@ -89,21 +142,18 @@ impl<G: GuardFamily> Rights<G> {
         let overdraft = |weighting: ShareWeights<'_>| {
             weighting.overdraft(limit.capacity(), per_million, self.node.own_region)
         };
+        let (bucket, known) = (self.node.bucket_of(key.caller), shard.accounts.get(key, window_id));
+        let account = known.map(|known| self.capped_account(shard, known, limit));
         RightsRequest {
-            session: self.membership.member_of(self.node.bucket_of(key.caller)),
-            epoch: self.node.epoch_of(self.node.bucket_of(key.caller)).unwrap_or(StoreEpoch(0)),
+            session: self.membership.member_of(bucket),
+            epoch: self.node.epoch_of(bucket).unwrap_or(StoreEpoch(0)),
             is_first_epoch: false,
             config: shares.newest().epoch,
             quantity: limit.capacity(),
             base: self.base(shares, limit, window_id),
             allowance: self.part(shares, limit, window_id, overdraft),
             window_start,
-            account: shard
-                .accounts
-                .get(key, window_id)
-                .map_or_else(RightsAccount::default, |known| {
-                    self.cap_received(shard, key, window_id, known.account(), limit)
-                }),
+            account: account.unwrap_or_default(),
             renewal: renewal_request(limit, window_id, now).map(|renewal| RenewalRequest {
                 kept: shard.levels.get(key).map_or(0, |known| known.kept),
                 in_debt: shard.is_in_debt(key, self.node.own_region),
@@ -112,30 +162,43 @@ impl<G: GuardFamily> Rights<G> {
         }
     }
 
+    /// Builds the rights part of a refund. Returns it with the record's counts, as the newest reply has shown them.
+    pub(super) fn refund_request(
+        &self,
+        now: MonoTime,
+        key: Key,
+        limit: &Limit,
+        window_id: WindowId,
+    ) -> (RightsRequest, Counts) {
+        let (shares, cluster) = (self.membership.shares(), self.node.cluster_time(now));
+        let bucket = self.node.bucket_of(key.caller);
+        let epoch = self.node.epoch_of(bucket).unwrap_or(StoreEpoch(0));
+        let is_first_epoch = self.membership.is_first_epoch(bucket, epoch);
+        self.node.with_shard(key, |shard| {
+            let mut request = self.request(shard, &key, limit, window_id, cluster, &shares);
+            request.is_first_epoch = is_first_epoch && request.epoch == epoch;
+            (request, shard.accounts.counts(&key, window_id))
+        })
+    }
+
     /// Limits what each region has given to this one to what it can have held: its part, plus what
     /// other regions have given away, less what it has given to third regions. Any excess counts once other reports
     /// explain it.
-    pub(super) fn cap_received(
+    pub(super) fn capped_account(
         &self,
         shard: &Shard,
-        key: &Key,
-        window_id: WindowId,
-        mut account: RightsAccount,
+        known: &KnownAccount,
         limit: &Limit,
     ) -> RightsAccount {
+        let (key, window_id, mut account) = (&known.key, known.window_id, known.account());
         let most = |from: RegionNumber, amount: u64| {
-            let third = shard
-                .cache
-                .entries(key, window_id)
-                .filter(|entry| !entry.is_own() && entry.region != from);
+            let entries = shard.cache.entries(key, window_id);
+            let third = entries.filter(|entry| !entry.is_own() && entry.region != from);
             let got =
                 third.map(|entry| entry.given).fold(account.given.of(from), u64::saturating_add);
             let to_third = shard.rights_entry(key, from, window_id).given.saturating_sub(amount);
-            self.node
-                .regions
-                .largest_base(limit.capacity(), from)
-                .saturating_add(got)
-                .saturating_sub(to_third)
+            let base = self.node.regions.largest_base(limit.capacity(), from);
+            base.saturating_add(got).saturating_sub(to_third)
         };
         let received =
             account.received.iter().map(|(from, amount)| (from, amount.min(most(from, amount))));
@@ -143,47 +206,57 @@ impl<G: GuardFamily> Rights<G> {
         account
     }
 
-    /// Notes the records that an answer shows. Returns false if the answer is of an older epoch than this session has
-    /// seen. The caller must not act on such an answer, since the session may already have reported.
-    pub(super) fn note_answer<'a>(
-        &self,
-        answers: impl Iterator<Item = (Key, Window, WindowId, &'a OperationReply)>,
-    ) -> bool {
+    /// Notes the replies to a ticket's operations under rights. Returns false if [one](Self::note_reply) is outdated.
+    ///
+    /// It leaves out peeks at rights that renew. The store has not written their renewal, and a floor must not do so.
+    pub(super) fn note_replies(&self, ticket: &CheckTicket, replies: &[OperationReply]) -> bool {
         let mut is_current = true;
-        for (key, window, window_id, reply) in answers {
-            let Some(rights) = &reply.rights else { continue };
-            let bucket = self.node.bucket_of(key.caller);
-            is_current &= self.node.with_shard(key, |shard| {
-                // Under the shard's lock: either the healing scan of the accounts has not come here yet, or the epoch
-                // is known.
-                let is_current =
-                    self.node.epoch_of(bucket).is_none_or(|newest| rights.epoch >= newest);
-                // An empty record has nothing to restore, and refused clients can invent any number of them.
-                if reply.counts == Counts::default()
-                    && rights.account.is_empty()
-                    && shard.accounts.get(&key, window_id).is_none()
-                    && shard.levels.get(&key).is_none()
-                {
-                    return is_current;
-                }
-                if is_current && rights.access == Access::NotAdmitted {
-                    // After a loss, the store does not wait for this session's report. So the session must not send
-                    // transfers that only it has seen.
-                    let received = rights.account.received.clone();
-                    let account = RightsAccount { received, ..RightsAccount::default() };
-                    shard.accounts.merge(key, window, window_id, reply.counts, &account);
-                } else if is_current {
-                    shard.accounts.merge(key, window, window_id, reply.counts, &rights.account);
-                }
-                if let Some(level) = self.own_level(window, window_id, reply).filter(|_| is_current)
-                {
-                    shard.accounts.keep_for_next_term(&key, window, window_id);
-                    shard.note_level(&key, window, level);
-                }
-                is_current
-            });
+        for (plan, reply) in ticket.planned.iter().zip(replies) {
+            // A repeated command shows rights for all its limits. An account of another limit would be written back as
+            // well as its entries, and count twice.
+            if plan.has_rights()
+                && plan.peeked.is_none()
+                && let Some(record) = self.node.record_of(plan)
+            {
+                is_current &= self.note_reply(record, reply);
+            }
         }
         is_current
+    }
+
+    /// Notes the record that a reply shows. Returns false if the reply is of an older epoch than this session has
+    /// seen. The caller must not act on such a reply, since the session may already have reported.
+    pub(super) fn note_reply(&self, record: RecordWindow, reply: &OperationReply) -> bool {
+        let Some(rights) = &reply.rights else { return true };
+        let (key, window, window_id) = (record.key, record.shape.window, record.window_id);
+        let bucket = self.node.bucket_of(key.caller);
+        self.node.with_shard(key, |shard| {
+            // Under the shard's lock: either the healing scan of the accounts has not come here yet, or the epoch
+            // is known.
+            let is_current = self.node.epoch_of(bucket).is_none_or(|newest| rights.epoch >= newest);
+            // An empty record has nothing to restore, and refused clients can invent any number of them.
+            if reply.counts == Counts::default()
+                && rights.account.is_empty()
+                && shard.accounts.get(&key, window_id).is_none()
+                && shard.levels.get(&key).is_none()
+            {
+                return is_current;
+            }
+            if is_current && rights.access == Access::NotAdmitted {
+                // After a loss, the store does not wait for this session's report. So the session must not send
+                // transfers that only it has seen.
+                let received = rights.account.received.clone();
+                let account = RightsAccount { received, ..RightsAccount::default() };
+                shard.accounts.merge(key, window, window_id, reply.counts, &account);
+            } else if is_current {
+                shard.accounts.merge(key, window, window_id, reply.counts, &rights.account);
+            }
+            if let Some(level) = self.own_level(window, window_id, reply).filter(|_| is_current) {
+                shard.accounts.keep_for_next_term(&key, window, window_id);
+                shard.note_level(&key, window, level);
+            }
+            is_current
+        })
     }
 
     /// The own region's level in a reply, if the record's rights renew.
@@ -197,12 +270,8 @@ impl<G: GuardFamily> Rights<G> {
         let mark = rights.mark?;
         let mark = RenewalMark { at: mark.at.max(term.start(window_id)), ..mark };
         let level = RenewingUse { used: reply.counts.net(), mark };
-        Some(RegionLevel {
-            region: self.node.own_region,
-            window_id,
-            balance: rights.account.balance(),
-            level,
-        })
+        let balance = rights.account.balance();
+        Some(RegionLevel { region: self.node.own_region, window_id, balance, level })
     }
 
     /// Whether the store has spent no more of a limit than the region has (INV-13, INV-15).
@@ -247,7 +316,7 @@ impl<G: GuardFamily> Rights<G> {
                 left: held.saturating_sub(reply.counts.net()),
                 transferred: state.account.given.sum(),
                 stranded: self.node.with_shard(plan.key, |shard| {
-                    self.stranded(shard, &plan.key, plan.limit(), plan.window_id, &snapshot)
+                    self.stranded(RightsContext::new(shard, plan, &snapshot))
                 }),
             });
         }
@@ -261,39 +330,28 @@ impl<G: GuardFamily> Rights<G> {
         for shard in &self.node.shards {
             shard.with(|shard| {
                 for known in shard.accounts.iter() {
-                    let quantity = match shard.levels.get(&known.key) {
+                    let KnownAccount { key, window_id, .. } = *known;
+                    let quantity = match shard.levels.get(&key) {
                         Some(levels) => levels.quantity,
-                        None => shard.cache.get(&known.key).map(|record| record.shape.quantity),
+                        None => shard.cache.get(&key).map(|record| record.shape.quantity),
                     };
-                    let applied = quantity.and_then(|quantity| {
-                        policies.limit_with_quantity(known.key.limit, quantity)
-                    });
-                    let limit = applied.or_else(|| policies.limit(known.key.limit));
-                    let Some((_, limit)) = limit else { continue };
-                    if known.window_id != limit.term().id_at(snapshot.cluster) {
+                    let own = quantity.and_then(|own| policies.limit_with_quantity(key.limit, own));
+                    let Some((_, limit)) = own.or_else(|| policies.limit(key.limit)) else {
+                        continue;
+                    };
+                    if window_id != limit.term().id_at(snapshot.cluster) {
                         continue;
                     }
-                    let account = known.account();
-                    let base = self.base(&shares, limit, known.window_id);
-                    let renewed = self.share_of(
-                        shard,
-                        &known.key,
-                        limit,
-                        self.node.own_region,
-                        snapshot.cluster,
-                    );
+                    let of = RightsContext { shard, key, limit, window_id, peers: &snapshot };
+                    let base = self.base(&shares, limit, window_id);
+                    let held = if is_closed { 0 } else { known.account().held(base) };
+                    let renewed = self.share_of(of, self.node.own_region);
                     let used = renewed.map_or(known.counts.net(), |share| share.level.used);
-                    uses.entry(known.key.limit).or_default().add(RightsUse {
-                        held: if is_closed { 0 } else { account.held(base) },
-                        left: if is_closed { 0 } else { account.held(base).saturating_sub(used) },
-                        transferred: account.given.sum(),
-                        stranded: self.stranded(
-                            shard,
-                            &known.key,
-                            limit,
-                            known.window_id,
-                            &snapshot,
-                        ),
+                    uses.entry(key.limit).or_default().add(RightsUse {
+                        held,
+                        left: held.saturating_sub(used),
+                        transferred: known.account().given.sum(),
+                        stranded: self.stranded(of),
                     });
                 }
             });
@@ -303,47 +361,24 @@ impl<G: GuardFamily> Rights<G> {
 
     /// Unspent units of other regions that cannot be transferred, because the regions are unreachable, or closed until
     /// the window ends.
-    fn stranded(
-        &self,
-        shard: &Shard,
-        key: &Key,
-        limit: &Limit,
-        window_id: WindowId,
-        snapshot: &PeerSnapshot,
-    ) -> u64 {
-        let start = limit.term().start(window_id);
-        let is_reached = |region| {
-            snapshot.open_link(region, start).is_some_and(|link| link.is_reachable(snapshot.now))
-        };
+    fn stranded(&self, of: RightsContext<'_>) -> u64 {
+        let is_reached =
+            |region| of.open_link(region).is_some_and(|link| link.is_reachable(of.peers.now));
         let others = self.node.regions.iter().filter(|region| *region != self.node.own_region);
-        let unreached = others.filter(|region| !is_reached(*region));
-        unreached.map(|region| self.left_in(shard, key, limit, region, window_id, snapshot)).sum()
+        others.filter(|region| !is_reached(*region)).map(|region| self.left_in(of, region)).sum()
     }
 
     /// Units that another region holds and has not used, as far as is known.
-    pub(super) fn left_in(
-        &self,
-        shard: &Shard,
-        key: &Key,
-        limit: &Limit,
-        region: RegionNumber,
-        window_id: WindowId,
-        snapshot: &PeerSnapshot,
-    ) -> u64 {
-        if let Some(share) = self.share_of(shard, key, limit, region, snapshot.cluster) {
+    fn left_in(&self, of: RightsContext<'_>, region: RegionNumber) -> u64 {
+        if let Some(share) = self.share_of(of, region) {
             return share.left();
         }
-        let entry = shard.rights_entry(key, region, window_id);
-        let base = self
-            .membership
-            .window_split(limit.term().start(window_id))
-            .base(limit.capacity(), region);
+        let entry = of.entry(region);
+        let base = self.membership.window_split(of.start()).base(of.limit.capacity(), region);
         // What this region has given to it is known here before its entry shows that.
-        let given =
-            shard.accounts.transfers(key, window_id).map_or(0, |account| account.given.of(region));
-        base.saturating_add(entry.received.max(given))
-            .saturating_sub(entry.given)
-            .saturating_sub(entry.counts.net())
+        let account = of.shard.accounts.transfers(&of.key, of.window_id);
+        let received = entry.received.max(account.map_or(0, |account| account.given.of(region)));
+        base.saturating_add(received).saturating_sub(entry.given).saturating_sub(entry.counts.net())
     }
 
     /// Whether spending rights is suspended: the store's clock differs from the other regions' by more than
@@ -372,20 +407,4 @@ pub(super) fn renewal_request(
     let (rule, term) = (limit.renewal()?, limit.term());
     let at = now.clamp(term.start(window_id), term.end(window_id));
     Some(RenewalRequest { rule, term: term.usual_length(), at, kept: 0, in_debt: false })
-}
-
-/// The replies to a ticket's operations under rights, with their keys and windows.
-///
-/// It leaves out peeks at rights that renew. The store has not written their renewal, and a floor must not do so.
-pub(super) fn answers_of<'a>(
-    ticket: &'a CheckTicket,
-    replies: &'a [OperationReply],
-) -> impl Iterator<Item = (Key, Window, WindowId, &'a OperationReply)> {
-    let planned = ticket.planned.iter().zip(replies);
-    // A repeated command shows rights for all its limits. An account of another limit would be written back as well as
-    // its entries, and count twice.
-    let planned = planned.filter(|(plan, reply)| {
-        plan.has_rights() && reply.rights.is_some() && plan.peeked.is_none()
-    });
-    planned.map(|(plan, reply)| (plan.key, plan.limit().term(), plan.window_id, reply))
 }

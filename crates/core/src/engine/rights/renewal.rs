@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::Rights;
+use super::{Rights, RightsContext};
 use crate::{
     algorithm::{
         DRAINS_MAX, LimitStatus, Renewal,
@@ -35,15 +35,9 @@ impl ShareEstimate {
 }
 
 impl<G: GuardFamily> Rights<G> {
-    /// The shares of all regions at a time, from their last reports. Empty unless the limit's rights renew.
-    pub(super) fn estimate_shares(
-        &self,
-        shard: &Shard,
-        key: &Key,
-        limit: &Limit,
-        now: ClusterTime,
-    ) -> Vec<ShareEstimate> {
-        self.estimate_shares_with(shard, key, limit, None, now)
+    /// The shares of all regions now, from their last reports. Empty unless the limit's rights renew.
+    pub(super) fn estimate_shares(&self, of: RightsContext<'_>) -> Vec<ShareEstimate> {
+        self.estimate_shares_with(of.shard, &of.key, of.limit, None, of.peers.cluster)
     }
 
     /// The shares of all regions at a time, for an answer about a planned limit.
@@ -83,29 +77,19 @@ impl<G: GuardFamily> Rights<G> {
                 _ => (base, RenewingUse::default()),
             };
             let drains = if level.mark.in_debt { held } else { held.max(level.used) };
-            ShareEstimate {
-                region,
-                base,
-                held,
-                reported: level.used,
-                level: rule.advance(level, drains, now),
-            }
+            let (reported, level) = (level.used, rule.advance(level, drains, now));
+            ShareEstimate { region, base, held, reported, level }
         };
         self.membership.window_split(start).bases(limit.capacity()).map(estimate).collect()
     }
 
-    /// The share of one region at a time, if the limit's rights renew.
+    /// The share of one region now, if the limit's rights renew.
     pub(super) fn share_of(
         &self,
-        shard: &Shard,
-        key: &Key,
-        limit: &Limit,
+        of: RightsContext<'_>,
         region: RegionNumber,
-        now: ClusterTime,
     ) -> Option<ShareEstimate> {
-        self.estimate_shares(shard, key, limit, now)
-            .into_iter()
-            .find(|share| share.region == region)
+        self.estimate_shares(of).into_iter().find(|share| share.region == region)
     }
 
     /// Replaces a verdict's numbers, which are of the own region, with those of all regions together.
@@ -152,11 +136,8 @@ pub(super) fn status_of_shares(
             Micros(libm::ceil(period.0 as f64 * units as f64 / limit.capacity() as f64) as u64)
                 .min(DRAINS_MAX)
         };
-        return LimitStatus {
-            used,
-            wait: time_for(used + cost - limit.capacity()),
-            reset: time_for(used),
-        };
+        let wait = time_for(used + cost - limit.capacity());
+        return LimitStatus { used, wait, reset: time_for(used) };
     }
     // `rest` is the part of a unit that has drained already.
     let time_for = |units: u64, rest: u64, share: u64| {

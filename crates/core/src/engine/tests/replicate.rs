@@ -466,7 +466,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
     assert_eq!(unmet_without_ap(&mut world), 1, "`ap` may still run");
     world.connect(0, 2);
     let reading = RegionAnnouncement {
-        configured: regions.fingerprints().into(),
+        configured: regions.fingerprints(),
         member: 1,
         adopted: Some((epoch.0, 0, None)),
         epoch: 1,

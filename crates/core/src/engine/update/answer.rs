@@ -30,7 +30,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
             if reply.rights.as_ref().is_none_or(|state| state.access == Access::Open) {
-                self.transfers.request(now, plan, reply, false, &peers);
+                self.transfers.request(plan, reply, false, &peers);
             }
             verdict.allowed = reply.passes
                 && verdict.remaining > 0
@@ -85,9 +85,8 @@ impl<G: GuardFamily> Engine<G> {
             part.check.planned.iter_mut().for_each(|plan| plan.cost = 0);
             verdicts.extend(self.answer_fallback(now, &part.check, reason, false).limits);
         }
-        if let Some(shows) =
-            self.node.clock.with(|clock| clock.store_time(now)).filter(|_| !progress.is_final)
-        {
+        let shows = self.node.clock.with(|clock| clock.store_time(now));
+        if let Some(shows) = shows.filter(|_| !progress.is_final) {
             ticket.renew(shows);
         }
         let answer = ticket.answer(verdicts, Some(reason));
@@ -116,15 +115,11 @@ impl UpdateTicket {
             verdict.retry_after = verdict.retry_after.filter(|_| !verdict.allowed);
         }
         let allowed = verdicts.iter().all(|verdict| verdict.allowed || verdict.policy.shadow);
+        let (settled, renewed_until) = (self.known.used, self.ends);
+        let renewed = |open: &Reservation| Reservation { settled, renewed_until, ..open.clone() };
         let decision = Decision {
             degraded: queued.is_some(),
-            reservation: open.map(|open| {
-                Box::new(Reservation {
-                    settled: self.known.used,
-                    renewed_until: self.ends,
-                    ..open.clone()
-                })
-            }),
+            reservation: open.map(renewed).map(Box::new),
             ..plan::decision(allowed, verdicts, queued)
         };
         Box::new(UpdateAnswer { charged: used.max(self.known.kept), decision })

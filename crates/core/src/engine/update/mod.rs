@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     check::{
-        CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict, MatchedLimit,
-        PlanError, Purpose, Reservation,
+        CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict,
+        MatchedLimit, PlanError, Purpose, Reservation,
         plan::{PlannedLimit, WindowValidity},
     },
     guard::{Guard, GuardFamily},
@@ -195,7 +195,7 @@ impl<G: GuardFamily> Engine<G> {
         subject: CheckSubject<'_>,
         options: &CheckOptions<'_>,
     ) -> Result<UpdateStep, PlanError> {
-        let (planned, _) = PlannedLimit::all(policies, secret, &[subject], options)?;
+        let planned = CheckLimits::find(policies, secret, &[subject], options)?.planned;
         if let Some(plan) =
             planned.iter().find(|plan| plan.limit().algorithm == Algorithm::Concurrency)
         {
@@ -227,17 +227,11 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     fn begin_report(&self, now: MonoTime, ticket: Box<UpdateTicket>, cost: u64) -> UpdateStep {
-        for plan in ticket
-            .parts
-            .iter()
-            .flat_map(|part| &part.check.planned)
-            .filter(|plan| plan.has_rights())
-        {
-            let window_id = plan.limit().term().id_at(self.node.cluster_time(now));
-            if !self
-                .node
-                .with_shard(plan.key, |shard| shard.accounts.has_room(&plan.key, window_id))
-            {
+        let planned = ticket.parts.iter().flat_map(|part| &part.check.planned);
+        for plan in planned.filter(|plan| plan.has_rights()) {
+            let (key, window_id) =
+                (plan.key, plan.limit().term().id_at(self.node.cluster_time(now)));
+            if !self.node.with_shard(key, |shard| shard.accounts.has_room(&key, window_id)) {
                 return UpdateStep::Done(Err(UpdateError::Full));
             }
         }
@@ -258,12 +252,8 @@ impl<G: GuardFamily> Engine<G> {
         let is_simple = is_final && reservation.charged.iter().all(|charge| actual <= charge.cost);
         let kept = if is_simple && reservation.lasts <= BRIEF { BRIEF } else { SETTLING_KEPT };
         let idempotency = reservation.idempotency(reservation.renews_for() + kept);
-        self.begin_update(
-            now,
-            self.update_ticket(now, idempotency, planned, Some(reservation)),
-            actual,
-            is_final,
-        )
+        let ticket = self.update_ticket(now, idempotency, planned, Some(reservation));
+        self.begin_update(now, ticket, actual, is_final)
     }
 
     /// A ticket without a goal.
@@ -283,13 +273,10 @@ impl<G: GuardFamily> Engine<G> {
                 continue;
             }
             let is_here = |key: Key| self.node.bucket_of(key.caller) == bucket;
+            let planned = planned.extract_if(.., |plan| is_here(plan.key)).collect();
             parts.push(UpdatePart {
                 bucket,
-                check: CheckTicket::new(
-                    Purpose::Report,
-                    planned.extract_if(.., |plan| is_here(plan.key)).collect(),
-                    now,
-                ),
+                check: CheckTicket::new(Purpose::Report, planned, now),
                 holds: holds.iter().copied().filter(|hold| is_here(hold.key)).collect(),
                 stored: None,
                 is_read: false,
@@ -298,14 +285,13 @@ impl<G: GuardFamily> Engine<G> {
                 result: Default::default(),
             });
         }
+        let ends = reservation.as_ref().map(|open| open.ends.max(open.renewed_until));
         Box::new(UpdateTicket {
             idempotency,
             is_repeatable: true,
             goal: Progress::default(),
             known: reservation.as_ref().map(Reservation::progress).unwrap_or_default(),
-            ends: reservation
-                .as_ref()
-                .map_or(StoreTime(0), |open| open.ends.max(open.renewed_until)),
+            ends: ends.unwrap_or_default(),
             reservation,
             arrived: now,
             queued: None,
@@ -378,11 +364,8 @@ impl<G: GuardFamily> Engine<G> {
         let Some(reservation) = &ticket.reservation else { return Vec::new() };
         let part = &ticket.parts[ticket.written];
         let keep = progress.kept.saturating_sub(part.stored.map_or(0, |stored| stored.kept));
-        let hold = HoldTerms {
-            id: reservation.id,
-            lasts: reservation.renews_for(),
-            on_expiry: OnExpiry::Refund,
-        };
+        let (id, lasts) = (reservation.id, reservation.renews_for());
+        let hold = HoldTerms { id, lasts, on_expiry: OnExpiry::Refund };
         let operation = |charge: &LimitCharge| {
             let plan = part.plan_of(charge.key);
             let work = match plan.filter(|_| part.is_place(charge.key)) {
@@ -394,26 +377,15 @@ impl<G: GuardFamily> Engine<G> {
                     Work::Extend { hold: HoldTerms { lasts, ..hold }, keep: 0 }
                 }
             };
-            Operation {
-                enforce: ticket.needs_hold(charge.key),
-                ..self.hold_operation(now, charge, plan, work)
-            }
+            let LimitCharge { key, window_id, .. } = *charge;
+            let clock = self.node.clock.with(|clock| clock.store_offset(now));
+            // The limit may no longer exist.
+            let basis = plan.map_or(Basis::Count, |plan| {
+                WindowValidity::of(plan.limit().term(), window_id, clock).basis(plan.limit())
+            });
+            let enforce = ticket.needs_hold(key);
+            Operation { enforce, ..Operation::new(key, window_id, basis, work) }
         };
         part.holds.iter().map(operation).collect()
-    }
-
-    /// An operation on the hold of a charge. `plan` has its limit, if that still exists.
-    pub(super) fn hold_operation(
-        &self,
-        now: MonoTime,
-        charge: &LimitCharge,
-        plan: Option<&PlannedLimit>,
-        work: Work,
-    ) -> Operation {
-        let clock = self.node.clock.with(|clock| clock.store_offset(now));
-        let basis = plan.map_or(Basis::Count, |plan| {
-            WindowValidity::of(plan.limit().term(), charge.window_id, clock).basis(plan.limit())
-        });
-        Operation::new(charge.key, charge.window_id, basis, work)
     }
 }

@@ -8,10 +8,10 @@ use alloc::{
 use super::{UpdateError, UpdatePart, UpdateStep, UpdateTicket};
 use crate::{
     check::plan::PlannedLimit,
-    engine::Engine,
+    engine::{DueCommand, Engine},
     guard::{Guard, GuardFamily},
     memory,
-    store::{Progress, RequestId, StoreCommand},
+    store::{Idempotency, Progress, RequestId},
     time::{Micros, MonoTime, StoreTime},
 };
 
@@ -89,13 +89,9 @@ impl UpdateQueue {
         if !ticket.is_repeatable {
             return;
         }
-        let (id, fingerprint) = (ticket.idempotency.id, ticket.idempotency.fingerprint);
-        let new = RecentUpdate {
-            fingerprint,
-            progress: ticket.known,
-            ends: ticket.ends,
-            until: now + ticket.idempotency.ttl,
-        };
+        let Idempotency { id, fingerprint, ttl, .. } = ticket.idempotency;
+        let (progress, ends) = (ticket.known, ticket.ends);
+        let new = RecentUpdate { fingerprint, progress, ends, until: now + ttl };
         match self.recent.get_mut(&id) {
             // Another update of the same reservation was faster.
             Some(old) if now < old.until && order(old.progress) > order(new.progress) => {}
@@ -128,10 +124,8 @@ impl UpdateQueue {
 
     /// Removes the waiting update of the same request, if there is one.
     pub(super) fn take_earlier(&mut self, later: &UpdateTicket) -> Option<Box<UpdateTicket>> {
-        let id = later.idempotency.id;
-        self.waiting
-            .get(&id)
-            .filter(|(_, first)| first.idempotency.fingerprint == later.idempotency.fingerprint)?;
+        let Idempotency { id, fingerprint, .. } = later.idempotency;
+        self.waiting.get(&id).filter(|(_, first)| first.idempotency.fingerprint == fingerprint)?;
         let (due, earlier) = self.waiting.remove(&id)?;
         self.due.remove(&(due, id));
         Some(earlier)
@@ -152,7 +146,7 @@ impl UpdateQueue {
         self.insert(MonoTime(0), ticket);
     }
 
-    /// Updates of one request wait as one, so a stream takes one place however often it settles.
+    /// Updates of one request wait as one, so a stream takes one slot however often it settles.
     fn insert(&mut self, due: MonoTime, mut ticket: Box<UpdateTicket>) {
         let id = ticket.idempotency.id;
         let Some((_, first)) = self.waiting.get_mut(&id) else {
@@ -192,7 +186,7 @@ const fn order(progress: Progress) -> (bool, u64) {
 
 impl<G: GuardFamily> Engine<G> {
     /// The next command of a waiting update, if one is due.
-    pub(crate) fn poll_updates(&self, now: MonoTime) -> Option<(StoreCommand, Box<UpdateTicket>)> {
+    pub(crate) fn poll_updates(&self, now: MonoTime) -> DueCommand<Box<UpdateTicket>> {
         let ticket = self.updates.with(|updates| {
             updates.next_call().filter(|due| *due <= now)?;
             let (_, id) = updates.due.pop_first()?;

@@ -5,11 +5,9 @@ use alloc::{boxed::Box, vec::Vec};
 use super::{UpdateError, UpdateStep, UpdateTicket};
 use crate::{
     check::Reason,
-    engine::{
-        Engine, StoreResult, check::idempotency::aged_to, reservations::BRIEF, rights::answers_of,
-    },
+    counts::RecordWindow,
+    engine::{Engine, StepTime, StoreResult, check::idempotency::aged_to, reservations::BRIEF},
     guard::{Guard, GuardFamily},
-    ids::StoreEpoch,
     store::{Access, IdempotencyRecord, OperationReply, Progress, StoreReply},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime},
@@ -24,13 +22,6 @@ enum NextMove {
     Continue,
     Queue(Reason),
     Fail(UpdateError),
-}
-
-/// When the store has carried out a step, and in which epoch.
-#[derive(Clone, Copy)]
-struct StepTime {
-    at: StoreTime,
-    epoch: StoreEpoch,
 }
 
 impl<G: GuardFamily> Engine<G> {
@@ -95,12 +86,8 @@ impl<G: GuardFamily> Engine<G> {
                 self.handle_stored(now, ticket, step_then, &aged_to(first, step.at), current)
             }
             StoreReply::WrongWindow { newest, .. } => {
-                self.follow_store_windows(
-                    now,
-                    &part.check,
-                    step.at,
-                    newest.get(part.holds.len()..).unwrap_or_default(),
-                );
+                let of_limits = newest.get(part.holds.len()..).unwrap_or_default();
+                self.follow_store_windows(now, &part.check, step.at, of_limits);
                 NextMove::Continue
             }
             // The store has lost the progress.
@@ -129,42 +116,30 @@ impl<G: GuardFamily> Engine<G> {
     ) -> NextMove {
         let part = &ticket.parts[ticket.written];
         let (of_holds, of_limits) = replies.split_at(part.holds.len().min(replies.len()));
-        if !self.rights.note_answer(answers_of(&part.check, of_limits)) {
+        if !self.rights.note_replies(&part.check, of_limits) {
             // A replaced server has answered. What it has charged under rights is lost with it.
             return NextMove::Queue(Reason::StoreUnavailable);
         }
         if admitted {
             self.node.clock.with(|clock| clock.settle());
+            let time = self.node.call_time(part.check.sent_at, now);
             for (hold, reply) in part.holds.iter().zip(of_holds) {
-                if let Some(shape) =
-                    part.plan_of(hold.key).and_then(|plan| self.node.shape_of(plan.limit()))
+                if let Some(record) =
+                    part.plan_of(hold.key).and_then(|plan| self.node.record_of(plan))
                 {
-                    self.refunds.observe(
-                        part.check.sent_at,
-                        now,
-                        hold.key,
-                        hold.window_id,
-                        shape,
-                        reply,
-                    );
+                    let record = RecordWindow { window_id: hold.window_id, ..record };
+                    self.refunds.observe(time, record, reply);
                 }
             }
-            self.observe_check(now, self.node.cluster_time(now), &part.check, true, of_limits);
+            self.observe_check(time, &part.check, true, of_limits);
             return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
         }
-        if part
-            .holds
-            .iter()
-            .zip(of_holds)
-            .any(|(hold, reply)| !reply.passes && ticket.needs_hold(hold.key))
-        {
+        let mut holds = part.holds.iter().zip(of_holds);
+        if holds.any(|(hold, reply)| !reply.passes && ticket.needs_hold(hold.key)) {
             return ticket.handle_missing_hold(now, step);
         }
-        if of_limits
-            .iter()
-            .filter_map(|reply| reply.rights.as_ref())
-            .any(|state| state.access == Access::NotAdmitted)
-        {
+        let mut states = of_limits.iter().filter_map(|reply| reply.rights.as_ref());
+        if states.any(|state| state.access == Access::NotAdmitted) {
             self.membership.handle_not_admitted(part.bucket);
         }
         ticket.closed += 1;
@@ -181,22 +156,15 @@ impl<G: GuardFamily> Engine<G> {
         current: &[OperationReply],
     ) -> NextMove {
         let (stored, part) = (record.settlement(), &mut ticket.parts[ticket.written]);
-        if !self.rights.note_answer(answers_of(
-            &part.check,
-            current.get(part.holds.len()..).unwrap_or_default(),
-        )) {
+        let of_limits = current.get(part.holds.len()..).unwrap_or_default();
+        if !self.rights.note_replies(&part.check, of_limits) {
             return NextMove::Queue(Reason::StoreUnavailable);
         }
         // The policies may have changed since, and with them the number of replies.
-        let then = record
-            .answer
-            .operations
-            .get(part.holds.len()..)
-            .filter(|then| then.len() == part.check.planned.len());
+        let then = record.answer.operations.get(part.holds.len()..);
+        let then = then.filter(|then| then.len() == part.check.planned.len()).unwrap_or_default();
         let mut replies = Vec::new();
-        for (plan, (window_id, reply)) in
-            part.check.planned.iter_mut().zip(then.unwrap_or_default())
-        {
+        for (plan, (window_id, reply)) in part.check.planned.iter_mut().zip(then) {
             plan.window_id = *window_id;
             replies.push(reply.clone());
         }
@@ -205,8 +173,9 @@ impl<G: GuardFamily> Engine<G> {
             for plan in &part.check.planned {
                 self.records.refresh_limit(now, plan);
                 let hold = part.holds.iter().find(|hold| hold.key == plan.key);
-                if let Some((hold, shape)) = hold.zip(self.node.shape_of(plan.limit())) {
-                    self.records.refresh_at(now, hold.key, shape, hold.window_id);
+                if let Some((hold, record)) = hold.zip(self.node.record_of(plan)) {
+                    let window_id = hold.window_id;
+                    self.records.refresh_at(now, RecordWindow { window_id, ..record });
                 }
             }
         }
@@ -277,12 +246,8 @@ impl UpdateTicket {
             return NextMove::Fail(UpdateError::Expired);
         }
         let stays_charged = is_lost || reservation.charge_on_expiry;
-        let kept = if stays_charged {
-            reservation.cost()
-        } else {
-            part.stored.map_or(0, |stored| stored.kept)
-        };
-        part.kept_without_hold = Some(kept);
+        let settled = part.stored.map_or(0, |stored| stored.kept);
+        part.kept_without_hold = Some(if stays_charged { reservation.cost() } else { settled });
         NextMove::Continue
     }
 }

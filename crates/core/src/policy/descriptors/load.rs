@@ -21,7 +21,6 @@ use crate::{
         fields::{Field, Fields},
         load,
         quantities::AdjustedLimit,
-        suggest::choices,
     },
 };
 
@@ -75,12 +74,11 @@ impl Descriptors {
         }
         let is_unused =
             |name: &&String| *name != "*" && !domains.iter().any(|domain| *domain.name == **name);
-        warnings.extend(settings.domains.keys().filter(is_unused).map(|name| {
-            format!(
-                "[envoy.domain] has settings for {}, but no descriptors have this domain",
-                QuotedText(name)
-            )
-        }));
+        for name in settings.domains.keys().filter(is_unused).map(|name| QuotedText(name)) {
+            warnings.push(format!(
+                "[envoy.domain] has settings for {name}, but no descriptors have this domain"
+            ));
+        }
         let fingerprint = fingerprint(&domains, settings);
         Ok(Self { domains, settings: settings.clone(), warnings, fingerprint })
     }
@@ -128,11 +126,8 @@ struct TreeReader<'s, 'w> {
 
 impl<'s> TreeReader<'s, '_> {
     fn document(&self, document: &Field<'_>, trees: &mut TreesByDomain<'s>) {
-        let Some(fields) =
-            document.table(String::new(), "a table with \"domain\" and \"descriptors\"")
-        else {
-            return;
-        };
+        let wanted = "a table with \"domain\" and \"descriptors\"";
+        let Some(fields) = document.table(String::new(), wanted) else { return };
         self.allow(&fields, &FILE_FIELDS);
         // The descriptors of a wrong domain are read too, so that all mistakes are reported.
         let mut unused = DescriptorLevel::default();
@@ -155,12 +150,7 @@ impl<'s> TreeReader<'s, '_> {
             None if trees.len() == DOMAINS_MAX => {
                 field.refuse(format_args!("there are more than {DOMAINS_MAX} domains"))
             }
-            _ => Some(
-                &mut trees
-                    .entry(name.into())
-                    .or_insert_with(|| (self.source, DescriptorLevel::default()))
-                    .1,
-            ),
+            _ => Some(&mut trees.entry(name.into()).or_insert((self.source, Default::default())).1),
         }
     }
 
@@ -171,16 +161,12 @@ impl<'s> TreeReader<'s, '_> {
             field.list("a list of descriptors, each of which begins with \"- key:\"", ELEMENTS_MAX);
         for (index, element) in elements.iter().flatten().enumerate() {
             if depth > ATTRIBUTES_MAX {
-                field.refuse_key::<()>(format_args!(
-                    "a descriptor has at most {ATTRIBUTES_MAX} entries"
-                ));
+                let message = format_args!("a descriptor has at most {ATTRIBUTES_MAX} entries");
+                field.refuse_key::<()>(message);
                 return;
             }
-            let Some(fields) =
-                element.table(place_of(parent, element, index), "a table with \"key\"")
-            else {
-                continue;
-            };
+            let location = location_of(parent, element, index);
+            let Some(fields) = element.table(location, "a table with \"key\"") else { continue };
             if self.node(&fields, depth).is_some_and(|node| !level.insert(node)) {
                 let message = "an earlier descriptor has this key and value: join the two";
                 fields.notes.add(fields.at, &fields.location, message);
@@ -241,13 +227,7 @@ impl<'s> TreeReader<'s, '_> {
     fn rate(&self, fields: &Fields<'_>) -> Option<Rate> {
         let unit = fields.require("unit", "unit: minute, or unlimited: true").and_then(|field| {
             let (word, known) = (field.text()?, TimeUnit::ALL.map(TimeUnit::as_str));
-            unit_named(word).or_else(|| {
-                field.refuse(format_args!(
-                    "unknown value {}; {}",
-                    QuotedText(word),
-                    choices(word, &known)
-                ))
-            })
+            unit_named(word).or_else(|| field.refuse_value(word, &known))
         });
         let quantity = match fields.get("requests_per_unit") {
             Some(field) => field.whole(0, u32::MAX.into())? as u32,
@@ -285,35 +265,23 @@ impl<'s> TreeReader<'s, '_> {
             (&FILE_FIELDS, "at the top"),
         ];
         for (name, (at, _)) in fields.table.iter().filter(|(name, _)| !known.contains(&&***name)) {
-            let location = fields.field_location(name);
+            let warn =
+                |message: &str| self.warnings.add(*at, &fields.field_location(name), message);
             match homes.iter().find(|(names, _)| names.contains(&&**name)) {
-                Some((_, home)) => self.warnings.add(
-                    *at,
-                    &location,
-                    format_args!("has no effect here: it belongs {home}"),
-                ),
+                Some((_, home)) => warn(&format!("has no effect here: it belongs {home}")),
                 // envoyproxy/ratelimit accepts it with any content, and copies it into its answers.
-                None if &**name == "metadata" => {
-                    self.warnings.add(*at, &location, "has no effect: answers have no metadata");
-                }
-                None => {
-                    fields.notes.add(
-                        *at,
-                        &location,
-                        format_args!("unknown; {}", choices(name, known)),
-                    );
-                }
+                None if &**name == "metadata" => warn("has no effect: answers have no metadata"),
+                None => fields.refuse_unknown(name, *at, known),
             }
         }
     }
 }
 
 /// How people find a descriptor: `descriptor "route=/login" > "remote_address"`.
-fn place_of(parent: &Fields<'_>, element: &Field<'_>, index: usize) -> String {
-    let start = if parent.location.is_empty() {
-        "descriptor".into()
-    } else {
-        format!("{} >", parent.location)
+fn location_of(parent: &Fields<'_>, element: &Field<'_>, index: usize) -> String {
+    let start = match &*parent.location {
+        "" => "descriptor".into(),
+        parent => format!("{parent} >"),
     };
     match (element.text_in("key"), element.text_in("value")) {
         (None, _) => format!("{start} {}", index + 1),
@@ -389,11 +357,8 @@ fn fingerprint(domains: &[Domain], settings: &DescriptorSettings) -> u64 {
             (scope.as_str(), consistency.as_str(), on_store_failure.as_str());
         hasher.add(&format!("{name} {scope} {promise} {} {failure}", consistency.overdraft()));
         root.visit(&mut Vec::new(), &mut |path| {
-            let Some(DescriptorNode { key, value, rule, shares_threshold, .. }) =
-                path.last().map(|step| step.node)
-            else {
-                return;
-            };
+            let Some(step) = path.last() else { return };
+            let DescriptorNode { key, value, rule, shares_threshold, .. } = step.node;
             [key, value].into_iter().for_each(|part| hasher.add(part));
             hasher.add(&format!("{} {shares_threshold}", path.len()));
             if let Some(DescriptorRule { name, rate, replaces, is_shadow, is_quota }) = rule {

@@ -136,7 +136,7 @@ impl Descriptors {
         self.domains.iter().map(|domain| &domain.policy)
     }
 
-    /// The policy at a place of [`policies`](Self::policies).
+    /// The policy at an index of [`policies`](Self::policies).
     pub(super) fn policy(&self, index: usize) -> Option<&Arc<Policy>> {
         Some(&self.domains.get(index)?.policy)
     }
@@ -228,7 +228,7 @@ impl Domain {
         hasher.finish()
     }
 
-    /// The policy that decides by a rate; its only limit is at place 0. Unless it `refuses`, it is in shadow.
+    /// The policy that decides by a rate; its only limit is at index 0. Unless it `refuses`, it is in shadow.
     ///
     /// `None` if the limit needs rights and the tree lacks its window: other regions would transfer none.
     pub(crate) fn policy_for(&self, rate: Rate, refuses: bool) -> Option<Arc<Policy>> {
@@ -256,23 +256,12 @@ impl DomainSettings {
             (rate.window_name(), rate.window()?, Algorithm::FixedWindow);
         let names = [domain, "envoy:", algorithm.as_str(), &window.shape(), scope.as_str()];
         let id = limit_id(names, consistency.has_rights());
-        let quantity = rate.quantity.into();
-        let limit = Limit {
-            name: name.into(),
-            quantity,
-            window,
-            algorithm,
-            scope,
-            consistency,
-            wait: Micros::ZERO,
-            renews: false,
-            id,
-        };
-        Some(Policy {
-            on_store_failure,
-            shadow: !refuses,
-            ..Policy::new(&policy_name(domain), [limit].into())
-        })
+        let (name, quantity, wait, renews) =
+            (name.into(), rate.quantity.into(), Micros::ZERO, false);
+        let limit =
+            Limit { name, quantity, window, algorithm, scope, consistency, wait, renews, id };
+        let policy = Policy::new(&policy_name(domain), [limit].into());
+        Some(Policy { on_store_failure, shadow: !refuses, ..policy })
     }
 }
 

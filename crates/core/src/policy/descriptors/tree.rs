@@ -36,7 +36,7 @@ pub(super) struct DescriptorLevel {
     by_key: HashMap<Box<str>, ValueIndex>,
 }
 
-/// The places of the nodes with one key.
+/// The positions of the nodes with one key.
 #[derive(Debug, PartialEq, Eq, Default)]
 struct ValueIndex {
     /// By their value as it is written, also with wildcards.
@@ -103,7 +103,7 @@ impl DescriptorLevel {
     }
 }
 
-/// Whether a value fits a pattern with at least one `*`. The earliest place of each part leaves most room for the rest,
+/// Whether a value fits a pattern with at least one `*`. The earliest position of each part leaves most room for the rest,
 /// so nothing is tried twice.
 pub(super) fn fits(pattern: &str, value: &[u8]) -> bool {
     let mut parts = pattern.split('*').map(str::as_bytes);

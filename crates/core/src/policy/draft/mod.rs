@@ -8,12 +8,12 @@ use alloc::{boxed::Box, collections::BTreeMap, vec::Vec};
 mod toml;
 mod yaml;
 
-/// A place in a text. Both numbers count from 1, and are 0 if the source is no text.
+/// A position in a text. Both numbers count from 1, and are 0 if the source is no text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct TextPosition {
     /// The line.
     pub line: usize,
-    /// The place within the line.
+    /// The position within the line.
     pub column: usize,
 }
 

@@ -12,7 +12,7 @@ impl Draft {
     ///
     /// # Errors
     ///
-    /// The first place where the text is not TOML, or nests deeper than [`DEPTH_MAX`].
+    /// The first position where the text is not TOML, or nests deeper than [`DEPTH_MAX`].
     pub fn from_toml(text: &str) -> Result<Self, PolicyError> {
         let lines = LineStarts::of(text);
         if let Some(offset) = too_deep(text) {

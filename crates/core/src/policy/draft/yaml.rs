@@ -17,7 +17,7 @@ impl Draft {
     ///
     /// # Errors
     ///
-    /// The first place where the text is not YAML, is too large, or has a second document.
+    /// The first position where the text is not YAML, is too large, or has a second document.
     pub fn from_yaml(text: &str) -> Result<Self, PolicyError> {
         let mut reader = YamlReader {
             parser: Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text)),
@@ -29,8 +29,8 @@ impl Draft {
             match reader.next_event()? {
                 (Event::StreamEnd, _) => break,
                 (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd, _) => {}
-                first => {
-                    let draft = reader.draft(first, 0)?;
+                (event, at) => {
+                    let draft = reader.draft(event, at, 0)?;
                     let at = draft.at;
                     if draft.value != DraftValue::Null && document.replace(draft).is_some() {
                         let message = "a second document begins here: give it a file of its own";
@@ -71,10 +71,10 @@ impl<'a> YamlReader<'a> {
             |marker: &Marker| TextPosition { line: marker.line(), column: marker.col() + 1 };
         match self.parser.next_event() {
             Some(Ok((event, span))) => Ok((event, position(&span.start))),
-            Some(Err(error)) => Err(PolicyError::at(
-                position(error.marker()),
-                format!("not YAML: {}", error.info()),
-            )),
+            Some(Err(error)) => {
+                let message = format!("not YAML: {}", error.info());
+                Err(PolicyError::at(position(error.marker()), message))
+            }
             None => Ok((Event::StreamEnd, TextPosition::default())),
         }
     }
@@ -82,10 +82,10 @@ impl<'a> YamlReader<'a> {
     /// Reads the value that begins with this event.
     fn draft(
         &mut self,
-        first: (Event<'a>, TextPosition),
+        event: Event<'a>,
+        at: TextPosition,
         depth: usize,
     ) -> Result<Draft, PolicyError> {
-        let (event, at) = first;
         self.count(at, 1, depth)?;
         let (value, anchor) = match event {
             Event::Scalar(text, ScalarStyle::Plain, anchor, _) => match &*text {
@@ -95,7 +95,14 @@ impl<'a> YamlReader<'a> {
             Event::Scalar(text, _, anchor, _) => (DraftValue::Text(text.into()), anchor),
             Event::SequenceStart(anchor, _) => (DraftValue::List(self.list(depth + 1)?), anchor),
             Event::MappingStart(anchor, _) => (DraftValue::Table(self.table(depth + 1)?), anchor),
-            Event::Alias(anchor) => return self.alias(anchor, at, depth),
+            Event::Alias(anchor) => {
+                let Some((values, below)) = self.anchors.get(&anchor).map(Draft::extent) else {
+                    let message = "an alias stands within its own anchor";
+                    return Err(PolicyError::at(at, message.into()));
+                };
+                self.count(at, values, depth + below)?;
+                return Ok(self.anchors[&anchor].clone());
+            }
             _ => return Err(PolicyError::at(at, "not YAML: a value is missing".into())),
         };
         let draft = Draft { at, value };
@@ -107,25 +114,12 @@ impl<'a> YamlReader<'a> {
         Ok(draft)
     }
 
-    fn alias(
-        &mut self,
-        anchor: usize,
-        at: TextPosition,
-        depth: usize,
-    ) -> Result<Draft, PolicyError> {
-        let Some((values, below)) = self.anchors.get(&anchor).map(Draft::extent) else {
-            return Err(PolicyError::at(at, "an alias stands within its own anchor".into()));
-        };
-        self.count(at, values, depth + below)?;
-        Ok(self.anchors[&anchor].clone())
-    }
-
     fn list(&mut self, depth: usize) -> Result<Vec<Draft>, PolicyError> {
         let mut elements = Vec::new();
         loop {
             match self.next_event()? {
                 (Event::SequenceEnd, _) => return Ok(elements),
-                first => elements.push(self.draft(first, depth)?),
+                (event, at) => elements.push(self.draft(event, at, depth)?),
             }
         }
     }
@@ -142,8 +136,8 @@ impl<'a> YamlReader<'a> {
                 }
             };
             self.count(at, name.len() / 64, depth)?;
-            let first = self.next_event()?;
-            let value = self.draft(first, depth)?;
+            let (event, value_at) = self.next_event()?;
+            let value = self.draft(event, value_at, depth)?;
             if name == "<<" {
                 merge(&mut table, value)?;
             } else {

@@ -1,6 +1,6 @@
 //! Reads tiers and overrides: other quantities for some callers.
 
-use alloc::{boxed::Box, format, string::ToString, vec::Vec};
+use alloc::{boxed::Box, format, vec::Vec};
 
 use hashbrown::HashMap;
 
@@ -30,7 +30,7 @@ pub(super) struct PolicyAdjustments {
 struct Builder<'a> {
     limits: &'a [Limit],
     adjusted: Vec<AdjustedLimit>,
-    /// By tier, limit and quantity: places in `adjusted`.
+    /// By tier, limit and quantity: indices in `adjusted`.
     known: HashMap<(Box<str>, usize, u64), u32>,
 }
 
@@ -88,11 +88,10 @@ fn overrides(
             .require("match", "whom the override is for, such as match = { tenant = \"acme\" }")
             .and_then(|field| conditions(&field, &fields));
         let quantities = quantities(&fields, "", builder);
-        if let (Some(matches), Some(quantities)) = (&matches, &quantities) {
-            check_buckets(&fields, matches, quantities, builder);
-        }
         if let (Some(matches), Some(quantities)) = (matches, quantities) {
-            overrides.push(Override { matches, quantities });
+            let one = Override { matches, quantities };
+            check_buckets(&fields, &one, builder);
+            overrides.push(one);
         }
     }
     (overrides.len() == tables.len()).then_some(overrides)
@@ -100,17 +99,12 @@ fn overrides(
 
 /// Refuses another size of a bucket for some routes or methods. A caller's bucket is one record, and each request with
 /// the smaller size would cut what it has used down to that.
-fn check_buckets(
-    fields: &Fields<'_>,
-    matches: &[Condition],
-    quantities: &Adjustments,
-    builder: &Builder<'_>,
-) {
+fn check_buckets(fields: &Fields<'_>, one: &Override, builder: &Builder<'_>) {
     let is_of_request =
         |condition: &&Condition| matches!(&*condition.attribute, "route" | "method");
-    let Some(condition) = matches.iter().find(is_of_request) else { return };
-    let is_resized = |(location, limit): &(usize, &Limit)| {
-        let adjusted = match quantities.of(*location) {
+    let Some(condition) = one.matches.iter().find(is_of_request) else { return };
+    let is_resized = |(index, limit): &(usize, &Limit)| {
+        let adjusted = match one.quantities.of(*index) {
             Some(Adjustment::Quantity(adjusted)) => adjusted as usize - builder.limits.len(),
             _ => return false,
         };
@@ -139,10 +133,8 @@ fn quantities(fields: &Fields<'_>, tier: &str, builder: &mut Builder<'_>) -> Opt
         let Some(field) = table.get(name) else { continue };
         let Some(limit) = limits.iter().position(|limit| &*limit.name == name) else {
             let known: Vec<&str> = limits.iter().map(|limit| &*limit.name).collect();
-            field.refuse_key::<()>(format_args!(
-                "is no limit of this policy; {}",
-                choices(name, &known)
-            ));
+            let known = choices(name, &known);
+            field.refuse_key::<()>(format_args!("is no limit of this policy; {known}"));
             continue;
         };
         let change = adjustment(&field, limit, tier, builder);
@@ -162,16 +154,12 @@ fn adjustment(
     }
     let quantity = field.whole(0, QUANTITY_MAX)?;
     let same = (tier.into(), limit, quantity);
-    if let Some(location) = builder.known.get(&same) {
-        return Some(Adjustment::Quantity(*location));
+    if let Some(index) = builder.known.get(&same) {
+        return Some(Adjustment::Quantity(*index));
     }
-    match builder.limits[limit].with_quantity(quantity) {
-        Ok(limit) => {
-            let location = (builder.limits.len() + builder.adjusted.len()) as u32;
-            builder.adjusted.push(AdjustedLimit { limit, tier: tier.into() });
-            builder.known.insert(same, location);
-            Some(Adjustment::Quantity(location))
-        }
-        Err(message) => field.refuse(message.to_string()),
-    }
+    let limit = field.accept(builder.limits[limit].with_quantity(quantity))?;
+    let index = (builder.limits.len() + builder.adjusted.len()) as u32;
+    builder.adjusted.push(AdjustedLimit { limit, tier: tier.into() });
+    builder.known.insert(same, index);
+    Some(Adjustment::Quantity(index))
 }

@@ -1,6 +1,6 @@
 //! Reads `match` tables: attributes, and the patterns that their values must fit.
 
-use alloc::{format, string::String, vec::Vec};
+use alloc::{format, vec::Vec};
 
 use super::{ATTRIBUTES_MAX, attribute_name};
 use crate::policy::{
@@ -63,12 +63,8 @@ fn patterns(field: &Field<'_>) -> Option<Vec<ValuePattern>> {
 fn pattern(field: &Field<'_>) -> Option<ValuePattern> {
     let text = field.text_or(PATTERN)?;
     match text.parse::<IpNetwork>() {
-        Ok(network) => return Some(ValuePattern::Network(network)),
-        Err(error @ IpNetworkError::HostBits(_)) => {
-            return field.refuse(String::from("is ") + &format!("{error}"));
-        }
-        Err(IpNetworkError::Form) => {}
+        Ok(network) => Some(ValuePattern::Network(network)),
+        Err(error @ IpNetworkError::HostBits(_)) => field.refuse(format_args!("is {error}")),
+        Err(IpNetworkError::Form) => field.accept(Glob::parse(text)).map(ValuePattern::Glob),
     }
-    Glob::parse(text)
-        .map_or_else(|error| field.refuse(error), |glob| Some(ValuePattern::Glob(glob)))
 }

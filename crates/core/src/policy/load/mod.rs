@@ -57,7 +57,7 @@ impl PolicySet {
     }
 }
 
-/// Names and numbers that must be unique in a file, with their places.
+/// Names and numbers that must be unique in a file, with their locations.
 #[derive(Default)]
 struct NamesInUse<'a> {
     policies: BTreeMap<&'a str, TextPosition>,
@@ -174,9 +174,7 @@ fn name<'a>(
 ) -> Option<&'a str> {
     let field = fields.require("name", &format!("name = {example}"))?;
     let name = field.text()?;
-    if let Err(wrong) = check_name(name) {
-        return field.refuse(wrong);
-    }
+    field.accept(check_name(name))?;
     if let Some(first) = seen.get(name) {
         let line = first.line;
         return field.refuse(format_args!("line {line} has this name already: names are unique"));
@@ -228,15 +226,12 @@ fn limits<'a>(
         return field.refuse("is empty: a policy has at least one [[policy.limit]]");
     }
     let mut names = BTreeMap::new();
-    let mut limits = Vec::new();
-    for (index, field) in tables.iter().enumerate() {
+    let limits = tables.iter().enumerate().filter_map(|(index, field)| {
         let location = field.named_location(&policy.location, "limit", index);
-        let Some(fields) = field.table(location, "a table under [[policy.limit]]") else {
-            continue;
-        };
-        limits.extend(limit(&fields, policy_name, &mut names, &mut seen.limits));
-    }
-    Some(limits)
+        let fields = field.table(location, "a table under [[policy.limit]]")?;
+        limit(&fields, policy_name, &mut names, &mut seen.limits)
+    });
+    Some(limits.collect())
 }
 
 fn limit<'a>(
@@ -282,19 +277,9 @@ fn limit<'a>(
         fields.notes.add(fields.at, &fields.location, message);
     }
     let (quantity, consistency, wait) = (quantity?, consistency?, wait?);
-    let renews =
-        consistency.has_rights() && scope == Scope::Global && algorithm != Algorithm::FixedWindow;
-    let limit = Limit {
-        name: name.into(),
-        quantity,
-        window,
-        algorithm,
-        scope,
-        consistency,
-        wait,
-        renews,
-        id,
-    };
+    let renews = has_rights && scope == Scope::Global && algorithm != Algorithm::FixedWindow;
+    let name = name.into();
+    let limit = Limit { name, quantity, window, algorithm, scope, consistency, wait, renews, id };
     match limit.check_term() {
         Ok(()) => Some(limit),
         Err(wrong) => fields.get("burst").or_else(|| fields.get("quantity"))?.refuse(wrong),
@@ -454,7 +439,7 @@ fn wait(fields: &Fields<'_>, consistency: Option<Consistency>) -> Option<Micros>
 }
 
 fn percent(field: &Field<'_>) -> Option<u32> {
-    parse_percent(field.text()?).map_or_else(|wrong| field.refuse(wrong), Some)
+    field.accept(parse_percent(field.text()?))
 }
 
 /// Reads a percentage such as `"2%"` or `"0.25%"`, in millionths: 1 to 1,000,000. The error says what to write.
@@ -476,15 +461,14 @@ pub fn parse_percent(text: &str) -> Result<u32, String> {
 
 /// Rejects `on_store_failure = "open"` in a policy with limits under rights.
 fn check_rights(limits: &[Limit], policy: &Fields<'_>, on_store_failure: OnStoreFailure) {
-    let spent = limits.iter().find(|limit| limit.has_rights());
-    if let Some(limit) = spent.filter(|_| on_store_failure == OnStoreFailure::Open) {
+    if on_store_failure == OnStoreFailure::Open
+        && let Some(limit) = limits.iter().find(|limit| limit.has_rights())
+        && let Some(field) = policy.get("on_store_failure")
+    {
         let (name, consistency) = (&limit.name, limit.consistency.as_str());
-        let message = format_args!(
+        field.refuse::<()>(format_args!(
             "must not be \"open\": limit \"{name}\" is {consistency}, and could be exceeded without the store; write \"closed\""
-        );
-        if let Some(field) = policy.get("on_store_failure") {
-            field.refuse::<()>(message);
-        }
+        ));
     }
 }
 

@@ -15,30 +15,22 @@ pub(super) fn of(fields: &Fields<'_>) -> Option<Window> {
     let field = fields.require("window", "window = \"1h\"")?;
     let text = field.text()?;
     if let Some(unit) = CalendarUnit::of(text) {
-        let zone = match &zone {
-            Some(field) => time_zone(field),
-            None => Zone::named("UTC"),
-        };
-        return Some(Window::calendar(unit, zone?));
+        let zone = zone.as_ref().map_or_else(|| Zone::named("UTC"), time_zone)?;
+        return Some(Window::calendar(unit, zone));
     }
     if let Some(field) = &zone {
         field.refuse_key::<()>(
             "is for windows of \"day\", \"week\" and \"month\": leave it out of a window with a fixed length",
         );
     }
-    let length = text.parse::<Micros>().map_or_else(
-        |error| {
-            let shown = QuotedText(text);
-            let near = nearest(text, &CalendarUnit::ALL.map(CalendarUnit::as_str));
-            let meant = near.map(|word| format!(", or did you mean \"{word}\"?"));
-            field.refuse(format_args!("{shown} is {error}{}", meant.unwrap_or_default()))
-        },
-        Some,
-    )?;
-    Window::new(length).map_or_else(
-        || field.refuse(format_args!("{} is not within \"1ms\" to \"400d\"", QuotedText(text))),
-        Some,
-    )
+    let shown = QuotedText(text);
+    let length = field.accept(text.parse::<Micros>().map_err(|error| {
+        let near = nearest(text, &CalendarUnit::ALL.map(CalendarUnit::as_str));
+        let meant = near.map(|word| format!(", or did you mean \"{word}\"?"));
+        format!("{shown} is {error}{}", meant.unwrap_or_default())
+    }))?;
+    Window::new(length)
+        .or_else(|| field.refuse(format!("{shown} is not within \"1ms\" to \"400d\"")))
 }
 
 /// A zone of the database that is compiled in.

@@ -10,10 +10,10 @@ use super::{CalendarUnit, ClusterTime, Micros, WindowId, Zone, calendar::WINDOW_
 /// length` since 1970. By a unit, it is the *n*th day, week or month of local dates, and begins with the first instant
 /// whose date is in it. Window 0 begins with 1970, wherever that falls. If a zone has skipped a date, the window of
 /// that day is empty: it begins when the next one does, and holds no instant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Window(WindowKind);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum WindowKind {
     /// Never zero.
     Length(Micros),

@@ -50,17 +50,13 @@ impl<G: GuardFamily> Membership<G> {
             };
             let agreed =
                 acting == ConfigEpoch(0) || configs.agreed(&self.node.regions, acting).is_some();
+            let missing = self.node.regions.iter().filter(|region| !agreed && !has(region));
             ConfigStatus {
                 acting,
                 configured: self.node.regions.epoch(),
                 own: configs.of(self.node.own_region),
                 agreed,
-                missing: self
-                    .node
-                    .regions
-                    .iter()
-                    .filter(|region| !agreed && !has(region))
-                    .collect(),
+                missing: missing.collect(),
                 otherwise: replication.misconfigured_peers().map(|s| s.id.clone()).collect(),
             }
         })

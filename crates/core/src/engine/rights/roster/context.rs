@@ -173,7 +173,7 @@ impl<G: GuardFamily> Membership<G> {
     /// The start of the first windows that are still unused in all regions. This is the furthest time that any region
     /// uses, plus a margin for fencing, late commands and siblings' clocks. `None` while the own clock may be set back,
     /// or while a new node does not know the other regions' windows.
-    pub(super) fn unused_from(&self, now: MonoTime, bucket: CallerBucket) -> Option<ClusterTime> {
+    fn unused_from(&self, now: MonoTime, bucket: CallerBucket) -> Option<ClusterTime> {
         // A session that has seen an earlier epoch of its store knows which windows its region has used.
         let alone = self.node.regions.is_one() || self.node.has_new_epoch(bucket);
         let furthest = self.node.clock.with(|clock| clock.furthest(now, alone))?;

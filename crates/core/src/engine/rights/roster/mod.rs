@@ -1,4 +1,4 @@
-//! Membership and fencing: only sessions in its store's roster may spend. This is the session's place there, and its
+//! Membership and fencing: only sessions in its store's roster may spend. This is the session's membership, and its
 //! duties.
 //!
 //! A session that starts waits until a member admits it, or begins alone if no member runs any more. After its store
@@ -74,7 +74,7 @@ pub struct RosterStatus {
     pub is_shut_out: bool,
 }
 
-/// This session's place in the roster of one bucket.
+/// This session's membership in the roster of one bucket.
 #[derive(Debug, Default)]
 struct BucketMembership {
     list: MemberList,
@@ -84,7 +84,7 @@ struct BucketMembership {
     /// Whether it is to be read again.
     is_stale: bool,
     /// Whether this session has requested admission under its present number.
-    asked: bool,
+    has_requested: bool,
     /// Its number before, if it has spent nothing under that.
     unspent: Option<SessionNumber>,
     /// In which epoch this session was a member last, under its present number.
@@ -111,9 +111,9 @@ struct RecordsScan {
     next: Option<u64>,
 }
 
-/// This session's place in the rosters of all buckets.
+/// This session's membership in the rosters of all buckets.
 #[derive(Debug)]
-pub(crate) struct Rosters {
+struct Rosters {
     /// This session's number in rosters. It changes if the session was removed although it runs.
     number: SessionNumber,
     buckets: Box<[BucketMembership]>,
@@ -128,7 +128,7 @@ pub(crate) struct Rosters {
     stopped: BTreeSet<SessionNumber>,
     /// Whether this session has taken another number since rosters were last looked at.
     has_renumbered: bool,
-    /// Whether this session lost its place in the rosters while it reached no node, and still has neither.
+    /// Whether this session lost its membership while it reached no node, and still has neither.
     was_removed_alone: bool,
     siblings: BTreeSet<SessionNumber>,
     /// When `siblings` last changed.
@@ -147,7 +147,7 @@ pub(crate) struct Rosters {
 }
 
 impl Rosters {
-    pub(crate) fn new(number: SessionNumber, buckets: usize) -> Self {
+    fn new(number: SessionNumber, buckets: usize) -> Self {
         Self {
             number,
             buckets: (0..buckets).map(|_| BucketMembership::default()).collect(),
@@ -207,7 +207,7 @@ impl Rosters {
         self.number = self.number.with_new_suffix(chance);
         for membership in &mut self.buckets {
             membership.unspent = membership.list.is_empty().then_some(before);
-            membership.asked = false;
+            membership.has_requested = false;
             membership.list = MemberList::default();
             membership.member_in = None;
             membership.is_stale = true;
@@ -305,11 +305,8 @@ impl<G: GuardFamily> Membership<G> {
                     RosterStep::Call(RosterCall::Change(epoch, RosterChange::Open))
                 } else {
                     let is_restored = self.node.is_restored(bucket, epoch);
-                    self.next_step(
-                        membership,
-                        &RosterBucket { bucket, epoch, is_restored },
-                        &context,
-                    )
+                    let bucket = RosterBucket { bucket, epoch, is_restored };
+                    self.next_step(membership, &bucket, &context)
                 };
                 let call = match next {
                     RosterStep::Call(call) => call,
@@ -444,11 +441,9 @@ impl<G: GuardFamily> Membership<G> {
 
     /// When rosters are looked at again. With the most calls under way, an answer comes first.
     pub(crate) fn next_look(&self, now: MonoTime) -> MonoTime {
-        self.rosters.with(
-            |rosters| {
-                if rosters.calls < CALLS_MAX { rosters.next_look } else { now + RETRY }
-            },
-        )
+        let due =
+            self.rosters.with(|rosters| (rosters.calls < CALLS_MAX).then_some(rosters.next_look));
+        due.unwrap_or(now + RETRY)
     }
 
     /// Whether the node stops in order, and takes this session off all rosters.
@@ -583,7 +578,7 @@ impl<G: GuardFamily> Membership<G> {
     }
 
     /// Notes records that were read. Returns whether there was room for all of them.
-    pub(super) fn note_accounts(
+    fn note_accounts(
         &self,
         policies: &PolicySet,
         bucket: CallerBucket,

@@ -119,10 +119,10 @@ impl<G: GuardFamily> Membership<G> {
         let me = context.me;
         if !roster.candidates.contains(&me) {
             // A number that a roster has had may be on the lists of others.
-            if membership.asked {
+            if membership.has_requested {
                 return RosterStep::Renumber;
             }
-            membership.asked = true;
+            membership.has_requested = true;
             return bucket.change(RosterChange::Join { session: me, unspent: membership.unspent });
         }
         let has_members = roster.members.iter().any(|member| !context.stopped.contains(member));

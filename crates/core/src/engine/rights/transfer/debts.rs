@@ -3,15 +3,11 @@
 //!
 //! A caller in debt may send no further request. So a node repeats these requests by a timer, also after a cut.
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    vec::Vec,
-};
+use alloc::collections::{BTreeMap, BTreeSet};
 
-use super::{LimitWindow, Reach, RightsWait, Transfers, WantedTransfers, stocks::RightsStock};
+use super::{Reach, RightsContext, RightsWait, Transfers, WantedTransfers, stocks::RightsStock};
 use crate::{
     check::plan::PlannedLimit,
-    counts::Shard,
     engine::peers::PeerSnapshot,
     guard::{Guard, GuardFamily},
     ids::Key,
@@ -64,44 +60,28 @@ pub(super) struct DebtRequest {
 
 impl<G: GuardFamily> Transfers<G> {
     /// Units that the region has used beyond its rights; `None` while it may spend more, or has no rights.
-    fn shortfall(&self, shard: &Shard, plan: &PlannedLimit, peers: &PeerSnapshot) -> Option<u64> {
+    fn shortfall(&self, of: RightsContext<'_>, plan: &PlannedLimit) -> Option<u64> {
         let (request, known) =
-            plan.rights.as_ref().zip(shard.accounts.get(&plan.key, plan.window_id))?;
-        let share = self.rights.share_of(
-            shard,
-            &plan.key,
-            plan.limit(),
-            self.node.own_region,
-            peers.cluster,
-        );
+            plan.rights.as_ref().zip(of.shard.accounts.get(&of.key, of.window_id))?;
+        let share = self.rights.share_of(of, self.node.own_region);
         // After a quantity was lowered, a region may have given away more than its part.
         let overgiven =
             known.account().balance().saturating_add_unsigned(request.base).min(0).unsigned_abs();
         let used = share.map_or(known.counts.net() + overgiven, |share| share.level.used);
-        let beyond = used
-            .checked_sub(known.held(request.base))
-            .filter(|beyond| *beyond >= request.allowance)?;
+        let beyond = used.checked_sub(known.held(request.base))?;
         // Neither an overdraft nor use from before a lowered rate is a debt.
         let is_debt =
             beyond > request.allowance && share.is_none_or(|share| share.level.mark.in_debt);
-        Some(if is_debt { beyond } else { 0 })
-    }
-
-    fn creditors(
-        &self,
-        shard: &Shard,
-        plan: &PlannedLimit,
-        peers: &PeerSnapshot,
-    ) -> Vec<RightsStock> {
-        self.other_stocks(shard, &LimitWindow::of(plan), peers, Reach::Likely, true)
+        (beyond >= request.allowance).then_some(if is_debt { beyond } else { 0 })
     }
 
     /// Whether the region has rights to one more unit, or reachable regions have enough for that.
     pub(crate) fn can_get_rights(&self, plan: &PlannedLimit, peers: &PeerSnapshot) -> bool {
         self.node.with_shard(plan.key, |shard| {
-            self.shortfall(shard, plan, peers).is_none_or(|debt| {
-                self.creditors(shard, plan, peers).iter().map(|other| other.left).sum::<f64>()
-                    > debt as f64
+            let of = RightsContext::new(shard, plan, peers);
+            self.shortfall(of, plan).is_none_or(|debt| {
+                let others = self.other_stocks(of, Reach::Likely, true);
+                others.iter().map(|other| other.left).sum::<f64>() > debt as f64
             })
         })
     }
@@ -134,10 +114,16 @@ impl<G: GuardFamily> Transfers<G> {
 
     fn request_debt(&self, plan: &PlannedLimit, peers: &PeerSnapshot) -> Option<DebtRequest> {
         let (debt, others, untraced, account) = self.node.with_shard(plan.key, |shard| {
-            let debt = self.shortfall(shard, plan, peers).filter(|debt| *debt > 0)?;
+            let of = RightsContext::new(shard, plan, peers);
+            let debt = self.shortfall(of, plan).filter(|debt| *debt > 0)?;
             let account = shard.accounts.get(&plan.key, plan.window_id)?.account();
-            let untraced = self.untraced_units(shard, &LimitWindow::of(plan), &account);
-            Some((debt as f64, self.creditors(shard, plan, peers), untraced as f64, account))
+            let untraced = self.untraced_units(of, &account);
+            Some((
+                debt as f64,
+                self.other_stocks(of, Reach::Likely, true),
+                untraced as f64,
+                account,
+            ))
         })?;
         let free: f64 = others.iter().map(|other| other.left).sum();
         // With its part of the rest, the region is not in debt again after the next report.

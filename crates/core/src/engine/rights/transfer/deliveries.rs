@@ -7,7 +7,7 @@ use alloc::{collections::BTreeMap, vec::Vec};
 
 use super::Transfers;
 use crate::{
-    counts::Change,
+    counts::{Change, RecordWindow, Shard},
     guard::{Guard, GuardFamily},
     ids::{Key, RegionNumber},
     memory,
@@ -70,7 +70,7 @@ impl<G: GuardFamily> Transfers<G> {
         change: &Change,
         from: RegionNumber,
     ) -> Option<TransferRequest> {
-        let (key, shape, window_id) = (change.key(), change.shape, change.window_id);
+        let record @ RecordWindow { key, shape, window_id } = change.record();
         let units = change.given.of(self.node.own_region);
         if units == 0
             || !shape.has_rights()
@@ -80,10 +80,9 @@ impl<G: GuardFamily> Transfers<G> {
             return None;
         }
         let received = RegionTotals::from_iter([(from, units)]);
-        let known = self.note_received(key, window_id, shape, &received);
-        let stored = self
-            .node
-            .with_shard(key, |shard| shard.rights_entry(&key, RegionNumber::OWN, window_id));
+        let known = self.note_received(record, &received);
+        let own = |shard: &mut Shard| shard.rights_entry(&key, RegionNumber::OWN, window_id);
+        let stored = self.node.with_shard(key, own);
         if known.is_some_and(|known| known <= stored.received) {
             return None;
         }
@@ -95,17 +94,12 @@ impl<G: GuardFamily> Transfers<G> {
                 deliveries.open.insert((key, window_id), new);
             }
         });
-        Some(self.empty_request(key, shape, window_id))
+        Some(self.empty_request(record))
     }
 
     /// Notes received units in this node's account. Returns all that it has received; `None` without room for it.
-    fn note_received(
-        &self,
-        key: Key,
-        window_id: WindowId,
-        shape: LimitShape,
-        received: &RegionTotals,
-    ) -> Option<u64> {
+    fn note_received(&self, record: RecordWindow, received: &RegionTotals) -> Option<u64> {
+        let RecordWindow { key, shape, window_id } = record;
         let account = RightsAccount { received: received.clone(), ..RightsAccount::default() };
         self.node.with_shard(key, |shard| {
             shard.accounts.has_room(&key, window_id).then(|| {
@@ -117,13 +111,8 @@ impl<G: GuardFamily> Transfers<G> {
 
     /// A request for no units. Its operation writes this node's account into the store, and the node sends the reply
     /// and its transfers to all regions.
-    pub(crate) fn empty_request(
-        &self,
-        key: Key,
-        shape: LimitShape,
-        window_id: WindowId,
-    ) -> TransferRequest {
-        let from = self.node.own_region;
+    pub(crate) fn empty_request(&self, record: RecordWindow) -> TransferRequest {
+        let (RecordWindow { key, shape, window_id }, from) = (record, self.node.own_region);
         TransferRequest { from, key, shape, window_id, total: 0, unit: 1, refused: false }
     }
 
@@ -144,9 +133,7 @@ impl<G: GuardFamily> Transfers<G> {
             }
             deliveries.round_at = now + PAUSE_MIN;
             let cluster = self.node.cluster_time(now);
-            deliveries
-                .open
-                .retain(|(_, window_id), open| *window_id >= open.shape.window.id_at(cluster));
+            deliveries.open.retain(|(_, id), open| *id >= open.shape.window.id_at(cluster));
             for (record, open) in deliveries.open.iter_mut().filter(|(_, open)| open.due <= now) {
                 open.pause = open.pause.times(2).min(PAUSE_MAX);
                 open.due = now + open.pause;
@@ -154,8 +141,8 @@ impl<G: GuardFamily> Transfers<G> {
             }
         });
         let requests = due.into_iter().filter_map(|((key, window_id), open)| {
-            self.note_received(key, window_id, open.shape, &open.received)?;
-            Some(self.empty_request(key, open.shape, window_id))
+            let record = RecordWindow { key, shape: open.shape, window_id };
+            self.note_received(record, &open.received).map(|_| self.empty_request(record))
         });
         self.queue_requests(requests.collect());
     }

@@ -1,6 +1,6 @@
 //! Rights follow their caller, and leave a reserve behind.
 //!
-//! `transfer.rs` and `balance.rs` divide units by the regions' rates. But most callers have no steady rate: they send
+//! `stocks.rs` and `balance.rs` divide units by the regions' rates. But most callers have no steady rate: they send
 //! a burst or a few requests, to one region. This file corrects the amounts for them.
 
 use alloc::vec::Vec;

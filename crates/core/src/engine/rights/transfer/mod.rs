@@ -14,19 +14,19 @@ use self::{
     follow::{CallerNeed, Giver, HORIZON},
     stocks::{RightsNeed, RightsStock, is_low, units_to_request, units_to_transfer},
 };
-use super::{Rights, roster::Membership};
+use super::{Rights, RightsContext, roster::Membership};
 use crate::{
     check::plan::{PlannedLimit, WindowValidity},
     clock::HybridClock,
-    counts::{Extent, Observation, ReplySource, Shard},
+    counts::{CallTime, Extent, Observation, RecordWindow, ReplySource, Shard},
     engine::{
-        StoreResult,
+        DueCommand, StoreResult,
         node::NodeState,
         peers::{PeerSnapshot, Peers},
     },
     forecast::RegionDemand,
     guard::{Guard, GuardFamily},
-    ids::{Key, RegionNumber},
+    ids::RegionNumber,
     policy::{Limit, PolicySet},
     replication::TransferRequest,
     rights::{RegionShares, RightsAccount},
@@ -34,7 +34,7 @@ use crate::{
         Basis, COUNT_MAX, CallerBucket, Operation, OperationReply, RightsRequest, StoreCommand,
         StoreReply, Work,
     },
-    time::{ClusterTime, Micros, MonoTime, WindowId},
+    time::{Micros, MonoTime},
 };
 
 mod balance;
@@ -49,7 +49,7 @@ mod verdict;
 const OPERATIONS_MAX: usize = 64;
 /// The least time between two requests for rights to one key, where a check was refused.
 const APART: Micros = Micros::from_millis(10);
-/// A region with less demand than this, in units per second, asks all others if it does not know who has units left.
+/// A region with less demand than this, in units per second, requests rights of all others if it does not know who has units left.
 const SELDOM_PER_SECOND: f64 = 4.0;
 /// How long a store takes to give rights, and a frame to leave.
 const HANDLING: Micros = Micros::from_millis(10);
@@ -69,19 +69,6 @@ pub(crate) enum RightsWait {
     Renewal(Micros),
 }
 
-/// One caller's limit in one window.
-struct LimitWindow<'a> {
-    key: Key,
-    limit: &'a Limit,
-    window_id: WindowId,
-}
-
-impl<'a> LimitWindow<'a> {
-    fn of(plan: &'a PlannedLimit) -> Self {
-        Self { key: plan.key, limit: plan.limit(), window_id: plan.window_id }
-    }
-}
-
 /// Which other regions' stocks count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
@@ -99,6 +86,21 @@ struct RegionContact {
     age: Micros,
     /// Its demand for a key, if that is tracked.
     demand: Option<RegionDemand>,
+}
+
+impl RegionContact {
+    /// How this node stands with another region; `None` if that is unreachable or closed.
+    fn with(region: RegionNumber, of: RightsContext<'_>, reach: Reach) -> Option<Self> {
+        let PeerSnapshot { now, cluster, .. } = *of.peers;
+        let link = of.open_link(region).filter(|link| match reach {
+            Reach::Certain => link.is_in_touch(now),
+            Reach::Likely => link.is_reachable(now),
+        })?;
+        // An entry that has not changed for longer than changes take shows that no request came.
+        let age = cluster.since(of.entry(region).at).min(link.lag_max());
+        let demand = of.forecast().map(|forecast| forecast.demand_in(region, cluster - age));
+        Some(Self { delay: link.delay, age, demand })
+    }
 }
 
 /// What a region is about to request.
@@ -144,7 +146,7 @@ pub(crate) struct TransferTicket {
 }
 
 /// Requests of other regions, by the bucket of the store that has the records.
-pub(crate) type PendingTransfers = BTreeMap<CallerBucket, Vec<TransferRequest>>;
+type PendingTransfers = BTreeMap<CallerBucket, Vec<TransferRequest>>;
 
 /// Requests rights from other regions, and gives rights to them.
 pub(crate) struct Transfers<G: GuardFamily> {
@@ -158,20 +160,15 @@ pub(crate) struct Transfers<G: GuardFamily> {
 }
 
 impl<G: GuardFamily> Transfers<G> {
-    pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        peers: Arc<Peers<G>>,
-        membership: Arc<Membership<G>>,
-        rights: Arc<Rights<G>>,
-    ) -> Self {
+    pub(crate) fn new(rights: Arc<Rights<G>>) -> Self {
         Self {
+            node: rights.node.clone(),
+            peers: rights.peers.clone(),
+            membership: rights.membership.clone(),
+            rights,
             pending: Guard::new(PendingTransfers::default()),
             debts: Guard::new(Debts::default()),
             deliveries: Guard::new(Deliveries::default()),
-            node,
-            peers,
-            membership,
-            rights,
         }
     }
 
@@ -193,55 +190,9 @@ impl<G: GuardFamily> Transfers<G> {
         }
     }
 
-    /// The own region's demand for a key, if that is tracked.
-    fn own_demand(
-        &self,
-        shard: &Shard,
-        key: &Key,
-        snapshot: &PeerSnapshot,
-    ) -> Option<RegionDemand> {
-        shard
-            .hot_keys
-            .get(key)
-            .map(|forecast| forecast.demand_in(RegionNumber::OWN, snapshot.cluster))
-    }
-
-    /// How this node stands with another region; `None` if that is unreachable or closed.
-    fn contact(
-        &self,
-        shard: &Shard,
-        of: &LimitWindow<'_>,
-        region: RegionNumber,
-        snapshot: &PeerSnapshot,
-        reach: Reach,
-    ) -> Option<RegionContact> {
-        let link =
-            snapshot.open_link(region, of.limit.term().start(of.window_id)).filter(|link| {
-                match reach {
-                    Reach::Certain => link.is_in_touch(snapshot.now),
-                    Reach::Likely => link.is_reachable(snapshot.now),
-                }
-            })?;
-        let stamp = shard.rights_entry(&of.key, region, of.window_id).at;
-        // An entry that has not changed for longer than changes take shows that no request came.
-        let (delay, age) = (link.delay, snapshot.cluster.since(stamp).min(link.lag_max()));
-        let demand = shard
-            .hot_keys
-            .get(&of.key)
-            .map(|forecast| forecast.demand_in(region, snapshot.cluster - age));
-        Some(RegionContact { delay, age, demand })
-    }
-
     /// The stock of the own region: `left` units are left.
-    fn own_stock(
-        &self,
-        shard: &Shard,
-        of: &LimitWindow<'_>,
-        left: u64,
-        snapshot: &PeerSnapshot,
-    ) -> RightsStock {
-        let demand = self.own_demand(shard, &of.key, snapshot);
-        let rate = rate(shard, of, RegionNumber::OWN, demand, snapshot);
+    fn own_stock(&self, of: RightsContext<'_>, left: u64) -> RightsStock {
+        let rate = rate(of, RegionNumber::OWN, of.own_demand());
         RightsStock { region: self.node.own_region, left: left as f64, rate, delay: Micros::ZERO }
     }
 
@@ -249,38 +200,29 @@ impl<G: GuardFamily> Transfers<G> {
     /// nothing since their last report.
     fn other_stocks(
         &self,
-        shard: &Shard,
-        of: &LimitWindow<'_>,
-        snapshot: &PeerSnapshot,
+        of: RightsContext<'_>,
         reach: Reach,
-        is_for_large: bool,
+        is_large: bool,
     ) -> Vec<RightsStock> {
-        let start = of.limit.term().start(of.window_id);
-        let (elapsed, split) = (snapshot.cluster.since(start), self.membership.window_split(start));
-        let others = snapshot
-            .links
-            .iter()
-            .map(|link| &link.region)
-            .filter(|region| split.can_transfer(**region));
-        let stock = |region: &RegionNumber| {
-            let RegionContact { delay, age, demand } =
-                self.contact(shard, of, *region, snapshot, reach)?;
-            let rate = rate(shard, of, *region, demand, snapshot);
-            let age = if is_for_large { Micros::ZERO } else { age.min(elapsed) };
+        let elapsed = of.peers.cluster.since(of.start());
+        let split = self.membership.window_split(of.start());
+        let stock = |region: RegionNumber| {
+            let RegionContact { delay, age, demand } = RegionContact::with(region, of, reach)?;
+            let rate = rate(of, region, demand);
+            let age = if is_large { Micros::ZERO } else { age.min(elapsed) };
             let used_since = rate * age.0 as f64 / 1e6;
-            let left =
-                self.rights.left_in(shard, &of.key, of.limit, *region, of.window_id, snapshot)
-                    as f64;
-            Some(RightsStock { region: *region, left: (left - used_since).max(0.0), rate, delay })
+            let left = self.rights.left_in(of, region) as f64;
+            Some(RightsStock { region, left: (left - used_since).max(0.0), rate, delay })
         };
-        others.filter_map(stock).collect()
+        let others = of.peers.links.iter().map(|link| link.region);
+        others.filter(|region| split.can_transfer(*region)).filter_map(stock).collect()
     }
 
     /// Units that regions have given away and that no region has received, as far as this node knows: they are on the
     /// way, or their receiver has not reported them.
-    fn untraced_units(&self, shard: &Shard, of: &LimitWindow<'_>, own: &RightsAccount) -> u64 {
+    fn untraced_units(&self, of: RightsContext<'_>, own: &RightsAccount) -> u64 {
         let balance = |region| {
-            let entry = shard.rights_entry(&of.key, region, of.window_id);
+            let entry = of.entry(region);
             entry.received.max(own.given.of(region)) as i64 - entry.given as i64
         };
         let others = self.node.regions.iter().filter(|region| *region != self.node.own_region);
@@ -306,9 +248,10 @@ impl<G: GuardFamily> Transfers<G> {
             // A burst has used the region's own units first.
             None => cost.max(reply.counts.net().min(UNTRACKED_BURST)),
         };
-        let recent = self.own_demand(shard, &plan.key, peers).unwrap_or_default().recent;
+        let of = RightsContext::new(shard, plan, peers);
+        let recent = of.own_demand().unwrap_or_default().recent;
         let (capacity, is_long) = (limit.capacity(), limit.refill_time() > HORIZON);
-        let unit = shard.hot_keys.get(&plan.key).map_or(cost, |forecast| forecast.unit());
+        let unit = of.forecast().map_or(cost, |forecast| forecast.unit());
         let is_fast = capacity >= 100 && limit.refill_time() <= Micros::from_secs(1);
         let nodes = refusing_nodes.unwrap_or(1);
         CallerNeed { left, cost, unit, refused, nodes, recent, capacity, is_long, is_fast }
@@ -318,7 +261,6 @@ impl<G: GuardFamily> Transfers<G> {
     /// refused for lack of them may pass, if that is known. `lacks_rights`: some limit has refused it for that alone.
     pub(crate) fn request(
         &self,
-        now: MonoTime,
         plan: &PlannedLimit,
         reply: &OperationReply,
         lacks_rights: bool,
@@ -343,19 +285,17 @@ impl<G: GuardFamily> Transfers<G> {
         }
         let refused = if reply.passes { 0 } else { plan.needed() };
         // Rights may have arrived while the store decided.
-        let known = self
-            .node
-            .with_shard(key, |shard| Some(shard.accounts.get(&key, window_id)?.left(request.base)));
-        let left = known
-            .unwrap_or_else(|| state.account.held(request.base).saturating_sub(reply.counts.net()));
+        let known =
+            |shard: &mut Shard| Some(shard.accounts.get(&key, window_id)?.left(request.base));
+        let in_reply = || state.account.held(request.base).saturating_sub(reply.counts.net());
+        let left = self.node.with_shard(key, known).unwrap_or_else(in_reply);
         if refused > 0 && refused <= left {
             return Some(RightsWait::Transfer(HANDLING));
         }
         let time_left = limit.term().end(window_id).since(snapshot.cluster);
         let wanted = self.node.with_shard(key, |shard| {
-            let of = LimitWindow { key, limit, window_id };
-            let own = self.own_stock(shard, &of, left, snapshot);
-            let forecast = shard.hot_keys.touch(&key, now);
+            let own = self.own_stock(RightsContext::new(shard, plan, snapshot), left);
+            let forecast = shard.hot_keys.touch(&key, snapshot.now);
             let unit =
                 forecast.map_or(plan.needed(), |forecast| forecast.unit().max(refused).max(1));
             let need = RightsNeed { refused, unit, base: request.base, time_left };
@@ -363,7 +303,8 @@ impl<G: GuardFamily> Transfers<G> {
             if !is_low(own, &need) && !caller.is_short() {
                 return None;
             }
-            let stocks = |reach| self.other_stocks(shard, &of, snapshot, reach, refused > 1);
+            let of = RightsContext::new(shard, plan, snapshot);
+            let stocks = |reach| self.other_stocks(of, reach, refused > 1);
             let others = stocks(Reach::Likely);
             let mut amounts = units_to_request(own, &stocks(Reach::Certain), &need);
             if amounts.is_empty() {
@@ -378,7 +319,7 @@ impl<G: GuardFamily> Transfers<G> {
             if wanted.amounts.is_empty() && refused > left {
                 let lacks = refused - left;
                 let known: f64 = others.iter().map(|other| other.left).sum();
-                let missing = self.untraced_units(shard, &of, &state.account) as f64;
+                let missing = self.untraced_units(of, &state.account) as f64;
                 // Where requests are frequent, the last units of a limit would only be on the way.
                 let is_worth_it = unit > 1 || own.rate < SELDOM_PER_SECOND;
                 if is_worth_it && known + missing >= lacks as f64 {
@@ -389,7 +330,7 @@ impl<G: GuardFamily> Transfers<G> {
             (!wanted.amounts.is_empty()).then_some(wanted)
         })?;
         let after = wanted.retry_after();
-        self.send_requests(now, plan, &state.account, wanted, nodes.is_some());
+        self.send_requests(snapshot.now, plan, &state.account, wanted, nodes.is_some());
         (refused > 0).then_some(after)
     }
 
@@ -404,14 +345,14 @@ impl<G: GuardFamily> Transfers<G> {
     ) {
         let (key, window_id) = (plan.key, plan.window_id);
         let Some(shape) = self.node.shape_of(plan.limit()) else { return };
-        let may_ask = self.node.with_shard(key, |shard| {
+        let may_request = self.node.with_shard(key, |shard| {
             let apart = if refused { APART } else { wanted.arrive_after() };
             let forecast = shard.hot_keys.touch(&key, now);
             forecast.is_none_or(|forecast| {
                 forecast.may_request_transfer(now, apart, wanted.is_for_burst)
             })
         });
-        if !may_ask {
+        if !may_request {
             return;
         }
         let (from, unit) = (self.node.own_region, wanted.unit);
@@ -426,11 +367,7 @@ impl<G: GuardFamily> Transfers<G> {
     }
 
     /// The next command that gives other regions the rights that they requested.
-    pub(crate) fn poll(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-    ) -> Option<(StoreCommand, TransferTicket)> {
+    pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<TransferTicket> {
         self.repeat_deliveries(now);
         while self.peers.pacing.are_transfers_wanted() {
             let requests = self.next_requests()?;
@@ -448,7 +385,7 @@ impl<G: GuardFamily> Transfers<G> {
         policies: &PolicySet,
         now: MonoTime,
         requests: Vec<TransferRequest>,
-    ) -> Option<(StoreCommand, TransferTicket)> {
+    ) -> DueCommand<TransferTicket> {
         if self.rights.are_suspended(now) {
             return None;
         }
@@ -456,34 +393,32 @@ impl<G: GuardFamily> Transfers<G> {
         let (mut operations, mut given, mut in_vain) = (Vec::new(), Vec::new(), Vec::new());
         for request in requests {
             let Some((_, largest)) = policies.largest_limit(request.key.limit) else { continue };
-            // Only the region that asks knows the caller's attributes, and so which tier or override applies. It is
+            // Only the requesting region knows the caller's attributes, and so which tier or override applies. It is
             // believed up to the largest quantity.
             let quantity = request.shape.quantity.min(largest.quantity);
             let Some((_, usual)) = policies.limit(request.key.limit) else { continue };
             let Ok(limit) = &usual.with_quantity(quantity) else { continue };
-            let Some(shape) =
-                self.node.shape_of(limit).filter(|shape| shape.window == request.shape.window)
+            let Some(shape) = self.node.shape_of(limit) else { continue };
+            let is_current = shape.window == request.shape.window
+                && request.window_id == limit.term().id_at(snapshot.cluster);
+            if !shape.has_rights() || !is_current {
+                continue;
+            }
+            let request = TransferRequest { shape, ..request };
+            let Some((rights, total)) = self.transfer_total(&request, limit, &shares, &snapshot)
             else {
+                in_vain.push(request.from);
                 continue;
             };
-            let request = TransferRequest { shape, ..request };
-            let window_id = limit.term().id_at(snapshot.cluster);
-            if !shape.has_rights() || window_id != request.window_id {
-                continue;
-            }
-            let of = LimitWindow { key: request.key, limit, window_id };
-            match self.transfer_total(now, &request, &of, &shares, &snapshot) {
-                Some((rights, total)) => {
-                    operations.push(self.transfer_operation(now, &of, request.from, total, rights));
-                    given.push(request);
-                }
-                None => in_vain.push(request.from),
-            }
+            let (clock, shows) = self.node.store_clock(now);
+            let bounds = WindowValidity::of(limit.term(), request.window_id, clock);
+            let bounds = bounds.with_rights(true).until(self.node.command_deadline(shows));
+            let work = Work::Transfer { to: request.from, total };
+            let transfer = bounds.operation(request.key, Basis::Rights(Box::new(rights)), work);
+            operations.push(Operation { quantity: limit.quantity, ..transfer });
+            given.push(request);
         }
-        if !in_vain.is_empty() {
-            self.peers.replication.with(|replication| replication.send_soon_to(now, &in_vain));
-            self.peers.pacing.want_frames();
-        }
+        self.peers.send_soon_to(now, &in_vain);
         let ticket = TransferTicket { requests: given };
         (!operations.is_empty()).then(|| (StoreCommand::new(operations), ticket))
     }
@@ -516,16 +451,14 @@ impl<G: GuardFamily> Transfers<G> {
     /// The total to give to a region, with the rights part of the operation; `None`: nothing more.
     fn transfer_total(
         &self,
-        now: MonoTime,
         request: &TransferRequest,
-        of: &LimitWindow<'_>,
+        limit: &Limit,
         shares: &RegionShares,
-        snapshot: &PeerSnapshot,
+        peers: &PeerSnapshot,
     ) -> Option<(RightsRequest, u64)> {
-        let (key, limit, window_id) = (of.key, of.limit, of.window_id);
+        let TransferRequest { key, window_id, unit, refused, .. } = *request;
         self.node.with_shard(key, |shard| {
-            let rights =
-                self.rights.request(shard, &key, limit, window_id, snapshot.cluster, shares);
+            let rights = self.rights.request(shard, &key, limit, window_id, peers.cluster, shares);
             let before = rights.account.given.of(request.from);
             let wanted = request.total.saturating_sub(before);
             if !shard.accounts.has_room(&key, window_id) {
@@ -535,19 +468,16 @@ impl<G: GuardFamily> Transfers<G> {
                 // The operation gives nothing, and takes to the store what this region has received.
                 return Some((rights, 0));
             }
+            let of = RightsContext { shard, key, limit, window_id, peers };
             if limit.renews {
-                // Also with nothing to give: the store's answer has the level that the asker lacks.
-                let amount =
-                    self.shares_to_give(shard, request, wanted, of, rights.base, snapshot)?;
+                // Also with nothing to give: the store's answer has the level that the requester lacks.
+                let amount = self.shares_to_give(of, request, wanted, rights.base)?;
                 return Some((rights, before + amount));
             }
             let used = shard.own_counts(&key, window_id).net();
             let left = rights.account.held(rights.base).saturating_sub(used);
-            let own = self.own_stock(shard, of, left, snapshot);
-            let is_for_large = request.refused && request.unit > 1;
-            let others = self.other_stocks(shard, of, snapshot, Reach::Likely, is_for_large);
-            let time_left = limit.term().end(window_id).since(snapshot.cluster);
-            let TransferRequest { unit, refused, .. } = *request;
+            let (own, time_left) = (self.own_stock(of, left), of.time_left());
+            let others = self.other_stocks(of, Reach::Likely, refused && unit > 1);
             let requester = others.iter().find(|other| other.region == request.from)?;
             if requester.delay >= time_left {
                 return None;
@@ -557,72 +487,44 @@ impl<G: GuardFamily> Transfers<G> {
             if amount > 0 {
                 return Some((rights, before + amount));
             }
-            // The asker does not know how much is left here.
+            // The requester does not know how much is left here.
             shard.report_account(&key, request.shape, window_id);
-            self.peers.pacing.note_change(now, self.node.settings.gossip);
+            self.peers.note_change(peers.now);
             None
         })
-    }
-
-    fn transfer_operation(
-        &self,
-        now: MonoTime,
-        of: &LimitWindow<'_>,
-        to: RegionNumber,
-        total: u64,
-        rights: RightsRequest,
-    ) -> Operation {
-        let (clock, shows) = self.node.clock.with(|c| (c.store_offset(now), c.store_time(now)));
-        let bounds = WindowValidity::of(of.limit.term(), of.window_id, clock).with_rights(true);
-        let bounds = bounds.until(self.node.command_deadline(shows));
-        let basis = Basis::Rights(Box::new(rights));
-        Operation {
-            quantity: of.limit.quantity,
-            ..bounds.operation(of.key, of.window_id, basis, Work::Transfer { to, total })
-        }
     }
 
     /// Handles the result of a command that gives rights: reports to each region at once what it was given. A region
     /// requests the rest again. `observe` takes each reply, and returns whether it is of the store's newest epoch.
     pub(crate) fn handle(
         &self,
-        sent_at: MonoTime,
-        now: MonoTime,
+        time: CallTime,
         ticket: &TransferTicket,
         result: &StoreResult,
-        observe: impl Fn(&Observation<'_>, ClusterTime) -> bool,
+        observe: impl Fn(&Observation<'_>) -> bool,
     ) {
         let Ok(StoreReply::Done { operations, .. }) = result else { return };
         self.node.clock.with(HybridClock::settle);
-        let cluster = self.node.cluster_time(now);
         let mut given_to = Vec::new();
         for (request, reply) in ticket.requests.iter().zip(operations) {
             let TransferRequest { from, key, shape, window_id, .. } = *request;
+            let record = RecordWindow { key, shape, window_id };
             let source = ReplySource::Change(Extent::Present);
-            if observe(&Observation { key, shape, window_id, reply, source, sent_at }, cluster) {
+            if observe(&Observation { record, reply, source, time }) {
                 given_to.push(from);
                 if let Some(rights) = &reply.rights {
                     self.deliveries.with(|open| open.confirm((key, window_id), &rights.account));
                 }
             }
         }
-        if !given_to.is_empty() {
-            self.peers.replication.with(|replication| replication.send_soon_to(now, &given_to));
-            self.peers.pacing.want_frames();
-        }
+        self.peers.send_soon_to(time.now, &given_to);
     }
 }
 
 /// Units per second that clients request in a region. If requests are rare, at most its rate of use in this window and
 /// the last.
-fn rate(
-    shard: &Shard,
-    of: &LimitWindow<'_>,
-    region: RegionNumber,
-    demand: Option<RegionDemand>,
-    snapshot: &PeerSnapshot,
-) -> f64 {
-    let Some((demand, forecast)) = demand.zip(shard.hot_keys.get(&of.key)) else { return 0.0 };
+fn rate(of: RightsContext<'_>, region: RegionNumber, demand: Option<RegionDemand>) -> f64 {
+    let Some((demand, forecast)) = demand.zip(of.forecast()) else { return 0.0 };
     if demand.recent < ACTIVE_MIN {
         // However small its rate, the region would keep its last unit for it.
         return 0.0;
@@ -630,10 +532,9 @@ fn rate(
     if demand.recent >= SELDOM * forecast.unit() as f64 {
         return demand.per_second;
     }
-    let used_in = |window_id| shard.rights_entry(&of.key, region, window_id).counts.used;
+    let used_in = |window_id| of.shard.rights_entry(&of.key, region, window_id).counts.used;
     let used = used_in(of.window_id).saturating_add(used_in(of.window_id.previous()));
-    let window = of.limit.term();
-    let begun = window.start(of.window_id.previous());
-    let over = snapshot.cluster.since(begun).0 as f64 / 1e6;
+    let begun = of.limit.term().start(of.window_id.previous());
+    let over = of.peers.cluster.since(begun).0 as f64 / 1e6;
     demand.per_second.min(used as f64 / over.max(1e-6))
 }

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use super::{
-    ACTIVE_MIN, HANDLING, LimitWindow, Reach, RegionContact, RightsWait, SELDOM, Transfers,
+    ACTIVE_MIN, HANDLING, Reach, RegionContact, RightsContext, RightsWait, SELDOM, Transfers,
     WantedTransfers,
     balance::{ShareBalance, ShareStock},
     follow::Giver,
@@ -11,7 +11,6 @@ use super::{
 use crate::{
     algorithm::Renewal,
     check::plan::PlannedLimit,
-    counts::Shard,
     engine::{
         peers::PeerSnapshot,
         rights::renewal::{ShareEstimate, status_of_shares},
@@ -25,44 +24,32 @@ use crate::{
 
 impl<G: GuardFamily> Transfers<G> {
     /// The own region's stock. Its base is `base`.
-    fn own_share(
-        &self,
-        shard: &Shard,
-        of: &LimitWindow<'_>,
-        base: u64,
-        used: u64,
-        peers: &PeerSnapshot,
-    ) -> ShareStock {
+    fn own_share(&self, of: RightsContext<'_>, base: u64, used: u64) -> ShareStock {
         // Rights may have arrived that the store has not seen yet.
-        let held = shard.accounts.get(&of.key, of.window_id).map_or(base, |known| known.held(base));
-        let demand = self.own_demand(shard, &of.key, peers).unwrap_or_default();
+        let held =
+            of.shard.accounts.get(&of.key, of.window_id).map_or(base, |known| known.held(base));
+        let demand = of.own_demand().unwrap_or_default();
         ShareStock {
             region: self.node.own_region,
             base: base as f64,
             held: held as f64,
             left: held.saturating_sub(used) as f64,
-            need: need(shard, of, demand, used),
+            need: need(of, demand, used),
             is_active: demand.recent >= ACTIVE_MIN,
             delay: Micros::ZERO,
         }
     }
 
     /// The stocks of the other regions that can transfer.
-    fn other_shares(
-        &self,
-        shard: &Shard,
-        of: &LimitWindow<'_>,
-        shares: &[ShareEstimate],
-        peers: &PeerSnapshot,
-    ) -> Vec<ShareStock> {
+    fn other_shares(of: RightsContext<'_>, shares: &[ShareEstimate]) -> Vec<ShareStock> {
         let Some(rule) = of.limit.renewal() else { return Vec::new() };
         let period = rule.period().0 as f64;
         let stock = |share: &ShareEstimate| {
-            let contact = self.contact(shard, of, share.region, peers, Reach::Likely)?;
+            let contact = RegionContact::with(share.region, of, Reach::Likely)?;
             let demand = contact.demand.unwrap_or_default();
-            let need = need(shard, of, demand, share.level.used);
+            let need = need(of, demand, share.level.used);
             // Rare requests are not forecast: most likely there was none.
-            let rate = if is_measurable(shard, of, demand) { need / period } else { 0.0 };
+            let rate = if is_measurable(of, demand) { need / period } else { 0.0 };
             Some(ShareStock {
                 region: share.region,
                 base: share.base as f64,
@@ -85,40 +72,30 @@ impl<G: GuardFamily> Transfers<G> {
         peers: &PeerSnapshot,
     ) -> Option<RightsWait> {
         let (request, state) = plan.rights.as_ref().zip(reply.rights.as_ref())?;
-        let of = LimitWindow::of(plan);
-        let rule = of.limit.renewal()?;
-        if reply.counts.net() > of.limit.capacity() {
+        let (key, limit) = (plan.key, plan.limit());
+        let rule = limit.renewal()?;
+        if reply.counts.net() > limit.capacity() {
             // No transfer helps, as after the limit was lowered.
             return None;
         }
         let refused = if reply.passes { 0 } else { plan.needed() };
-        let (balance, shares, caller) = self.node.with_shard(of.key, |shard| {
-            let own = self.own_share(shard, &of, request.base, reply.counts.net(), peers);
-            let unit = shard
-                .hot_keys
-                .get(&of.key)
-                .map_or(plan.needed(), |forecast| forecast.unit().max(refused));
+        let (balance, shares, caller) = self.node.with_shard(key, |shard| {
+            let of = RightsContext::new(shard, plan, peers);
+            let own = self.own_share(of, request.base, reply.counts.net());
+            let unit = of.forecast().map_or(plan.needed(), |forecast| forecast.unit().max(refused));
             let caller = self.caller_need(shard, plan, reply, own.left as u64, nodes, peers);
-            let found = (refused > 0
-                || caller.is_short()
-                || own.runs_short(of.limit.refill_time(), unit))
-            .then(|| {
-                let shares = self.rights.estimate_shares(shard, &of.key, of.limit, peers.cluster);
-                let own =
-                    ShareStock { need: own.need.max(plan.needed() as f64), is_active: true, ..own };
-                (
-                    ShareBalance {
-                        own,
-                        others: self.other_shares(shard, &of, &shares, peers),
-                        unit,
-                        rule,
-                    },
-                    shares,
-                    caller,
-                )
+            let is_short =
+                refused > 0 || caller.is_short() || own.runs_short(limit.refill_time(), unit);
+            let found = is_short.then(|| {
+                let of = RightsContext::new(shard, plan, peers);
+                let shares = self.rights.estimate_shares(of);
+                let need = own.need.max(plan.needed() as f64);
+                let own = ShareStock { need, is_active: true, ..own };
+                let others = Self::other_shares(of, &shares);
+                (ShareBalance { own, others, unit, rule }, shares, caller)
             });
-            if let Some(known) = shard.levels.get_mut(&of.key) {
-                known.quantity = Some(of.limit.quantity);
+            if let Some(known) = shard.levels.get_mut(&key) {
+                known.quantity = Some(limit.quantity);
                 known.kept = found.as_ref().map_or(0, |(balance, ..)| balance.kept());
             }
             found
@@ -127,11 +104,9 @@ impl<G: GuardFamily> Transfers<G> {
         if (1..=usable).contains(&refused) {
             return Some(RightsWait::Transfer(HANDLING));
         }
-        let giver = |&ShareStock { region, left, is_active, delay, .. }: &ShareStock| Giver {
-            region,
-            left: left as u64,
-            is_idle: !is_active,
-            delay,
+        let giver = |&ShareStock { region, left, is_active, delay, .. }: &ShareStock| {
+            let is_idle = !is_active;
+            Giver { region, left: left as u64, is_idle, delay }
         };
         let givers: Vec<_> = balance.others.iter().map(giver).collect();
         let mut wanted =
@@ -140,12 +115,9 @@ impl<G: GuardFamily> Transfers<G> {
         let spare: f64 =
             balance.others.iter().map(|other| balance.spare(other, &balance.own, true)).sum();
         // A region reports what it has received with its next check, which may never come.
-        let traced = shares
-            .iter()
-            .filter(|share| share.region != self.node.own_region)
-            .map(|share| share.held);
-        let untraced =
-            of.limit.capacity().saturating_sub(traced.sum::<u64>() + balance.own.held as u64);
+        let others = shares.iter().filter(|share| share.region != self.node.own_region);
+        let traced: u64 = others.map(|share| share.held).sum();
+        let untraced = limit.capacity().saturating_sub(traced + balance.own.held as u64);
         if missing > spare as u64 && spare as u64 + untraced >= missing {
             let idle = balance.others.iter().filter(|other| !other.is_active);
             wanted.amounts.extend(idle.map(|other| (other.region, missing.max(untraced / 2))));
@@ -162,10 +134,10 @@ impl<G: GuardFamily> Transfers<G> {
             shares.iter().filter(|share| share.region == self.node.own_region).copied().collect();
         let fits = (balance.own.held as u64).saturating_sub(balance.kept());
         let wait = if refused <= fits {
-            let rest = of.limit.capacity().saturating_sub(fits);
-            status_of_shares(&own, of.limit, peers.cluster, refused + rest).wait
+            let rest = limit.capacity().saturating_sub(fits);
+            status_of_shares(&own, limit, peers.cluster, refused + rest).wait
         } else {
-            status_of_shares(&shares, of.limit, peers.cluster, refused).wait.max(round_trip)
+            status_of_shares(&shares, limit, peers.cluster, refused).wait.max(round_trip)
         };
         Some(RightsWait::Renewal(wait.max(Micros(1))))
     }
@@ -173,26 +145,21 @@ impl<G: GuardFamily> Transfers<G> {
     /// Units to give to a region that requests `amount` more; `None` if they would not reach it.
     pub(super) fn shares_to_give(
         &self,
-        shard: &Shard,
+        of: RightsContext<'_>,
         request: &TransferRequest,
         amount: u64,
-        of: &LimitWindow<'_>,
         base: u64,
-        peers: &PeerSnapshot,
     ) -> Option<u64> {
-        let shares = self.rights.estimate_shares(shard, &of.key, of.limit, peers.cluster);
-        let used = shares
-            .iter()
-            .find(|share| share.region == self.node.own_region)
-            .map_or(0, |own| own.level.used);
-        let own = self.own_share(shard, of, base, used, peers);
-        let mut others = self.other_shares(shard, of, &shares, peers);
+        let shares = self.rights.estimate_shares(of);
+        let own = shares.iter().find(|share| share.region == self.node.own_region);
+        let own = self.own_share(of, base, own.map_or(0, |own| own.level.used));
+        let mut others = Self::other_shares(of, &shares);
         let requester = others.iter_mut().find(|other| other.region == request.from)?;
         // The request may be the first sign of its demand.
         (requester.need, requester.is_active) = (requester.need.max(amount as f64), true);
         let requester = *requester;
         let balance = ShareBalance { own, others, unit: request.unit, rule: of.limit.renewal()? };
-        let is_in_time = requester.delay < of.limit.term().end(of.window_id).since(peers.cluster);
+        let is_in_time = requester.delay < of.time_left();
         is_in_time.then(|| amount.min(balance.spare(&own, &requester, request.refused) as u64))
     }
 }
@@ -213,16 +180,13 @@ fn expected_left(share: &ShareEstimate, rule: Renewal, rate: f64, contact: &Regi
 }
 
 /// Whether a region has enough requests to measure their rate.
-fn is_measurable(shard: &Shard, of: &LimitWindow<'_>, demand: RegionDemand) -> bool {
-    shard
-        .hot_keys
-        .get(&of.key)
-        .is_some_and(|forecast| demand.recent >= SELDOM * forecast.unit() as f64)
+fn is_measurable(of: RightsContext<'_>, demand: RegionDemand) -> bool {
+    of.forecast().is_some_and(|forecast| demand.recent >= SELDOM * forecast.unit() as f64)
 }
 
 /// The share that would sustain a region's demand. If requests are rare, what it uses is the better guess.
-fn need(shard: &Shard, of: &LimitWindow<'_>, demand: RegionDemand, used: u64) -> f64 {
-    if is_measurable(shard, of, demand) {
+fn need(of: RightsContext<'_>, demand: RegionDemand, used: u64) -> f64 {
+    if is_measurable(of, demand) {
         demand.per_second * of.limit.refill_time().0 as f64 / 1e6
     } else {
         demand.recent.max(used as f64)

@@ -115,17 +115,17 @@ pub(crate) fn units_to_request(
     }
     let total = libm::ceil(want);
     let mut rest = total;
-    let mut asked = Vec::new();
+    let mut amounts = Vec::new();
     for (free, region) in givers {
         // Small requests take from each in proportion, large ones from as few as possible.
         let part = if need.unit > 1 { rest } else { libm::ceil(total * free / all).min(rest) };
         let amount = free.min(part);
         if amount >= 1.0 {
-            asked.push((region, amount as u64));
+            amounts.push((region, amount as u64));
             rest -= amount;
         }
     }
-    asked
+    amounts
 }
 
 /// Units that the region `own` gives to another one that requests `amount` more. `is_refused`: that region has refused
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_asked_for_while_enough_is_left() {
+    fn nothing_is_amounts_for_while_enough_is_left() {
         let others = [stock(B, 300.0, 0.0), stock(C, 300.0, 0.0)];
         assert!(units_to_request(stock(A, 300.0, 5.0), &others, &need(0, 1)).is_empty());
         assert!(units_to_request(stock(A, 0.0, 0.0), &others, &need(0, 1)).is_empty(), "no demand");
@@ -181,11 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn small_requests_are_asked_for_ahead_and_in_proportion() {
+    fn small_requests_are_amounts_for_ahead_and_in_proportion() {
         let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
         // 400 units last 4 s: until then all of them are needed.
-        let asked = units_to_request(stock(A, 0.0, 100.0), &others, &need(1, 1));
-        assert_eq!(asked, [(C, 300), (B, 100)]);
+        let amounts = units_to_request(stock(A, 0.0, 100.0), &others, &need(1, 1));
+        assert_eq!(amounts, [(C, 300), (B, 100)]);
         // Others keep what lasts them as long: 500 units, 100 a second.
         let busy = [stock(B, 200.0, 50.0), stock(C, 300.0, 0.0)];
         assert_eq!(units_to_request(stock(A, 0.0, 50.0), &busy, &need(0, 1)), [(C, 250)]);

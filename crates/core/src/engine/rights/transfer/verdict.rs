@@ -1,6 +1,6 @@
 //! What a check's answer says about rights, and the requests for more that follow from it.
 
-use super::{RightsWait, Transfers};
+use super::{RightsContext, RightsWait, Transfers};
 use crate::{
     check::{CheckTicket, LimitVerdict, Purpose, Reason, UnitsElsewhere, plan::PlannedLimit},
     counts::Shard,
@@ -32,10 +32,10 @@ impl<G: GuardFamily> Transfers<G> {
         let fits = |plan: &PlannedLimit| plan.needed() <= plan.limit().capacity();
         let can_pass = ticket.planned.iter().all(|plan| fits(plan) || plan.policy.shadow);
         // Nor for one that another limit refuses: a refused client could take room in all regions with invented keys.
-        let mut each = ticket.planned.iter().zip(replies);
-        let can_pass = can_pass
-            && each
-                .all(|(plan, reply)| reply.passes || plan.rights.is_some() || plan.policy.shadow);
+        let may_pass = |(plan, reply): (&PlannedLimit, &OperationReply)| {
+            reply.passes || plan.rights.is_some() || plan.policy.shadow
+        };
+        let can_pass = can_pass && ticket.planned.iter().zip(replies).all(may_pass);
         // If the check lacks only rights, all of its limits request them now. Otherwise each would take a round trip.
         let refusing = || limits.iter().filter(|one| !one.allowed && !one.policy.shadow);
         let lacks_rights = refusing().count() > 0 && refusing().all(LimitVerdict::has_room);
@@ -46,7 +46,7 @@ impl<G: GuardFamily> Transfers<G> {
             match access {
                 _ if plan.suspended && is_enforced => why = Some(Reason::StoreUnavailable),
                 Some(Access::Open) if fits(plan) => {
-                    let requested = || self.request(now, plan, reply, lacks_rights, &snapshot);
+                    let requested = || self.request(plan, reply, lacks_rights, &snapshot);
                     let wait = can_pass.then(requested).flatten();
                     if !reply.passes {
                         self.explain_rights(plan, wait, &snapshot, verdict);
@@ -77,7 +77,7 @@ impl<G: GuardFamily> Transfers<G> {
 
     /// Completes the verdict of a limit that has refused a request: whether its units are elsewhere, and when to retry.
     /// `wait` is what the region expects after requesting rights.
-    pub(super) fn explain_rights(
+    fn explain_rights(
         &self,
         plan: &PlannedLimit,
         wait: Option<RightsWait>,
@@ -99,9 +99,8 @@ impl<G: GuardFamily> Transfers<G> {
                 (Some(UnitsElsewhere::Requested), Some(arrival));
             return;
         }
-        let stranded = |shard: &mut Shard| {
-            self.rights.stranded(shard, &plan.key, plan.limit(), plan.window_id, peers)
-        };
+        let stranded =
+            |shard: &mut Shard| self.rights.stranded(RightsContext::new(shard, plan, peers));
         // The next reports of reachable regions show whether they have used their units.
         let soon =
             if self.node.with_shard(plan.key, stranded) > 0 { STRANDED_WAIT_MAX } else { SOON };
