@@ -328,7 +328,7 @@ impl GatewaySetup {
         let socket = TcpSocket::new_v4().expect("a socket can be made");
         socket.bind(SocketAddr::from((client, 0))).expect("all of 127.0.0.0/8 is this machine");
         let begun = Instant::now();
-        let exchange = async {
+        let send_and_read = async {
             let mut stream =
                 socket.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port))).await?;
             let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
@@ -345,8 +345,10 @@ impl GatewaySetup {
             stream.read_to_end(&mut answer).await?;
             Ok::<_, std::io::Error>(String::from_utf8_lossy(&answer).into_owned())
         };
-        let text =
-            time::timeout(TIMEOUT, exchange).await.expect("an answer in time").expect("an answer");
+        let text = time::timeout(TIMEOUT, send_and_read)
+            .await
+            .expect("an answer in time")
+            .expect("an answer");
         let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
         let status = status.unwrap_or_else(|| panic!("{first}: {text}"));
         ClientResponse { status, text, waited: begun.elapsed() }

@@ -78,12 +78,12 @@ impl HttpClient {
             request = request.header(*name, *value);
         }
         let request = request.body(Full::new(body.into())).map_err(io::Error::other)?;
-        let exchange = async {
+        let send_and_read = async {
             let response = self.0.request(request).await.map_err(io::Error::other)?;
             let (head, body) = response.into_parts();
             let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
             Ok(HttpResponse { status: head.status.as_u16(), headers: head.headers, body })
         };
-        time::timeout(TIMEOUT, exchange).await?
+        time::timeout(TIMEOUT, send_and_read).await?
     }
 }

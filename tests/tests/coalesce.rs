@@ -76,11 +76,14 @@ async fn concurrent_checks_of_one_caller_are_exact_and_share_calls() {
     for usage in region.node("eu-0").usages(&[("api_key", "k")]).await.expect("usages") {
         assert_eq!(usage["used"].as_u64(), Some(1_000), "{usage}");
     }
-    let joint = total(&region, WAITED).await;
+    let coalesced = total(&region, WAITED).await;
     let calls = total(&region, r#"rate_limit_store_seconds_count{op="check"}"#).await;
     let checks = (3_000 / CLIENTS * CLIENTS) as f64;
     // Two thirds of the checks are refused, most of them from memory.
-    assert!(joint > checks / 6.0 && calls < checks / 6.0, "{joint} of {checks} in {calls} calls");
+    assert!(
+        coalesced > checks / 6.0 && calls < checks / 6.0,
+        "{coalesced} of {checks} in {calls} calls"
+    );
 }
 
 /// A sliding window of a second. When a window begins, the checks that wait with the old one are moved to it together,

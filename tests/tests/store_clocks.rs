@@ -181,12 +181,12 @@ async fn a_caller_who_keeps_the_limit_passes_while_the_stores_clock_is_set() {
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
 
     // Half of what the limits allow.
-    let mut pace = interval(Duration::from_millis(200));
-    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut pause = interval(Duration::from_millis(200));
+    pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for ahead in [0, -20, 0, 20, 0, -36_000] {
         redis.set_ahead(ahead).await;
         for _ in 0..6 {
-            pace.tick().await;
+            pause.tick().await;
             for algorithm in ALGORITHMS {
                 let route = format!("/{algorithm}");
                 let check = served.node.check(&[("api_key", "k"), ("route", &route)], 1).await;

@@ -41,14 +41,14 @@ impl Http {
             .header("content-type", "application/json")
             .body(Full::from(text))
             .map_err(|error| wrong(&error))?;
-        let exchange = async {
+        let send_and_read = async {
             let response = self.0.request(request).await.map_err(|error| wrong(&error))?;
             let status = response.status();
             let body = response.into_body().collect().await.map_err(|error| wrong(&error))?;
             Ok::<_, String>((status, body.to_bytes()))
         };
         let late = |_| format!("{method} {url}: no answer within {TIMEOUT:?}");
-        let (status, body) = timeout(TIMEOUT, exchange).await.map_err(late)??;
+        let (status, body) = timeout(TIMEOUT, send_and_read).await.map_err(late)??;
         let json = if body.is_empty() {
             Value::Null
         } else {

@@ -107,7 +107,7 @@ impl ConnectionPool {
         let mut guard = LingerOnDrop(None);
         let open = guard.0.insert(OpenCall {
             pool: Arc::clone(self),
-            response: Box::pin(Arc::clone(self).exchange(self.url.request(call))),
+            response: Box::pin(Arc::clone(self).send_and_read(self.url.request(call))),
             due: deadline.at,
             has_key: call.idempotency_key.is_some(),
             _permit: permit,
@@ -134,7 +134,7 @@ impl ConnectionPool {
         }
     }
 
-    async fn exchange(self: Arc<Self>, request: Request<Full<Bytes>>) -> HttpResult {
+    async fn send_and_read(self: Arc<Self>, request: Request<Full<Bytes>>) -> HttpResult {
         let interrupted = |reason| Error::Interrupted { url: self.name.clone(), reason };
         // The pool repeats a request only if a kept connection was closed before any byte was sent on it.
         let response = self.http.request(request).await.map_err(|error| {
@@ -159,7 +159,7 @@ impl OpenCall {
         self.pool.timely_calls.fetch_add((Instant::now() < self.due).into(), Ordering::Relaxed);
         let reservation = Answer::read(&response)?.check.reservation.filter(|_| !self.has_key)?;
         let cancel = self.pool.url.request(&Call::settle(&reservation, 0).ok()?);
-        Some(self.pool.exchange(cancel).await)
+        Some(self.pool.send_and_read(cancel).await)
     }
 }
 

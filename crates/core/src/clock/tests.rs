@@ -218,7 +218,7 @@ fn siblings_that_are_all_ahead_of_a_store_that_was_set_back_stay_together() {
 enum ClockEvent {
     Pause(u64),
     Read { trip: u64, shift: i64 },
-    Hear(Vec<i64>),
+    Receive(Vec<i64>),
     Sibling(i64),
     Seen(i64),
 }
@@ -228,7 +228,7 @@ fn event() -> impl Strategy<Value = ClockEvent> {
     prop_oneof![
         (0_u64..30_000_000).prop_map(ClockEvent::Pause),
         (0_u64..50_000, shift.clone()).prop_map(|(trip, shift)| ClockEvent::Read { trip, shift }),
-        prop::collection::vec(shift.clone(), 0..6).prop_map(ClockEvent::Hear),
+        prop::collection::vec(shift.clone(), 0..6).prop_map(ClockEvent::Receive),
         shift.clone().prop_map(ClockEvent::Sibling),
         shift.prop_map(ClockEvent::Seen),
     ]
@@ -250,7 +250,7 @@ proptest! {
                     now += Micros(trip);
                     clock.handle_store(before, now, StoreTime(at(now, shift)));
                 }
-                ClockEvent::Hear(shifts) => {
+                ClockEvent::Receive(shifts) => {
                     let others = shifts.iter().map(|shift| BASE as i64 + shift).collect();
                     clock.handle_others(now, others);
                 }

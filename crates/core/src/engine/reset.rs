@@ -200,7 +200,7 @@ impl<G: GuardFamily> Resets<G> {
         let command = if step.only_reads {
             StoreCommand::new([Operation { work: Work::Refresh, ..refund }].into())
         } else {
-            StoreCommand::once(Idempotency::new(request, STORE_REMEMBERS), [refund].into())
+            StoreCommand::idempotent(Idempotency::new(request, STORE_REMEMBERS), [refund].into())
         };
         let shape = self.node.shape_of(limit);
         (command, ResetTicket { id: reset.id, step, key, shape, is_origin, window_id })

@@ -148,7 +148,7 @@ impl<G: GuardFamily> SumWriter<G> {
             Operation { not_before, not_after, ..self.node.operation_on(sum.record(), work, now) }
         };
         let operations = batch.sums.iter_mut().map(operation).collect();
-        Some((StoreCommand::once(batch.idempotency, operations), batch))
+        Some((StoreCommand::idempotent(batch.idempotency, operations), batch))
     }
 
     /// Makes batches of the oldest sums of the next shards.

@@ -52,7 +52,7 @@ enum SharesEvent {
     Agree(usize),
     Read(usize),
     /// A region receives the other one's report.
-    Hear(usize),
+    Receive(usize),
     Spend(usize, usize),
     /// A region loses its store and its nodes, and begins anew.
     Lose(usize),
@@ -131,7 +131,7 @@ impl Model for SharesModel {
                 SharesEvent::Adopt,
                 SharesEvent::Agree,
                 SharesEvent::Read,
-                SharesEvent::Hear,
+                SharesEvent::Receive,
             ];
             events.extend(all.map(|event| event(at)));
             if self.loses && !world.has_lost {
@@ -182,7 +182,7 @@ impl Model for SharesModel {
                 region.received[at] = Some(region.shares.newest());
             }
             SharesEvent::Read(at) => next.regions[at].read = world.regions[at].shares.clone(),
-            SharesEvent::Hear(at) => {
+            SharesEvent::Receive(at) => {
                 let reported = world.regions[1 - at].received[1 - at]?;
                 match &mut next.regions[at].received[1 - at] {
                     Some(received) => {

@@ -246,7 +246,7 @@ impl StoreCommand {
     }
 
     /// A command that is carried out once, however often it arrives.
-    pub(crate) fn once(idempotency: Idempotency, operations: Vec<Operation>) -> Self {
+    pub(crate) fn idempotent(idempotency: Idempotency, operations: Vec<Operation>) -> Self {
         Self { idempotency: Some(idempotency), ..Self::new(operations) }
     }
 }

@@ -439,9 +439,9 @@ fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
         let command = StoreCommand::new(operations.into());
         world.run(&command).epoch()
     };
-    let nobody = 99;
-    assert_eq!(run(&mut world, [0, 1], nobody), StoreEpoch(10));
-    assert_eq!(run(&mut world, [1, 0], nobody), StoreEpoch(11));
+    let unknown = 99;
+    assert_eq!(run(&mut world, [0, 1], unknown), StoreEpoch(10));
+    assert_eq!(run(&mut world, [1, 0], unknown), StoreEpoch(11));
     // The place with the lower number is called first.
     assert_eq!(run(&mut world, [0, 1], 0), StoreEpoch(10));
     assert_eq!(run(&mut world, [1, 0], 0), StoreEpoch(0), "what 1 has is not known");

@@ -94,10 +94,12 @@ impl Connection {
         target: &Target,
         body: Bytes,
     ) -> Result<BenchAnswer, String> {
-        timeout(TIMEOUT, self.exchange(target, body)).await.map_err(|_| "no answer within 5 s")?
+        timeout(TIMEOUT, self.send_and_read(target, body))
+            .await
+            .map_err(|_| "no answer within 5 s")?
     }
 
-    async fn exchange(&mut self, target: &Target, body: Bytes) -> Result<BenchAnswer, String> {
+    async fn send_and_read(&mut self, target: &Target, body: Bytes) -> Result<BenchAnswer, String> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static("/v1/check");

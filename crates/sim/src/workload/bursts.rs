@@ -27,7 +27,7 @@ impl Default for Bursts {
 
 impl Bursts {
     /// How many times the mean rate each state has.
-    fn paces(&self) -> [f64; 2] {
+    fn factors(&self) -> [f64; 2] {
         let stays = self.stays.map(|stay| stay.0 as f64);
         let time = stays[0] + stays[1];
         let mean = (self.rates[0] * stays[0] + self.rates[1] * stays[1]) / time;
@@ -38,7 +38,7 @@ impl Bursts {
 /// One region's states over time.
 #[derive(Debug)]
 pub(super) struct Burstiness {
-    paces: [f64; 2],
+    factors: [f64; 2],
     stays: [f64; 2],
     state: usize,
     until: f64,
@@ -54,7 +54,7 @@ impl Burstiness {
         let mut random = RandomStream::new(seed, "bursts", index);
         let state = usize::from(random.fraction() * (stays[0] + stays[1]) >= stays[0]);
         let until = start + random.exponential(stays[state]);
-        Self { paces: bursts.paces(), stays, state, until, random }
+        Self { factors: bursts.factors(), stays, state, until, random }
     }
 
     /// The pace at a time, and until when it lasts. Times must not fall.
@@ -63,7 +63,7 @@ impl Burstiness {
             self.state = 1 - self.state;
             self.until += self.random.exponential(self.stays[self.state]);
         }
-        (self.paces[self.state], self.until)
+        (self.factors[self.state], self.until)
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn the_mean_rate_factor_is_one() {
-        assert_eq!(BURSTS.paces(), [1.0 / 3.0, 3.0]);
+        assert_eq!(BURSTS.factors(), [1.0 / 3.0, 3.0]);
     }
 
     #[test]

@@ -111,7 +111,7 @@ impl RandomArrivals {
     }
 
     /// The current rate in multiples of the mean, and the later time until which it stays so.
-    fn pace(&mut self) -> (f64, f64) {
+    fn factor(&mut self) -> (f64, f64) {
         let shaped = self.shape.as_ref().map(|shape| shape.share_at(self.region, self.next));
         let (share, until) = shaped.unwrap_or((1.0, f64::INFINITY));
         let Some(bursts) = &mut self.bursts else { return (share, until) };
@@ -129,10 +129,10 @@ impl RandomArrivals {
         // The wait at a pace of 1; a faster one shortens it.
         let mut wait = self.random.exponential(self.mean_gap);
         while self.next < self.end {
-            let (pace, until) = self.pace();
-            let room = (until - self.next) * pace;
+            let (factor, until) = self.factor();
+            let room = (until - self.next) * factor;
             if wait < room {
-                self.next += wait / pace;
+                self.next += wait / factor;
                 break;
             }
             (wait, self.next) = (wait - room, until);

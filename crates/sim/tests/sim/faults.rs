@@ -65,7 +65,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("clock-of-a-node", any),
         ("clock-skew", any),
         // Both regions spend all that they have: the bugs of `scripts/mutations` would give them more.
-        ("grants-told-late", |r| {
+        ("transfers-reported-late", |r| {
             r.regions["us-west"].refused > 1_000 && r.regions["us-east"].refused > 1_000
         }),
         // Of 13 units one for each of four other regions, and under `eventual` one more that was under way.
@@ -136,7 +136,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("store-twice", normal),
         ("store-wiped", normal),
         // Without recovery it would refuse everything after the first third.
-        ("store-wiped-long-label", |r| {
+        ("store-wiped-long-window", |r| {
             let there = &r.regions["us-east"];
             there.refused > 0 && there.admitted * 100 > there.offered * 99
         }),
@@ -169,7 +169,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // Three policies have a load each, a surge is one more, and some scenarios have other regions.
         let other_traffic = [
             "answers-after-loss",
-            "grants-told-late",
+            "transfers-reported-late",
             "leftovers",
             "member-cut-off",
             "members-replaced",
@@ -186,7 +186,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
             "store-overloaded",
             "store-split",
             "store-too-slow",
-            "store-wiped-long-label",
+            "store-wiped-long-window",
             "stores-restarted",
             "weights-changed",
         ];

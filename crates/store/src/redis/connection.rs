@@ -546,8 +546,8 @@ mod tests {
             }
         };
         let calls = async {
-            let (address, nobody) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
-            let options = ConnectOptions { credentials: &nobody, database: 0, within: SOON };
+            let (address, no_login) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let options = ConnectOptions { credentials: &no_login, database: 0, within: SOON };
             let mut connection = server.log_in(stream, address, options).await.unwrap();
             let get = redis::cmd("GET");
             let call = async |mut connection: RedisConnection| {
@@ -611,8 +611,8 @@ mod tests {
             }
         };
         let calls = async {
-            let (address, nobody) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
-            let options = ConnectOptions { credentials: &nobody, database: 0, within: SOON };
+            let (address, no_login) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let options = ConnectOptions { credentials: &no_login, database: 0, within: SOON };
             let mut connection = server.log_in(stream, address, options).await.unwrap();
             assert_eq!(connection.within, SOON);
             connection.within = Duration::from_millis(10);

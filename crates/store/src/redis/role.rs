@@ -102,8 +102,8 @@ mod tests {
 
     async fn choose(addresses: &[SocketAddr]) -> Result<SocketAddr, StoreError> {
         let server = RedisEndpoint::new("name", 1, RedisLogin::default(), None);
-        let (nobody, long) = (Credentials::default(), Duration::from_secs(3_600));
-        let options = ConnectOptions { credentials: &nobody, database: 0, within: long };
+        let (no_login, long) = (Credentials::default(), Duration::from_secs(3_600));
+        let options = ConnectOptions { credentials: &no_login, database: 0, within: long };
         let chosen = connect_to_primary(&server, addresses, options);
         let mut connection = time::timeout(Duration::from_secs(10), chosen).await.unwrap()?;
         redis::cmd("PING").exec_async(&mut connection).await.expect("it is open");

@@ -362,11 +362,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     /// One changed bit makes the whole snapshot unusable.
     #[test]
-    fn one_changed_bit_is_enough(place_of_bit in any::<prop::sample::Index>(), bit in 0_u8..8) {
+    fn one_changed_bit_is_enough(bit_position in any::<prop::sample::Index>(), bit in 0_u8..8) {
         let directory = SnapshotDirectory::new();
         save(&directory.file(), Owner::Alone(OURS), &directory.store(20)).unwrap();
         let mut bytes = fs::read(directory.file()).unwrap();
-        let at = place_of_bit.index(bytes.len());
+        let at = bit_position.index(bytes.len());
         bytes[at] ^= 1 << bit;
         fs::write(directory.file(), bytes).unwrap();
         let found = directory.load(None);

@@ -66,7 +66,7 @@ impl<G: GuardFamily> Reservations<G> {
                 if !operations.is_empty() {
                     // A place that another node has released is not held again.
                     let idempotency = open.reservation.idempotency(Micros::ZERO);
-                    let command = StoreCommand::once(idempotency, operations);
+                    let command = StoreCommand::idempotent(idempotency, operations);
                     return Some((command, PlacesTicket { id, before }));
                 }
             }

@@ -181,7 +181,7 @@ impl Lane {
         let mut next = if first.is_some() { first } else { self.next().await };
         while let Some(due) = next {
             self.report.borrow_mut().sent += 1;
-            let outcome = self.exchange(&mut connection).await;
+            let outcome = self.send_and_read(&mut connection).await;
             if outcome.is_err() {
                 connection = None;
             }
@@ -209,7 +209,10 @@ impl Lane {
         wait.await.ok()
     }
 
-    async fn exchange(&self, connection: &mut Option<Connection>) -> Result<BenchAnswer, String> {
+    async fn send_and_read(
+        &self,
+        connection: &mut Option<Connection>,
+    ) -> Result<BenchAnswer, String> {
         let is_open = match connection {
             Some(connection) => connection.is_open().await,
             None => false,

@@ -46,7 +46,7 @@ pub(super) async fn start_with(
 }
 
 /// Sends a request that asks for the connection to be closed; yields all that comes back.
-pub(super) async fn exchange(server: &HttpTestServer, head: &str, body: &[u8]) -> String {
+pub(super) async fn send_and_read(server: &HttpTestServer, head: &str, body: &[u8]) -> String {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let head =
         format!("{head}\r\nHost: t\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
@@ -60,13 +60,13 @@ pub(super) async fn exchange(server: &HttpTestServer, head: &str, body: &[u8]) -
 #[tokio::test]
 async fn the_peer_is_the_other_end_of_the_connection() {
     let server = start().await;
-    let reply = exchange(&server, "GET /v1/authorize/x HTTP/1.1", b"").await;
+    let reply = send_and_read(&server, "GET /v1/authorize/x HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
     let (asked, _) = server.limiter.asked.lock().pop().unwrap();
     assert_eq!(asked.last().unwrap(), &("ip".to_owned(), "127.0.0.1".to_owned()));
 
     let head = "GET /v1/authorize/x HTTP/1.1\r\nX-Forwarded-For: 198.51.100.7";
-    exchange(&server, head, b"").await;
+    send_and_read(&server, head, b"").await;
     let (asked, _) = server.limiter.asked.lock().pop().unwrap();
     assert_eq!(asked.last().unwrap().1, "198.51.100.7", "loopback is trusted here");
 }
@@ -74,7 +74,7 @@ async fn the_peer_is_the_other_end_of_the_connection() {
 #[tokio::test]
 async fn an_oversized_body_gets_a_413_with_its_reason() {
     let server = start().await;
-    let reply = exchange(&server, "POST /v1/check HTTP/1.1", &vec![b' '; 4 << 20]).await;
+    let reply = send_and_read(&server, "POST /v1/check HTTP/1.1", &vec![b' '; 4 << 20]).await;
     assert!(reply.starts_with("HTTP/1.1 413 Payload Too Large\r\n"), "{reply}");
     assert!(reply.contains("application/problem+json"), "{reply}");
     assert_eq!(*server.limiter.asked.lock(), []);
@@ -89,13 +89,13 @@ async fn what_fits_into_a_head_is_checked_and_can_be_looked_up() {
         format!("GET /check?api_key={token} HTTP/1.1"),
         format!("GET /v1/usage?api_key={token} HTTP/1.1"),
     ] {
-        let reply = exchange(&server, &head, b"").await;
+        let reply = send_and_read(&server, &head, b"").await;
         assert!(!reply.starts_with("HTTP/1.1 4"), "{reply}");
         let (asked, _) = server.limiter.asked.lock().pop().unwrap();
         assert_eq!(asked[0], ("api_key".to_owned(), token.clone()));
     }
     let path = "/p".repeat(30_000);
-    exchange(&server, &format!("GET /v1/authorize{path} HTTP/1.1"), b"").await;
+    send_and_read(&server, &format!("GET /v1/authorize{path} HTTP/1.1"), b"").await;
     let (asked, _) = server.limiter.asked.lock().pop().unwrap();
     assert_eq!(asked[0], ("route".to_owned(), path));
 }
@@ -168,7 +168,7 @@ async fn a_head_that_never_ends_loses_its_place() {
     assert_eq!(slow.read_to_end(&mut reply).await.unwrap(), 0, "closed without an answer");
     assert_eq!(connections.stats().stalled, 1);
     // The place is free for another client.
-    let reply = exchange(&server, "GET /check HTTP/1.1", b"").await;
+    let reply = send_and_read(&server, "GET /check HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
 }
 
@@ -252,7 +252,7 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     while connections.stats().open == 2 {
         tokio::task::yield_now().await;
     }
-    let reply = exchange(&server, "GET /check HTTP/1.1", b"").await;
+    let reply = send_and_read(&server, "GET /check HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
 }
 
@@ -294,7 +294,7 @@ async fn a_connection_of_a_caller_makes_room_once_it_has_been_idle_for_a_while()
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let server = start_within(connections.clone()).await;
     let _idle = used_connection(&server).await;
-    while exchange(&server, "GET /check HTTP/1.1", b"").await.starts_with("HTTP/1.1 503 ") {
+    while send_and_read(&server, "GET /check HTTP/1.1", b"").await.starts_with("HTTP/1.1 503 ") {
         tokio::time::sleep(QUICK / 4).await;
     }
     // One that has ended by itself, after much more time, is not counted.

@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    serving::{HttpTestServer, QUICK, exchange, start, start_within},
+    serving::{HttpTestServer, QUICK, send_and_read, start, start_within},
     *,
 };
 
@@ -74,9 +74,9 @@ fn batch(checks: usize) -> Vec<u8> {
 }
 
 async fn honest_requests_pass(server: &HttpTestServer) {
-    let check = exchange(server, "POST /v1/check HTTP/1.1", br#"{"attributes":{}}"#).await;
+    let check = send_and_read(server, "POST /v1/check HTTP/1.1", br#"{"attributes":{}}"#).await;
     assert!(check.starts_with("HTTP/1.1 200 OK\r\n"), "{check}");
-    let answer = exchange(server, "POST /v1/check/batch HTTP/1.1", &batch(1_000)).await;
+    let answer = send_and_read(server, "POST /v1/check/batch HTTP/1.1", &batch(1_000)).await;
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
     assert!(answer.ends_with("]}]}"), "it is whole");
 }
@@ -173,14 +173,14 @@ async fn a_web_page_cannot_post_but_a_gateway_can_ask_about_its_request() {
     assert_eq!(*server.limiter.asked.lock(), []);
     assert_eq!(status("/v1/authorize/login").await, "HTTP/1.1 200");
     let reply =
-        exchange(&server, "POST /v1/authorize/login HTTP/1.1\r\nOrigin: http://t", b"").await;
+        send_and_read(&server, "POST /v1/authorize/login HTTP/1.1\r\nOrigin: http://t", b"").await;
     assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
 }
 
 #[tokio::test]
 async fn connect_is_not_taken_for_a_request() {
     let server = start().await;
-    let reply = exchange(&server, "CONNECT /v1/authorize/ HTTP/1.1", b"").await;
+    let reply = send_and_read(&server, "CONNECT /v1/authorize/ HTTP/1.1", b"").await;
     assert!(reply.starts_with("HTTP/1.1 405 Method Not Allowed\r\n"), "{reply}");
     assert!(reply.contains("application/problem+json"), "{reply}");
     assert_eq!(*server.limiter.asked.lock(), []);
