@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidegate_core::time::Micros;
-use tidegate_node::config::ratelimit::parse_flag;
+use tidegate_node::config::parse_flag;
 
 use super::commands::{LogFormat, without_credentials};
 

@@ -104,6 +104,15 @@ pub struct ListenConfig {
     pub token: Option<BearerToken>,
 }
 
+/// Reads a boolean in the spellings of Go.
+pub fn parse_flag(text: &str) -> Option<bool> {
+    match &*text.to_ascii_lowercase() {
+        "1" | "t" | "true" => Some(true),
+        "0" | "f" | "false" => Some(false),
+        _ => None,
+    }
+}
+
 /// Removes user and password from a URL, to show it.
 pub fn without_credentials(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("redis", url));

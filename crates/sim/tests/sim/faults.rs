@@ -65,9 +65,6 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("clock-of-a-node", any),
         ("clock-skew", any),
         // Both regions spend all that they have: the bugs of `scripts/mutations` would give them more.
-        ("transfers-reported-late", |r| {
-            r.regions["us-west"].refused > 1_000 && r.regions["us-east"].refused > 1_000
-        }),
         // Of 13 units one for each of four other regions, and under `eventual` one more that was under way.
         ("leftovers", |r| {
             let of = |name| r.limits.iter().find(|(n, _)| n == name).map(|(_, a)| a);
@@ -144,6 +141,9 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // second attempt at least.
         ("stores-restarted", |r| r.over.worst_pct == 0.0 && r.regions["us-east"].refused > 0),
         // For a moment each region has the smaller of its two shares.
+        ("transfers-reported-late", |r| {
+            r.regions["us-west"].refused > 1_000 && r.regions["us-east"].refused > 1_000
+        }),
         ("weights-changed", |r| r.under.mean_pct < 5.0 && r.over.worst_pct == 0.0),
     ];
     let folder = folder();
@@ -169,7 +169,6 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // Three policies have a load each, a surge is one more, and some scenarios have other regions.
         let other_traffic = [
             "answers-after-loss",
-            "transfers-reported-late",
             "leftovers",
             "member-cut-off",
             "members-replaced",
@@ -188,6 +187,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
             "store-too-slow",
             "store-wiped-long-window",
             "stores-restarted",
+            "transfers-reported-late",
             "weights-changed",
         ];
         if !other_traffic.contains(&name) {

@@ -34,6 +34,7 @@ pub(super) use json::parse_body;
 
 mod answer;
 pub(super) mod attributes;
+#[cfg_attr(not(feature = "envoy"), expect(dead_code, reason = "gRPC uses some of it"))]
 pub(super) mod authorize;
 mod batch;
 mod check;

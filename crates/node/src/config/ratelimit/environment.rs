@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+use crate::config::parse_flag;
+
 /// The variables of the process. A method that finds a mistake records it, and acts as if the variable were not set.
 pub(super) struct Environment {
     values: BTreeMap<String, String>,
@@ -132,15 +134,6 @@ impl Environment {
             let (host, port) = text.rsplit_once(':')?;
             Some(SocketAddr::new(parse_ip(host, any)?, port.parse().ok()?))
         })
-    }
-}
-
-/// Reads a boolean in the spellings of Go.
-pub fn parse_flag(text: &str) -> Option<bool> {
-    match &*text.to_ascii_lowercase() {
-        "1" | "t" | "true" => Some(true),
-        "0" | "f" | "false" => Some(false),
-        _ => None,
     }
 }
 

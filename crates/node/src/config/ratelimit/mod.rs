@@ -17,8 +17,6 @@ use super::NodeConfig;
 
 use environment::Environment;
 
-pub use environment::parse_flag;
-
 mod environment;
 mod node;
 #[cfg(test)]

@@ -14,7 +14,7 @@ use tidegate_listener::ListenTls;
 use toml::Spanned;
 
 use super::{VariableNames, environment::Environment};
-use crate::config::{NodeConfig, raw::ConfigFile, resolve};
+use crate::config::{NodeConfig, parse_flag, raw::ConfigFile, resolve};
 
 /// Tidegate's own endpoints are not offered to the network, unless the file names addresses for them.
 const THIS_MACHINE: &str = "127.0.0.1:0";
@@ -215,7 +215,7 @@ impl Overlay<'_> {
     fn refuse_parts_of_redis_url(&mut self) {
         for name in ["REDIS_TLS", "REDIS_TLS_CACERT", "REDIS_AUTH", "REDIS_AUTH_FILE"] {
             let value = self.environment.text(name);
-            if value.is_some_and(|value| super::environment::parse_flag(&value) != Some(false)) {
+            if value.is_some_and(|value| parse_flag(&value) != Some(false)) {
                 let message =
                     "needs REDIS_URL; or write it into [store] of TIDEGATE_CONFIG instead";
                 self.environment.refuse::<()>(name, message);

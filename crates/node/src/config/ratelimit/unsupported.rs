@@ -1,6 +1,7 @@
 //! The variables of envoyproxy/ratelimit that have no effect here, and what an operator can do about each.
 
-use super::environment::{Environment, parse_flag};
+use super::environment::Environment;
+use crate::config::parse_flag;
 
 const STATSD: &str = "there is no statsd; set USE_PROMETHEUS=true and scrape PROMETHEUS_ADDR";
 
