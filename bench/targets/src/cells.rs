@@ -95,7 +95,8 @@ impl CellSettings {
 
     /// The scenario file with everything inline.
     pub(crate) fn text(&self, folder: &Path) -> Result<String, ScenarioError> {
-        let table = settings::at_location(self.table.clone(), &self.limits, "policies", folder)?;
+        let table =
+            settings::with_inline_policies(self.table.clone(), &self.limits, "policies", folder)?;
         Ok(table.to_string())
     }
 }

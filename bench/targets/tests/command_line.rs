@@ -127,6 +127,8 @@ fn mistakes_are_exit_two_and_all_reported() {
         ("wrong", wrong),
     ];
     let folder = targets_in("mistakes", &all);
+    assert_eq!(measure(&folder.join("missing"), &["--short"]).status.code(), Some(2));
+    assert_eq!(measure(&folder, &["--only"]).status.code(), Some(2));
     let output = measure(&folder, &[]);
     assert_eq!(output.status.code(), Some(2));
     let reported = text(&output.stderr);

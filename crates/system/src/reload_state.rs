@@ -42,7 +42,7 @@ impl ReloadState {
                 self.accept();
             }
             Err(error) => {
-                error!("{} not reloaded, the old ones stay in force:\n{error}", self.what);
+                error!("{} not reloaded, the old ones stay in force: {error}", self.what);
                 self.reject(error);
             }
         }

@@ -166,7 +166,7 @@ impl Sweeps {
             regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
         };
         self.wanted.retain(|region, _| regions.contains_key(region));
-        // A fast pass interrupts a slow one, but not another fast one, which would then never reach the last records.
+        // A fast pass interrupts a slow one. It waits for another fast one, or neither would reach the last records.
         if !self.is_fast() && self.wanted.keys().any(is_reached) {
             self.abandon(now);
             let regions: Vec<_> = self.wanted.keys().copied().filter(is_reached).collect();

@@ -631,7 +631,7 @@ fn spend(
         }
         Work::Transfer { to, total } => {
             if is_open {
-                // Only unspent units are given. `total` counts all gifts to that region, so a repeat gives nothing.
+                // Only unspent units are given. `total` counts all gifts to that region, so repeats never give more than that.
                 account.give(to, total, held.saturating_sub(net));
             }
             is_open

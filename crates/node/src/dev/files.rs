@@ -91,7 +91,9 @@ fn node_toml(node: &NodeLayout, store: &DevStore, home: &Path, shared: &Shared<'
     put(&format!("policies = {}", quoted(shared.policies)));
     put("\n[listen]");
     put(&format!("http = \"{}\"", node.http));
-    put(&format!("grpc = \"{}\"", node.grpc));
+    if cfg!(feature = "envoy") {
+        put(&format!("grpc = \"{}\"", node.grpc));
+    }
     put(&format!("admin = \"{}\"", node.admin));
     put(&format!("deadline = \"{CHECK_DEADLINE}\""));
     if let Some(token) = shared.token {

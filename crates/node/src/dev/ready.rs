@@ -21,6 +21,7 @@ pub(super) struct ReadyMessage {
     pub(super) region: String,
     pub(super) node: String,
     pub(super) http: SocketAddrV4,
+    #[cfg_attr(not(feature = "envoy"), serde(skip), expect(dead_code))]
     pub(super) grpc: SocketAddrV4,
     pub(super) admin: SocketAddrV4,
     pub(super) cluster: SocketAddrV4,

@@ -193,7 +193,7 @@ impl Server {
             if time.is_zero() || !status.gate.has_opened() {
                 return;
             }
-            info!(?time, "draining: `/readyz` is a 503, and clients are requests to leave");
+            info!(?time, "draining: `/readyz` is a 503, and clients are asked to leave");
             status.gate.drain();
             status.listeners.http.drain();
             tokio::time::sleep(time).await;

@@ -8,6 +8,10 @@ use tidegate_system::clock::SystemClock;
 
 use super::TraceHeaders;
 
+/// Each of these turns traces on.
+const SWITCHES: [&str; 3] =
+    ["OTEL_TRACES_EXPORTER", "OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
+
 /// There are none.
 #[derive(Debug)]
 pub enum TraceSettings {}
@@ -18,11 +22,12 @@ pub enum TraceSettings {}
 pub struct BadTraceSettings(&'static str);
 
 impl TraceSettings {
-    /// Fails if the environment names a collector.
+    /// Fails if the environment turns traces on.
     pub fn from_environment() -> Result<Option<Self>, BadTraceSettings> {
-        let names = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
-        let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
-        names.into_iter().find(is_set).map_or(Ok(None), |name| Err(BadTraceSettings(name)))
+        let value = |name| env::var(name).unwrap_or_default().to_lowercase();
+        let is_off = value("OTEL_SDK_DISABLED") == "true" || value(SWITCHES[0]) == "none";
+        let set = SWITCHES.into_iter().find(|name| !is_off && !value(name).is_empty());
+        set.map_or(Ok(None), |name| Err(BadTraceSettings(name)))
     }
 
     #[cfg(feature = "envoy")]

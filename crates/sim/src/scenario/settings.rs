@@ -48,7 +48,7 @@ pub fn scenario(
 }
 
 /// A scenario's table with its policies inline, and `limits` applied to them: it needs no other file.
-pub fn at_location(
+pub fn with_inline_policies(
     mut table: Table,
     limits: &Table,
     location: &str,

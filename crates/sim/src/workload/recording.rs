@@ -15,7 +15,7 @@ pub const BYTES_MAX: u64 = 64 << 20;
 const REQUESTS_MAX: usize = 1_000_000;
 /// Bytes of a caller's name, at most: a server accepts no longer value either.
 const CALLER_BYTES_MAX: usize = 512;
-/// Mistakes that are replayed: the first ones.
+/// Mistakes that are reported: the first ones.
 const MISTAKES_SHOWN_MAX: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
 const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;

@@ -64,7 +64,6 @@ fn every_fault_by_itself_holds_and_is_felt() {
         }),
         ("clock-of-a-node", any),
         ("clock-skew", any),
-        // Both regions spend all that they have: the bugs of `scripts/mutations` would give them more.
         // Of 13 units one for each of four other regions, and under `eventual` one more that was under way.
         ("leftovers", |r| {
             let of = |name| r.limits.iter().find(|(n, _)| n == name).map(|(_, a)| a);
@@ -140,10 +139,11 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // The run covers 40 minutes of a day, in which all stores lose their memory. What fits is admitted, at the
         // second attempt at least.
         ("stores-restarted", |r| r.over.worst_pct == 0.0 && r.regions["us-east"].refused > 0),
-        // For a moment each region has the smaller of its two shares.
+        // Both regions spend all that they have: the bugs of `scripts/mutations` would give them more.
         ("transfers-reported-late", |r| {
             r.regions["us-west"].refused > 1_000 && r.regions["us-east"].refused > 1_000
         }),
+        // For a moment each region has the smaller of its two shares.
         ("weights-changed", |r| r.under.mean_pct < 5.0 && r.over.worst_pct == 0.0),
     ];
     let folder = folder();

@@ -112,7 +112,7 @@ impl<G: GuardFamily> Engine<G> {
             Ok(StoreReply::IdempotencyMismatch { .. }) => Completion::IdempotencyMismatch,
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
                 self.follow_store_windows(now, &ticket, reading, &newest);
-                // A second mismatch means that the store's clock jumps, and a third call would fare no better.
+                // A check is planned again only once, and not after its client has an answer.
                 if ticket.is_retry || ticket.is_answered() {
                     return fallback(&ticket, Reason::StoreUnavailable, false);
                 }

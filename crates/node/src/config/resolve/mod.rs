@@ -7,8 +7,9 @@ use std::{
 
 use tidegate_limiter::config::{ConfigError, Resolver};
 use tidegate_listener::ListenAddress;
+use toml::Spanned;
 
-use super::{ListenConfig, NodeConfig, raw};
+use super::{EnvoyConfig, ListenConfig, NodeConfig, raw};
 use crate::needs_feature;
 
 mod envoy;
@@ -52,12 +53,11 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
         #[cfg(not(feature = "webhooks"))]
         resolver.refuse("webhook", table, needs_feature("webhooks"))
     });
-    for (field, text) in
-        [("listen.grpc", &raw.listen.grpc), ("envoy.descriptors", &raw.envoy.descriptors)]
-    {
-        if let Some(text) = text.as_ref().filter(|_| !cfg!(feature = "envoy")) {
-            resolver.refuse::<()>(field, text, needs_feature("envoy"));
-        }
+    if let Some(grpc) = raw.listen.grpc.as_ref().filter(|_| !cfg!(feature = "envoy")) {
+        resolver.refuse::<()>("listen.grpc", grpc, needs_feature("envoy"));
+    }
+    if !cfg!(feature = "envoy") && envoy != EnvoyConfig::default() {
+        resolver.refuse::<()>("envoy", &Spanned::new(0..0, ()), needs_feature("envoy"));
     }
     Some(NodeConfig {
         limiter: limiter?,

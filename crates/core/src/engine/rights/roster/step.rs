@@ -90,7 +90,7 @@ impl<G: GuardFamily> Membership<G> {
         if context.stops {
             return RosterStep::Nothing;
         }
-        // The session is no member. If it never was, it has nothing to report. Otherwise the store may have lost it.
+        // The session is no member, or the store awaits its report. One that never was a member has nothing to report.
         if membership.list.is_empty() {
             return self.next_of_newcomer(roster, membership, bucket, context);
         }

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_amounts_for_while_enough_is_left() {
+    fn nothing_is_requested_while_enough_is_left() {
         let others = [stock(B, 300.0, 0.0), stock(C, 300.0, 0.0)];
         assert!(units_to_request(stock(A, 300.0, 5.0), &others, &need(0, 1)).is_empty());
         assert!(units_to_request(stock(A, 0.0, 0.0), &others, &need(0, 1)).is_empty(), "no demand");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn small_requests_are_amounts_for_ahead_and_in_proportion() {
+    fn small_requests_are_requested_ahead_and_in_proportion() {
         let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
         // 400 units last 4 s: until then all of them are needed.
         let amounts = units_to_request(stock(A, 0.0, 100.0), &others, &need(1, 1));
