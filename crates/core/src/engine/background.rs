@@ -277,7 +277,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Takes this session off all rosters: the node stops in order. Go on with [`poll_store`](Self::poll_store) until
-    /// [`Membership::has_left`].
+    /// [`has_left`](super::Membership::has_left).
     pub fn leave(&self) {
         let is_global = |key: Key| {
             self.node.with_shard(key, |shard| {

@@ -33,7 +33,8 @@ pub enum CheckPlan {
     Unlimited,
     /// Send the command to the store, then [`Engine::complete`] the ticket.
     Send(StoreCommand, CheckTicket),
-    /// No room for the account of a limit under rights: do not call the store, complete the ticket with [`StoreFailure::Full`].
+    /// No room for the account of a limit under rights: do not call the store, complete the ticket with
+    /// [`Full`](crate::store_guard::StoreFailure::Full).
     Full(CheckTicket),
     /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
     Replayed(Box<Decision>),
