@@ -80,7 +80,7 @@ impl<G: GuardFamily> NodeState<G> {
         CallTime { sent_at, now, cluster: self.cluster_time(now) }
     }
 
-    /// The store's clock relative to cluster time, and what it shows if that is known.
+    /// The offset of the store's clock from cluster time, and its present reading if that is known.
     pub(crate) fn store_clock(&self, now: MonoTime) -> (StoreClockOffset, Option<StoreTime>) {
         self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)))
     }

@@ -198,7 +198,7 @@ impl Roster {
             }
             RosterChange::Report { by, list, opens } => self.report(*by, list, *opens),
             RosterChange::Begin { by, stopped, founds, shares, opens } => {
-                // Of two sessions that begin at once, the second finds the first, and has to request admission.
+                // If two sessions begin at once, the second finds the first here. It then has to request admission.
                 if !self.members.iter().all(|member| stopped.contains(member)) {
                     return false;
                 }

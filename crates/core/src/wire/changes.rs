@@ -123,7 +123,7 @@ struct WireChange {
     limit: u16,
     is_fresh: bool,
     weight: u64,
-    /// Of a bucket: the ms from the section's time until it has drained.
+    /// Milliseconds from the section's time until a bucket has drained.
     drains: u64,
     entries: Vec<WireEntry>,
     given: Vec<(u32, u64)>,

@@ -139,7 +139,7 @@ pub struct ClusterConfig {
     pub cert: PathBuf,
     /// The key of that certificate, PEM.
     pub key: PathBuf,
-    /// The secret that hashes callers; the same on all nodes of all regions.
+    /// The secret that hashes callers. All nodes of all regions need the same one.
     pub secret: Secret,
     /// The gossip interval, at which changes are replicated: 10 ms to 10 s.
     pub gossip: Duration,

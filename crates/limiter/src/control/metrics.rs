@@ -420,7 +420,7 @@ fn add_store_guard(out: &mut MetricsSample, guard: &CallAdmissionStatus) {
     );
 }
 
-/// Counters by name, with zeros for what has not happened yet. An alert on an increase misses the first event of a
+/// Counters by name, with 0 for events that have not occurred. An alert on an increase misses the first event of a
 /// series that begins with it.
 fn with_zeros<'a, K: Ord + Copy>(
     all: &'a [K],

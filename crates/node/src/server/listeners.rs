@@ -13,8 +13,8 @@ use crate::config::ListenConfig;
 /// Connections that may be open at a time on a listener for operators.
 pub const OPERATORS_MAX: usize = 256;
 
-/// Connections that a node may have open beside those of its callers: of operators, and of clients that are being
-/// refused.
+/// Connections that a node may have open beside those of its callers. They belong to operators, and to clients that
+/// are being refused.
 pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWAY_MAX;
 
 /// The connections of all listeners. Each has its own bound, so that the clients of one cannot fill another.

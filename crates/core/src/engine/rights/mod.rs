@@ -181,8 +181,8 @@ impl<G: GuardFamily> Rights<G> {
         })
     }
 
-    /// Limits what each region has given to this one to what it can have held: its part, plus what
-    /// other regions have given away, less what it has given to third regions. Any excess counts once other reports
+    /// Caps the units received from each region at the most that it can have held. That is its part, plus the
+    /// transfers of other regions, less its transfers to third regions. Any excess counts once other reports
     /// explain it.
     pub(super) fn capped_account(
         &self,

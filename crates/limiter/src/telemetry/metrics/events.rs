@@ -24,7 +24,7 @@ pub enum HeaderMeaning {
     Route,
     /// Its method.
     Method,
-    /// Who sent it.
+    /// Its caller's identity.
     Identity,
 }
 

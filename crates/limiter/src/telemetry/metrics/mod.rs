@@ -91,7 +91,7 @@ struct PolicyLabels {
 /// The counters of one limit.
 struct LimitCounters {
     labels: LimitLabels,
-    /// Of requests with the quantity of no tier, and then of each tier.
+    /// The counters of each tier. The first are for requests without a tier.
     by_tier: Vec<(Arc<str>, VerdictCounters)>,
     exceeded: Counter,
     near_limit: Counter,

@@ -220,7 +220,7 @@ fn limits_under_rights(policies: &PolicySet) -> impl Iterator<Item = &Limit> {
     policies.with_domains().flat_map(|policy| &policy.limits).filter(|limit| limit.has_rights())
 }
 
-/// This session's membership in the rosters of its store, and what they say about its region.
+/// This session's membership in the rosters of its store. It also keeps the region's shares, which they record.
 pub struct Membership<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,

@@ -49,7 +49,7 @@ mod verdict;
 const OPERATIONS_MAX: usize = 64;
 /// The least time between two requests for rights to one key, where a check was refused.
 const APART: Micros = Micros::from_millis(10);
-/// A region with less demand than this, in units per second, requests rights of all others if it does not know who has units left.
+/// Below this demand, in units per second, a region requests rights from all others when it cannot locate free units.
 const SELDOM_PER_SECOND: f64 = 4.0;
 /// How long a store takes to give rights, and a frame to leave.
 const HANDLING: Micros = Micros::from_millis(10);
