@@ -1,8 +1,8 @@
-//! The program under the name `ratelimit`: its environment, xDS, and the front.
+//! The program under the name `ratelimit`: its environment, xDS, and several regions.
 
 #![expect(clippy::unwrap_used, reason = "in a helper of tests, a panic is the failure")]
 
-use std::{convert::Infallible, fs, sync::Arc, time::Duration};
+use std::{convert::Infallible, fs, sync::Arc};
 
 use hyper::{Method, Uri, body::Incoming, client, server, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -25,8 +25,8 @@ use tidegate_envoy::{
     },
 };
 use tidegate_tests::{
-    SOON,
-    child::{self, Process},
+    SOON, binary,
+    child::Process,
     ensure, eventually,
     http::{HttpClient, HttpResponse},
     redis_server::RedisServer,
@@ -133,12 +133,7 @@ impl World {
     }
 
     /// Calls the gRPC port over TLS, with the certificate of `client`.
-    async fn call(
-        &self,
-        replica: &Replica,
-        client: &str,
-        within: Duration,
-    ) -> Result<RateLimitResponse, Status> {
+    async fn call(&self, replica: &Replica, client: &str) -> Result<RateLimitResponse, Status> {
         let (chain, key) = self.key_pair(client);
         let config = ClientConfig::builder_with_provider(tidegate_system::certs::crypto_provider());
         let config = config
@@ -159,7 +154,7 @@ impl World {
         let descriptors = vec![Descriptor { entries, ..Default::default() }];
         let mut request =
             Request::new(RateLimitRequest { domain: "edge".into(), descriptors, hits_addend: 0 });
-        request.set_timeout(within);
+        request.set_timeout(SOON);
         let mut client = Grpc::with_origin(service, Uri::from_static("https://localhost"));
         let answer =
             client.unary(request, SHOULD_RATE_LIMIT.parse().unwrap(), ProstCodec::default());
@@ -398,7 +393,7 @@ async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
     let ack = subscriber.push("1", Unit::Year, 1).await;
     assert_eq!((&*ack.version_info, ack.error_detail), ("1", None));
     for code in [Code::Ok, Code::OverLimit] {
-        assert_eq!(world.call(&replica, "envoy", SOON).await.unwrap().overall_code(), code);
+        assert_eq!(world.call(&replica, "envoy").await.unwrap().overall_code(), code);
     }
     shows(replica.metrics, "/metrics", 200, "ratelimit_service_rate_limit_over_limit{").await;
     assert_eq!(get(replica.metrics, "/v1/cluster").await.status, 404);
@@ -436,8 +431,8 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
     assert!(TcpStream::connect(("127.0.0.1", replica.grpc)).await.is_err());
     subscriber.push("2", Unit::Year, 5).await;
     replica.has_health(200).await;
-    assert!(world.call(&replica, "envoy", SOON).await.is_ok());
-    assert!(world.call(&replica, "localhost", SOON).await.is_err());
+    assert!(world.call(&replica, "envoy").await.is_ok());
+    assert!(world.call(&replica, "localhost").await.is_err());
 
     let none = DiscoveryResponse { type_url: RATE_LIMIT_CONFIG.into(), ..Default::default() };
     subscriber.responses.send(Ok(none)).await.unwrap();
@@ -446,90 +441,55 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
     assert_eq!(replica.process.wait_for_exit(SOON).await.code(), Some(0));
 }
 
+/// The recipe of `docs/gateways/envoy-gateway.md`: no file names a pod, or its address.
 #[tokio::test]
-async fn a_front_spreads_calls_and_sends_none_twice() {
-    let world = World::new(1_000).await;
-    let node = format!(
-        "{ISTIO} TIDEGATE_CONFIG=quick.toml GRPC_SERVER_USE_TLS=true GRPC_SERVER_TLS_CERT=localhost.crt
-        GRPC_SERVER_TLS_KEY=localhost.key GRPC_CLIENT_TLS_CACERT=ca.crt"
-    );
-    let (mut one, mut other) = (world.start("one", &node), world.start("other", &node));
-    let more = format!(
-        "TIDEGATE_FRONT=127.0.0.1:{},127.0.0.1:{} TIDEGATE_FRONT_USE_TLS=true TIDEGATE_FRONT_TLS_CACERT=ca.crt
-        TIDEGATE_FRONT_TLS_CERT=envoy.crt TIDEGATE_FRONT_TLS_KEY=envoy.key TIDEGATE_FRONT_TLS_SAN=localhost
-        TIDEGATE_CONFIG=quick.toml",
-        one.grpc, other.grpc
-    );
-    let mut front = world.start("front", &format!("{ENVOY_GATEWAY} {more}"));
-    let has_nodes = async |count: u32| {
-        shows(front.metrics, "/metrics", 200, &format!("tidegate_front_nodes {count}\n")).await;
+async fn the_pods_of_envoy_gateway_share_a_limit_between_regions() {
+    const QUANTITY: u32 = 1_000;
+    const USED_IN_EU: u32 = 20;
+    let (world, redis_of_us) = (World::new(1).await, RedisServer::start().await.unwrap());
+    let start = async |region: &str, redis: &RedisServer, port: u16, seed: u16| {
+        let path = |name: &str| world.site.home().join(name).display().to_string();
+        let (ca, out) = (path("ca"), path(region));
+        let made = binary::run(["certs", "region", "--ca", &ca, "--region", region, "--out", &out]);
+        assert!(made.status.success(), "{made:?}");
+        let file = format!(
+            r#"region = "{region}"
+[cluster]
+listen = "0.0.0.0:{port}"
+region_address = "127.0.0.1:{port}"
+seeds = ["127.0.0.1:{seed}"]
+ca = "ca/ca.pem"
+cert = "{region}/node.pem"
+key = "{region}/node.key"
+secret_file = "secret"
+regions = {{ eu = 1, us = 1 }}
+[envoy.domain."*"]
+scope = "global"
+consistency = "eventual"
+"#
+        );
+        world.site.write(&format!("{region}.toml"), &file);
+        let more = format!("TIDEGATE_CONFIG={region}.toml REDIS_URL=127.0.0.1:{}", redis.port());
+        let pod = world.start(region, &format!("{ENVOY_GATEWAY} {more}"));
+        let mut subscriber = world.subscriber().await;
+        assert_eq!(subscriber.push("1", Unit::Year, QUANTITY).await.error_detail, None);
+        // Kubernetes restarts a pod that is unhealthy, so the first region must not wait for the second.
+        pod.has_health(200).await;
+        (pod, subscriber)
     };
-    let remaining = async |within| {
-        let answer = world.call(&front, "envoy", within).await;
-        answer.map(|answer| answer.statuses[0].limit_remaining).map_err(|status| status.code())
-    };
-    has_nodes(2).await;
-    front.has_health(200).await;
-    for expected in [999, 998, 997] {
-        assert_eq!(remaining(SOON).await, Ok(expected));
-    }
-    assert_eq!(front.json().await.json()["statuses"][0]["limitRemaining"], 996);
-    assert_eq!(send(Method::POST, front.http, "/json", "{}".into()).await.unwrap().status, 400);
-    for node in [&one, &other] {
-        shows(node.debug, "/stats", 200, "edge.user.total_hits: 2\n").await;
-    }
+    let (port_of_eu, port_of_us) = (world.site.port(), world.site.port());
+    let (eu, _rules_of_eu) = start("eu", &world.redis, port_of_eu, port_of_us).await;
+    let (us, _rules_of_us) = start("us", &redis_of_us, port_of_us, port_of_eu).await;
 
-    for counter in ["tidegate_front_answers_total 4\n", "tidegate_front_errors_total 1\n"] {
-        shows(front.metrics, "/metrics", 200, counter).await;
+    for _ in 0..USED_IN_EU {
+        assert_eq!(world.call(&eu, "envoy").await.unwrap().overall_code(), Code::Ok);
     }
-
-    // A frozen node receives a call, and dies. The other node must not get that call.
-    child::pause(one.process.pid());
-    let kill = async {
-        has_nodes(1).await;
-        one.process.kill().await;
-    };
-    let (first, second, ()) = tokio::join!(remaining(SOON), remaining(SOON), kill);
-    assert!([first, second].contains(&Err(tonic::Code::Unavailable)), "{first:?} {second:?}");
-    for expected in [994, 993, 992] {
-        assert_eq!(remaining(SOON).await, Ok(expected));
-    }
-
-    // The node follows the caller's timeout: it answers without Redis, long before REDIS_TIMEOUT.
-    world.redis.pause().unwrap();
-    eventually(SOON, "the node answers in time", async || {
-        let answer = world.call(&front, "envoy", Duration::from_millis(100)).await;
-        answer.map_err(|status| status.to_string())
+    let mut used_in_us = 0;
+    eventually(SOON, "us counts the calls of eu", async || {
+        let remaining = world.call(&us, "envoy").await.unwrap().statuses[0].limit_remaining;
+        used_in_us += 1;
+        let counted = QUANTITY - remaining;
+        ensure(counted >= USED_IN_EU + used_in_us, || format!("{counted} after {used_in_us} calls"))
     })
     .await;
-    world.redis.resume().unwrap();
-
-    other.process.kill().await;
-    front.has_health(500).await;
-    assert_eq!(remaining(SOON).await, Err(tonic::Code::Unavailable));
-    let _back = world.start("back", &format!("{node} GRPC_PORT={}", one.grpc));
-    front.has_health(200).await;
-    front.process.terminate();
-    assert_eq!(front.process.wait_for_exit(SOON).await.code(), Some(0));
-}
-
-#[tokio::test]
-async fn a_front_loses_no_call_when_its_connection_is_replaced() {
-    let world = World::new(1_000_000).await;
-    let node = world.start("node", &format!("{ISTIO} GRPC_MAX_CONNECTION_AGE=1s"));
-    let front = world.start("front", &format!("TIDEGATE_FRONT=localhost:{}", node.grpc));
-    front.has_health(200).await;
-    // A node looks for old connections every 5 s.
-    let end = tokio::time::Instant::now() + Duration::from_secs(6);
-    let caller = async || {
-        let mut calls = 0;
-        while tokio::time::Instant::now() < end {
-            let answer = front.json().await;
-            assert_eq!(answer.status, 200, "{}", answer.text());
-            calls += 1;
-        }
-        calls
-    };
-    let (one, other) = tokio::join!(caller(), caller());
-    shows(node.debug, "/stats", 200, &format!("edge.user.total_hits: {}\n", one + other)).await;
 }

@@ -13,8 +13,6 @@ use tonic_health::pb::{
 
 use crate::IsReady;
 
-/// The path of the method for one check.
-pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The empty name means the whole node. Probes that were written for envoyproxy/ratelimit use `ratelimit`.
 const SERVICES: [&str; 4] = [
     "",
@@ -27,7 +25,7 @@ const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) fn routes(is_ready: IsReady) -> Router {
     Router::new()
-        .route(CHECK, post(check))
+        .route("/grpc.health.v1.Health/Check", post(check))
         .route("/grpc.health.v1.Health/Watch", post(watch))
         .with_state(is_ready)
 }

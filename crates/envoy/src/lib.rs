@@ -11,7 +11,6 @@ use tidegate_listener::HttpService;
 pub use messages::{FILE_DESCRIPTOR_SET, authorization, rate_limit, xds};
 
 pub mod descriptors;
-pub mod front;
 mod health;
 mod messages;
 pub mod ports;

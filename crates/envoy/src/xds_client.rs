@@ -84,8 +84,7 @@ impl XdsClient {
     /// Answers the responses of one stream, until it fails.
     async fn subscribe(self: &Arc<Self>) -> Result<Infallible, Status> {
         let target = GrpcTarget { server: self.xds.server.clone(), tls: self.xds.tls.clone() };
-        let mut connection =
-            target.connect(target.server.as_str()).await.map_err(Status::unavailable)?;
+        let mut connection = target.connect().await.map_err(Status::unavailable)?;
         // Each stream begins without a version: a server that has restarted may reuse one for other resources.
         let mut request = DiscoveryRequest {
             node: Some(Node { id: self.xds.node_id.clone(), user_agent_name: "tidegate".into() }),

@@ -54,17 +54,7 @@ impl GrpcCall {
 
     /// The request.
     pub fn message<M: Message + Default>(&self) -> Result<M, Status> {
-        decode(self.bytes()?)
-    }
-
-    /// The encoded request, with its prefix.
-    pub fn bytes(&self) -> Result<&[u8], Status> {
-        self.body.as_deref().map_err(|problem| Status::unavailable(&problem.detail))
-    }
-
-    /// The caller's timeout, if it has sent one.
-    pub fn timeout(&self) -> Option<Duration> {
-        parse_timeout(self.metadata.get("grpc-timeout")?.to_str().ok()?)
+        decode(self.body.as_deref().map_err(|problem| Status::unavailable(&problem.detail))?)
     }
 
     /// How long a check may wait for the store, so that its answer arrives within the caller's timeout.

@@ -1,4 +1,4 @@
-//! Connections to other gRPC servers: the management server for xDS, etcd, and the nodes behind a front.
+//! Connections to other gRPC servers: the management server for xDS, and etcd.
 
 use std::{error::Error, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use tidegate_system::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, ToSocketAddrs},
+    net::TcpStream,
     task, time,
 };
 use tokio_rustls::TlsConnector;
@@ -45,8 +45,8 @@ const PING_EVERY: Duration = Duration::from_secs(310);
 pub struct GrpcConnection {
     /// Sends calls.
     pub sender: SendRequest<Body>,
-    /// Completes when the connection takes no more calls.
-    pub closed: AbortOnDropHandle<()>,
+    /// Drives the connection.
+    _task: AbortOnDropHandle<()>,
 }
 
 /// A server, and how to connect to it.
@@ -59,8 +59,9 @@ pub struct GrpcTarget {
 }
 
 impl GrpcTarget {
-    /// Connects to an address of the server. Certificates are read anew, so that they can be replaced.
-    pub async fn connect(&self, address: impl ToSocketAddrs) -> Result<GrpcConnection, String> {
+    /// Connects to the server. Certificates are read anew, so that they can be replaced.
+    pub async fn connect(&self) -> Result<GrpcConnection, String> {
+        let address = self.server.as_str();
         let connect = async {
             let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
             stream.set_nodelay(true).map_err(|error| error.to_string())?;
@@ -97,8 +98,8 @@ async fn handshake(
     let opened = builder.handshake(TokioIo::new(stream)).await;
     let (sender, connection) = opened.map_err(|error| with_causes(&error))?;
     // Its calls report the error.
-    let closed = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
-    Ok(GrpcConnection { sender, closed })
+    let task = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));
+    Ok(GrpcConnection { sender, _task: task })
 }
 
 /// Reads the files for TLS with HTTP/2. An error names the variable.
@@ -111,17 +112,6 @@ pub fn connector(tls: &ClientTls) -> Result<TlsConnector, String> {
 /// The status of a call whose connection has failed.
 pub fn broken(error: &hyper::Error) -> Status {
     Status::unavailable(with_causes(error))
-}
-
-/// Whether the server has declared that it did not process a call, so that it is safe to send again (RFC 9113, 8.7).
-///
-/// A server's GOAWAY fails only the calls after the last one that it processes, and those that were about to be written.
-pub fn was_not_processed(error: &hyper::Error) -> bool {
-    let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
-    cause.filter(|cause| cause.is_remote()).is_some_and(|cause| match cause.reason() {
-        Some(h2::Reason::NO_ERROR) => cause.is_go_away(),
-        reason => reason == Some(h2::Reason::REFUSED_STREAM),
-    })
 }
 
 /// The text of an error with its causes: that of hyper alone does not name the cause.
@@ -187,38 +177,4 @@ fn require_ok(headers: &HeaderMap) -> Result<(), Status> {
             Err(Status::new(status.code(), status.message()))
         },
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::{self, AsyncReadExt as _, AsyncWriteExt as _};
-
-    use super::*;
-
-    /// The error of a call whose server reads it, sends GOAWAY with this last stream, and closes the connection.
-    async fn error_after_go_away(last_stream: u8) -> hyper::Error {
-        const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-        const HEADERS_OF_STREAM_1: [u8; 6] = [1, 5, 0, 0, 0, 1];
-        let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
-        let (near, mut far) = io::duplex(4_096);
-        let mut connection = handshake(near).await.expect("it only writes");
-        let server = async move {
-            let mut received = Vec::new();
-            while !received.windows(6).any(|bytes| bytes == HEADERS_OF_STREAM_1) {
-                far.read_buf(&mut received).await.expect("the client is there");
-            }
-            far.write_all(&[&SETTINGS[..], &go_away].concat()).await.expect("the client is there");
-            far.shutdown().await.expect("the client is there");
-            far
-        };
-        let target = GrpcTarget { server: Authority::from_static("node:1"), tls: None };
-        let call = connection.sender.send_request(target.request("/a", Body::empty()));
-        tokio::join!(call, server).0.expect_err("there is no answer")
-    }
-
-    #[tokio::test]
-    async fn only_calls_after_the_last_stream_of_a_go_away_may_be_sent_again() {
-        assert!(was_not_processed(&error_after_go_away(0).await));
-        assert!(!was_not_processed(&error_after_go_away(1).await));
-    }
 }

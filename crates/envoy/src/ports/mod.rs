@@ -25,7 +25,7 @@ use crate::rate_limit::{Code, RateLimitRequest, RateLimitResponse};
 
 mod json;
 
-/// What is behind the endpoints: a node, or a front.
+/// The node behind the endpoints.
 #[async_trait]
 pub trait RatelimitBackend: Send + Sync + 'static {
     /// Answers `ShouldRateLimit`.

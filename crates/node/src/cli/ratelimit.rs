@@ -7,33 +7,20 @@ use std::{
 
 use tidegate_node::{
     config::ratelimit::{RatelimitSettings, RatelimitTraces, VariableNames},
-    server::{self, Options},
+    server::Options,
     telemetry::{self, LogFormat, TraceSettings},
-};
-use tokio::{
-    runtime::Runtime,
-    signal::unix::{SignalKind, signal},
 };
 use tracing::warn;
 
 use super::{
     commands,
     exit::{CliError, Exit},
-    open_files,
 };
 
-/// Runs a node or a front until it has stopped.
+/// Runs a node until it has stopped.
 pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
-    let RatelimitSettings {
-        mut node,
-        process,
-        front,
-        log_filter,
-        logs_json,
-        traces,
-        warnings,
-        names,
-    } = RatelimitSettings::from_environment().map_err(CliError::usage)?;
+    let RatelimitSettings { node, process, log_filter, logs_json, traces, warnings, names } =
+        RatelimitSettings::from_environment().map_err(CliError::usage)?;
     // No LOG_LEVEL hides the warnings of this module.
     let filter = format!("{log_filter},{}=warn", module_path!());
     let format = if logs_json { LogFormat::Json } else { LogFormat::Text };
@@ -47,32 +34,15 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     for warning in warnings {
         warn!("{warning}");
     }
-    let served = match front {
-        Some(front) => {
-            open_files::make_room(&mut node, Some(process.operator_ports()))?;
-            let runtime = Runtime::new().map_err(CliError::broken)?;
-            let served = runtime.block_on(async {
-                let stop = stop_signal()?;
-                server::run_front(&node, &process, &front, stop).await.map_err(commands::stopped_by)
-            });
-            // A thread may still look up a name.
-            runtime.shutdown_background();
-            served
-        }
-        None => {
-            if let Some(folder) = &node.envoy.folder
-                && let Err(error) = folder.metadata()
-            {
-                let error = format!("envoy.descriptors: cannot read {}: {error}", folder.display());
-                return Err(CliError::usage(names.translate(&error)));
-            }
-            let traces = traces.and_then(trace_settings);
-            commands::run_node(
-                node,
-                Options { ratelimit: Some(process), traces, ..Options::default() },
-            )
-        }
-    };
+    if let Some(folder) = &node.envoy.folder
+        && let Err(error) = folder.metadata()
+    {
+        let error = format!("envoy.descriptors: cannot read {}: {error}", folder.display());
+        return Err(CliError::usage(names.translate(&error)));
+    }
+    let traces = traces.and_then(trace_settings);
+    let options = Options { ratelimit: Some(process), traces, ..Options::default() };
+    let served = commands::run_node(node, options);
     served.map(|()| Exit::Done).map_err(|error| error.reworded(|text| names.translate(text)))
 }
 
@@ -89,18 +59,6 @@ impl Write for TranslatedLog {
     fn flush(&mut self) -> io::Result<()> {
         io::stderr().flush()
     }
-}
-
-/// Completes at SIGTERM or SIGINT.
-fn stop_signal() -> Result<impl Future<Output = ()>, CliError> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::broken)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::broken)?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
 }
 
 /// A variable that envoyproxy/ratelimit accepts must not stop the process because of traces.

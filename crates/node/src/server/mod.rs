@@ -37,8 +37,6 @@ use supervise::{task_result, unexpected_end};
 
 pub use check::check_files;
 pub use descriptors::{is_yaml, read_descriptors};
-#[cfg(feature = "envoy")]
-pub use envoy::run_front;
 pub use error::ServerError;
 pub use listeners::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};

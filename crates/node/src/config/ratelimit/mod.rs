@@ -10,7 +10,7 @@ use std::{
 
 use axum::http::{HeaderName, uri::Authority};
 use rustls::pki_types::ServerName;
-use tidegate_envoy::{front::FrontConfig, xds_client::XdsConfig};
+use tidegate_envoy::xds_client::XdsConfig;
 use tidegate_system::client_tls::ClientTls;
 
 use super::NodeConfig;
@@ -26,12 +26,10 @@ mod unsupported;
 /// Everything that the environment sets.
 #[derive(Debug)]
 pub struct RatelimitSettings {
-    /// The node. A front uses only `listen`.
+    /// The node.
     pub node: NodeConfig,
     /// What the process does beside that.
     pub process: RatelimitConfig,
-    /// Set if the process is a front.
-    pub front: Option<FrontConfig>,
     /// The filter for logs, unless `RUST_LOG` is set.
     pub log_filter: &'static str,
     /// Whether logs are JSON.
@@ -121,16 +119,10 @@ impl RatelimitSettings {
         let environment = &mut environment;
         let (mut names, mut warnings) =
             (VariableNames::default(), unsupported::warnings(environment));
-        let front = front(environment);
-        let mut node = node::config(environment, &mut names, front.is_none());
+        let mut node = node::config(environment, &mut names);
         let process = process(environment);
         if let Some(node) = &mut node {
             descriptors(environment, &mut names, node, process.xds.is_some());
-        }
-        if front.is_some() {
-            let message = "TIDEGATE_FRONT is set, so the variables for Redis, descriptors, xDS and traces have no \
-                           effect here: set them on the nodes";
-            warnings.push(message.into());
         }
         let log_filter = log_filter(environment);
         let log_format = environment.tolerate(|it| it.word("LOG_FORMAT", &["text", "json"]));
@@ -139,7 +131,7 @@ impl RatelimitSettings {
         warnings.append(&mut environment.warnings);
         match node {
             Some(node) if environment.mistakes.is_empty() => {
-                Ok(Self { node, process, front, log_filter, logs_json, traces, warnings, names })
+                Ok(Self { node, process, log_filter, logs_json, traces, warnings, names })
             }
             _ => Err(environment.mistakes.join("\n")),
         }
@@ -230,34 +222,28 @@ fn xds(environment: &mut Environment) -> Option<XdsConfig> {
     let is_optional = environment.is_on("FORCE_START_WITHOUT_INITIAL_CONFIG");
     environment.word("CONFIG_TYPE", &["FILE", "GRPC_XDS_SOTW"]).filter(|kind| *kind != "FILE")?;
     let server = environment.parsed("CONFIG_GRPC_XDS_SERVER_URL", "host:port", grpc_target);
-    let files = [
-        "CONFIG_GRPC_XDS_SERVER_TLS_CACERT",
-        "CONFIG_GRPC_XDS_CLIENT_TLS_CERT",
-        "CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
-    ];
     let has_tls = environment.is_on("CONFIG_GRPC_XDS_SERVER_USE_TLS");
     Some(XdsConfig {
         server: server.unwrap_or(Authority::from_static("localhost:18000")),
-        tls: has_tls.then(|| client_tls(environment, files, "CONFIG_GRPC_XDS_SERVER_TLS_SAN")),
+        tls: has_tls.then(|| xds_tls(environment)),
         node_id: environment.text_or("CONFIG_GRPC_XDS_NODE_ID", "default"),
         is_optional,
     })
 }
 
-fn front(environment: &mut Environment) -> Option<FrontConfig> {
-    const NAME: &str = "TIDEGATE_FRONT";
-    const SWITCH: &str = "TIDEGATE_FRONT_USE_TLS";
-    environment.text(NAME)?;
-    let nodes = environment.parsed(NAME, "host:port,host:port", |text| {
-        text.split(',').map(|node| host_and_port(node.trim())).collect()
-    });
-    let files = ["TIDEGATE_FRONT_TLS_CACERT", "TIDEGATE_FRONT_TLS_CERT", "TIDEGATE_FRONT_TLS_KEY"];
-    let has_tls = environment.is_on(SWITCH);
-    if !has_tls && let Some(name) = files.iter().find(|name| environment.text(name).is_some()) {
-        environment.refuse::<()>(name, format_args!("needs {SWITCH}=true"));
+fn xds_tls(environment: &mut Environment) -> ClientTls {
+    let variables = [
+        "CONFIG_GRPC_XDS_SERVER_TLS_CACERT",
+        "CONFIG_GRPC_XDS_CLIENT_TLS_CERT",
+        "CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
+    ];
+    let [ca, cert, key] = variables;
+    ClientTls {
+        ca: environment.path(ca),
+        client: environment.key_pair(cert, key),
+        server_name: server_name(environment, "CONFIG_GRPC_XDS_SERVER_TLS_SAN"),
+        variables,
     }
-    let tls = has_tls.then(|| client_tls(environment, files, "TIDEGATE_FRONT_TLS_SAN"));
-    Some(FrontConfig { nodes: nodes.unwrap_or_default(), tls })
 }
 
 /// Reads a server as gRPC names it: the scheme, the host and the port are each optional.
@@ -265,7 +251,9 @@ fn grpc_target(text: &str) -> Option<Authority> {
     let mut schemes = ["dns:///", "passthrough:///"].into_iter();
     let server = with_host(schemes.find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text));
     let has_port = server.contains(':') && !server.ends_with(']');
-    host_and_port(&if has_port { server } else { format!("{server}:443") })
+    let text = if has_port { server } else { format!("{server}:443") };
+    let server: Authority = text.parse().ok()?;
+    (!server.host().is_empty() && server.port().is_some() && !text.contains('@')).then_some(server)
 }
 
 /// Completes an address such as `:6379`. In Go, it means this machine.
@@ -273,25 +261,6 @@ fn with_host(address: &str) -> String {
     // A login may begin with a colon too.
     let lacks_host = address.starts_with(':') && !address.contains('@');
     format!("{}{address}", if lacks_host { "localhost" } else { "" })
-}
-
-fn host_and_port(text: &str) -> Option<Authority> {
-    let server: Authority = text.parse().ok()?;
-    (!server.host().is_empty() && server.port().is_some() && !text.contains('@')).then_some(server)
-}
-
-fn client_tls(
-    environment: &mut Environment,
-    variables: [&'static str; 3],
-    name: &str,
-) -> ClientTls {
-    let [ca, cert, key] = variables;
-    ClientTls {
-        ca: environment.path(ca),
-        client: environment.key_pair(cert, key),
-        server_name: server_name(environment, name),
-        variables,
-    }
 }
 
 /// A subject alternative name that a certificate must have.

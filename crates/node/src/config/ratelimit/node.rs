@@ -26,11 +26,10 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(5);
 /// The lowest default of `listen.deadline`.
 const DEADLINE_MIN: Duration = Duration::from_millis(100);
 
-/// Reads the node's settings. A front has no store.
+/// Reads the node's settings.
 pub(super) fn config(
     environment: &mut Environment,
     names: &mut VariableNames,
-    has_store: bool,
 ) -> Option<NodeConfig> {
     let file = environment.path("TIDEGATE_CONFIG");
     let text = match file.as_deref().map(read).transpose() {
@@ -45,9 +44,7 @@ pub(super) fn config(
     let config = raw::parse(&text, &mut variables).and_then(|mut raw| {
         let mut overlay = Overlay { environment, names };
         overlay.listen(&mut raw);
-        if has_store {
-            overlay.store(&mut raw);
-        }
+        overlay.store(&mut raw);
         resolve::config(
             &raw,
             &text,
@@ -71,9 +68,7 @@ pub(super) fn config(
     };
     let mut overlay = Overlay { environment, names };
     overlay.grpc_tls(&mut config);
-    if has_store {
-        overlay.redis_logins(&mut config);
-    }
+    overlay.redis_logins(&mut config);
     Some(config)
 }
 
@@ -96,7 +91,7 @@ impl Overlay<'_> {
     }
 
     fn listen(&mut self, raw: &mut ConfigFile) {
-        // Replicas share their environment. In a cluster, the name must be that of the certificate.
+        // Replicas share their environment. In a cluster, the certificate or the address gives the name.
         if raw.node.is_none() && raw.cluster.is_none() {
             let host = self.environment.text("HOSTNAME").filter(|name| NodeName::new(name).is_ok());
             raw.node =

@@ -106,8 +106,6 @@ fn a_mistake_names_its_variable_and_no_password() {
         ("GRPC_MAX_CONNECTION_AGE=5", "GRPC_MAX_CONNECTION_AGE"),
         ("GRPC_SERVER_USE_TLS=true", "GRPC_SERVER_USE_TLS"),
         ("GRPC_SERVER_USE_TLS=true GRPC_CLIENT_TLS_SAN=envoy", "GRPC_CLIENT_TLS_CACERT"),
-        ("TIDEGATE_FRONT=a:1,b", "TIDEGATE_FRONT"),
-        ("TIDEGATE_FRONT=a:1 TIDEGATE_FRONT_TLS_CACERT=/c", "TIDEGATE_FRONT_TLS_CACERT"),
         ("TIDEGATE_CONFIG=/missing", "TIDEGATE_CONFIG"),
     ] {
         let error = read(&format!("REDIS_URL=r:1 REDIS_AUTH=hidden {variables}")).unwrap_err();

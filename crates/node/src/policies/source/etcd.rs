@@ -61,8 +61,7 @@ impl EtcdSource {
         let EtcdAddress { servers, tls, login, .. } = &self.address;
         let target =
             GrpcTarget { server: servers[self.failures % servers.len()].clone(), tls: tls.clone() };
-        let connection =
-            target.connect(target.server.as_str()).await.map_err(Status::unavailable)?;
+        let connection = target.connect().await.map_err(Status::unavailable)?;
         let mut session = EtcdSession { target, connection, token: None };
         if let Some(login) = login {
             let request =

@@ -36,14 +36,14 @@ const FIRST_DESCRIPTORS_MAX: Duration = Duration::from_secs(2);
 const CONNECTION_AGE: Duration = Duration::from_secs(86_400);
 
 /// The HTTP ports of envoyproxy/ratelimit. They have no TLS, since probes and scrapers use none.
-pub(super) struct RatelimitPorts {
+struct RatelimitPorts {
     http: TcpListener,
     debug: TcpListener,
     metrics: Option<(TcpListener, String)>,
 }
 
 impl RatelimitPorts {
-    pub(super) async fn bind(config: &RatelimitConfig) -> Result<Self, ServerError> {
+    async fn bind(config: &RatelimitConfig) -> Result<Self, ServerError> {
         let metrics = match &config.metrics {
             Some((address, path)) => {
                 Some((listen("PROMETHEUS_ADDR", *address).await?, path.clone()))
@@ -56,7 +56,7 @@ impl RatelimitPorts {
     }
 
     /// Serves each port in a task of `servers`, with as many connections as its like among `listeners`.
-    pub(super) fn serve(
+    fn serve(
         self,
         backend: &Arc<dyn RatelimitBackend>,
         listeners: &Listeners,
@@ -78,14 +78,14 @@ impl RatelimitPorts {
 }
 
 /// The additions to a node, before it runs.
-pub(crate) struct RatelimitParts {
+pub(super) struct RatelimitParts {
     ports: RatelimitPorts,
     process: RatelimitConfig,
     config: NodeConfig,
 }
 
 impl RatelimitParts {
-    pub(in crate::server) async fn bind(
+    pub(super) async fn bind(
         process: RatelimitConfig,
         config: &NodeConfig,
     ) -> Result<Self, ServerError> {
@@ -95,13 +95,13 @@ impl RatelimitParts {
     }
 
     /// Whether descriptors come from a management server.
-    pub(in crate::server) const fn has_xds(&self) -> bool {
+    pub(super) const fn has_xds(&self) -> bool {
         self.process.xds.is_some()
     }
 
     /// Starts the ports and the xDS client in tasks of `servers`. Returns the health check, once the node may accept
     /// calls.
-    pub(in crate::server) async fn start(
+    pub(super) async fn start(
         self,
         api: &Arc<Api<Limiter>>,
         status: &Arc<NodeStatus>,
