@@ -69,6 +69,11 @@ enum Command {
     /// Try a Redis before nodes use it.
     #[command(subcommand)]
     Store(StoreCommand),
+    /// Print the JSON Schema by which an editor checks a file.
+    Schema {
+        /// The kind of file.
+        kind: cli::schema::FileKind,
+    },
     /// Print the completions of these commands for a shell.
     Completions {
         /// The shell.
@@ -131,10 +136,16 @@ fn run(command: Command) -> Result<Exit, CliError> {
             commands::start_logs(commands::LogFormat::Text)?;
             bench::run(&arguments)
         }
+        Command::Schema { kind } => Ok(cli::schema::print(kind)),
         Command::Completions { shell } => {
+            // The generator would offer hidden commands too.
+            let all = Arguments::command();
+            let mut shown = clap::Command::new("tidegate")
+                .version(env!("CARGO_PKG_VERSION"))
+                .subcommands(all.get_subcommands().filter(|one| !one.is_hide_set()).cloned());
             // In a buffer, since the generator panics if standard output is closed.
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Arguments::command(), "tidegate", &mut script);
+            clap_complete::generate(shell, &mut shown, "tidegate", &mut script);
             output::line(String::from_utf8_lossy(&script).trim_end());
             Ok(Exit::Done)
         }

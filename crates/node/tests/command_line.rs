@@ -37,6 +37,19 @@ fn help_is_a_result_and_a_mistake_is_not() {
 }
 
 #[test]
+fn completions_have_commands_and_options_but_nothing_hidden() {
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        let output = run(&["completions", shell]);
+        assert_eq!(code(&output), Some(0), "{shell}: {}", stderr(&output));
+        let script = String::from_utf8_lossy(&output.stdout);
+        for word in ["serve", "explain", "token-file", "version"] {
+            assert!(script.contains(word), "{shell} lacks {word}");
+        }
+        assert!(!script.contains("exec-child"), "{shell}");
+    }
+}
+
+#[test]
 fn policies_are_explained_for_a_request() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("policies.toml");

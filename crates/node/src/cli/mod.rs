@@ -21,6 +21,7 @@ pub(crate) mod policy;
 pub(crate) mod ratelimit;
 pub(crate) mod ready;
 pub(crate) mod request;
+pub(crate) mod schema;
 pub(crate) mod store;
 pub(crate) mod top;
 

@@ -1,0 +1,101 @@
+"""Holds the schemas of `tidegate schema` to the files of this repository, and to typical mistakes."""
+
+import json
+import os
+import subprocess
+from functools import cache
+from pathlib import Path
+
+import jsonschema_rs
+import pytest
+
+try:
+    import tomllib
+except ImportError:  # Before Python 3.11, pytest brings this one.
+    import tomli as tomllib
+
+ROOT = Path(__file__).resolve().parents[2]
+POLICIES = """
+[[policy]]
+name = "api"
+match = { method = { in = ["GET"] } }
+key = ["api_key", ["tenant", "route"]]
+limit = [{ name = "hourly", quantity = 100, window = "1h", consistency = "bounded", overdraft = "2%" }]
+override = [{ match = { tenant = "acme" }, quantity.hourly = "unlimited", until = "2027-03-01T00:00:00Z" }]
+"""
+NODE = """
+region = "${REGION}"
+policies = { source = "dir:policies.d" }
+listen = { http = "[::]:${PORT}", admin = "127.0.0.1:9090", drain = "${DRAIN}", cert = "a.pem", key = "a.key" }
+store = { kind = "${KIND}", url = "rediss://redis:6379", timeout = "30ms", trust = "assumed", calls_max = 100 }
+identity = { trusted_proxies = ["10.0.0.0/8"] }
+[cluster]
+listen = "0.0.0.0:7946"
+seeds = ["us.example.com:7946"]
+ca = "ca.pem"
+cert = "node.pem"
+key = "node.key"
+secret_file = "secret"
+"""
+
+
+@cache
+def validator(kind):
+    schema = json.loads(subprocess.check_output([os.environ["TIDEGATE"], "schema", kind]))
+    return jsonschema_rs.Draft7Validator(schema)
+
+
+def mistakes(kind, text):
+    return [error.message for error in validator(kind).iter_errors(tomllib.loads(text))]
+
+
+@pytest.mark.parametrize("folder", ["config", "deploy", "examples"])
+def test_the_files_of_the_repository_are_valid(folder):
+    files = [file for file in (ROOT / folder).rglob("*.toml") if not {"scenarios", "node_modules"} & set(file.parts)]
+    assert files
+    for file in files:
+        text = file.read_text(encoding="utf-8")
+        assert mistakes("policies" if "policy" in tomllib.loads(text) else "node", text) == [], file
+
+
+@pytest.mark.parametrize(
+    "kind, right, wrong",
+    [
+        ("policies", "[[policy]]", "[policy]"),
+        ("policies", '"api"', '"my api"'),
+        ("policies", "match = { m", "matches = { m"),
+        ("policies", '["GET"] }', '["GET"], not = "PUT" }'),
+        ("policies", '{ in = ["GET"] }', '["GET"]'),
+        ("policies", '["api_key", ["tenant", "route"]]', '"api_key"'),
+        ("policies", "key =", "# key ="),
+        ("policies", "limit =", "# limit ="),
+        ("policies", "100", "0"),
+        ("policies", "100", '"100"'),
+        ("policies", '"1h"', '"hour"'),
+        ("policies", '"1h"', '"${WINDOW}"'),
+        ("policies", '"bounded"', '"strong"'),
+        ("policies", '"2%"', '"200%"'),
+        ("policies", ', overdraft = "2%"', ""),
+        ("policies", '"unlimited"', "-1"),
+        ("policies", "T00:00:00Z", ""),
+        ("node", "region =", "# region ="),
+        ("node", '"${REGION}"', '"$REGION"'),
+        ("node", "dir:", ""),
+        ("node", "127.0.0.1", "localhost"),
+        ("node", ', key = "a.key"', ""),
+        ("node", '"${KIND}"', '"valkey"'),
+        ("node", 'kind = "${KIND}", ', ""),
+        ("node", "rediss://", ""),
+        ("node", '"30ms"', '"30"'),
+        ("node", "trust =", "trusted ="),
+        ("node", "100", "100_000"),
+        ("node", "100", '"${CALLS}"'),
+        ("node", "10.0.0.0/8", "gateway"),
+        ("node", ".com:7946", ".com"),
+        ("node", "secret_file =", "# secret_file ="),
+    ],
+)
+def test_typical_mistakes_are_found(kind, right, wrong):
+    text = {"policies": POLICIES, "node": NODE}[kind]
+    assert mistakes(kind, text) == []
+    assert mistakes(kind, text.replace(right, wrong))
