@@ -63,7 +63,7 @@ provide() {
     kubernetes)
         missing="install micromamba, which fetches Kubernetes and Helm"
         from_conda kubernetes kubernetes-server=1.34.3 && from_conda helm-cli kubernetes-helm=4.2.0 &&
-            ln -sf ../kubernetes/bin/kube-{apiserver,controller-manager} ../helm-cli/bin/helm "$tools/bin"
+            ln -sf ../kubernetes/bin/kube-{apiserver,controller-manager,scheduler} ../helm-cli/bin/helm "$tools/bin"
         ;;
     traefik) found traefik || { from_conda traefik traefik=3.7.1 && ln -sf ../traefik/bin/traefik "$tools/bin"; } ;;
     go)

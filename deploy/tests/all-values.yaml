@@ -1,6 +1,8 @@
 # Every value of the chart, or another one than its default.
 region: eu
 replicaCount: 3
+autoscaling: { enabled: true, minReplicas: 4, maxReplicas: 5, targetCPUUtilizationPercentage: 50, behavior: { scaleUp: { stabilizationWindowSeconds: 30 } } }
+rollingUpdate: { maxSurge: 0, maxUnavailable: 1 }
 image: { repository: registry.example/tidegate, tag: "1", pullPolicy: Always }
 imagePullSecrets: [{ name: registry }]
 policies: |
@@ -15,21 +17,22 @@ policies: |
 store: { kind: redis, existingSecret: redis, existingSecretKey: address }
 cluster:
   enabled: true
-  existingSecret: tidegate-cluster
+  existingSecret: tidegate
+  certManager: { issuerName: limits, issuerKind: ClusterIssuer }
   seeds: ["us.example.com:7946"]
-  exposure: host
+  address: "192.0.2.7:443"
   port: 7947
-  loadBalancer: { class: example.com/udp, externalTrafficPolicy: Cluster, sourceRanges: [192.0.2.0/24] }
+  loadBalancer: { class: example.com/udp, ip: 10.0.0.7, readySeconds: 5, externalTrafficPolicy: Cluster, sourceRanges: [192.0.2.0/24] }
   annotations: { external-dns.alpha.kubernetes.io/hostname: eu.example.com }
 config:
   listen: { deadline: 150ms, connections_max: 20000 }
   store: { calls_max: 4096, breaker: { in_a_row: 10, p95: "off" } }
   identity: { trusted_proxies: [10.0.0.0/8], headers: { device: X-Device-ID } }
-  cluster: { regions: { eu: 1, us: 2 }, config_epoch: 1, regions_before: { eu: 1 }, config_effective: 1800000000000 }
+  cluster: { regions: { eu: 1, us: 2 } }
 drainSeconds: 20
 service: { type: LoadBalancer, port: 80, annotations: { a: b } }
 grpc: { enabled: true, port: 81 }
-tokens: { operators: { existingSecret: tidegate-operators }, gateways: { existingSecret: gateways, existingSecretKey: tidegate } }
+tokens: { operators: { existingSecret: tidegate }, gateways: { existingSecret: gateways, existingSecretKey: tidegate } }
 networkPolicy:
   enabled: true
   clients: [{ ipBlock: { cidr: 10.0.0.0/8 } }]

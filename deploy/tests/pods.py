@@ -1,65 +1,92 @@
-"""Stands in for the kubelet: lays out the files of a pod, and lets a node check them."""
+"""Stands in for the kubelet and cert-manager: lays out the files of a pod, and lets a node check them."""
 
+import base64
 import functools
+import re
+import shlex
+import shutil
 import subprocess
 import tempfile
 from pathlib import Path
 
+import yaml
 from containers import run
-from image import COMMAND, PROGRAM
+from image import COMMAND, DEPLOY, PROGRAM
+
+CHART = DEPLOY / "helm/tidegate"
+
+# cert-manager's names for the uses of a key, and those of OpenSSL.
+USAGES = {"digital signature": "digitalSignature"}
+EXTENDED_USAGES = {"server auth": "serverAuth", "client auth": "clientAuth"}
 
 
 @functools.cache
-def authority():
-    """A folder with an authority, which lasts until the tests end."""
+def run_setup():
+    """Runs each `tidegate setup` of the chart's README, in a folder that lasts until the tests end."""
     directory = tempfile.TemporaryDirectory()
-    run(PROGRAM, "certs", "ca", "--out", directory.name)
+    shutil.copy(DEPLOY.parent / "config/quickstart.toml", Path(directory.name, "policies.toml"))
+    readme = (CHART / "README.md").read_text().replace("\\\n", "")
+    for arguments in re.findall(r"^tidegate (setup .*)", readme, re.MULTILINE):
+        run(PROGRAM, *shlex.split(arguments), cwd=directory.name)
     return directory
 
 
-@functools.cache
-def certificate(node):
-    """The certificate and the key of a node in region `eu`."""
-    with tempfile.TemporaryDirectory() as out:
-        run(PROGRAM, "certs", "node", "--ca", authority().name, "--region", "eu", "--node", node, "--out", out)
-        return Path(out, "node.pem").read_text(), Path(out, "node.key").read_text()
+def from_setup(path):
+    return Path(run_setup().name, "regions", path)
 
 
-def secrets():
-    """The Secrets that the examples name, for three pods."""
-    cluster = {"ca.pem": Path(authority().name, "ca.pem").read_text(), "secret": "0123456789abcdef" * 4}
-    for pod in ("tidegate-0", "tidegate-1", "tidegate-2"):
-        cluster[f"{pod}.pem"], cluster[f"{pod}.key"] = certificate(pod)
+def secrets(region="eu"):
+    """The texts of the Secret that `tidegate setup` has made, and of those that all-values.yaml names."""
+    secret = yaml.safe_load(from_setup(f"{region}/secret.yaml").read_text())
+    decoded = {key: base64.b64decode(text).decode() for key, text in secret.get("data", {}).items()}
     return {
-        "tidegate-cluster": cluster,
-        "redis": {"url": "redis://redis:6379", "address": "redis://redis:6379", "redis-password": "x"},
-        "tidegate-operators": {"token": "a" * 32},
+        secret["metadata"]["name"]: {**decoded, **secret.get("stringData", {})},
+        "redis": {"address": "redis://redis:6379"},
         "gateways": {"tidegate": "b" * 32},
     }
 
 
-def files(volume, pod_name, config_map):
+def issue(certificate):
+    """The Secret for a Certificate of cert-manager, by name. It has only the names and uses that were requested."""
+    spec = certificate["spec"]
+    names = [f"URI:{uri}" for uri in spec["uris"]] + [f"DNS:{name}" for name in spec["dnsNames"]]
+    extensions = {
+        "basicConstraints": ["critical", "CA:FALSE"],
+        "subjectAltName": ["critical", *names],
+        "keyUsage": [USAGES[usage] for usage in spec["usages"] if usage not in EXTENDED_USAGES],
+        "extendedKeyUsage": [EXTENDED_USAGES[usage] for usage in spec["usages"] if usage not in USAGES],
+    }
+    with tempfile.TemporaryDirectory() as out:
+        run(
+            *("openssl", "req", "-x509", "-CA", from_setup("ca/ca.pem"), "-CAkey", from_setup("ca/ca.key")),
+            *("-newkey", "ec", "-pkeyopt", f"ec_paramgen_curve:P-{spec['privateKey']['size']}", "-noenc"),
+            *("-subj", "/", "-days", "90", "-out", "tls.crt", "-keyout", "tls.key"),
+            *(part for name, parts in extensions.items() for part in ("-addext", f"{name}={','.join(parts)}")),
+            cwd=out,
+            stderr=subprocess.DEVNULL,
+        )
+        return {spec["secretName"]: {file.name: file.read_text() for file in Path(out).iterdir()}}
+
+
+def files(volume, config_map, secrets):
     """The texts in a volume, by path."""
     texts = {}
-    if "csi" in volume:
-        texts["tls.crt"], texts["tls.key"] = certificate(pod_name)
     for source in volume.get("projected", {}).get("sources", []):
         ((kind, source),) = source.items()
-        data = config_map(source["name"]) if kind == "configMap" else secrets()[source["name"]]
-        texts.update({item["path"]: data[item["key"]] for item in source["items"]} if "items" in source else data)
+        data = config_map(source["name"]) if kind == "configMap" else secrets[source["name"]]
+        more = {item["path"]: data[item["key"]] for item in source["items"]} if "items" in source else data
+        assert not texts.keys() & more.keys(), f"{source} replaces a file"
+        texts.update(more)
     return texts
 
 
 def variable(entry, pod_name):
     if "value" in entry:
         return entry["value"]
-    if secret := entry["valueFrom"].get("secretKeyRef"):
-        return secrets()[secret["name"]][secret["key"]]
-    fields = {"metadata.name": pod_name, "status.podIP": "10.0.0.1", "status.hostIP": "10.0.0.2"}
-    return fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+    return {"metadata.name": pod_name, "status.podIP": "10.0.0.1"}[entry["valueFrom"]["fieldRef"]["fieldPath"]]
 
 
-def check(pod_name, spec, config_map):
+def check(pod_name, spec, config_map, secrets):
     """Runs the pod's arguments, or else the image's with `--check`. `config_map` returns the data for a name."""
     (container,) = spec["containers"]
     volumes = {volume["name"]: volume for volume in spec["volumes"]}
@@ -73,7 +100,7 @@ def check(pod_name, spec, config_map):
 
         for path, volume in mounts.items():
             Path(root + path).mkdir(parents=True)
-            for name, text in files(volume, pod_name, config_map).items():
+            for name, text in files(volume, config_map, secrets).items():
                 Path(root + path, name).write_text(moved(text))
         return subprocess.run(
             [PROGRAM, *map(moved, container.get("args", [*COMMAND, "--check"]))],

@@ -2,6 +2,7 @@
 
 import json
 import re
+import tomllib
 import unittest
 
 import helm_python as helm
@@ -9,19 +10,24 @@ import kubernetes_validate
 import pods
 import yaml
 from image import DEPLOY
+from pods import CHART
 
-CHART = DEPLOY / "helm/tidegate"
 # The oldest that Chart.yaml allows, and the newest that the schemas know.
 KUBERNETES = ["1.25", "1.37"]
-# Their schemas are not Kubernetes' own.
-OTHER_KINDS = ["PrometheusRule", "ServiceMonitor"]
+# Their schemas are not Kubernetes' own. With their groups.
+OTHER_KINDS = {
+    "PrometheusRule": "monitoring.coreos.com",
+    "ServiceMonitor": "monitoring.coreos.com",
+    "Certificate": "cert-manager.io",
+}
 
 # The parser in C is ten times as fast.
 LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 ALL_VALUES = yaml.safe_load((DEPLOY / "tests/all-values.yaml").read_text())
 REDIS = {"store": {"kind": "redis", "url": "redis://redis:6379"}}
-CLUSTER = {"cluster": {"enabled": True, "existingSecret": "tidegate-cluster"}}
+CLUSTER = {"cluster": {"enabled": True, "existingSecret": "tidegate"}}
+AUTOSCALING = {**REDIS, "autoscaling": {"enabled": True}}
 NEEDS_TOKEN = '[[policy]]\nname = "p"\nkey = ["k"]\nrequest_limits = true'
 
 # Values that must be refused, and the beginning of the error.
@@ -39,7 +45,12 @@ REFUSED = [
     ({"cluster": {"enabled": True}}, "cluster.existingSecret: is missing"),
     ({"cluster": {"seeds": ["us:7946"]}}, "cluster.enabled: must be true"),
     ({"config": {"cluster": {"gossip": "1s"}}}, "cluster.enabled: must be true"),
-    ({"cluster": {**CLUSTER["cluster"], "exposure": "loadBalancer"}}, "config.cluster.advertise: is missing"),
+    ({"cluster": {"address": "eu:7946"}}, "cluster.enabled: must be true"),
+    ({"cluster": {"certManager": {"issuerName": "i"}}}, "cluster.enabled: must be true"),
+    ({"cluster": {**CLUSTER["cluster"], "address": "eu.example.com"}}, "at '/cluster/address'"),
+    ({"autoscaling": {"enabled": True}}, "autoscaling.enabled: a region that counts in memory has one node"),
+    ({**REDIS, "autoscaling": {"enabled": True, "maxReplicas": 1}}, "autoscaling.minReplicas: is above"),
+    ({**AUTOSCALING, "resources": {"requests": {"cpu": None}}}, "resources.requests.cpu: is missing"),
     ({"store": {**REDIS["store"], "url": "redis://:word@redis"}}, "store.url: its password would be readable"),
     ({**REDIS, "config": {"store": {"url": "redis://user:${A}b@redis"}}}, "store.url: its password would be readable"),
     ({"config": {"listen": {"drain": "30s"}}}, "config.listen.drain: set drainSeconds instead"),
@@ -49,27 +60,31 @@ REFUSED = [
 ]
 
 
+def merged(values, more):
+    """The values of two files, as Helm combines them."""
+    both = {key: merged(values[key], more[key]) for key in values.keys() & more.keys() if isinstance(more[key], dict)}
+    return {**values, **more, **both}
+
+
+def from_setup(region):
+    """The values that `tidegate setup --helm` has written, with its policies."""
+    values = yaml.safe_load(pods.from_setup(f"{region}/values.yaml").read_text())
+    return {**values, "policies": pods.from_setup("policies.toml").read_text()}
+
+
 def examples():
-    """Values that the chart must accept: none, all, and those in its README."""
+    """Values that the chart must accept: none, all, those of `tidegate setup`, and what the README adds to them."""
     yield "no values", {}
     yield "all values", ALL_VALUES
-    yield "persistence", {"persistence": {"enabled": True, "storageClass": "fast"}}
-    yield from readme_examples()
-
-
-def readme_examples():
-    """The first example is a whole file. The others replace some of its values."""
+    yield "persistence", {**CLUSTER, "region": "eu", "persistence": {"enabled": True, "storageClass": "fast"}}
+    yield "tidegate setup", from_setup("eu")
     blocks = re.findall(r"```yaml\n(.*?)```", (CHART / "README.md").read_text(), re.DOTALL)
-    first = yaml.safe_load(blocks[0])
-    values = first
     for number, block in enumerate(blocks, 1):
-        more = yaml.safe_load(block)
-        # Settings of a cloud add to the example before them.
-        if "loadBalancer" in more.get("cluster", {}):
-            values = {**values, "cluster": {**values["cluster"], **more["cluster"]}}
-        else:
-            values = {**first, **more}
-        yield f"example {number} in README.md", values
+        yield f"example {number} in README.md", merged(from_setup("eu"), yaml.safe_load(block))
+
+
+def settings(objects):
+    return tomllib.loads(objects["ConfigMap", "tidegate"]["data"]["node.toml"])
 
 
 class Chart(unittest.TestCase):
@@ -98,21 +113,67 @@ class Chart(unittest.TestCase):
                         validated.append(found)
                         for version in KUBERNETES:
                             kubernetes_validate.validate(found, version, strict=True)
-                for kind, name in (("StatefulSet", "tidegate"), ("Job", "tidegate-check")):
+                for kind, name in (("Deployment", "tidegate"), ("Job", "tidegate-check")):
                     checked = self.check(objects, kind, name)
                     self.assertEqual(checked.returncode, 0, checked.stdout)
 
-    def check(self, objects, kind, name):
-        """Lets a node check the files of the object's first pod."""
-        pod = objects[kind, name]["spec"]["template"]["spec"]
-        return pods.check(f"{name}-0", pod, lambda name: objects["ConfigMap", name]["data"])
+    def check(self, objects, kind, name, region="eu"):
+        """Lets a node check the files of the object's pod. A hook has only the objects of hooks."""
+
+        def is_hook(found):
+            return "helm.sh/hook" in found["metadata"].get("annotations", {})
+
+        owner = objects[kind, name]
+        present = {key: found for key, found in objects.items() if is_hook(found) == is_hook(owner)}
+        secrets = pods.secrets(region)
+        for (kind, _), found in present.items():
+            if kind == "Certificate":
+                secrets.update(pods.issue(found))
+        pod = owner["spec"]["template"]["spec"]
+        return pods.check(f"{name}-5d8f7c9b64-x2x7q", pod, lambda name: present["ConfigMap", name]["data"], secrets)
+
+    def test_the_regions_of_setup_reach_each_other(self):
+        addresses, seeds = {}, {}
+        for region in ("eu", "us", "ap", "sa"):
+            objects = self.render(from_setup(region))
+            checked = self.check(objects, "Deployment", "tidegate", region)
+            self.assertEqual(checked.returncode, 0, checked.stdout)
+            (balancer,) = [found for found in objects.values() if found.get("spec", {}).get("type") == "LoadBalancer"]
+            host = balancer["metadata"]["annotations"]["external-dns.alpha.kubernetes.io/hostname"]
+            (port,) = balancer["spec"]["ports"]
+            self.assertEqual(port["protocol"], "UDP")
+            cluster = settings(objects)["cluster"]
+            self.assertEqual(cluster["region_address"], f"{host}:{port['port']}")
+            addresses[region], seeds[region] = cluster["region_address"], set(cluster["seeds"])
+        for region, found in seeds.items():
+            others = {addresses[other] for other in ("eu", "us", "ap") if other != region}
+            self.assertEqual(found - {addresses[region]}, others)
+
+    def test_addresses(self):
+        def render(address):
+            return self.render(merged(CLUSTER, {"cluster": {"address": address}}))
+
+        for address, ip in [("203.0.113.2:443", "203.0.113.2"), ("[2001:db8::2]:443", None)]:
+            balancer = render(address)["Service", "tidegate-region"]
+            self.assertEqual(balancer["spec"].get("loadBalancerIP"), ip)
+            self.assertEqual(balancer["spec"]["ports"][0]["port"], 443)
+            self.assertNotIn("annotations", balancer["metadata"])
+        self.assertNotIn(("Service", "tidegate-region"), render(""))
+        self.assertEqual(settings(render(""))["cluster"]["seeds"], ["tidegate-nodes:7946"])
+
+    def test_an_upgrade_leaves_the_number_of_pods_to_the_autoscaler(self):
+        self.assertNotIn("replicas", self.render(AUTOSCALING)["Deployment", "tidegate"]["spec"])
+
+    def test_only_the_node_of_a_memory_store_keeps_its_name(self):
+        self.assertEqual(settings(self.render({}))["node"], "tidegate")
+        self.assertEqual(settings(self.render(REDIS))["node"], "${POD_NAME}")
 
     def test_the_job_finds_mistakes(self):
         for values, mistake in [
             ({"policies": "this is not toml"}, "policies.toml"),
             ({"policies": NEEDS_TOKEN}, "needs a token"),
             ({"config": {"listen": {"dedline": "1s"}}}, "dedline"),
-            ({**ALL_VALUES, "replicaCount": 4}, "tidegate-3.pem"),
+            ({**CLUSTER, "region": "us"}, "cluster.cert"),
         ]:
             with self.subTest(mistake):
                 checked = self.check(self.render(values), "Job", "tidegate-check")
@@ -122,15 +183,15 @@ class Chart(unittest.TestCase):
 
     def test_ports_tokens_and_dashboard(self):
         objects = self.render({**ALL_VALUES, "policies": NEEDS_TOKEN})
-        self.assertEqual(self.check(objects, "StatefulSet", "tidegate").returncode, 0)
-        settings = objects["ConfigMap", "tidegate"]["data"]["node.toml"]
-        self.assertIn('admin_token_file = "admin-token"', settings)
-        (container,) = objects["StatefulSet", "tidegate"]["spec"]["template"]["spec"]["containers"]
+        self.assertEqual(self.check(objects, "Deployment", "tidegate").returncode, 0)
+        listen = settings(objects)["listen"]
+        self.assertEqual(listen["admin_token_file"], "admin-token")
+        (container,) = objects["Deployment", "tidegate"]["spec"]["template"]["spec"]["containers"]
         ports = {port["name"]: port["containerPort"] for port in container["ports"]}
         targets = [port["targetPort"] for port in objects["Service", "tidegate"]["spec"]["ports"]]
         self.assertEqual(targets, ["http", "grpc"])
         for name in targets:
-            self.assertIn(f'{name} = "0.0.0.0:{ports[name]}"', settings)
+            self.assertEqual(listen[name], f"0.0.0.0:{ports[name]}")
         dashboard = objects["ConfigMap", "tidegate-dashboard"]["data"]["tidegate.json"]
         self.assertEqual(json.loads(dashboard), json.loads((CHART / "dashboard.json").read_text()))
 
@@ -154,16 +215,6 @@ class Chart(unittest.TestCase):
         for policies in ({}, {"policies": "\n"}):
             with self.subTest(policies), self.assertRaisesRegex(helm.HelmError, "policies: is missing"):
                 self.render(policies, is_upgrade=True)
-
-    def test_regions_of_the_examples_find_each_other(self):
-        """The values of `us` are those of `eu` with both names swapped."""
-        clusters = [values.get("cluster", {}) for _, values in readme_examples()]
-        clusters = [cluster for cluster in clusters if "seeds" in cluster and "loadBalancer" not in cluster]
-        self.assertEqual(len(clusters), 2)
-        for cluster in clusters:
-            name = cluster["annotations"]["external-dns.alpha.kubernetes.io/hostname"]
-            other = name.replace("${POD_NAME}", "tidegate-0").replace(".eu.", ".us.")
-            self.assertIn(f"{other}:7946", cluster["seeds"])
 
     def test_disruption_budgets(self):
         for values, expected in [

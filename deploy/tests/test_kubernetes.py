@@ -1,4 +1,4 @@
-"""The chart with the real Helm, API server and controllers. The test ends the pods of Jobs, and no other pod runs."""
+"""The chart with the real Helm, API server, controllers and scheduler. Only the pods of Jobs run, in the test."""
 
 import json
 import ssl
@@ -7,6 +7,7 @@ import urllib.request
 
 import pods
 import test_chart
+import yaml
 from containers import run
 from processes import WithProcesses, free_ports
 
@@ -43,10 +44,11 @@ class Kubernetes(WithProcesses):
         self.wait_until(lambda: self.api("/readyz"), "the API server is ready")
         self.start(
             *("controllers", "kube-controller-manager", "--kubeconfig=config", "--leader-elect=false"),
-            *("--secure-port=0", "--controllers=job,statefulset,serviceaccount,garbagecollector"),
+            "--secure-port=0",
+            "--controllers=job,deployment,replicaset,horizontalpodautoscaling,serviceaccount,garbagecollector",
         )
-        for kind in test_chart.OTHER_KINDS:
-            self.define(kind)
+        for kind, group in test_chart.OTHER_KINDS.items():
+            self.define(kind, group)
         priority = {"metadata": {"name": "high"}, "value": 1}
         self.api("/apis/scheduling.k8s.io/v1/priorityclasses", "POST", priority)
 
@@ -57,22 +59,25 @@ class Kubernetes(WithProcesses):
         with urllib.request.urlopen(request, context=UNVERIFIED, timeout=30) as answer:
             return json.load(answer) if "json" in answer.headers["Content-Type"] else answer.read()
 
-    def define(self, kind):
-        """Defines a kind of the Prometheus Operator, without its schema."""
-        plural, group = f"{kind.lower()}s", "monitoring.coreos.com"
+    def define(self, kind, group):
+        """Defines a kind of another project, without its schema."""
+        plural = f"{kind.lower()}s"
         schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
         versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
         spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": versions}
         definition = {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
         self.api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "POST", definition)
 
-    def use_namespace(self, name, profile="restricted"):
-        labels = {f"pod-security.kubernetes.io/{mode}": profile for mode in ("enforce", "warn")}
+    def use_namespace(self, name):
+        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
         self.api("/api/v1/namespaces", "POST", {"metadata": {"name": name, "labels": labels}})
         self.namespace, self.core = name, f"/api/v1/namespaces/{name}"
 
     def config_map(self, name):
         return self.api(f"{self.core}/configmaps/{name}")["data"]
+
+    def names(self, kind):
+        return [found["metadata"]["name"] for found in self.api(f"{self.core}/{kind}")["items"]]
 
     def node_pods(self):
         return self.api(f"{self.core}/pods?labelSelector=app.kubernetes.io/name=tidegate")["items"]
@@ -80,7 +85,10 @@ class Kubernetes(WithProcesses):
     def run_jobs(self):
         for pod in self.api(f"{self.core}/pods?labelSelector=job-name&fieldSelector=status.phase=Pending")["items"]:
             name = pod["metadata"]["name"]
-            checked = pods.check(name, pod["spec"], self.config_map)
+            secrets = pods.secrets()
+            for found in self.api(f"/apis/cert-manager.io/v1/namespaces/{self.namespace}/certificates")["items"]:
+                secrets.update(pods.issue(found))
+            checked = pods.check(name, pod["spec"], self.config_map, secrets)
             self.job_log = checked.stdout
             phase = "Failed" if checked.returncode else "Succeeded"
             self.api(f"{self.core}/pods/{name}/status", "PATCH", {"status": {"phase": phase}})
@@ -110,18 +118,54 @@ class Kubernetes(WithProcesses):
     def test_examples_install_and_upgrade(self):
         for number, (title, values) in enumerate(test_chart.examples()):
             with self.subTest(title):
-                exposure = values.get("cluster", {}).get("exposure")
-                self.use_namespace(f"example-{number}", "privileged" if exposure == "host" else "restricted")
+                self.use_namespace(f"example-{number}")
                 self.succeeds(values)
                 count = values.get("replicaCount", 1)
+                if "autoscaling" in values:
+                    count = values["autoscaling"].get("minReplicas", 2)
                 self.wait_until(lambda: len(self.node_pods()) == count, "Kubernetes admits the pods")
+                first = {pod["metadata"]["name"] for pod in self.node_pods()}
                 self.succeeds({**values, "policies": POLICIES.format(2)})
-                if exposure == "loadBalancer":
-                    self.assertIn("healthCheckNodePort", self.api(f"{self.core}/services/tidegate-1")["spec"])
+                self.assertEqual({pod["metadata"]["name"] for pod in self.node_pods()}, first)
+                self.assertNotIn("tidegate-check-certificate", self.names("secrets"))
+
+    def test_a_region_of_setup_has_one_balancer_with_a_health_check(self):
+        self.use_namespace("eu")
+        self.api(f"{self.core}/secrets", "POST", yaml.safe_load(pods.from_setup("eu/secret.yaml").read_text()))
+        self.succeeds(test_chart.from_setup("eu"))
+        services = [found["spec"] for found in self.api(f"{self.core}/services")["items"]]
+        (balancer,) = [spec for spec in services if spec["type"] == "LoadBalancer"]
+        self.assertIn("healthCheckNodePort", balancer)
+
+    def test_a_memory_store_never_has_two_pods(self):
+        self.use_namespace("memory")
+        self.succeeds({})
+        self.start("scheduler", "kube-scheduler", "--kubeconfig=config", "--leader-elect=false", "--secure-port=0")
+        for host in ("a", "b"):
+            labels = {"kubernetes.io/os": "linux", "kubernetes.io/hostname": host}
+            status = {"allocatable": {"cpu": "8", "memory": "8Gi", "pods": "9"}}
+            self.api("/api/v1/nodes", "POST", {"metadata": {"name": host, "labels": labels}, "status": status})
+            self.api(f"/api/v1/nodes/{host}", "PATCH", {"spec": {"taints": None}})
+
+        def placed():
+            return [pod["metadata"]["name"] for pod in self.node_pods() if "nodeName" in pod["spec"]]
+
+        # Without a kubelet, a deleted pod keeps stopping until it is deleted by force.
+        (old,) = self.wait_until(placed, "the pod has a host")
+        self.api(f"{self.core}/pods/{old}", "DELETE")
+        self.wait_until(lambda: "anti-affinity" in json.dumps(self.node_pods()) or len(placed()) > 1, "a second pod")
+        self.assertEqual(placed(), [old])
+        self.api(f"{self.core}/pods/{old}?gracePeriodSeconds=0", "DELETE")
+        self.wait_until(placed, "the second pod has a host")
+
+        # The rule does not block a move to Redis, and Kubernetes accepts both changes of the strategy.
+        self.succeeds({**test_chart.REDIS, "policies": POLICIES.format(1)})
+        self.wait_until(lambda: len(placed()) == 2, "a pod with Redis has a host")
+        self.succeeds({"policies": POLICIES.format(1)})
 
     def test_broken_policies_change_nothing(self):
         self.use_namespace("broken")
-        nodes = f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets"
+        nodes = f"/apis/apps/v1/namespaces/{self.namespace}/deployments"
         self.fails({"policies": "this is not toml"}, "policies.toml")
         self.assertEqual(self.api(nodes)["items"], [])
 
@@ -134,8 +178,7 @@ class Kubernetes(WithProcesses):
         self.assertEqual(self.config_map("tidegate")["policies.toml"], POLICIES.format(2))
         self.assertEqual(self.api(f"{nodes}/tidegate")["metadata"]["generation"], 1, "policies restart no pod")
         for kind in ("configmaps", "serviceaccounts"):
-            names = [found["metadata"]["name"] for found in self.api(f"{self.core}/{kind}")["items"]]
-            self.assertNotIn("tidegate-check", names)
+            self.assertNotIn("tidegate-check", self.names(kind))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 # One release is one region. Without any value, it is one node that counts in memory and admits every request.
-# README.md has values for several regions.
+# `tidegate setup --helm` writes the values for several regions, as README.md shows.
 
-# The region's name. Nodes are named after their pods: their certificates are for tidegate://<region>/<pod>.
+# The region's name. Its certificate is for tidegate://<region>.
 region: local
 
 # The name of the pods and of all other objects. Default: the name of the release.
@@ -9,6 +9,25 @@ fullnameOverride: ""
 
 # How many nodes the region has. More than one need store.kind "redis".
 replicaCount: 1
+
+# A HorizontalPodAutoscaler in place of replicaCount. It needs store.kind "redis".
+autoscaling:
+  enabled: false
+  minReplicas: 2
+  maxReplicas: 8
+  # Of resources.requests.cpu.
+  targetCPUUtilizationPercentage: 70
+  # Removes one pod at a time, since each hands over its counts and its connections.
+  behavior:
+    scaleDown:
+      stabilizationWindowSeconds: 600
+      policies:
+        - { type: Pods, value: 1, periodSeconds: 120 }
+
+# How pods with Redis are replaced. The pod of a memory store always stops before the next one starts.
+rollingUpdate:
+  maxSurge: 1
+  maxUnavailable: 0
 
 image:
   # There is no public image: build it with deploy/Dockerfile, and push it to your registry.
@@ -36,7 +55,7 @@ store:
   existingSecret: ""
   existingSecretKey: url
 
-# A volume that keeps the counts of a memory store over a restart. README.md says how to change it later.
+# A volume that keeps the counts of a memory store over a restart. `helm uninstall` leaves it.
 persistence:
   enabled: false
   size: 1Gi
@@ -46,34 +65,32 @@ persistence:
 # Connects the nodes to those of other regions.
 cluster:
   enabled: false
-  # A Secret with `ca.pem` and `secret`, which are the same in all regions, and `<pod>.pem` and `<pod>.key` for each
-  # pod.
+  # A Secret with `ca.pem` and `secret`, which are the same in all regions, and the region's `node.pem` and `node.key`.
   existingSecret: ""
-  # With an issuer, cert-manager's CSI driver makes the pods' certificates. The Secret then needs only the first two
-  # keys.
+  # With an issuer, cert-manager makes the region's certificate. The Secret then needs only the first two keys.
   certManager:
     issuerName: ""
     issuerKind: Issuer
-  # Nodes of other regions to contact first, as host:port. One that runs is enough.
+  # Where other regions reach this one, as host:port. The chart makes a UDP load balancer for it. Without it, they
+  # connect to the pods' own addresses.
+  address: ""
+  # Other regions to contact first, as host:port. One that runs is enough.
   seeds: []
-  # How other regions reach a pod, over UDP:
-  # - "pod": at its own address, if that is routed between the regions;
-  # - "host": at the address of its host, by a host port;
-  # - "loadBalancer": by a Service for each pod. config.cluster.advertise then needs its host name.
-  exposure: pod
-  # The port of pods, hosts and load balancers.
+  # The UDP port of the pods.
   port: 7946
-  # Annotations of the Services by which other regions find the pods, such as a name for external-dns. With
-  # "loadBalancer", ${POD_NAME} stands for the pod's name.
+  # Annotations of the load balancer. Without `address`, of the headless Service that lists the pods.
   annotations: {}
-  # The Services of "loadBalancer".
   loadBalancer:
     # Such as service.k8s.aws/nlb. Kubernetes refuses to change it later.
     class: ""
-    # With "Local", the pod's host answers the balancer's health check, over TCP.
+    # The IP address to request. Default: the one in `address`, if that is IPv4.
+    ip: ""
+    # With "Local", a pod's host answers the balancer's health check, over TCP.
     externalTrafficPolicy: Local
-    # The networks from which the pods of all regions connect, this one too. Default: all.
+    # The networks from which other regions connect. Default: all.
     sourceRanges: []
+    # For how many seconds an upgrade waits after each new pod, so that the balancer finds it before the old ones stop.
+    readySeconds: 30
 
 # Any other settings of the node file, by table, as docs/configuration.md lists them. They replace those of the chart.
 config: {}
@@ -154,7 +171,7 @@ priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
 
-# Both fit the "restricted" profile of Pod Security Standards. Only exposure "host" needs "privileged".
+# Both fit the "restricted" profile of Pod Security Standards.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532

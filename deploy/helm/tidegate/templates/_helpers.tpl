@@ -21,11 +21,33 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- .Values.serviceAccount.name | default (ternary (include "tidegate.fullname" .) "default" .Values.serviceAccount.create) -}}
 {{- end }}
 
-{{/* The names of all pods, as a JSON list in `pods`. */}}
-{{- define "tidegate.pods" -}}
-{{- $pods := list -}}
-{{- range until (int .Values.replicaCount) }}{{ $pods = append $pods (printf "%s-%d" (include "tidegate.fullname" $) .) }}{{ end -}}
-{{- dict "pods" $pods | toJson -}}
+{{/* Not empty if the region counts in memory. */}}
+{{- define "tidegate.inMemory" -}}
+{{- if eq ((.Values.config.store).kind | default .Values.store.kind) "memory" }}true{{ end -}}
+{{- end }}
+
+{{/* A Certificate of cert-manager for the region. Takes `root`, the `name` of it and its Secret, and `annotations`. */}}
+{{- define "tidegate.certificate" -}}
+{{- $values := .root.Values -}}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ .name }}
+  labels:
+    {{- include "tidegate.labels" .root | nindent 4 }}
+  {{- with .annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  secretName: {{ .name }}
+  issuerRef:
+    name: {{ $values.cluster.certManager.issuerName }}
+    kind: {{ $values.cluster.certManager.issuerKind }}
+  uris: ["tidegate://{{ $values.region }}"]
+  dnsNames: [node.tidegate.internal]
+  usages: [digital signature, server auth, client auth]
+  privateKey: { algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always }
 {{- end }}
 
 {{/* The node's settings, as JSON. ${POD_NAME} and the like are variables that the node replaces. */}}
@@ -40,18 +62,18 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- if $values.grpc.enabled }}{{ $_ := set $listen "grpc" "0.0.0.0:8081" }}{{ end -}}
 {{- if $values.tokens.operators.existingSecret }}{{ $_ := set $listen "admin_token_file" "admin-token" }}{{ end -}}
 {{- if $values.tokens.gateways.existingSecret }}{{ $_ := set $listen "token_file" "token" }}{{ end -}}
-{{- $settings := dict "region" $values.region "node" "${POD_NAME}" "policies" "policies.toml" "listen" $listen "store" $store -}}
+{{- /* The only node of a memory store keeps its name, so that other regions recognise it after a restart. */ -}}
+{{- $node := ternary "${POD_NAME}" (include "tidegate.fullname" .) (empty (include "tidegate.inMemory" .)) -}}
+{{- $settings := dict "region" $values.region "node" $node "policies" "policies.toml" "listen" $listen "store" $store -}}
 {{- if $values.cluster.enabled -}}
   {{- $port := int $values.cluster.port -}}
-  {{- $own := printf "%s-nodes:%d" (include "tidegate.fullname" .) $port -}}
-  {{- $cluster := dict "listen" (printf "0.0.0.0:%d" $port) "seeds" (prepend $values.cluster.seeds $own) "ca" "ca.pem" "secret_file" "secret" -}}
-  {{- if $values.cluster.certManager.issuerName -}}
-    {{- $_ := merge $cluster (dict "cert" "/certificates/tls.crt" "key" "/certificates/tls.key") -}}
+  {{- $cluster := dict "listen" (printf "0.0.0.0:%d" $port) "advertise" (printf "${POD_IP}:%d" $port) "seeds" $values.cluster.seeds -}}
+  {{- $_ := merge $cluster (dict "ca" "ca.pem" "cert" "node.pem" "key" "node.key" "secret_file" "secret") -}}
+  {{- if $values.cluster.address -}}
+    {{- /* These nodes find each other through their Redis. */ -}}
+    {{- $_ := set $cluster "region_address" $values.cluster.address -}}
   {{- else -}}
-    {{- $_ := merge $cluster (dict "cert" "${POD_NAME}.pem" "key" "${POD_NAME}.key") -}}
-  {{- end -}}
-  {{- if ne $values.cluster.exposure "loadBalancer" -}}
-    {{- $_ := set $cluster "advertise" (printf "${%s}:%d" (ternary "HOST_IP" "POD_IP" (eq $values.cluster.exposure "host")) $port) -}}
+    {{- $_ := set $cluster "seeds" (prepend $values.cluster.seeds (printf "%s-nodes:%d" (include "tidegate.fullname" .) $port)) -}}
   {{- end -}}
   {{- $_ := set $settings "cluster" $cluster -}}
 {{- end -}}
@@ -102,6 +124,17 @@ policies.toml: |
 {{- if and (not $redis) (gt (int .Values.replicaCount) 1) -}}
   {{- fail "replicaCount: a region that counts in memory has one node, since each would count on its own. Set store.kind to \"redis\", or replicaCount to 1" -}}
 {{- end -}}
+{{- if .Values.autoscaling.enabled -}}
+  {{- if not $redis -}}
+    {{- fail "autoscaling.enabled: a region that counts in memory has one node, since each would count on its own. Set store.kind to \"redis\"" -}}
+  {{- end -}}
+  {{- if gt (int .Values.autoscaling.minReplicas) (int .Values.autoscaling.maxReplicas) -}}
+    {{- fail "autoscaling.minReplicas: is above autoscaling.maxReplicas" -}}
+  {{- end -}}
+  {{- if not ((.Values.resources).requests).cpu -}}
+    {{- fail "resources.requests.cpu: is missing. The autoscaler's target is a percentage of it" -}}
+  {{- end -}}
+{{- end -}}
 {{- if and $redis (not (or $settings.store.url $settings.store.url_file)) -}}
   {{- fail "store.url: is missing. Set it to the URL of Redis, or store.existingSecret to the Secret that has the URL" -}}
 {{- end -}}
@@ -119,12 +152,9 @@ policies.toml: |
   {{- fail "persistence.enabled: only a memory store needs a volume, since Redis keeps the counts" -}}
 {{- end -}}
 {{- if and $cluster.enabled (not $cluster.existingSecret) -}}
-  {{- fail "cluster.existingSecret: is missing. The chart's README.md says how to make this Secret" -}}
+  {{- fail "cluster.existingSecret: is missing. `tidegate setup --helm` makes this Secret" -}}
 {{- end -}}
-{{- if and $cluster.enabled (eq $cluster.exposure "loadBalancer") (not $settings.cluster.advertise) -}}
-  {{- fail "config.cluster.advertise: is missing. With cluster.exposure \"loadBalancer\", set it to the name of a pod's load balancer, such as \"${POD_NAME}.eu.example.com:7946\"" -}}
-{{- end -}}
-{{- if and (not $cluster.enabled) (or $settings.cluster $cluster.seeds) -}}
+{{- if and (not $cluster.enabled) (or $settings.cluster $cluster.seeds $cluster.address $cluster.certManager.issuerName) -}}
   {{- fail "cluster.enabled: must be true for settings of the cluster" -}}
 {{- end -}}
 {{- if hasKey (.Values.config.listen | default dict) "drain" -}}

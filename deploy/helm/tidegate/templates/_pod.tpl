@@ -12,22 +12,15 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* Takes `root`, and `node` if the node is not named after its pod. */}}
 {{- define "tidegate.container" -}}
-{{- $values := .root.Values -}}
-image: "{{ $values.image.repository }}:{{ $values.image.tag | default .root.Chart.AppVersion }}"
+{{- $values := .Values -}}
+image: "{{ $values.image.repository }}:{{ $values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ $values.image.pullPolicy }}
 env:
   - name: POD_NAME
-    {{- if .node }}
-    value: {{ quote .node }}
-    {{- else }}
     valueFrom: { fieldRef: { fieldPath: metadata.name } }
-    {{- end }}
   - name: POD_IP
     valueFrom: { fieldRef: { fieldPath: status.podIP } }
-  - name: HOST_IP
-    valueFrom: { fieldRef: { fieldPath: status.hostIP } }
   {{- with $values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
@@ -37,9 +30,6 @@ resources:
   {{- toYaml $values.resources | nindent 2 }}
 volumeMounts:
   - { name: settings, mountPath: /etc/tidegate, readOnly: true }
-  {{- if $values.cluster.certManager.issuerName }}
-  - { name: certificates, mountPath: /certificates, readOnly: true }
-  {{- end }}
   {{- if $values.persistence.enabled }}
   - { name: counts, mountPath: /var/lib/tidegate }
   {{- end }}
@@ -48,7 +38,7 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{/* All volumes but `counts`. Takes `root`, and the name of the `configMap` with the files. */}}
+{{/* All volumes but `counts`. Takes `root`, and the `name` of the ConfigMap, with which that of the Certificate begins. */}}
 {{- define "tidegate.volumes" -}}
 {{- $values := .root.Values -}}
 {{- $cluster := $values.cluster -}}
@@ -58,7 +48,7 @@ volumeMounts:
     defaultMode: 0440
     sources:
       - configMap:
-          name: {{ .configMap }}
+          name: {{ .name }}
       {{- range $path, $owner := dict "store-url" $values.store "admin-token" $values.tokens.operators "token" $values.tokens.gateways }}
       {{- with $owner.existingSecret }}
       - secret:
@@ -69,21 +59,16 @@ volumeMounts:
       {{- if $cluster.enabled }}
       - secret:
           name: {{ $cluster.existingSecret }}
+          items: [{ key: ca.pem, path: ca.pem }, { key: secret, path: secret }]
+      - secret:
+          {{- if $cluster.certManager.issuerName }}
+          name: {{ .name }}-certificate
+          items: [{ key: tls.crt, path: node.pem }, { key: tls.key, path: node.key }]
+          {{- else }}
+          name: {{ $cluster.existingSecret }}
+          items: [{ key: node.pem, path: node.pem }, { key: node.key, path: node.key }]
+          {{- end }}
       {{- end }}
-{{- if $cluster.certManager.issuerName }}
-- name: certificates
-  csi:
-    driver: csi.cert-manager.io
-    readOnly: true
-    volumeAttributes:
-      csi.cert-manager.io/issuer-name: {{ $cluster.certManager.issuerName }}
-      csi.cert-manager.io/issuer-kind: {{ $cluster.certManager.issuerKind }}
-      csi.cert-manager.io/uri-sans: tidegate://{{ $values.region }}/${POD_NAME}
-      csi.cert-manager.io/dns-names: node.tidegate.internal
-      csi.cert-manager.io/key-usages: digital signature,server auth,client auth
-      csi.cert-manager.io/key-algorithm: ECDSA
-      csi.cert-manager.io/fs-group: {{ $values.podSecurityContext.fsGroup | quote }}
-{{- end }}
 {{- with $values.extraVolumes }}
 {{ toYaml . }}
 {{- end }}

@@ -1,9 +1,6 @@
 {{- /* A hook: Helm changes nothing until a node has accepted the new files. */}}
 {{- if .Values.check.enabled }}
 {{- $name := printf "%s-check" (include "tidegate.fullname" .) }}
-{{- /* The last pod is the one that lacks a certificate after replicaCount has grown. cert-manager names the pod itself. */}}
-{{- $node := printf "%s-%d" (include "tidegate.fullname" .) (max 0 (sub .Values.replicaCount 1)) }}
-{{- if .Values.cluster.certManager.issuerName }}{{ $node = "" }}{{ end }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- if .Values.serviceAccount.create }}
 # That of the nodes does not exist before the first installation.
@@ -16,6 +13,22 @@ metadata:
   annotations:
     {{- merge (dict) $hook (.Values.serviceAccount.annotations | default dict) | toYaml | nindent 4 }}
 automountServiceAccountToken: false
+{{- end }}
+{{- if .Values.cluster.certManager.issuerName }}
+---
+# The nodes' certificate does not exist before the first installation either, so the Job gets one of its own. Its pod
+# starts when cert-manager has filled this Secret. As a hook, the Secret is deleted afterwards.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-certificate
+  labels:
+    {{- include "tidegate.labels" . | nindent 4 }}
+  annotations:
+    {{- toYaml $hook | nindent 4 }}
+    helm.sh/hook-weight: "-1"
+---
+{{ include "tidegate.certificate" (dict "root" . "name" (printf "%s-certificate" $name) "annotations" $hook) }}
 {{- end }}
 ---
 apiVersion: v1
@@ -63,9 +76,9 @@ spec:
       containers:
         - name: check
           args: [serve, --check, --config, /etc/tidegate/node.toml]
-          {{- include "tidegate.container" (dict "root" . "node" $node) | nindent 10 }}
+          {{- include "tidegate.container" . | nindent 10 }}
       volumes:
-        {{- include "tidegate.volumes" (dict "root" . "configMap" $name) | nindent 8 }}
+        {{- include "tidegate.volumes" (dict "root" . "name" $name) | nindent 8 }}
         {{- if .Values.persistence.enabled }}
         - { name: counts, emptyDir: {} }
         {{- end }}

@@ -29,7 +29,11 @@ spec:
         - targetLabel: tidegate_region
           replacement: {{ .Values.region | quote }}
         - targetLabel: tidegate_node
+          {{- if include "tidegate.inMemory" . }}
+          replacement: {{ include "tidegate.fullname" . }}
+          {{- else }}
           sourceLabels: [__meta_kubernetes_pod_name]
+          {{- end }}
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 ---

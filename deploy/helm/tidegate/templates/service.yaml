@@ -1,4 +1,4 @@
-{{- $loadBalancers := and .Values.cluster.enabled (eq .Values.cluster.exposure "loadBalancer") }}
+{{- $cluster := .Values.cluster }}
 # For clients.
 apiVersion: v1
 kind: Service
@@ -28,7 +28,7 @@ metadata:
   labels:
     {{- include "tidegate.labels" . | nindent 4 }}
     app.kubernetes.io/component: nodes
-  {{- if and .Values.cluster.annotations (not $loadBalancers) }}
+  {{- if and .Values.cluster.annotations (not $cluster.address) }}
   annotations:
     {{- toYaml .Values.cluster.annotations | nindent 4 }}
   {{- end }}
@@ -43,34 +43,39 @@ spec:
     {{- if .Values.cluster.enabled }}
     - { name: nodes, port: {{ .Values.cluster.port }}, targetPort: nodes, protocol: UDP }
     {{- end }}
-{{- if $loadBalancers }}
-{{- range (include "tidegate.pods" . | fromJson).pods }}
+{{- if $cluster.address }}
+{{- $host := regexReplaceAll ":[0-9]+$" $cluster.address "" }}
+{{- $ipv4 := regexFind "^[0-9.]+$" $host }}
+{{- $annotations := deepCopy ($cluster.annotations | default dict) }}
+{{- if not (or $ipv4 (hasPrefix "[" $host)) }}
+  {{- $_ := merge $annotations (dict "external-dns.alpha.kubernetes.io/hostname" $host) }}
+{{- end }}
 ---
-# For nodes of other regions.
+# For other regions.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ . }}
+  name: {{ include "tidegate.fullname" . }}-region
   labels:
-    {{- include "tidegate.labels" $ | nindent 4 }}
+    {{- include "tidegate.labels" . | nindent 4 }}
+  {{- with $annotations }}
   annotations:
-    {{- toYaml $.Values.cluster.annotations | replace "${POD_NAME}" . | nindent 4 }}
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   type: LoadBalancer
-  {{- with $.Values.cluster.loadBalancer }}
-  externalTrafficPolicy: {{ .externalTrafficPolicy }}
-  {{- with .class }}
+  externalTrafficPolicy: {{ $cluster.loadBalancer.externalTrafficPolicy }}
+  {{- with $cluster.loadBalancer.class }}
   loadBalancerClass: {{ . }}
   {{- end }}
-  {{- with .sourceRanges }}
+  {{- with $cluster.loadBalancer.ip | default $ipv4 }}
+  loadBalancerIP: {{ quote . }}
+  {{- end }}
+  {{- with $cluster.loadBalancer.sourceRanges }}
   loadBalancerSourceRanges: {{ toJson . }}
   {{- end }}
-  {{- end }}
-  publishNotReadyAddresses: true
   selector:
-    {{- include "tidegate.selectorLabels" $ | nindent 4 }}
-    statefulset.kubernetes.io/pod-name: {{ . }}
+    {{- include "tidegate.selectorLabels" . | nindent 4 }}
   ports:
-    - { name: nodes, port: {{ $.Values.cluster.port }}, targetPort: nodes, protocol: UDP }
-{{- end }}
+    - { name: nodes, port: {{ regexFind "[0-9]+$" $cluster.address }}, targetPort: nodes, protocol: UDP }
 {{- end }}

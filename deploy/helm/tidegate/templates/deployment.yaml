@@ -2,26 +2,45 @@
 {{- $name := include "tidegate.fullname" . }}
 {{- $scheme := ternary "HTTPS" "HTTP" (hasKey (include "tidegate.settings" . | fromJson).listen "cert") }}
 {{- $cluster := .Values.cluster }}
+{{- $inMemory := include "tidegate.inMemory" . }}
+{{- $labels := include "tidegate.selectorLabels" . | fromYaml }}
+{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- if $inMemory }}
+  {{- /* "Recreate" covers only upgrades: Kubernetes replaces a deleted or evicted pod while it still runs. All hosts have the same `os`, so this rule holds the new pod back until the old one is gone. */}}
+  {{- $_ := set $labels "app.kubernetes.io/component" "memory-store" }}
+  {{- $alone := dict "topologyKey" "kubernetes.io/os" "labelSelector" (dict "matchLabels" $labels) }}
+  {{- $anti := $affinity.podAntiAffinity | default dict }}
+  {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $_ := set $affinity "podAntiAffinity" (set $anti $required (append (get $anti $required | default list) $alone)) }}
+{{- end }}
 apiVersion: apps/v1
-kind: StatefulSet
+kind: Deployment
 metadata:
   name: {{ $name }}
   labels:
     {{- include "tidegate.labels" . | nindent 4 }}
 spec:
-  serviceName: {{ $name }}-nodes
+  {{- if not .Values.autoscaling.enabled }}
   replicas: {{ .Values.replicaCount }}
-  podManagementPolicy: Parallel
+  {{- end }}
+  {{- if $inMemory }}
+  strategy: { type: Recreate }
+  {{- else }}
+  strategy:
+    type: RollingUpdate
+    rollingUpdate:
+      {{- toYaml .Values.rollingUpdate | nindent 6 }}
+  {{- if $cluster.address }}
+  minReadySeconds: {{ $cluster.loadBalancer.readySeconds }}
+  {{- end }}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "tidegate.selectorLabels" . | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "tidegate.selectorLabels" . | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- merge (dict) $labels (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         # Changed settings need new pods. Changed policies do not.
         checksum/settings: {{ include "tidegate.nodeFile" . | sha256sum }}
@@ -34,7 +53,7 @@ spec:
       {{- include "tidegate.pod" . | nindent 6 }}
       containers:
         - name: tidegate
-          {{- include "tidegate.container" (dict "root" .) | nindent 10 }}
+          {{- include "tidegate.container" . | nindent 10 }}
           ports:
             - { name: http, containerPort: 8080 }
             - { name: admin, containerPort: 9090 }
@@ -42,12 +61,7 @@ spec:
             - { name: grpc, containerPort: 8081 }
             {{- end }}
             {{- if $cluster.enabled }}
-            - name: nodes
-              containerPort: {{ $cluster.port }}
-              protocol: UDP
-              {{- if eq $cluster.exposure "host" }}
-              hostPort: {{ $cluster.port }}
-              {{- end }}
+            - { name: nodes, containerPort: {{ $cluster.port }}, protocol: UDP }
             {{- end }}
           startupProbe:
             httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
@@ -59,7 +73,10 @@ spec:
             httpGet: { path: /readyz, port: http, scheme: {{ $scheme }} }
             {{- toYaml .Values.readinessProbe | nindent 12 }}
       volumes:
-        {{- include "tidegate.volumes" (dict "root" . "configMap" $name) | nindent 8 }}
+        {{- include "tidegate.volumes" (dict "root" . "name" $name) | nindent 8 }}
+        {{- if .Values.persistence.enabled }}
+        - { name: counts, persistentVolumeClaim: { claimName: {{ $name }} } }
+        {{- end }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
         {{- range . }}
@@ -69,20 +86,7 @@ spec:
           {{- toYaml . | nindent 10 }}
         {{- end }}
       {{- end }}
-      {{- with .Values.affinity }}
+      {{- with $affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-  {{- if .Values.persistence.enabled }}
-  volumeClaimTemplates:
-    - metadata:
-        name: counts
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.persistence.size }}
-  {{- end }}

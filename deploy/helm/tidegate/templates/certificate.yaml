@@ -1,0 +1,3 @@
+{{- if .Values.cluster.certManager.issuerName }}
+{{- include "tidegate.certificate" (dict "root" . "name" (printf "%s-certificate" (include "tidegate.fullname" .))) }}
+{{- end }}
